@@ -304,7 +304,7 @@ mod tests {
         assert!(Before::kept_in(file.clone()).changed.is_empty());
         let here = format!("\"place\":{}", before.place.unwrap());
         assert!(text.contains(&here), "{text}");
-        fs::write(&file, text.replace(&here, "\"place\":7")).unwrap();
+        fs::write(&file, text.replace(&here, &format!("{here}0"))).unwrap();
         assert!(Before::kept_in(file.clone()).changed.is_empty());
         fs::write(&file, text.replace(&format!("{here},"), "")).unwrap();
         assert_eq!(Before::kept_in(file.clone()).changed, before.changed, "written by an older version");
