@@ -6,9 +6,10 @@
 use std::time::{Duration, Instant};
 
 use netns_tests::agent::{Cli, CliOutput};
+use netns_tests::bulk;
 use netns_tests::probe::require;
-use netns_tests::topology::{Profile, SERVER, at};
-use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::world::{BULK_PORT, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
 use serde_json::Value;
 
 /// A closed way is named by then.
@@ -100,4 +101,28 @@ fn a_connection_is_tried_as_a_client_would_and_who_refused_it_is_named() {
     };
     assert_eq!((exit, &dead["refused_by"]), (4, &"path".into()), "{dead}");
     drop(sites);
+}
+
+#[test]
+fn kcp_finds_the_largest_datagrams_that_cross_a_path_in_one_piece() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("kcp-mtu", Profile::CLEAN);
+    let sites = &world.sites;
+    world.wait_until_carried(PATIENCE);
+    for (link, expected) in [(1500, 1500), (1492, 1480), (1420, 1378)] {
+        sites.london.ip(&format!("link set to-tokyo mtu {link}")).unwrap();
+        wait("kcp has the size", PATIENCE, || {
+            bulk::push_exactly(&sites.client, at(SERVER_DIRECT, BULK_PORT), 1, 1_000_000).unwrap();
+            let planes: Vec<Value> = world.cluster.operator.json(&["ping", "tokyo", "--count", "1"])?;
+            anyhow::ensure!(
+                planes.iter().any(|plane| plane["plane"] == "kcp" && plane["mtu"] == expected),
+                "{planes:?}"
+            );
+            Ok(())
+        });
+    }
+    let fragments = sites.london.sh("nstat -asz IpFragCreates").unwrap();
+    assert_eq!(fragments.split_whitespace().nth(2), Some("0"), "{fragments}");
 }

@@ -6,7 +6,10 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::{
     io::{self, IoSliceMut},
     net::{IpAddr, SocketAddr},
-    sync::{PoisonError, RwLock, RwLockReadGuard},
+    sync::{
+        PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 use tokio::{io::Interest, net::UdpSocket};
 
@@ -33,6 +36,7 @@ pub struct Datagrams {
     /// Replaced where the library has learned something wrong.
     state: RwLock<UdpSocketState>,
     bound: SocketAddr,
+    allows_fragments: AtomicBool,
 }
 
 impl Datagrams {
@@ -43,7 +47,7 @@ impl Datagrams {
 
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
         let (state, bound) = (RwLock::new(prepare(&socket)?), socket.local_addr()?);
-        Ok(Self { socket, state, bound })
+        Ok(Self { socket, state, bound, allows_fragments: true.into() })
     }
 
     pub fn port(&self) -> u16 {
@@ -75,6 +79,15 @@ impl Datagrams {
     pub fn try_receive(&self, buffers: &mut Buffers, mut take: impl FnMut(Way, &[u8])) -> io::Result<()> {
         self.receive(buffers)?;
         buffers.datagrams().for_each(|(way, datagram)| take(way, datagram));
+        Ok(())
+    }
+
+    /// For what is sent from now on. At first they are allowed.
+    pub fn allow_fragments(&self, allowed: bool) -> io::Result<()> {
+        if self.allows_fragments.load(Relaxed) != allowed {
+            sockets::allow_fragments(&self.socket, allowed)?;
+            self.allows_fragments.store(allowed, Relaxed);
+        }
         Ok(())
     }
 
@@ -118,6 +131,7 @@ impl Datagrams {
             || sockets::local_addresses().is_ok_and(|addresses| !addresses.contains(&local));
         if is_lost && let Ok(anew) = prepare(&self.socket) {
             *self.state.write().unwrap_or_else(PoisonError::into_inner) = anew;
+            self.allows_fragments.store(true, Relaxed);
         }
         is_lost
     }
@@ -127,7 +141,7 @@ impl Datagrams {
 /// errors may be dropped on the way, is to be no black hole.
 fn prepare(socket: &UdpSocket) -> io::Result<UdpSocketState> {
     let state = UdpSocketState::new(UdpSockRef::from(socket))?;
-    sockets::allow_fragments(socket)?;
+    sockets::allow_fragments(socket, true)?;
     Ok(state)
 }
 

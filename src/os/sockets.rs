@@ -155,12 +155,16 @@ pub fn wan_datagrams_beside_tunnel(port: u16, mark: u32) -> io::Result<UdpSocket
     Ok(socket)
 }
 
-/// Lets datagrams that are larger than the path be cut on the way (IPv4) or here (IPv6) instead of being lost.
-pub fn allow_fragments(socket: &UdpSocket) -> io::Result<()> {
-    set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT)?;
+/// Whether datagrams that are larger than the path are cut on the way (IPv4) or here (IPv6), or get lost.
+pub fn allow_fragments(socket: &UdpSocket, allowed: bool) -> io::Result<()> {
+    let (v4, v6) = match allowed {
+        true => (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT),
+        false => (libc::IP_PMTUDISC_PROBE, libc::IPV6_PMTUDISC_PROBE),
+    };
+    set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, v4)?;
     if socket.local_addr()?.is_ipv6() {
-        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DONT)?;
-        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, 0)?;
+        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, v6)?;
+        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, i32::from(!allowed))?;
     }
     Ok(())
 }

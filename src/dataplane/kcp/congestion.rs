@@ -5,16 +5,18 @@
 //! stream starts at the path's rate.
 
 mod company;
+mod cycle;
 mod shared;
 
-use super::{ACK_DELAY, GROUP_DELAY, MTU_BYTES, PTO_MIN, RTT_INITIAL};
+use super::{ACK_DELAY, ACK_PAUSE, GROUP_DELAY, MTU_BYTES, PTO_MIN, RTT_INITIAL};
 use crate::model::Mono;
 use company::{Company, Found, LOOK_EVERY_ROUNDS, empty_below};
+use cycle::{Cycle, DRAIN_ROUND_TRIPS, LOSS_MADE_UP, Measured};
 use serde::{Deserialize, Serialize};
 use shared::SharedWindow;
 use std::{collections::VecDeque, time::Duration};
 
-const WINDOW_MIN_BYTES: u64 = 16 * MTU_BYTES as u64;
+const WINDOW_MIN_BYTES: u64 = 4 * MTU_BYTES as u64;
 const WINDOW_INITIAL_BYTES: u64 = 32 * MTU_BYTES as u64;
 const WINDOW_MAX_BYTES: u64 = 64 << 20;
 /// A rate is forgotten after so many rounds, and not before this: where a round trip takes no time, one slow moment of a
@@ -28,13 +30,6 @@ const RTT_WINDOW_ROUNDS: u32 = 2 * LOOK_EVERY_ROUNDS as u32;
 const STARTUP_GAIN: f64 = 2.885;
 const DRAIN_GAIN: f64 = 1.0 / STARTUP_GAIN;
 const WINDOW_GAIN: f64 = 2.0;
-const CYCLE: [f64; 8] = [1.25, 0.75, 1.0, 1.0, 1.0, 1.0, 1.0, 1.0];
-/// What a queue of the own making needs at most to drain.
-const DRAIN_ROUND_TRIPS: u32 = 3;
-/// A cycle that finds so much more has met a path that changed.
-const GROWN: f64 = 1.15;
-/// A little less than was measured, so that a standing queue drains.
-const MARGIN: f64 = 0.99;
 /// Round trips of a round all longer than the shortest by this part: the queue grows, so the pipe is full.
 const QUEUE_PART: f64 = 1.2;
 const QUEUE_SAMPLES: u32 = 8;
@@ -42,15 +37,13 @@ const QUEUE_SAMPLES: u32 = 8;
 const COMPANY_KNOWN: Duration = Duration::from_secs(2);
 /// A window is spread over the round trip, and a little quicker than that.
 const SHARED_PACE: f64 = 1.2;
-/// Lost packets are made up for by half, lest probing does not outweigh them; by all, a full queue would stay full.
-const LOSS_MADE_UP: f64 = 0.5;
 /// Both hosts look at their sockets when they have the time: what leaves and arrives meanwhile has room beyond the path.
 const TURN: Duration = Duration::from_millis(4);
 /// Once window or pace are used up, what leaves next waits for as much more, so that it leaves together.
 const TRAIN: Duration = Duration::from_micros(500);
 const TRAIN_MAX_BYTES: u64 = 44 * MTU_BYTES as u64;
 /// Packets a round trip that leave however slow the path seems.
-const PACE_MIN_PACKETS: f64 = 4.0;
+const PACE_MIN_PACKETS: f64 = 2.0;
 /// What may leave at once after a wait; timers are no finer than a millisecond.
 const BURST: Duration = Duration::from_millis(2);
 const BURST_MIN_BYTES: u64 = 4 * MTU_BYTES as u64;
@@ -152,15 +145,17 @@ pub(super) struct CongestionController {
     full_rounds: u32,
     round_rtt: Option<Duration>,
     round_samples: u32,
-    cycle: usize,
-    cycle_since: Mono,
-    /// The rate at the end of the cycle before, and whether that had found more.
-    cycle_rate: f64,
-    has_grown: bool,
+    drains_since: Mono,
+    cycle: Cycle,
     company: Company,
     /// Others were there before the look.
     was_shared: bool,
     shared: SharedWindow,
+    /// Of all the above, worked out when that changes and not for each packet: bytes that may be on their way, bytes a second,
+    /// and how much of a wait is made up for at once.
+    window: u64,
+    pace: f64,
+    credit: Duration,
     next_send: Mono,
     /// The pace was used up: not before.
     resumes: Mono,
@@ -194,19 +189,21 @@ impl CongestionController {
             full_rounds: 0,
             round_rtt: None,
             round_samples: 0,
-            cycle: 2,
-            cycle_since: now,
-            cycle_rate: 0.0,
-            has_grown: false,
+            drains_since: now,
+            cycle: Cycle::new(now, round_trip),
             company: Company::default(),
             was_shared: false,
             shared: SharedWindow::new(now, 0, None),
+            window: 0,
+            pace: 0.0,
+            credit: BURST,
             next_send: now,
             resumes: now,
             full: false,
             loss: 0.0,
         };
         congestion.update_rtt(now, round_trip);
+        congestion.update_limits();
         congestion
     }
 
@@ -259,6 +256,17 @@ impl CongestionController {
         self.min_rtt.map_or(RTT_INITIAL, |(rtt, _)| rtt)
     }
 
+    /// What the link takes for a full packet. The shortest round trip is of a small one, which matters where that is long.
+    fn packet_time(&self) -> Duration {
+        let time = Duration::from_secs_f64(MTU_BYTES as f64 / self.highest_rate.max(self.train_rate).max(1.0));
+        time.min(self.min_rtt())
+    }
+
+    /// A round trip without the time that its packet, and one that keeps the link busy, take to cross it.
+    fn without_packets(&self, rtt: Duration) -> Duration {
+        rtt.saturating_sub(2 * self.packet_time())
+    }
+
     fn bdp(&self, gain: f64) -> Option<u64> {
         self.rate().map(|rate| (rate * self.min_rtt().as_secs_f64() * gain) as u64)
     }
@@ -278,7 +286,19 @@ impl CongestionController {
         self.train_rate / 2.0
     }
 
-    pub fn congestion_window(&self) -> u64 {
+    fn update_limits(&mut self) {
+        self.window = self.congestion_window();
+        self.pace = self.pacing_rate();
+        let time_of = |bytes: u64| Duration::from_secs_f64(bytes as f64 / self.pace);
+        self.credit = match self.phase {
+            Phase::Startup => BURST.max(time_of(TRAIN_FIRST_BYTES)),
+            Phase::Probe if self.cycle.has_queue() => time_of(BURST_MIN_BYTES).clamp(TURN, BURST * 5),
+            _ => time_of(BURST_MIN_BYTES).clamp(BURST, BURST * 5),
+        };
+        self.full &= self.room() < self.train();
+    }
+
+    fn congestion_window(&self) -> u64 {
         let bdp = match self.phase {
             Phase::Startup => {
                 let jump = Some((self.jump() * self.min_rtt().as_secs_f64()) as u64).filter(|bytes| *bytes > 0);
@@ -305,19 +325,19 @@ impl CongestionController {
     fn pacing_rate(&self) -> f64 {
         let rtt = self.srtt().max(Duration::from_millis(1)).as_secs_f64();
         if matches!(self.phase, Phase::Look | Phase::Shared) {
-            return SHARED_PACE * self.congestion_window() as f64 / rtt;
+            return SHARED_PACE * self.window as f64 / rtt;
         }
         let assumed = WINDOW_INITIAL_BYTES as f64 / rtt;
-        let (rate, gain) = match self.phase {
-            Phase::Startup => (self.rate().unwrap_or(0.0).max(assumed).max(self.jump() / STARTUP_GAIN), STARTUP_GAIN),
-            Phase::Drain => (self.rate().unwrap_or(assumed), DRAIN_GAIN),
-            _ => (self.rate().unwrap_or(assumed), CYCLE[self.cycle] * MARGIN),
+        let (rate, made_up) = (self.rate().unwrap_or(assumed), 1.0 + self.loss * LOSS_MADE_UP);
+        let pace = match self.phase {
+            Phase::Startup => {
+                let most = self.carries().map_or(f64::MAX, |carries| TRAIN_MOST * carries);
+                ((rate.max(assumed) * STARTUP_GAIN).max(self.jump()) * made_up).min(most)
+            }
+            Phase::Drain => rate * DRAIN_GAIN * made_up,
+            _ => rate * self.cycle.gain(self.loss, self.company.is_alone(self.round)),
         };
-        let most = match self.phase {
-            Phase::Startup => self.carries().map_or(f64::MAX, |carries| TRAIN_MOST * carries),
-            _ => f64::MAX,
-        };
-        (rate * gain * (1.0 + self.loss * LOSS_MADE_UP)).min(most).max(PACE_MIN_PACKETS * MTU_BYTES as f64 / rtt)
+        pace.max(PACE_MIN_PACKETS * MTU_BYTES as f64 / rtt)
     }
 
     /// When the next packet may leave.
@@ -334,12 +354,12 @@ impl CongestionController {
     }
 
     fn room(&self) -> u64 {
-        self.congestion_window().saturating_sub(self.bytes_in_flight)
+        self.window.saturating_sub(self.bytes_in_flight)
     }
 
     /// What should leave together.
     fn train(&self) -> u64 {
-        self.carried_within(TRAIN).min(self.congestion_window() / 4).clamp(MTU_BYTES as u64, TRAIN_MAX_BYTES)
+        self.carried_within(TRAIN).min(self.window / 4).clamp(MTU_BYTES as u64, TRAIN_MAX_BYTES)
     }
 
     pub fn on_sent(&mut self, now: Mono, bytes: u64) -> SentPacket {
@@ -347,18 +367,14 @@ impl CongestionController {
             if self.phase == Phase::Shared && now - self.delivered_at > COMPANY_KNOWN {
                 self.sample(now, self.highest_rate);
                 self.probe(now);
+                self.update_limits();
             }
             (self.first_sent, self.delivered_at) = (now, now);
         }
         self.bytes_in_flight += bytes;
-        let pace = self.pacing_rate();
-        let credit = match self.phase {
-            Phase::Startup => BURST.max(Duration::from_secs_f64(TRAIN_FIRST_BYTES as f64 / pace)),
-            _ => BURST.max(Duration::from_secs_f64(BURST_MIN_BYTES as f64 / pace).min(BURST * 5)),
-        };
-        let earliest = Mono::from_duration(now.since_start().saturating_sub(credit));
-        self.next_send = self.next_send.max(earliest) + Duration::from_secs_f64(bytes as f64 / pace);
-        if self.next_send > now && pace * TRAIN.as_secs_f64() >= (2 * MTU_BYTES) as f64 {
+        let earliest = Mono::from_duration(now.since_start().saturating_sub(self.credit));
+        self.next_send = self.next_send.max(earliest) + Duration::from_nanos((bytes as f64 * 1e9 / self.pace) as u64);
+        if self.next_send > now && self.pace * TRAIN.as_secs_f64() >= (2 * MTU_BYTES) as f64 {
             self.resumes = self.next_send + TRAIN;
         }
         self.full |= self.room() < MTU_BYTES as u64;
@@ -381,27 +397,24 @@ impl CongestionController {
     }
 
     pub fn on_lost(&mut self, now: Mono, packet: &SentPacket) {
-        self.remove_in_flight(packet.bytes);
+        self.bytes_in_flight = self.bytes_in_flight.saturating_sub(packet.bytes);
         self.company.on_lost(packet.bytes);
         // What gets lost while the queue is empty says nothing of the others.
         if self.phase == Phase::Shared && self.latest_rtt > empty_below(self.min_rtt()) {
             self.shared.on_lost(now, packet.at);
         }
-    }
-
-    fn remove_in_flight(&mut self, bytes: u64) {
-        self.bytes_in_flight = self.bytes_in_flight.saturating_sub(bytes);
-        self.full &= self.room() < self.train();
+        self.update_limits();
     }
 
     /// Packets were acknowledged together; `newest` is the one that left last.
-    /// `arrived`: when the last of them reached the peer, but for the way back.
-    pub fn on_acked(&mut self, now: Mono, arrived: Mono, bytes: u64, newest: &SentPacket) {
+    /// `arrived`: when the last of them reached the peer, but for the way back. `rebuilt`: those of the bytes that
+    /// parity stood in for. The path did not carry them, and who counted them would never see that it is full.
+    pub fn on_acked(&mut self, now: Mono, arrived: Mono, bytes: u64, rebuilt: u64, newest: &SentPacket) {
         if self.phase == Phase::Startup {
-            self.measure_train(arrived, bytes, newest.at);
+            self.measure_train(arrived, bytes - rebuilt, newest.at);
         }
-        self.remove_in_flight(bytes);
-        self.delivered += bytes;
+        self.bytes_in_flight = self.bytes_in_flight.saturating_sub(bytes);
+        self.delivered += bytes - rebuilt;
         self.company.on_acked(bytes);
         self.delivered_at = now;
         self.first_sent = newest.at;
@@ -428,7 +441,8 @@ impl CongestionController {
             self.check_company(now);
             (self.round_rtt, self.round_samples) = (None, 0);
         }
-        self.turn(now);
+        self.turn(now, !newest.app_limited);
+        self.update_limits();
     }
 
     fn measure_train(&mut self, arrived: Mono, bytes: u64, left: Mono) {
@@ -485,14 +499,14 @@ impl CongestionController {
     }
 
     fn drain(&mut self, now: Mono) {
-        (self.phase, self.cycle_since) = (Phase::Drain, now);
+        (self.phase, self.drains_since) = (Phase::Drain, now);
     }
 
     /// At the end of a round: whether somebody else fills the queue.
     fn check_company(&mut self, now: Mono) {
         let Some(least) = self.round_rtt else { return };
         let (round, min_rtt) = (self.round, self.min_rtt());
-        if self.company.on_round(round, least, min_rtt) {
+        if self.company.on_round(round, self.without_packets(least), min_rtt) {
             // As good as seen again.
             self.min_rtt = Some((min_rtt, now));
         }
@@ -524,18 +538,6 @@ impl CongestionController {
         }
     }
 
-    /// At the end of a cycle: whether it found more again.
-    fn check_growth(&mut self) {
-        let rate = self.rate().unwrap_or(0.0);
-        let has_grown = self.cycle_rate > 0.0 && rate >= self.cycle_rate * GROWN;
-        let again = std::mem::replace(&mut self.has_grown, has_grown) && has_grown;
-        self.cycle_rate = rate;
-        if again {
-            self.has_grown = false;
-            self.start_up();
-        }
-    }
-
     /// The path carries another rate than it did: it is found as at the beginning.
     fn start_up(&mut self) {
         self.phase = Phase::Startup;
@@ -543,29 +545,29 @@ impl CongestionController {
     }
 
     fn probe(&mut self, now: Mono) {
-        (self.phase, self.cycle, self.cycle_since) = (Phase::Probe, 1, now);
+        (self.phase, self.cycle) = (Phase::Probe, Cycle::new(now, self.min_rtt()));
     }
 
-    fn turn(&mut self, now: Mono) {
-        let Some(bdp) = self.bdp(1.0) else { return };
+    fn turn(&mut self, now: Mono, is_busy: bool) {
+        // What will get lost is on its way too.
+        let Some((rate, bdp)) = self.rate().zip(self.bdp(1.0 + self.loss)) else { return };
         match self.phase {
             Phase::Startup | Phase::Look | Phase::Shared => {}
             // A queue that others fill does not drain.
-            Phase::Drain if self.bytes_in_flight <= bdp || now - self.cycle_since > self.srtt() * DRAIN_ROUND_TRIPS => {
+            Phase::Drain
+                if self.bytes_in_flight <= bdp || now - self.drains_since > self.srtt() * DRAIN_ROUND_TRIPS =>
+            {
                 self.probe(now);
             }
             Phase::Drain => {}
             Phase::Probe => {
-                let drains = CYCLE[self.cycle] < 1.0;
+                let (rtt, min_rtt) = (self.latest_rtt, self.min_rtt());
                 // Alone, who waits for a round trip that shows the empty queue leaves the link idle until then.
-                let is_empty = || self.company.loses_at_random() || self.latest_rtt <= empty_below(self.min_rtt());
-                let is_drained = drains && self.bytes_in_flight <= bdp && is_empty();
-                let longest = self.min_rtt() * if drains { DRAIN_ROUND_TRIPS } else { 1 };
-                if is_drained || now - self.cycle_since > longest {
-                    (self.cycle, self.cycle_since) = ((self.cycle + 1) % CYCLE.len(), now);
-                    if self.cycle == 0 {
-                        self.check_growth();
-                    }
+                let is_empty = self.company.loses_at_random() || self.without_packets(rtt) <= empty_below(min_rtt);
+                let packet_time = self.packet_time();
+                let is_drained = self.bytes_in_flight <= bdp + self.carried_within(ACK_PAUSE + packet_time) && is_empty;
+                if self.cycle.on_acked(now, &Measured { rate, rtt, min_rtt, packet_time, is_drained, is_busy }) {
+                    self.start_up();
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! The socket and the clock under an [`Endpoint`], and the tasks around it.
 
 use super::{
-    MTU_BYTES,
+    BASE_MTU_BYTES, COMMON_MTU_BYTES, MTU_BYTES,
     connection::{NetworkPath, Secured},
     endpoint::{Endpoint, Event, Handle, Reject},
     frame::StreamId,
@@ -520,11 +520,11 @@ impl Socket {
             let bundle = self.port(&path).train_max();
             let mut count = parts.iter().take_while(|part| **part == (path, size)).count().min(bundle);
             let mut bytes = count * size;
-            // The last of a bundle may be shorter.
+            // The last of a bundle may be shorter. A probe goes alone: a bundle that the kernel refuses would be the last one.
             if let Some(&(other, shorter)) = parts.get(count)
                 && other == path
                 && shorter < size
-                && count < bundle
+                && (2..bundle).contains(&count)
             {
                 count += 1;
                 bytes += shorter;
@@ -538,6 +538,12 @@ impl Socket {
     async fn send(&self, path: NetworkPath, size: usize, contents: &[u8]) {
         let port = self.port(&path);
         let way = Way { remote: path.remote, local: path.local.map(|local| local.ip()) };
+        // In fragments a probe would cross a path that is too narrow. Short datagrams fit either way.
+        if size > BASE_MTU_BYTES / 2
+            && let Err(e) = port.allow_fragments(size <= COMMON_MTU_BYTES)
+        {
+            return tracing::debug!("datagrams to {} were not sent: {e}", path.remote);
+        }
         let mut sent = port.send(way, contents, size).await;
         if contents.len() > size && sent.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::AddrNotAvailable) {
             // The device does not take bundles, or not of this size.

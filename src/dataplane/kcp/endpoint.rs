@@ -3,9 +3,10 @@
 mod succession;
 
 use super::{
-    EPHEMERALS_MAX, HANDSHAKE_BURST, HANDSHAKE_RETRY_MAX, HANDSHAKES_PER_SECOND, HEADER_BYTES, MTU_BYTES, PENDING_AGE,
-    PENDING_MAX, PENDING_MAX_PER_PEER, REJECT_AFTER, TAG_BYTES, UNNEEDED_AGE,
+    EPHEMERALS_MAX, HANDSHAKE_BURST, HANDSHAKE_RETRY_MAX, HANDSHAKES_PER_SECOND, MTU_BYTES, PENDING_AGE, PENDING_MAX,
+    PENDING_MAX_PER_PEER, REJECT_AFTER, UNNEEDED_AGE,
     connection::{ATTEMPTS_MAX, Attempt, Connection, Dialling, KeyPhase, KeyPhases, NetworkPath, Secured, State},
+    header::{self, Header},
     known_paths::KnownPaths,
     noise::{self, Answered, Identity, SessionId, StaticKey},
     session::{Session, StreamEvent, Violation},
@@ -309,27 +310,21 @@ impl Endpoint {
     ) -> Result<(), Reject> {
         let path = NetworkPath { remote: from, local: to };
         match datagram.first_chunk::<4>().ok_or(Reject::Malformed)? {
-            [noise::DATA, 0, 0, 0] => self.on_data(now, path, datagram),
             [noise::INITIATION, 0, 0, 0] if datagram.len() == noise::INITIATION_BYTES => {
                 self.on_initiation(now, path, datagram)
             }
             [noise::RESPONSE, 0, 0, 0] if datagram.len() == noise::RESPONSE_BYTES => {
                 self.on_response(now, from, datagram)
             }
-            _ => Err(Reject::Malformed),
+            _ => self.on_data(now, path, datagram),
         }
     }
 
     fn on_data(&mut self, now: Mono, path: NetworkPath, datagram: &[u8]) -> Result<(), Reject> {
-        let (head, sealed) = datagram.split_first_chunk::<HEADER_BYTES>().ok_or(Reject::Malformed)?;
-        let index = number_at(head, 4);
-        let number = u64::from_be_bytes(head[8..].try_into().map_err(|_| Reject::Malformed)?);
-        if sealed.len() < TAG_BYTES || number > super::frame::NUMBER_MAX {
-            return Err(Reject::Malformed);
-        }
-        match self.indices.get(&index) {
-            Some(handle) => self.on_packet(now, path, *handle, index, number, sealed),
-            None => self.confirm(now, path, index, number, sealed),
+        let (header, sealed) = header::read(datagram).ok_or(Reject::Malformed)?;
+        match self.indices.get(&header.index) {
+            Some(handle) => self.on_packet(now, path, *handle, header, sealed),
+            None => self.confirm(now, path, header, sealed),
         }
     }
 
@@ -338,14 +333,14 @@ impl Endpoint {
         now: Mono,
         path: NetworkPath,
         handle: Handle,
-        index: u32,
-        number: u64,
+        header: Header,
         sealed: &[u8],
     ) -> Result<(), Reject> {
         let connection = self.connections.get_mut(&handle).ok_or(Reject::Index)?;
         let role = connection.role;
         let Secured { session, keys, path: current_path } = connection.secured_mut().ok_or(Reject::Index)?;
-        let phase = keys.find(index).filter(|phase| now - phase.since < REJECT_AFTER).ok_or(Reject::Index)?;
+        let phase = keys.find(header.index).filter(|phase| now - phase.since < REJECT_AFTER).ok_or(Reject::Index)?;
+        let number = header.number(session.largest_received());
         if !session.replay.is_fresh(number) {
             return Err(Reject::Replay);
         }
@@ -418,15 +413,17 @@ impl Endpoint {
     }
 
     /// The first packet of an initiator proves that it is no replay: only now its handshake counts.
-    fn confirm(&mut self, now: Mono, path: NetworkPath, index: u32, number: u64, sealed: &[u8]) -> Result<(), Reject> {
+    fn confirm(&mut self, now: Mono, path: NetworkPath, header: Header, sealed: &[u8]) -> Result<(), Reject> {
+        let index = header.index;
         let pending = self.pending.get(&index).ok_or(Reject::Index)?;
         if now - pending.at >= PENDING_AGE {
             return Err(Reject::Index);
         }
-        pending.answered.keys.open(number, sealed, &mut self.payload).ok_or(Reject::Seal)?;
         let (key, said, known) = (pending.answered.peer, pending.answered.said, pending.known);
-        let peer = *self.trusted.get(&key).ok_or(Reject::Handshake)?;
         let same = find(&self.connections, &key, &said.session);
+        let largest = same.and_then(|handle| self.connections.get(&handle)?.secured()?.session.largest_received());
+        pending.answered.keys.open(header.number(largest), sealed, &mut self.payload).ok_or(Reject::Seal)?;
+        let peer = *self.trusted.get(&key).ok_or(Reject::Handshake)?;
         if (known || self.is_retired) && same.is_none() {
             // Promised to go on with a session that has ended since, or to begin one: the initiator asks anew.
             self.pending.remove(&index);
@@ -459,7 +456,7 @@ impl Endpoint {
             session.set_long_groups(said.long_groups);
         }
         self.add_index(index, handle);
-        self.on_packet(now, path, handle, index, number, sealed)
+        self.on_packet(now, path, handle, header, sealed)
     }
 
     /// The index names new keys of the connection. Those go that name none any more.
@@ -581,9 +578,7 @@ impl Endpoint {
             }
             return None;
         };
-        out.extend([noise::DATA, 0, 0, 0]);
-        out.extend(keys.current.remote_index.to_be_bytes());
-        out.extend(number.to_be_bytes());
+        header::write(keys.current.remote_index, number, self.payload.len(), out);
         keys.current.keys.seal(number, &self.payload, out);
         Some(*path)
     }

@@ -13,7 +13,7 @@ const GROUP_MAX: usize = 20;
 const PARITY_MAX: usize = 6;
 const LONG_GROUP_MAX: usize = 160;
 const LONG_PARITY_MAX: usize = 48;
-/// Until this many packets were acknowledged or lost the loss is unknown, and parity is the 10+3 of the spec.
+/// Until this many packets were acknowledged or lost the loss is unknown, and short groups have the 10+3 of the spec.
 const LOSS_KNOWN_AFTER: u64 = 256;
 const LOSS_WINDOW: u64 = 128;
 /// Below this loss packets go without parity.
@@ -31,6 +31,8 @@ const FIRST_KEPT: u64 = 4096;
 
 /// Of the losses that tell how long bursts are, the older ones count less by this part with each new burst.
 const BURSTS_FADE: f64 = 1.0 / 32.0;
+/// A longer one counts as no longer: one outage is no habit of the path.
+const BURST_MAX: u64 = 16;
 
 /// The part of packets that get lost, as the sender learns it from acknowledgements.
 pub(super) struct LossRate {
@@ -49,7 +51,7 @@ impl LossRate {
 
     /// So many packets in a row got lost.
     pub fn record_burst(&mut self, packets: u64) {
-        self.burst += (packets as f64 - self.burst) * BURSTS_FADE;
+        self.burst += (packets.min(BURST_MAX) as f64 - self.burst) * BURSTS_FADE;
     }
 
     /// Whether what follows a lost packet at once is likely to get lost as well.
@@ -80,13 +82,13 @@ impl LossRate {
     }
 
     fn parity_for(&self, packets: usize) -> usize {
-        if self.packets < LOSS_KNOWN_AFTER {
+        let is_long = packets > GROUP_MAX;
+        if self.packets < LOSS_KNOWN_AFTER && !is_long {
             return (3 * packets).div_ceil(10);
         }
         if self.part < CLEAN {
             return 0;
         }
-        let is_long = packets > GROUP_MAX;
         let (most, rest) = if is_long { (LONG_PARITY_MAX, LONG_NOT_REBUILT) } else { (PARITY_MAX, NOT_REBUILT) };
         let most = most.min(packets);
         (1..most).find(|parity| part_that_loses_more(*parity, packets + parity, self.part) < rest).unwrap_or(most)
@@ -119,6 +121,8 @@ pub(super) struct Parity {
 pub(super) struct ParityEncoder {
     base: u64,
     since: Mono,
+    /// The first so many of `payloads`; the others keep their memory.
+    packets: usize,
     payloads: Vec<Vec<u8>>,
     /// Of a group.
     packets_max: usize,
@@ -127,7 +131,7 @@ pub(super) struct ParityEncoder {
 
 impl ParityEncoder {
     pub fn new() -> Self {
-        Self { base: 0, since: Mono::default(), payloads: vec![], packets_max: GROUP_MAX, encoder: None }
+        Self { base: 0, since: Mono::default(), packets: 0, payloads: vec![], packets_max: GROUP_MAX, encoder: None }
     }
 
     pub fn set_long(&mut self, long: bool) {
@@ -135,11 +139,11 @@ impl ParityEncoder {
     }
 
     pub fn is_open(&self) -> bool {
-        !self.payloads.is_empty()
+        self.packets > 0
     }
 
     pub fn deadline(&self) -> Option<Mono> {
-        let delay = if self.payloads.len() > GROUP_MAX { 2 * GROUP_DELAY } else { GROUP_DELAY };
+        let delay = if self.packets > GROUP_MAX { 2 * GROUP_DELAY } else { GROUP_DELAY };
         self.is_open().then(|| self.since + delay)
     }
 
@@ -153,20 +157,22 @@ impl ParityEncoder {
         if !self.is_open() {
             (self.base, self.since) = (number, now);
         }
-        debug_assert!(number == self.base + self.payloads.len() as u64 && payload.len() <= SOURCE_MAX_BYTES);
-        self.payloads.push(payload.to_vec());
-        self.payloads.len() >= self.packets_max
+        debug_assert!(number == self.base + self.packets as u64 && payload.len() <= SOURCE_MAX_BYTES);
+        self.payloads.resize_with(self.payloads.len().max(self.packets + 1), Vec::new);
+        payload.clone_into(&mut self.payloads[self.packets]);
+        self.packets += 1;
+        self.packets >= self.packets_max
     }
 
     /// Ends the group: the first number, how many, and their parity if somebody waits for them.
     pub fn close(&mut self, loss: &LossRate, is_awaited: bool) -> (u64, u64, Vec<Parity>) {
-        let payloads = std::mem::take(&mut self.payloads);
-        let count = if is_awaited { loss.parity_for(payloads.len()) } else { 0 };
-        let parity = self.encode(&payloads, count).unwrap_or_default();
-        (self.base, payloads.len() as u64, parity)
+        let count = if is_awaited { loss.parity_for(self.packets) } else { 0 };
+        let parity = self.encode(count).unwrap_or_default();
+        (self.base, std::mem::take(&mut self.packets) as u64, parity)
     }
 
-    fn encode(&mut self, payloads: &[Vec<u8>], count: usize) -> Option<Vec<Parity>> {
+    fn encode(&mut self, count: usize) -> Option<Vec<Parity>> {
+        let payloads = &self.payloads[..self.packets];
         let longest = payloads.iter().map(Vec::len).max()?;
         if count == 0 {
             return None;
@@ -179,8 +185,11 @@ impl ParityEncoder {
             }
             none => none.insert(ReedSolomonEncoder::new(payloads.len(), count, size).ok()?),
         };
+        let mut shard = Vec::with_capacity(size);
         for payload in payloads {
-            encoder.add_original_shard(shard(payload, size)).ok()?;
+            shard.clear();
+            put_shard(payload, size, &mut shard)?;
+            encoder.add_original_shard(&shard).ok()?;
         }
         let result = encoder.encode().ok()?;
         let parity = result.recovery_iter().zip(0..).map(|(bytes, index)| Parity {
@@ -194,12 +203,13 @@ impl ParityEncoder {
     }
 }
 
-fn shard(payload: &[u8], size: usize) -> Vec<u8> {
-    let mut shard = Vec::with_capacity(size);
-    shard.extend((payload.len() as u16).to_be_bytes());
-    shard.extend_from_slice(payload);
-    shard.resize(size, 0);
-    shard
+/// `None` if the payload is too long for it.
+fn put_shard(payload: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
+    let zeros = size.checked_sub(2 + payload.len())?;
+    out.extend((payload.len() as u16).to_be_bytes());
+    out.extend_from_slice(payload);
+    out.resize(out.len() + zeros, 0);
+    Some(())
 }
 
 fn payload_of(shard: &[u8]) -> Option<Vec<u8>> {
@@ -213,9 +223,30 @@ struct Group {
     shards: BTreeMap<u8, Vec<u8>>,
 }
 
+/// Payloads of the last packets, each in the memory of an earlier one.
+#[derive(Default)]
+struct Payloads(Vec<(Option<u64>, Vec<u8>)>);
+
+impl Payloads {
+    fn insert(&mut self, number: u64, payload: &[u8]) {
+        let at = (number % KEPT_PACKETS) as usize;
+        self.0.resize_with(self.0.len().max(at + 1), Default::default);
+        let (of, bytes) = &mut self.0[at];
+        if *of < Some(number) {
+            *of = Some(number);
+            payload.clone_into(bytes);
+        }
+    }
+
+    fn get(&self, number: u64) -> Option<&[u8]> {
+        let (of, bytes) = self.0.get((number % KEPT_PACKETS) as usize)?;
+        (*of == Some(number)).then_some(bytes)
+    }
+}
+
 /// The receiver's side: what may still be needed to rebuild a lost packet.
 pub(super) struct ParityDecoder {
-    payloads: BTreeMap<u64, Vec<u8>>,
+    payloads: Payloads,
     groups: BTreeMap<u64, Group>,
     newest: u64,
     newest_parity: u64,
@@ -224,22 +255,25 @@ pub(super) struct ParityDecoder {
 
 impl ParityDecoder {
     pub fn new() -> Self {
-        Self { payloads: BTreeMap::new(), groups: BTreeMap::new(), newest: 0, newest_parity: FIRST_KEPT, rebuilt: 0 }
+        Self {
+            payloads: Payloads::default(),
+            groups: BTreeMap::new(),
+            newest: 0,
+            newest_parity: FIRST_KEPT,
+            rebuilt: 0,
+        }
     }
 
     /// Keeps the payload of a packet that is no parity. Packets it completes a group with: their numbers and payloads.
     pub fn arrived(&mut self, number: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
         self.newest = self.newest.max(number);
         if self.newest > self.newest_parity + SILENT_AFTER {
-            self.payloads.clear();
+            self.payloads = Payloads::default();
             self.groups.clear();
             return vec![];
         }
-        if number + KEPT_PACKETS > self.newest && payload.len() <= SOURCE_MAX_BYTES {
-            self.payloads.insert(number, payload.to_vec());
-        }
-        while self.payloads.first_key_value().is_some_and(|(n, _)| n + KEPT_PACKETS <= self.newest) {
-            self.payloads.pop_first();
+        if payload.len() <= SOURCE_MAX_BYTES {
+            self.payloads.insert(number, payload);
         }
         match self.groups.range(..=number).next_back().map(|(base, group)| (*base, group.data)) {
             Some((base, data)) if number < base + u64::from(data) => self.rebuild(base),
@@ -269,7 +303,7 @@ impl ParityDecoder {
     fn rebuild(&mut self, base: u64) -> Vec<(u64, Vec<u8>)> {
         let Some(group) = self.groups.get(&base) else { return vec![] };
         let numbers = base..base + u64::from(group.data);
-        let missing = numbers.clone().filter(|n| !self.payloads.contains_key(n)).count();
+        let missing = numbers.clone().filter(|n| self.payloads.get(*n).is_none()).count();
         if missing > group.shards.len() {
             return vec![];
         }
@@ -278,20 +312,20 @@ impl ParityDecoder {
         let restored = restored.unwrap_or_default();
         self.rebuilt += restored.len() as u64;
         // What is left of the parity has nothing to do.
-        self.payloads.extend(restored.iter().cloned());
+        restored.iter().for_each(|(number, payload)| self.payloads.insert(*number, payload));
         restored
     }
 }
 
-fn restore(group: &Group, base: u64, payloads: &BTreeMap<u64, Vec<u8>>) -> Option<Vec<(u64, Vec<u8>)>> {
+fn restore(group: &Group, base: u64, payloads: &Payloads) -> Option<Vec<(u64, Vec<u8>)>> {
     let size = group.shards.values().next()?.len();
-    let numbers = base..base + u64::from(group.data);
-    let shards = numbers.map(|number| payloads.get(&number).map(|payload| shard(payload, size)));
-    let shards: Vec<Option<Vec<u8>>> = shards.collect();
-    if shards.iter().flatten().any(|shard| shard.len() != size) {
-        return None;
+    let (mut shards, mut lost) = (Vec::with_capacity(usize::from(group.data) * size), vec![]);
+    for at in 0..group.data {
+        let payload = payloads.get(base + u64::from(at));
+        lost.extend(payload.is_none().then_some(usize::from(at)));
+        put_shard(payload.unwrap_or_default(), size, &mut shards)?;
     }
-    let restored = repair::restore(&shards, &group.shards, group.count.into())?;
+    let restored = repair::restore(&shards, lost, &group.shards, group.count.into())?;
     Some(restored.into_iter().filter_map(|(at, bytes)| Some((base + at as u64, payload_of(&bytes)?))).collect())
 }
 

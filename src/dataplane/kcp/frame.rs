@@ -108,6 +108,12 @@ impl Frame<'_> {
     }
 }
 
+/// What stands before the data of a STREAM frame that fills a packet.
+pub(super) fn stream_overhead(stream: StreamId, offset: u64) -> usize {
+    let bytes = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
+    1 + bytes(stream) + bytes(offset) + 2
+}
+
 /// A STREAM frame whose data lies in two pieces.
 pub(super) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: Option<End>, data: [&[u8]; 2]) {
     let kind = match end {

@@ -4,7 +4,6 @@ use super::{
     PACKET_THRESHOLD, PACKET_THRESHOLD_MAX,
     congestion::{CongestionController, SentPacket},
     frame::StreamId,
-    mtu::MtuDiscovery,
     ranges::RangeSet,
     stream::StreamRange,
 };
@@ -58,10 +57,9 @@ pub(super) struct AckReport {
     pub acked: Vec<SentFrame>,
     pub lost: Vec<SentFrame>,
     pub acked_packets: u64,
-    pub lost_packets: u64,
-    /// Of them those larger than every path carries.
-    pub acked_large: u64,
-    pub lost_large: u64,
+    /// Bytes of the largest of them, and of each lost one.
+    pub acked_largest: u64,
+    pub lost_packets: SmallVec<[u64; 8]>,
     /// How many packets got lost in a row, of each such burst that is over.
     pub bursts: SmallVec<[u64; 4]>,
 }
@@ -121,12 +119,13 @@ impl SentPackets {
         self.packets.range(from.min(self.packets.len())..).flatten().filter(|packet| !packet.lost)
     }
 
-    /// Takes an acknowledgement of packets that were sent, and adds to the report.
+    /// Takes an acknowledgement of packets that were sent, so many of them `rebuilt` from parity, and adds to the report.
     pub fn on_ack(
         &mut self,
         now: Mono,
         ranges: &[(u64, u64)],
         delay: Duration,
+        rebuilt: u64,
         congestion: &mut CongestionController,
         report: &mut AckReport,
     ) {
@@ -152,7 +151,7 @@ impl SentPackets {
                         }
                     }
                     report.acked_packets += 1;
-                    report.acked_large += u64::from(MtuDiscovery::is_large(packet.sent.bytes));
+                    report.acked_largest = report.acked_largest.max(packet.sent.bytes);
                     report.acked.extend(packet.frames);
                     if number == highest && newly_largest {
                         let rtt = now - packet.sent.at;
@@ -164,7 +163,9 @@ impl SentPackets {
             self.acked.insert(low.max(self.base), high + 1);
         }
         if let Some(newest) = &newest {
-            congestion.on_acked(now, Mono::from_duration(now.since_start().saturating_sub(delay)), bytes, newest);
+            let arrived = Mono::from_duration(now.since_start().saturating_sub(delay));
+            let rebuilt = bytes * rebuilt.min(report.acked_packets) / report.acked_packets;
+            congestion.on_acked(now, arrived, bytes, rebuilt, newest);
         }
         self.find_lost(now, congestion, report);
     }
@@ -190,8 +191,7 @@ impl SentPackets {
                     }
                     self.burst = (number + 1, self.burst.1 + 1);
                     self.outstanding -= 1;
-                    report.lost_packets += 1;
-                    report.lost_large += u64::from(MtuDiscovery::is_large(packet.sent.bytes));
+                    report.lost_packets.push(packet.sent.bytes);
                     // A copy stays, so that a late acknowledgement still spares the repetition.
                     report.lost.extend(packet.frames.iter().copied());
                     congestion.on_lost(now, &packet.sent);
@@ -250,9 +250,9 @@ mod tests {
         }
         let soon = now + Duration::from_millis(10);
         let mut report = AckReport::default();
-        sent.on_ack(soon, &[(late + 1, last), (first, late - 1)], Duration::ZERO, congestion, &mut report);
-        let lost = report.lost_packets;
-        sent.on_ack(soon, &[(first, last)], Duration::ZERO, congestion, &mut report);
+        sent.on_ack(soon, &[(late + 1, last), (first, late - 1)], Duration::ZERO, 0, congestion, &mut report);
+        let lost = report.lost_packets.len() as u64;
+        sent.on_ack(soon, &[(first, last)], Duration::ZERO, 0, congestion, &mut report);
         lost
     }
 

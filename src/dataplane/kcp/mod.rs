@@ -8,7 +8,7 @@
 //! | `driver`, `io` | socket, clock and tasks; a stream as one task holds it |
 //! | `endpoint`, `connection` | all connections of one socket: handshakes (`noise`), key phases, paths, trust |
 //! | `session` | the packets of one connection: what goes into each, what an arrived one means |
-//! | `stream`, `frame` | bytes in order, both ways; the wire format |
+//! | `stream`, `header`, `frame` | bytes in order, both ways; the wire format |
 //! | `loss`, `congestion`, `mtu`, `fec`, `repair` | which packets got lost, how fast to send, how large packets are, repair by parity |
 //! | `known_paths` | what paths carried, over a restart |
 //! | `handover`, `endpoint::succession` | sessions that go on in a process which has retired, beside those of the next one |
@@ -39,6 +39,7 @@ mod endpoint;
 mod fec;
 mod frame;
 mod handover;
+mod header;
 mod io;
 mod known_paths;
 mod loss;
@@ -58,16 +59,16 @@ pub(super) use io::KcpStream;
 
 use std::time::Duration;
 
-/// The largest UDP payload (dataplane.md §2).
-const MTU_BYTES: usize = 1350;
+/// The largest UDP payload (dataplane.md §2): that of Ethernet with IPv4.
+const MTU_BYTES: usize = 1500 - 28;
+/// What most tunnels carry, and the largest that may be fragmented on its way.
+const COMMON_MTU_BYTES: usize = 1350;
 /// What every path carries: IPv6 knows no narrower one than 1280 bytes (RFC 8200 §5), of which 48 are headers.
 const BASE_MTU_BYTES: usize = 1280 - 48;
-/// Kind, receiver index, packet number; and the tag behind the ciphertext.
-const HEADER_BYTES: usize = 16;
+/// Behind the ciphertext.
 const TAG_BYTES: usize = 16;
-const SEAL_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 /// Frames of one packet, sealed.
-const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - SEAL_BYTES;
+const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - header::SHORT_BYTES - TAG_BYTES;
 /// Frames of a packet that parity may cover: a parity frame carries as much, its length and 12 bytes more.
 const SOURCE_MAX_BYTES: usize = PAYLOAD_MAX_BYTES - PARITY_OVERHEAD_BYTES;
 const PARITY_OVERHEAD_BYTES: usize = 14;
@@ -86,7 +87,7 @@ const WINDOW_ASSUMED_MAX_BYTES: u64 = 16 << 20;
 /// that many that are idle leave something to the next one.
 const WINDOW_EXTRA_MAX_BYTES: u64 = 256 << 20;
 const WINDOW_EXTRA_NEW_PART: u64 = 4;
-/// Pieces of one stream that wait for an earlier one.
+/// Pieces of one stream that wait, each behind a gap.
 const PIECES_MAX: usize = 65_536;
 /// Bytes of one stream that are taken without having been sent: of all streams of a session, and at least of each.
 const UNSENT_ALL_BYTES: usize = 32 << 20;
@@ -135,5 +136,5 @@ const EPHEMERALS_MAX: usize = 8192;
 
 /// A payload as the path sees it: sealed, in UDP and IPv4.
 const fn datagram_bytes(payload: usize) -> u64 {
-    (HEADER_BYTES + payload + TAG_BYTES + 28) as u64
+    (header::bytes(payload) + payload + TAG_BYTES + 28) as u64
 }

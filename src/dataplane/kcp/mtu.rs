@@ -1,34 +1,48 @@
-//! How large datagrams may be. Nobody tells of a path that swallows large ones, so they are small until a large probe was
+//! How large datagrams may be. Nobody tells of a path that swallows large ones, so they are small until a larger probe was
 //! acknowledged, and again once several large ones in a row got lost (after RFC 8899).
 
-use super::{BASE_MTU_BYTES, PARITY_OVERHEAD_BYTES, PAYLOAD_MAX_BYTES, SEAL_BYTES, datagram_bytes};
+use super::{
+    BASE_MTU_BYTES, COMMON_MTU_BYTES, PARITY_OVERHEAD_BYTES, PAYLOAD_MAX_BYTES, TAG_BYTES, datagram_bytes,
+    header::LONG_BYTES,
+};
 use crate::model::Mono;
 use std::time::Duration;
 
-const BASE_PAYLOAD_BYTES: usize = BASE_MTU_BYTES - SEAL_BYTES;
+/// Payloads that fill any path, most tunnels, Ethernet with IPv6 or PPPoE, and Ethernet.
+const PAYLOADS: [usize; 4] = [
+    BASE_MTU_BYTES - LONG_BYTES - TAG_BYTES,
+    COMMON_MTU_BYTES - LONG_BYTES - TAG_BYTES,
+    PAYLOAD_MAX_BYTES - 20,
+    PAYLOAD_MAX_BYTES,
+];
+const LARGEST: usize = PAYLOADS.len() - 1;
 /// Large datagrams lost one after the other that make the path a black hole for them.
 const LOST_IN_A_ROW_MAX: u64 = 8;
 /// Probe timeouts in a row that do the same: if nothing large arrives, nothing may arrive at all.
 const TIMEOUTS_MAX: u32 = 2;
-/// The large size is probed again after this, then after twice as long, up to the maximum.
+/// Larger sizes are probed again after this, then after twice as long, up to the maximum.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) struct MtuDiscovery {
-    /// When the large size is probed next; `None` while it is known to arrive.
-    pub probe_at: Option<Mono>,
-    lost_in_a_row: u64,
+    /// In `PAYLOADS`: the size that is known to arrive, and the one that is probed next.
+    known: usize,
+    probed: usize,
+    probe_at: Mono,
     wait: Duration,
+    /// Large datagrams lost since one arrived that was as large as the largest of them; and its bytes.
+    lost: u64,
+    lost_bytes: u64,
 }
 
 impl MtuDiscovery {
     pub fn new(now: Mono) -> Self {
-        Self { probe_at: Some(now), lost_in_a_row: 0, wait: PROBE_INTERVAL }
+        Self { known: 0, probed: LARGEST, probe_at: now, wait: PROBE_INTERVAL, lost: 0, lost_bytes: 0 }
     }
 
     /// Of the frames of one packet.
     pub fn payload_max(&self) -> usize {
-        if self.probe_at.is_none() { PAYLOAD_MAX_BYTES } else { BASE_PAYLOAD_BYTES }
+        PAYLOADS[self.known]
     }
 
     /// Of the frames of a packet that parity may cover.
@@ -36,36 +50,48 @@ impl MtuDiscovery {
         self.payload_max() - PARITY_OVERHEAD_BYTES
     }
 
-    /// Whether a datagram (as `datagram_bytes` counts) is larger than every path carries.
-    pub fn is_large(bytes: u64) -> bool {
-        bytes > datagram_bytes(BASE_PAYLOAD_BYTES)
+    /// Whether a datagram (as `datagram_bytes` counts) is of a size that arrives: only then its loss is one of the path.
+    pub fn fits(&self, bytes: u64) -> bool {
+        bytes <= datagram_bytes(self.payload_max())
     }
 
-    pub fn on_probe_sent(&mut self, now: Mono) {
-        self.probe_at = Some(now + self.wait);
-        self.wait = (self.wait * 2).min(PROBE_INTERVAL_MAX);
+    pub fn probe_at(&self) -> Option<Mono> {
+        (self.known < LARGEST).then_some(self.probe_at)
     }
 
-    /// Of large datagrams; the lost ones left before those that arrived.
-    pub fn on_large(&mut self, now: Mono, arrived: u64, lost: u64) {
-        self.lost_in_a_row += lost;
-        if arrived > 0 {
-            *self = Self { probe_at: None, lost_in_a_row: 0, wait: PROBE_INTERVAL };
-        } else if self.lost_in_a_row >= LOST_IN_A_ROW_MAX {
-            self.on_black_hole(now);
+    /// The payload of a probe that is due: one of each larger size, the largest first.
+    pub fn poll_probe(&mut self, now: Mono) -> Option<usize> {
+        self.probe_at().filter(|at| *at <= now)?;
+        let payload = PAYLOADS[self.probed];
+        self.probed -= 1;
+        if self.probed <= self.known {
+            (self.probed, self.probe_at) = (LARGEST, now + self.wait);
+            self.wait = (self.wait * 2).min(PROBE_INTERVAL_MAX);
+        }
+        Some(payload)
+    }
+
+    /// Sizes of lost datagrams, and of the largest that arrived behind them.
+    pub fn on_report(&mut self, now: Mono, lost: &[u64], arrived: u64) {
+        for bytes in lost {
+            if *bytes > datagram_bytes(PAYLOADS[0]) && self.fits(*bytes) {
+                (self.lost, self.lost_bytes) = (self.lost + 1, self.lost_bytes.max(*bytes));
+            }
+        }
+        let proven = PAYLOADS.iter().rposition(|payload| datagram_bytes(*payload) <= arrived);
+        self.known = self.known.max(proven.unwrap_or(0));
+        if arrived >= self.lost_bytes {
+            (self.lost, self.lost_bytes) = (0, 0);
+        } else if self.lost >= LOST_IN_A_ROW_MAX {
+            *self = Self::new(now);
         }
     }
 
     /// `timeouts`: in a row.
     pub fn on_timeout(&mut self, now: Mono, timeouts: u32) {
-        if timeouts >= TIMEOUTS_MAX {
-            self.on_black_hole(now);
+        if timeouts >= TIMEOUTS_MAX && self.known > 0 {
+            *self = Self::new(now + PROBE_INTERVAL);
         }
-    }
-
-    fn on_black_hole(&mut self, now: Mono) {
-        self.probe_at.get_or_insert(now + self.wait);
-        self.lost_in_a_row = 0;
     }
 }
 
@@ -73,38 +99,48 @@ impl MtuDiscovery {
 mod tests {
     use super::*;
 
+    fn probes(mtu: &mut MtuDiscovery, ms: u64) -> Vec<u64> {
+        std::iter::from_fn(|| mtu.poll_probe(Mono::from_ms(ms))).map(datagram_bytes).collect()
+    }
+
+    fn size(mtu: &MtuDiscovery) -> u64 {
+        datagram_bytes(mtu.payload_max())
+    }
+
     #[test]
     fn datagrams_are_large_only_on_a_path_that_carries_them() {
         let at = Mono::from_ms;
         let mut mtu = MtuDiscovery::new(at(0));
-        assert_eq!((mtu.payload_max(), mtu.probe_at), (BASE_PAYLOAD_BYTES, Some(at(0))));
-        mtu.on_probe_sent(at(0));
-        assert_eq!(mtu.probe_at, Some(at(1000)));
-        mtu.on_large(at(10), 0, 1);
-        mtu.on_probe_sent(at(1000));
-        assert_eq!(mtu.probe_at, Some(at(3000)));
-        mtu.on_large(at(1010), 1, 0);
-        assert_eq!((mtu.payload_max(), mtu.probe_at), (PAYLOAD_MAX_BYTES, None));
+        assert_eq!((size(&mtu), probes(&mut mtu, 0)), (1260, vec![1500, 1480, 1378]));
+        mtu.on_report(at(10), &[1500, 1480], 1378);
+        assert_eq!((size(&mtu), probes(&mut mtu, 999)), (1378, vec![]));
+        assert_eq!((probes(&mut mtu, 1000), mtu.probe_at()), (vec![1500, 1480], Some(at(3000))));
+        mtu.on_report(at(1010), &[], 1500);
+        assert_eq!((size(&mtu), mtu.probe_at()), (1500, None));
         // Some are lost on any path.
-        mtu.on_large(at(1020), 0, LOST_IN_A_ROW_MAX - 1);
-        mtu.on_large(at(1021), 1, 1);
-        mtu.on_large(at(1022), 0, LOST_IN_A_ROW_MAX - 1);
-        assert!(mtu.probe_at.is_none());
-        mtu.on_large(at(1023), 0, 1);
-        assert_eq!((mtu.source_max(), mtu.probe_at), (BASE_PAYLOAD_BYTES - PARITY_OVERHEAD_BYTES, Some(at(2023))));
-        assert!(
-            MtuDiscovery::is_large(datagram_bytes(PAYLOAD_MAX_BYTES))
-                && !MtuDiscovery::is_large(datagram_bytes(BASE_PAYLOAD_BYTES))
-        );
+        mtu.on_report(at(1020), &[1500; 7], 0);
+        mtu.on_report(at(1021), &[1500], 1500);
+        mtu.on_report(at(1022), &[1500; 7], 1486);
+        assert_eq!(size(&mtu), 1500);
+        mtu.on_report(at(1023), &[1500], 1486);
+        assert_eq!((size(&mtu), mtu.probe_at()), (1260, Some(at(1023))), "smaller ones that arrive say nothing");
+    }
+
+    #[test]
+    fn lost_probes_leave_the_size_that_is_known() {
+        let mut mtu = MtuDiscovery::new(Mono::from_ms(0));
+        mtu.on_report(Mono::from_ms(5), &[], 1378);
+        mtu.on_report(Mono::from_ms(6), &[1500; 20], 61);
+        assert_eq!(size(&mtu), 1378);
     }
 
     #[test]
     fn a_path_that_swallows_everything_is_taken_for_a_narrow_one() {
         let mut mtu = MtuDiscovery::new(Mono::from_ms(0));
-        mtu.on_large(Mono::from_ms(5), 1, 0);
+        mtu.on_report(Mono::from_ms(5), &[], 1500);
         mtu.on_timeout(Mono::from_ms(6), 1);
-        assert_eq!(mtu.probe_at, None);
+        assert_eq!(size(&mtu), 1500);
         mtu.on_timeout(Mono::from_ms(7), 2);
-        assert!(mtu.probe_at.is_some());
+        assert_eq!(size(&mtu), 1260);
     }
 }

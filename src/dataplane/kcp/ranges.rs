@@ -1,80 +1,74 @@
 //! Sets of numbers as ranges, end exclusive.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::collections::VecDeque;
 
+/// Ascending, and apart from each other. Nearly all changes are at either end.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct RangeSet(BTreeMap<u64, u64>);
+pub(super) struct RangeSet(VecDeque<(u64, u64)>);
 
 impl RangeSet {
-    pub fn insert(&mut self, mut start: u64, mut end: u64) {
+    /// The place of the first range that holds the number or lies behind it.
+    fn find(&self, n: u64) -> usize {
+        match self.0.back() {
+            Some(&(start, end)) if start <= n => self.0.len() - usize::from(n < end),
+            _ => self.0.partition_point(|(_, end)| *end <= n),
+        }
+    }
+
+    pub fn insert(&mut self, start: u64, end: u64) {
         if start >= end {
             return;
         }
-        let next = self.0.range((Bound::Excluded(start), Bound::Unbounded)).next().map(|(&s, _)| s);
-        if let Some((&s, e)) = self.0.range_mut(..=start).next_back()
-            && *e >= start
-        {
-            if next.is_none_or(|next| next > end) {
-                // Mostly the last range grows.
-                *e = end.max(*e);
-                return;
+        let first = self.find(start.saturating_sub(1));
+        match self.0.range(first..).take_while(|(other, _)| *other <= end).count() {
+            0 => self.0.insert(first, (start, end)),
+            touched => {
+                self.0[first] = (start.min(self.0[first].0), end.max(self.0[first + touched - 1].1));
+                if touched > 1 {
+                    self.0.drain(first + 1..first + touched);
+                }
             }
-            (start, end) = (s, end.max(*e));
         }
-        while let Some((&s, &e)) = self.0.range(start..=end).next() {
-            end = end.max(e);
-            self.0.remove(&s);
-        }
-        self.0.insert(start, end);
     }
 
     pub fn remove(&mut self, start: u64, end: u64) {
-        if start >= end {
-            return;
-        }
-        if let Some((&s, &e)) = self.0.range(..start).next_back()
-            && e > start
-        {
-            self.0.insert(s, start);
-            if e > end {
-                self.0.insert(end, e);
-            }
-        }
-        while let Some((&s, &e)) = self.0.range(start..end).next() {
-            self.0.remove(&s);
-            if e > end {
-                self.0.insert(end, e);
-            }
+        let first = self.find(start);
+        let touched = self.0.range(first..).take_while(|(other, _)| *other < end).count();
+        if touched > 0 && start < end {
+            let (lowest, highest) = (self.0[first].0, self.0[first + touched - 1].1);
+            self.0.drain(first..first + touched);
+            self.insert(lowest, start);
+            self.insert(end, highest);
         }
     }
 
     pub fn contains(&self, n: u64) -> bool {
-        self.0.range(..=n).next_back().is_some_and(|(_, &end)| end > n)
+        self.0.get(self.find(n)).is_some_and(|(start, _)| *start <= n)
     }
 
     /// The first part of a range that is not held.
     pub fn next_gap(&self, start: u64, end: u64) -> Option<(u64, u64)> {
-        let start = self.0.range(..=start).next_back().map_or(start, |(_, &held)| held.max(start));
-        let stop = self.0.range(start..).next().map_or(end, |(&next, _)| next.min(end));
-        (start < end).then_some((start, stop))
+        let mut behind = self.0.range(self.find(start)..).peekable();
+        let start = behind.next_if(|(held, _)| *held <= start).map_or(start, |(_, until)| *until);
+        (start < end).then(|| (start, behind.next().map_or(end, |(next, _)| end.min(*next))))
     }
 
     pub fn first(&self) -> Option<(u64, u64)> {
-        self.0.first_key_value().map(|(&s, &e)| (s, e))
+        self.0.front().copied()
     }
 
     /// Takes at most `max` numbers from the front.
     pub fn take_first(&mut self, max: u64) -> Option<(u64, u64)> {
-        let (start, end) = self.0.pop_first()?;
+        let (start, end) = self.0.pop_front()?;
         let cut = end.min(start.saturating_add(max));
         if cut < end {
-            self.0.insert(cut, end);
+            self.0.push_front((cut, end));
         }
         Some((start, cut))
     }
 
     pub fn pop_first(&mut self) -> Option<(u64, u64)> {
-        self.0.pop_first()
+        self.0.pop_front()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -87,7 +81,7 @@ impl RangeSet {
 
     /// Highest first.
     pub fn descending(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.0.iter().rev().map(|(&s, &e)| (s, e))
+        self.0.iter().rev().copied()
     }
 }
 

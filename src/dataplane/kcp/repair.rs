@@ -12,21 +12,20 @@ use std::collections::BTreeMap;
 /// Half of a chunk holds the lower bytes of 32 elements, the other one their upper bytes.
 type Chunk = [u8; 64];
 
-/// `shards`: all of one size, absent where lost. `parity`: by number, of `count`. The lost shards, each with its place.
+/// `shards`: one behind the other, zeros where `lost`. `parity`: by number, of `count`. The lost shards, each with its place.
 pub(super) fn restore(
-    shards: &[Option<Vec<u8>>],
+    shards: &[u8],
+    lost: Vec<usize>,
     parity: &BTreeMap<u8, Vec<u8>>,
     count: usize,
 ) -> Option<Vec<(usize, Vec<u8>)>> {
-    let lost: Vec<usize> = (0..shards.len()).filter(|at| shards[*at].is_none()).collect();
     let size = parity.values().next()?.len();
     if lost.len() > parity.len() {
         return None;
     }
     let used: Vec<(usize, &Vec<u8>)> =
         parity.iter().take(lost.len()).map(|(n, bytes)| (usize::from(*n), bytes)).collect();
-    let nothing = vec![0; size];
-    let of_known = encode(shards.iter().map(|shard| shard.as_ref().unwrap_or(&nothing)), count, size)?;
+    let of_known = encode(shards, count, size)?;
     let mut right: Vec<Vec<Chunk>> = used
         .iter()
         .map(|(n, bytes)| {
@@ -35,14 +34,14 @@ pub(super) fn restore(
             Some(chunks)
         })
         .collect::<Option<_>>()?;
-    let mut left = coefficients(shards.len(), &lost, &used, count)?;
+    let mut left = coefficients(shards.len() / size, &lost, &used, count)?;
     solve(&mut left, &mut right)?;
     Some(lost.into_iter().zip(right.iter().map(|chunks| to_bytes(chunks, size))).collect())
 }
 
-fn encode<'a>(shards: impl ExactSizeIterator<Item = &'a Vec<u8>>, count: usize, size: usize) -> Option<Vec<Vec<u8>>> {
-    let mut encoder = ReedSolomonEncoder::new(shards.len(), count, size).ok()?;
-    for shard in shards {
+fn encode(shards: &[u8], count: usize, size: usize) -> Option<Vec<Vec<u8>>> {
+    let mut encoder = ReedSolomonEncoder::new(shards.len() / size, count, size).ok()?;
+    for shard in shards.chunks(size) {
         encoder.add_original_shard(shard).ok()?;
     }
     Some(encoder.encode().ok()?.recovery_iter().map(<[u8]>::to_vec).collect())
@@ -55,17 +54,18 @@ fn coefficients(
     used: &[(usize, &Vec<u8>)],
     count: usize,
 ) -> Option<Vec<Vec<GfElement>>> {
-    let one = tables::get_exp_log().exp[0].to_le_bytes().to_vec();
-    let nothing = vec![0; one.len()];
-    let mut rows = vec![vec![]; used.len()];
-    for at in lost {
-        let unit: Vec<&Vec<u8>> = (0..shards).map(|other| if other == *at { &one } else { &nothing }).collect();
-        let parity = encode(unit.into_iter(), count, one.len())?;
-        for (row, (n, _)) in rows.iter_mut().zip(used) {
-            row.push(GfElement::from_le_bytes(*parity.get(*n)?.first_chunk()?));
-        }
+    // Elements of a shard have nothing to do with each other: the n-th ones tell of the n-th lost shard.
+    let size = lost.len().div_ceil(32) * 64;
+    let places = |n: usize| [0, 32].map(|half| n / 32 * 64 + half + n % 32);
+    let mut units = vec![0; shards * size];
+    for (n, at) in lost.iter().enumerate() {
+        let [lower, upper] = places(n).map(|place| at * size + place);
+        [units[lower], units[upper]] = tables::get_exp_log().exp[0].to_le_bytes();
     }
-    Some(rows)
+    let parity = encode(&units, count, size)?;
+    let row =
+        |shard: &Vec<u8>| (0..lost.len()).map(|n| GfElement::from_le_bytes(places(n).map(|at| shard[at]))).collect();
+    used.iter().map(|(n, _)| parity.get(*n).map(row)).collect()
 }
 
 /// Gauss and Jordan: `right` becomes the solution.

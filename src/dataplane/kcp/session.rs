@@ -478,6 +478,10 @@ impl Session {
             self.received.pop_first();
         }
         let in_order = self.largest_received.is_none_or(|(newest, _)| number == newest + 1);
+        if let Some(gap @ 1..) = self.largest_received.and_then(|(newest, _)| number.checked_sub(newest + 1)) {
+            // Who only downloads sends too little to learn it, and the way there is mostly like the way back.
+            self.loss.record_burst(gap);
+        }
         if self.largest_received.is_none_or(|(newest, _)| number > newest) {
             self.largest_received = Some((number, now));
         }
@@ -550,21 +554,22 @@ impl Session {
         let delay = Duration::from_micros(ack.delay_us).min(ACK_DELAY * 2);
         let mut report = std::mem::take(&mut self.report);
         report.clear();
-        self.sent_packets.on_ack(now, &ack.ranges, delay, &mut self.congestion, &mut report);
+        let recovered = ack.recovered.saturating_sub(self.recovered_reported);
+        self.recovered_reported += recovered;
+        self.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut self.congestion, &mut report);
         // What else the peer sends does not say that it hears anything.
         if report.acked_packets > 0 {
             (self.timeouts, self.unanswered_since) = (0, None);
         }
         self.on_report(now, &report);
         self.report = report;
-        let recovered = ack.recovered.saturating_sub(self.recovered_reported);
-        self.recovered_reported += recovered;
         self.loss.record_recovered(recovered);
     }
 
     fn on_report(&mut self, now: Mono, report: &AckReport) {
-        self.mtu.on_large(now, report.acked_large, report.lost_large);
-        self.loss.record(report.acked_packets, report.lost_packets);
+        let lost = report.lost_packets.iter().filter(|bytes| self.mtu.fits(**bytes)).count();
+        self.loss.record(report.acked_packets, lost as u64);
+        self.mtu.on_report(now, &report.lost_packets, report.acked_largest);
         report.bursts.iter().for_each(|packets| self.loss.record_burst(*packets));
         self.congestion.loss = self.loss.rate();
         for frame in &report.acked {
@@ -655,7 +660,7 @@ impl Session {
         // Without room the acknowledgement that makes some wakes us.
         let with_room =
             |at: Option<Mono>| at.filter(|_| self.congestion.has_room()).map(|at| at.max(self.congestion.next_send()));
-        let mtu_probe = with_room(self.mtu.probe_at);
+        let mtu_probe = with_room(self.mtu.probe_at());
         let copy = with_room(self.copies.front().map(|copies| copies.next));
         let lost = self.sent_packets.loss_due(&self.congestion);
         let all = [paced, mtu_probe, copy, self.ack_due, self.encoder.deadline(), lost, self.probe_timeout_due()];

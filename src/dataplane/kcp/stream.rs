@@ -2,14 +2,11 @@
 
 use super::{
     PIECES_MAX, WINDOW_INITIAL_BYTES, WINDOW_MAX_BYTES, WINDOW_SPAN_MIN,
-    frame::{End, NUMBER_MAX, STREAM_OVERHEAD_BYTES, StreamId, put_stream},
+    frame::{End, NUMBER_MAX, StreamId, put_stream, stream_overhead},
     ranges::RangeSet,
 };
 use crate::model::Mono;
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
 /// Memory that streams have left to the next ones of their session: an idle stream holds none.
 #[derive(Default)]
@@ -156,7 +153,7 @@ impl Sending {
         room: usize,
         out: &mut Vec<u8>,
     ) -> Option<StreamRange> {
-        let room = room.checked_sub(STREAM_OVERHEAD_BYTES)? as u64;
+        let room = room.checked_sub(stream_overhead(stream, self.next))? as u64;
         let repeated = if self.holds(held_from) { None } else { self.lost.take_first(room) };
         let (start, stop) = match repeated {
             Some(range) => range,
@@ -184,10 +181,11 @@ impl Sending {
     }
 
     pub fn on_lost(&mut self, range: StreamRange) {
-        let (start, stop) = (range.offset.max(self.base), range.offset + u64::from(range.length));
-        self.lost.insert(start, stop.max(start));
-        let acked: Vec<_> = self.acked.descending().filter(|(s, e)| *s < stop && *e > start).collect();
-        acked.into_iter().for_each(|(s, e)| self.lost.remove(s, e));
+        let (mut from, end) = (range.offset.max(self.base), range.offset + u64::from(range.length));
+        while let Some((start, stop)) = self.acked.next_gap(from, end) {
+            self.lost.insert(start, stop);
+            from = stop;
+        }
         if range.end && self.end_is(EndState::Sent) {
             self.end = self.end.map(|(end, _)| (end, EndState::Due));
         }
@@ -216,9 +214,11 @@ impl Sending {
 }
 
 pub(super) struct Receiving {
-    ready: VecDeque<u8>,
-    pieces: BTreeMap<u64, Vec<u8>>,
-    /// First byte not yet in `ready`, first byte not yet read.
+    /// From the first unread byte to the last that has arrived, with room for those that have not.
+    buffer: VecDeque<u8>,
+    /// What has arrived behind a gap.
+    pieces: RangeSet,
+    /// First byte that has not arrived, first byte not yet read.
     next: u64,
     read: u64,
     end: Option<(u64, End)>,
@@ -231,8 +231,8 @@ pub(super) struct Receiving {
 impl Receiving {
     fn new(now: Mono) -> Self {
         Self {
-            ready: VecDeque::new(),
-            pieces: BTreeMap::new(),
+            buffer: VecDeque::new(),
+            pieces: RangeSet::default(),
             next: 0,
             read: 0,
             end: None,
@@ -248,9 +248,7 @@ impl Receiving {
         let ends_once = match (self.end, end) {
             (Some((at, known)), Some(said)) => at == stop && known == said,
             (Some((at, _)), None) => stop <= at,
-            (None, Some(_)) => {
-                stop >= self.next && self.pieces.last_key_value().is_none_or(|(s, p)| s + p.len() as u64 <= stop)
-            }
+            (None, Some(_)) => stop >= self.read + self.buffer.len() as u64,
             (None, None) => true,
         };
         ends_once && stop <= self.max_data && self.max_data <= NUMBER_MAX
@@ -268,40 +266,28 @@ impl Receiving {
         if let Some(end) = end {
             self.end = Some((stop, end));
         }
-        if offset > self.next {
-            self.keep(offset, data);
-        } else if stop > self.next {
-            spare.fill(&mut self.ready);
-            self.ready.extend(&data[(self.next - offset) as usize..]);
-            self.next = stop;
-            self.join();
+        let mut from = offset.max(self.next);
+        while let Some((start, until)) = self.pieces.next_gap(from, stop) {
+            spare.fill(&mut self.buffer);
+            self.put(start, &data[(start - offset) as usize..(until - offset) as usize]);
+            from = until;
+        }
+        self.pieces.insert(offset.max(self.next), stop);
+        if let Some((_, until)) = self.pieces.first().filter(|(start, _)| *start == self.next) {
+            self.pieces.pop_first();
+            self.next = until;
         }
         before != (self.next, self.is_at_end())
     }
 
-    /// Keeps what is new of a part that lies ahead.
-    fn keep(&mut self, mut offset: u64, mut data: &[u8]) {
-        while !data.is_empty() {
-            let before = self.pieces.range(..=offset).next_back();
-            let known = before.map_or(0, |(start, piece)| (start + piece.len() as u64).saturating_sub(offset));
-            let next = self.pieces.range(offset + known..).next().map_or(u64::MAX, |(start, _)| *start);
-            let new_until = (next - offset).min(data.len() as u64);
-            if known < new_until {
-                self.pieces.insert(offset + known, data[known as usize..new_until as usize].to_vec());
-            }
-            data = &data[new_until as usize..];
-            offset += new_until;
-        }
-    }
-
-    fn join(&mut self) {
-        while let Some(entry) = self.pieces.first_entry()
-            && *entry.key() <= self.next
-        {
-            let (start, piece) = entry.remove_entry();
-            let known = ((self.next - start) as usize).min(piece.len());
-            self.ready.extend(&piece[known..]);
-            self.next += (piece.len() - known) as u64;
+    /// Bytes that lie in one gap, or behind all others.
+    fn put(&mut self, offset: u64, data: &[u8]) {
+        let at = (offset - self.read) as usize;
+        if at >= self.buffer.len() {
+            self.buffer.resize(at, 0);
+            self.buffer.extend(data);
+        } else {
+            self.buffer.range_mut(at..).zip(data).for_each(|(place, byte)| *place = *byte);
         }
     }
 
@@ -311,14 +297,14 @@ impl Receiving {
 
     /// Appends at most `max` bytes to `out`.
     pub fn read(&mut self, max: usize, out: &mut Vec<u8>, spare: &mut Spare) -> usize {
-        let n = self.ready.len().min(max);
-        let (front, back) = self.ready.as_slices();
+        let n = ((self.next - self.read) as usize).min(max);
+        let (front, back) = self.buffer.as_slices();
         let from_front = n.min(front.len());
         out.extend_from_slice(&front[..from_front]);
         out.extend_from_slice(&back[..n - from_front]);
-        self.ready.drain(..n);
-        if self.ready.is_empty() {
-            spare.take(&mut self.ready);
+        self.buffer.drain(..n);
+        if self.buffer.is_empty() {
+            spare.take(&mut self.buffer);
         }
         self.read += n as u64;
         n
@@ -344,7 +330,7 @@ impl Receiving {
 
     /// Whether the peer is to hear of more room.
     pub fn wants_raise(&self) -> bool {
-        self.end.is_none() && self.read + self.window >= self.max_data + self.window / 2
+        self.end.is_none() && self.read + self.window >= self.max_data + self.window / 8
     }
 
     pub fn raise(&mut self) {

@@ -87,10 +87,15 @@ impl Company {
         true
     }
 
+    /// Whether the queue has emptied of late.
+    pub fn is_alone(&self, round: u64) -> bool {
+        round - self.emptied < LOOK_AFTER_ROUNDS
+    }
+
     /// `beside`: others are known to be there.
     pub fn is_worth_a_look(&self, round: u64, beside: bool) -> bool {
         let pause = if beside { LOOK_EVERY_ROUNDS } else { LOOK_AFTER_ROUNDS };
-        round - self.emptied >= LOOK_AFTER_ROUNDS && round - self.looked >= pause
+        !self.is_alone(round) && round - self.looked >= pause
     }
 
     /// `rate`: the highest that the path has carried.

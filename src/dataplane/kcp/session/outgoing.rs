@@ -3,7 +3,7 @@
 use super::{GOODBYES, Lifetime, Session, Stream};
 use crate::{
     dataplane::kcp::{
-        ACK_RANGES_SENT, PAYLOAD_MAX_BYTES, datagram_bytes,
+        ACK_RANGES_SENT, GROUP_DELAY, MTU_BYTES, datagram_bytes,
         fec::Parity,
         frame::{Ack, Frame, STREAM_OVERHEAD_BYTES},
         loss::{SentFrame, SentFrames},
@@ -15,19 +15,23 @@ use std::time::Duration;
 
 /// How long somebody is taken to wait for the beginning of a transfer.
 const FIRST_TIME: Duration = Duration::from_millis(1500);
+/// Where groups are smaller, their parity takes longer than what it spares.
+const GROUP_MIN_BYTES: u64 = 4 * MTU_BYTES as u64;
 /// With more than this on its way, a stream is in the middle of a long transfer.
 const LONG_BYTES: u64 = 64 << 10;
 /// Over such a path what gets lost is not to get lost again: all behind it waits for as long.
 pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// For this part of it what got lost there waits for more of its kind: together they need less parity.
-pub(super) const REPEATS_PART: u32 = 16;
+pub(super) const REPEATS_PART: u32 = 8;
 
 /// Where losses come in bursts, the parity of a few packets leaves again so many times, each time after such a pause, while
 /// all of this takes no more than a part of the path.
-const COPIES: u32 = 5;
-const COPY_PAUSE: Duration = Duration::from_millis(3);
+const COPIES: u32 = 8;
+const COPY_PAUSE: Duration = Duration::from_millis(2);
 const COPIED_PACKETS_MAX: u64 = 4;
 const COPIES_PART: u64 = 8;
+/// In place of that part, while the path has never been full.
+const COPIES_FIRST_BYTES: u64 = 8 << 10;
 
 /// Parity that leaves again.
 pub(super) struct Copies {
@@ -83,8 +87,13 @@ impl Session {
         if may_send && let Some(parity) = self.poll_copy(now) {
             return Some(self.send_parity(now, &parity, out));
         }
-        if may_send && !self.ping_due && self.mtu.probe_at.is_some_and(|at| at <= now) {
-            return Some(self.send_mtu_probe(now, out));
+        // What asks for an answer after a silence has to be of a size that arrives.
+        let asks = self.probes > 0 && self.has_work();
+        if may_send
+            && !asks
+            && let Some(payload) = self.mtu.poll_probe(now)
+        {
+            return Some(self.send_mtu_probe(now, payload, out));
         }
         let work = may_send && self.has_work();
         if !work && self.ack_due.is_none_or(|due| due > now) {
@@ -148,7 +157,9 @@ impl Session {
             self.close_group(now);
         }
         let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
-        let first_bytes = self.congestion.carried_within(FIRST_TIME) / sending;
+        let is_slow =
+            self.congestion.carried().is_some() && self.congestion.carried_within(GROUP_DELAY) < GROUP_MIN_BYTES;
+        let first_bytes = if is_slow { 0 } else { self.congestion.carried_within(FIRST_TIME) / sending };
         let held_from = if now < self.repeats_at { first_bytes } else { u64::MAX };
         // The middle of a long transfer alone goes without parity, and needs no room for its head.
         let is_middle = |stream: &Stream| {
@@ -258,7 +269,10 @@ impl Session {
         let bytes = |parity: &Parity| parity.shard.len() as u64 * u64::from(COPIES);
         let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
         let waiting = self.copies.iter().map(|copies| bytes(&copies.parity)).sum::<u64>();
-        let most = self.congestion.carried_within(COPY_PAUSE * COPIES) / COPIES_PART;
+        let most = match self.congestion.carried() {
+            Some(_) => self.congestion.carried_within(COPY_PAUSE * COPIES) / COPIES_PART,
+            None => COPIES_FIRST_BYTES,
+        };
         if self.loss.comes_in_bursts() && waiting + bytes(first) <= most {
             self.copies.push_back(Copies { next: now + COPY_PAUSE, left: COPIES, parity: first.clone() });
         }
@@ -297,16 +311,17 @@ impl Session {
         number
     }
 
-    /// Asks whether the path carries the largest datagrams: nothing but PING frames, as many as fit.
-    fn send_mtu_probe(&mut self, now: Mono, out: &mut Vec<u8>) -> u64 {
+    /// Asks whether the path carries larger datagrams: nothing but PING frames.
+    fn send_mtu_probe(&mut self, now: Mono, payload: usize, out: &mut Vec<u8>) -> u64 {
         // A group has to stay in one piece.
         if self.encoder.is_open() {
             self.close_group(now);
         }
-        while out.len() < PAYLOAD_MAX_BYTES {
+        while out.len() < payload {
             Frame::Ping.encode(out);
         }
-        self.mtu.on_probe_sent(now);
+        // Its loss is to show by an answer, not by silence.
+        self.ping_due = true;
         self.send(now, Some(SentFrames::new()), Urgency::Low, out)
     }
 }

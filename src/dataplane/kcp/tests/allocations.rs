@@ -1,7 +1,13 @@
 //! What a packet costs in memory once a transfer runs: nothing.
 
 use super::*;
-use crate::dataplane::allocations::count;
+use crate::dataplane::{
+    allocations::count,
+    kcp::{
+        fec::{LossRate, ParityDecoder, ParityEncoder},
+        stream::{Spare, Stream},
+    },
+};
 
 const PIECE_BYTES: usize = 32 << 10;
 
@@ -56,4 +62,27 @@ fn the_packets_of_a_running_transfer_ask_for_no_memory() {
     let allocations = count(|| (0..500).for_each(|_| transfer.step()));
     assert!(transfer.carried - before > 500 * PIECE_BYTES, "it runs both ways");
     assert_eq!(allocations, 0);
+}
+
+// A group's parity and its repair do, and an acknowledgement with many gaps.
+#[test]
+fn packets_under_parity_and_behind_a_lost_one_ask_for_none_either() {
+    let (now, payload, mut got) = (Mono::default(), [7; 1000], vec![]);
+    let (mut encoder, mut decoder) = (ParityEncoder::new(), ParityDecoder::new());
+    let (mut receiving, mut spare) = (Stream::new(now).receiving, Spare::default());
+    let mut group = |first: u64| {
+        let allocations = count(|| {
+            (first..first + 20).for_each(|number| _ = encoder.add(now, number, &payload));
+            for number in (first + 1..first + 20).chain([first]) {
+                decoder.arrived(number, &payload);
+                receiving.take(number * 1000, &payload, None, &mut spare);
+            }
+            got.clear();
+            assert_eq!(receiving.read(usize::MAX, &mut got, &mut spare), 20_000);
+        });
+        encoder.close(&LossRate::new(), true);
+        allocations
+    };
+    let allocations: Vec<_> = (0..1000).step_by(20).map(&mut group).collect();
+    assert_eq!(allocations[30..], [0; 20]);
 }

@@ -131,8 +131,8 @@ fn a_lossy_link_is_filled() {
     let mbps = bytes as f64 * 8.0 / 1e6 / (world.now - start).as_secs_f64();
     let cost = (world.wire_bytes - before) as f64 / bytes as f64;
     eprintln!("lossy: {mbps:.1} Mbit/s, {cost:.2} wire bytes a byte");
-    assert!(mbps > 40.0, "{mbps:.1} Mbit/s");
-    assert!(cost < 1.45, "{cost:.2} wire bytes a byte");
+    assert!(mbps > 65.0, "{mbps:.1} Mbit/s");
+    assert!(cost < 1.15, "{cost:.2} wire bytes a byte");
 }
 
 // What the first packets tell of the link keeps the search for its rate from overfilling the queue.
@@ -155,7 +155,8 @@ fn losses_that_come_in_bursts_rarely_hold_up_a_short_exchange() {
     let (mut late, all) = (0, 1500);
     for seed in 1..4 {
         let (mut world, handle) = World::connected(link.clone(), seed);
-        world.open(handle, pattern(10_000_000, 1), pattern(10_000_000, 1));
+        // The source has sent next to nothing, and has to know of the bursts all the same.
+        world.open(handle, vec![], pattern(10_000_000, 1));
         world.run_until(LIMIT, World::all_done_mut);
         let mut open = VecDeque::new();
         for n in 0..all / 3 {
@@ -219,8 +220,7 @@ fn the_middle_of_a_long_transfer_fills_its_datagrams() {
     world.recorded = Some(vec![]);
     world.run_for(Duration::from_millis(200));
     let sent: Vec<usize> = world.recorded.unwrap().iter().filter(|d| d.to == 1).map(|d| d.bytes.len()).collect();
-    let covered_by_parity = super::super::SOURCE_MAX_BYTES + super::super::SEAL_BYTES;
-    let full = sent.iter().filter(|bytes| **bytes > covered_by_parity).count();
+    let full = sent.iter().filter(|bytes| **bytes == 1472).count();
     assert!(sent.len() > 500 && full > sent.len() * 9 / 10, "{full} of {}", sent.len());
 }
 
@@ -247,7 +247,7 @@ fn a_path_that_becomes_longer_is_filled_again() {
     world.run_until(LIMIT, World::all_done_mut);
     let mbps = left as f64 * 8.0 / 1e6 / (world.now - start).as_secs_f64();
     eprintln!("longer: {mbps:.1} of 50 Mbit/s");
-    assert!(mbps > 20.0, "{mbps:.1} Mbit/s");
+    assert!(mbps > 35.0, "{mbps:.1} Mbit/s");
 }
 
 // From the start, and from some moment on.

@@ -5,6 +5,7 @@ mod beside;
 mod carrying;
 mod changing;
 mod costs;
+mod filling;
 mod limited;
 mod security;
 mod succession;
@@ -33,6 +34,8 @@ pub(super) struct Link {
     pub rate_mbps: Option<f64>,
     /// Round trips of the link that may wait for it.
     pub queue: u32,
+    /// In their place, so many full packets.
+    pub queue_packets: Option<u32>,
     pub cut: bool,
     /// Larger datagrams get lost, and nobody tells.
     pub mtu_bytes: usize,
@@ -49,6 +52,7 @@ impl Link {
             duplicates: 0.0,
             rate_mbps: None,
             queue: 1,
+            queue_packets: None,
             cut: false,
             mtu_bytes: usize::MAX,
         }
@@ -57,7 +61,10 @@ impl Link {
         Self { loss, ..Self::new(delay_ms) }
     }
     fn longest_wait(&self) -> Duration {
-        self.delay * 2 * self.queue + Duration::from_millis(10)
+        match self.queue_packets.zip(self.rate_mbps) {
+            Some((packets, mbps)) => Duration::from_secs_f64(1500.0 * 8e-6 / mbps) * packets,
+            None => self.delay * 2 * self.queue + Duration::from_millis(10),
+        }
     }
 }
 

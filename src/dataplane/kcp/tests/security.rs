@@ -92,7 +92,7 @@ fn no_recorded_datagram_is_taken_twice() {
     let mut handle = handle;
     for round in 0..5 {
         for _ in 0..10 {
-            world.open(handle, pattern(1_100_000, next), pattern(1_300_000, next + 7));
+            world.open(handle, pattern(1_350_000, next), pattern(1_300_000, next + 7));
             next += 1;
         }
         world.run_until(Duration::from_secs(200), World::all_done_mut);

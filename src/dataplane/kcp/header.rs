@@ -1,0 +1,89 @@
+//! What stands before the sealed payload of a packet.
+//!
+//! `long: 4,0,0,0 index:u32 number:u64`, `short: 1:1 number:23 0:8 index:u32`. The short one is for payloads that do not fit a
+//! datagram of [`COMMON_MTU_BYTES`]. Earlier releases drop it, so probes never find such sizes with them.
+
+use super::{COMMON_MTU_BYTES, TAG_BYTES, frame::NUMBER_MAX, noise::DATA};
+
+pub(super) const LONG_BYTES: usize = 16;
+pub(super) const SHORT_BYTES: usize = 8;
+const SHORT: u8 = 0x80;
+/// Numbers that a short header tells apart: far more than a window has packets.
+const SHORT_NUMBERS: u64 = 1 << 23;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Header {
+    /// Names keys at the receiver.
+    pub index: u32,
+    number: u64,
+    is_short: bool,
+}
+
+/// Of the header of such a payload.
+pub(super) const fn bytes(payload: usize) -> usize {
+    if LONG_BYTES + payload + TAG_BYTES > COMMON_MTU_BYTES { SHORT_BYTES } else { LONG_BYTES }
+}
+
+pub(super) fn write(index: u32, number: u64, payload: usize, out: &mut Vec<u8>) {
+    if bytes(payload) == SHORT_BYTES {
+        let [.., high, middle, low] = number.to_be_bytes();
+        out.extend([SHORT | high, middle, low, 0]);
+        out.extend(index.to_be_bytes());
+    } else {
+        out.extend([DATA, 0, 0, 0]);
+        out.extend(index.to_be_bytes());
+        out.extend(number.to_be_bytes());
+    }
+}
+
+/// The header of a packet, and what is sealed behind it.
+pub(super) fn read(datagram: &[u8]) -> Option<(Header, &[u8])> {
+    let (kind, rest) = datagram.split_first_chunk::<4>()?;
+    let (index, rest) = rest.split_first_chunk()?;
+    let (number, sealed) = match *kind {
+        [DATA, 0, 0, 0] => rest.split_first_chunk().map(|(number, sealed)| (u64::from_be_bytes(*number), sealed))?,
+        [high @ SHORT..=u8::MAX, middle, low, 0] => (u32::from_be_bytes([0, high & !SHORT, middle, low]).into(), rest),
+        _ => return None,
+    };
+    let header = Header { index: u32::from_be_bytes(*index), number, is_short: kind[0] != DATA };
+    (sealed.len() >= TAG_BYTES && number <= NUMBER_MAX).then_some((header, sealed))
+}
+
+impl Header {
+    /// Of a short header the nearest to the largest that has arrived (RFC 9000 §17.1). It is the nonce: a wrong one opens nothing.
+    pub fn number(&self, largest: Option<u64>) -> u64 {
+        if !self.is_short {
+            return self.number;
+        }
+        let lowest = largest.unwrap_or(0).saturating_sub(SHORT_NUMBERS / 2);
+        (lowest + self.number.wrapping_sub(lowest) % SHORT_NUMBERS).min(NUMBER_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(number: u64, payload: usize) -> Vec<u8> {
+        let mut out = vec![];
+        write(0x0a0b_0c0d, number, payload, &mut out);
+        out
+    }
+
+    #[test]
+    fn what_fits_1350_bytes_has_the_header_that_every_release_reads() {
+        assert_eq!(written(0x0102_0304, 1318), [4, 0, 0, 0, 10, 11, 12, 13, 0, 0, 0, 0, 1, 2, 3, 4]);
+        assert_eq!(written(0x0102_0304, 1319), [0x82, 3, 4, 0, 10, 11, 12, 13]);
+    }
+
+    #[test]
+    fn a_short_number_is_found_again_on_either_side_of_the_largest() {
+        for largest in [0u64, 5, (1 << 23) - 1, 1 << 23, (1 << 24) + 3, 1 << 40] {
+            for distance in [-4_000_000, -8192, -1, 0, 1, 8192, 4_000_000] {
+                let Some(number) = largest.checked_add_signed(distance) else { continue };
+                let datagram = [written(number, 1448), vec![0; TAG_BYTES]].concat();
+                assert_eq!(read(&datagram).unwrap().0.number(Some(largest)), number);
+            }
+        }
+    }
+}
