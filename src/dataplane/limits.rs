@@ -29,7 +29,9 @@ pub(super) const WARM_MIN: usize = 2;
 /// 40 a second are to find one.
 pub(super) const WARM_FOR: Duration = Duration::from_micros(12_500);
 pub(super) const WARM_FOR_MAX: usize = 16;
-pub(super) const WARM_MAX: usize = 64;
+/// And so many for each flow that came within the time of a dial: who comes in a rush cannot wait for that.
+pub(super) const WARM_FOR_ARRIVAL: usize = 6;
+pub(super) const WARM_MAX: usize = 96;
 /// The same with those that flows gave back. Their number and that of flows whose header is a packet behind stay below
 /// [`MAX_IDLE_PER_PEER`].
 pub(super) const READY_MAX: usize = 192;

@@ -7,8 +7,8 @@ use super::{
     counters::Refusal,
     limits::{
         BACKOFF_MAX, BACKOFF_MIN, DIAL_EVERY, DIALS_MIN, HEAD_START, MAX_DIAL_ADDRESSES, MAX_DIALS_PER_TARGET,
-        READY_MAX, REPLACED_LOOK, REPLACED_WITHIN, TURN_WITHIN, Timing, UNANSWERED_TIMEOUT, WARM_FOR, WARM_FOR_MAX,
-        WARM_MAX, WARM_MIN, WARM_PROVEN,
+        READY_MAX, REPLACED_LOOK, REPLACED_WITHIN, TURN_WITHIN, Timing, UNANSWERED_TIMEOUT, WARM_FOR, WARM_FOR_ARRIVAL,
+        WARM_FOR_MAX, WARM_MAX, WARM_MIN, WARM_PROVEN,
     },
     repeats::Repeats,
     tls_stream::TlsStream,
@@ -95,10 +95,26 @@ struct Ready {
     /// The oldest first.
     streams: VecDeque<Idle>,
     wanted: usize,
+    /// Flows that came since then.
+    arrivals: (usize, Instant),
     /// Of the connection that was dialled last.
     round_trip: Option<Duration>,
     /// Nothing is kept any more.
     ended: bool,
+}
+
+impl Ready {
+    fn new(now: Instant) -> Self {
+        Self { streams: VecDeque::new(), wanted: WARM_MIN, arrivals: (0, now), round_trip: None, ended: false }
+    }
+
+    /// The pool grows before it is empty.
+    fn on_arrival(&mut self, now: Instant) {
+        let round_trip = self.round_trip.unwrap_or_default();
+        let (flows, since) = self.arrivals;
+        self.arrivals = if now - since < 2 * round_trip { (flows + 1, since) } else { (0, now) };
+        self.wanted = self.wanted.max(warm_over(round_trip)).max(self.arrivals.0 * WARM_FOR_ARRIVAL).min(WARM_MAX);
+    }
 }
 
 struct Idle {
@@ -204,7 +220,7 @@ impl Target {
             connector: TlsConnector::from(Arc::new(core.identity.client(path.public_key)?)),
             mark: core.own_mark,
             timing: core.timing.clone(),
-            ready: Mutex::new(Ready { streams: VecDeque::new(), wanted: WARM_MIN, round_trip: None, ended: false }),
+            ready: Mutex::new(Ready::new(Instant::now())),
             taken: Notify::new(),
             alarm: Arc::new(Alarm(Notify::new())),
             arrived: Notify::new(),
@@ -230,7 +246,7 @@ impl Target {
     /// The connection that has proven most, and of several the one that was in use last, as the likeliest to be alive.
     pub fn take(&self) -> Option<TlsStream> {
         let mut ready = lock(&self.ready);
-        ready.wanted = ready.wanted.max(warm_over(ready.round_trip.unwrap_or_default()));
+        ready.on_arrival(Instant::now());
         let best = ready.streams.iter().enumerate().max_by_key(|(_, idle)| idle.proven()).map(|(at, _)| at);
         let taken = best.and_then(|at| ready.streams.remove(at)).map(|idle| idle.stream);
         if ready.streams.len() < ready.wanted {
@@ -669,6 +685,17 @@ mod tests {
     fn more_stand_ready_for_a_far_target() {
         let ready = |ms| warm_over(Duration::from_millis(ms));
         assert_eq!([0, 20, 100, 200, 600].map(ready), [2, 2, 8, 16, 16]);
+    }
+
+    #[test]
+    fn the_pool_follows_arrivals() {
+        let wanted = |(round_trip_ms, per_second): (u64, u32)| {
+            let start = Instant::now();
+            let mut ready = Ready { round_trip: Some(Duration::from_millis(round_trip_ms)), ..Ready::new(start) };
+            (1..100).for_each(|n| ready.on_arrival(start + Duration::from_secs(n) / per_second));
+            ready.wanted
+        };
+        assert_eq!([(1, 40), (200, 1), (60, 40), (200, 40), (600, 200)].map(wanted), [2, 16, 24, 90, 96]);
     }
 
     #[test]
