@@ -29,9 +29,14 @@ pub fn checksum(bytes: &[u8]) -> u16 {
 
 /// Adds 16-bit words, the last one padded with 0.
 pub fn sum_of(bytes: &[u8], start: u32) -> u32 {
-    let (words, rest) = bytes.as_chunks::<2>();
-    let last = rest.first().map_or(0, |byte| u32::from(*byte) << 8);
-    words.iter().fold(start + last, |sum, word| sum + u32::from(u16::from_be_bytes(*word)))
+    // The sum is the same in either order of bytes and in wider words (RFC 1071 §2), which processors add many at once.
+    let (words, rest) = bytes.as_chunks::<4>();
+    let mut last = [0; 4];
+    last[..rest.len()].copy_from_slice(rest);
+    let wide = |word: &[u8; 4]| u64::from(u32::from_le_bytes(*word));
+    let sum = words.iter().map(wide).sum::<u64>() + wide(&last);
+    let sum = fold(u32::from(fold(sum as u32)) + (sum >> 32) as u32);
+    start + u32::from(sum.swap_bytes())
 }
 
 pub fn fold(mut sum: u32) -> u16 {
@@ -39,4 +44,20 @@ pub fn fold(mut sum: u32) -> u16 {
         sum = (sum & 0xffff) + (sum >> 16);
     }
     sum as u16
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checksum_is_that_of_16_bit_words_at_any_length() {
+        assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2, "RFC 1071 §3");
+        for length in (0..70).chain([1199, 65_535]) {
+            for bytes in [vec![0; length], vec![0xff; length], (0..length).map(|n| (n * 151) as u8).collect()] {
+                let word = |two: &[u8]| u32::from(two[0]) << 8 | u32::from(*two.get(1).unwrap_or(&0));
+                assert_eq!(checksum(&bytes), !fold(bytes.chunks(2).map(word).sum()), "{length}");
+            }
+        }
+    }
 }
