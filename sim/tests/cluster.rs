@@ -70,7 +70,6 @@ fn a_service_written_on_one_agent_acts_on_another() {
     });
 }
 
-// accepts: 000-35
 // accepts: 002-15
 #[test]
 fn a_service_of_another_peer_can_be_read_where_it_was_written() {
@@ -96,6 +95,7 @@ fn a_service_of_another_peer_can_be_read_where_it_was_written() {
     });
 }
 
+// accepts: 000-35
 #[test]
 fn all_three_come_to_trust_each_other_through_one_introducer() {
     twin_run("all_three_come_to_trust_each_other_through_one_introducer", SEEDS, |seed| {

@@ -41,7 +41,6 @@ fn answered_at(answer: &Answer, peer: &str) -> Value {
     peers.into_iter().find(|p| p["id"] == peer).map_or(Value::Null, |p| p["endpoint"].clone())
 }
 
-// accepts: 001-85
 #[test]
 fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
     twin_run("a_dead_first_endpoint_is_passed_over_and_taken_up_again", SEEDS, |seed| {

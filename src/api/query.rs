@@ -92,7 +92,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_parses_or_is_refused(text in ".{0,64}") {
+        fn no_text_makes_the_parser_panic(text in ".{0,64}") {
             let _either = Query::parse(&text);
         }
     }

@@ -49,7 +49,7 @@ fn bootstrapping_a_newcomer_keeps_the_current_cluster_and_prints_how_to_join() {
     let add = format!("arctic peers add 127.0.0.1:{} --name tokyo", newcomer.port);
     assert!(ran.err.lines().any(|l| l.trim() == add), "{}", ran.err);
     let text = station.config_text();
-    assert!(text.starts_with("clusters:") || text.contains(&format!("current_cluster: {CLUSTER}")), "{text}");
+    assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap()["current_cluster"], CLUSTER, "{text}");
     assert!(text.contains("yes-it-is"), "unknown keys are kept: {text}");
     let object = station.args(&[&line[..], &["--set-current", "-j"]].concat()).ok();
     assert_eq!(object.json()["client_secret"], "sec_new");

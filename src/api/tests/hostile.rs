@@ -190,20 +190,28 @@ async fn hostile_text_in_any_field_changes_nothing_but_data() {
     assert_eq!(state(), before);
 }
 
+/// A request that has not ended is refused with `status`, sooner than any of the agent's time limits would end it.
+async fn assert_cut_off(agent: &Agent, unfinished: &[u8], status: u16) {
+    let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
+    let mut answer = [0; 12];
+    let exchange = async {
+        // The agent may hang up before all is written; what it said before is still there to read.
+        drop(stream.write_all(unfinished).await);
+        stream.read_exact(&mut answer).await
+    };
+    tokio::time::timeout(Duration::from_secs(5), exchange).await.expect("the agent does not wait for more").unwrap();
+    assert_eq!(String::from_utf8_lossy(&answer), format!("HTTP/1.1 {status}"));
+}
+
 /// security.md row 15: none of these holds memory or a connection for long.
 #[tokio::test]
 async fn floods_of_headers_and_slow_senders_are_cut_off() {
     let agent = Agent::bootstrapped().await;
-    let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
     let mut sent = b"GET /livez HTTP/1.1\r\nhost: x\r\n".to_vec();
     for n in 0..100_000 {
         sent.extend_from_slice(format!("h{n}: 1\r\n").as_bytes());
     }
-    drop(stream.write_all(&sent).await);
-    let mut answer = vec![0; 64];
-    let read = tokio::time::timeout(Duration::from_secs(5), stream.read(&mut answer)).await;
-    let answer = String::from_utf8_lossy(&answer[..read.map_or(0, |r| r.unwrap_or(0))]).into_owned();
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
+    assert_cut_off(&agent, &sent, 431).await;
 
     // A head that never ends is given up after ten seconds.
     let mut slow = TcpStream::connect(agent.caller.addr).await.unwrap();
@@ -217,24 +225,9 @@ async fn floods_of_headers_and_slow_senders_are_cut_off() {
     let head = format!(
         "POST /v1/services HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\ncontent-type: application/json\r\n"
     );
-    for length in ["content-length: 1073741824\r\n\r\n", "transfer-encoding: chunked\r\n\r\n"] {
-        let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
-        stream.write_all(format!("{head}{length}").as_bytes()).await.unwrap();
-        let chunk = format!("10000\r\n{}\r\n", "x".repeat(0x10000));
-        let mut written = 0;
-        for _ in 0..16_384 {
-            if stream.write_all(chunk.as_bytes()).await.is_err() {
-                break;
-            }
-            written += chunk.len();
-            if written > 2 * 1024 * 1024 {
-                break;
-            }
-        }
-        let mut answer = vec![0; 64];
-        let read = tokio::time::timeout(Duration::from_secs(5), stream.read(&mut answer)).await;
-        let answer = String::from_utf8_lossy(&answer[..read.map_or(0, |r| r.unwrap_or(0))]).into_owned();
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 413"), "{answer}");
+    let chunks = format!("10000\r\n{}\r\n", "x".repeat(0x10000)).repeat(32);
+    for (length, body) in [("content-length: 1073741824", ""), ("transfer-encoding: chunked", &chunks)] {
+        assert_cut_off(&agent, format!("{head}{length}\r\n\r\n{body}").as_bytes(), 413).await;
     }
     agent.caller.get("/livez").await.expect(200);
 }

@@ -91,7 +91,7 @@ async fn a_flow_with_a_limit_goes_on_when_its_engines_retire() {
 #[tokio::test]
 async fn ipv6_flows_are_carried_too() {
     let pair = Pair::new();
-    let Some(server) = Server::new_v6().await else { return };
+    let Some(server) = Server::new_v6().await else { return skip("the address ::1") };
     let mut client = pair.connect(server.dest()).await;
     exchange(&mut client, &mut server.accept().await).await;
 }

@@ -153,8 +153,8 @@ async fn flows_of_a_removed_service_are_cut_and_others_are_not() {
     pair.publish_b(|f| f.revision += 1);
     exchange(&mut client, &mut server).await;
     pair.publish_b(|f| f.services.clear());
-    assert_reset(&mut server).await;
-    assert_reset(&mut client).await;
+    at_once(assert_reset(&mut server)).await;
+    at_once(assert_reset(&mut client)).await;
 }
 
 #[tokio::test]

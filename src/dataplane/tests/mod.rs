@@ -248,6 +248,14 @@ pub(super) async fn read_all(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     soon("the stream ends", stream.read_to_end(&mut all)).await.map(|_| all)
 }
 
+/// Says that the rest of a test cannot run on this host; fails with `NETNS_REQUIRE=1`, as tests in namespaces do.
+pub(super) fn skip(missing: &str) {
+    let line = format!("SKIP {}: this host lacks {missing}\n", std::thread::current().name().unwrap_or("test"));
+    assert!(std::env::var_os("NETNS_REQUIRE").is_none_or(|value| value != "1"), "NETNS_REQUIRE=1: {line}");
+    // The test harness would swallow what `eprintln!` says.
+    io::Write::write_all(&mut io::stderr(), line.as_bytes()).unwrap();
+}
+
 /// For what must not wait until something else happens.
 pub(super) async fn at_once<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(1), work).await.expect("it happens at once")

@@ -61,11 +61,10 @@ async fn loopback_and_ports_of_the_agent_are_never_dialled() {
     assert!(core.forbids(SocketAddr::new([127, 0, 0, 1].into(), pair.b.engine().stream_port())));
     assert!(!core.forbids("127.0.0.1:81".parse().unwrap()));
     assert!(!core.forbids("203.0.113.1:8080".parse().unwrap()), "the same port elsewhere");
-    if let Some(own) = own {
-        let mut client = pair.connect(SocketAddr::new(own, 8080)).await;
-        assert_reset(&mut client).await;
-        eventually("the refusal is counted", || pair.refused_a(forbidden) == 2).await;
-    }
+    let Some(own) = own else { return skip("an IPv4 address besides loopback") };
+    let mut client = pair.connect(SocketAddr::new(own, 8080)).await;
+    assert_reset(&mut client).await;
+    eventually("the refusal is counted", || pair.refused_a(forbidden) == 2).await;
 }
 
 #[tokio::test]
@@ -273,7 +272,7 @@ async fn a_stream_cut_behind_its_end_stops_the_server_at_once() {
     assert_eq!(read_all(&mut at_server).await.unwrap(), b"");
     sockets::finish_sending(stream.get_ref().0).unwrap();
     let stopped = async { while at_server.write_all(&[7; 10_000]).await.is_ok() {} };
-    soon("the server is stopped", stopped).await;
+    at_once(stopped).await;
 }
 
 #[tokio::test]

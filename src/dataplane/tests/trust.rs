@@ -95,8 +95,8 @@ async fn flows_of_a_removed_service_are_cut() {
         } else {
             pair.publish_b(|f| f.services.clear());
         }
-        assert_reset(&mut client).await;
-        assert_reset(&mut server).await;
+        at_once(assert_reset(&mut client)).await;
+        at_once(assert_reset(&mut server)).await;
     }
 }
 

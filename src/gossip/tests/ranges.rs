@@ -159,6 +159,24 @@ fn refused_records_are_not_asked_for_again() {
     assert_eq!(pair.gossip[0].drops().of(Refusal::UntrustedOwner), 40);
 }
 
+#[test]
+fn one_comparison_settles_two_contents_of_one_version_whoever_begins_it() {
+    let owner = Identity::numbered(3);
+    // The size of the registry decides which side comes to compare the heads.
+    for common in [0, 100, 1000].map(services) {
+        let [left, right] = ["left", "right"].map(|name| {
+            let contested = owner.record(kind::SERVICE, "contested", 1, json!({"name": name}));
+            [common.clone(), vec![contested]].concat()
+        });
+        for starter in 0..2 {
+            let mut pair = Pair::holding([&left, &right]);
+            assert!(!pair.is_equal());
+            pair.converse(starter);
+            assert!(pair.is_equal(), "{} records in common, begun by {starter}", common.len());
+        }
+    }
+}
+
 fn entry(owner: u8, id: u16, version: u64) -> Entry {
     Entry::new(Identity::numbered(owner).record(kind::SERVICE, &format!("s{id}"), version, json!({"at": version})))
         .unwrap()
