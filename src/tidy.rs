@@ -164,6 +164,14 @@ fn every_finding_is_a_check_and_every_check_stands_in_the_book() {
 }
 
 #[test]
+fn reconcilers_log_under_their_names_only() {
+    for source in sources("src").iter().filter(|s| s.room() == "reconcile" && !s.is_test()) {
+        let logs = ["trace!(", "debug!(", "info!(", "warn!(", "error!("].iter().any(|m| source.product().contains(m));
+        assert!(!logs, "src/{} logs without `reconciler`: use `Report` or `report::log!`", source.name);
+    }
+}
+
+#[test]
 fn select_is_never_random() {
     let mut wrong = Vec::new();
     for dir in ["src", "sim", "netns-tests/src"] {

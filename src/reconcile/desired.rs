@@ -1,6 +1,9 @@
 //! What should be, compiled from what the cluster says. Pure but for `StoreSource`.
 
-use super::status::{Condition, ConditionStatus, Reconciler};
+use super::{
+    report::log,
+    status::{Condition, ConditionStatus, Reconciler},
+};
 use crate::{
     kernel::{BoxFuture, Capture, Family, Intercept, MarkMask, PeerSocket, Ruleset},
     license::{Entitlement, Features, IP_TUNNEL, KCP},
@@ -180,7 +183,7 @@ impl Source for StoreSource {
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         self.store.read(|v| v.marks()).unwrap_or_else(|e| {
-            tracing::warn!("services get new marks: {e}");
+            log!(warn, Reconciler::Firewall, format_args!("services get new marks: {e}"));
             BTreeMap::new()
         })
     }

@@ -1,6 +1,6 @@
 //! Leases of interfaces without a desired address: one task each drives the client of `dhcp`.
 
-use super::desired::change_of;
+use super::{desired::change_of, report::log, status::Reconciler::Network};
 use crate::{
     dhcp::Client,
     env::Clock,
@@ -145,7 +145,7 @@ impl Lessee {
             match heard {
                 Heard::Frame(Ok(frame)) => {
                     if let Err(reason) = client.handle_frame(now, &frame, &mut self.rng) {
-                        tracing::debug!(service = %self.service, %reason, "a frame of DHCP was passed over");
+                        log!(debug, Network, "a frame of DHCP was passed over", service = %self.service, %reason);
                     }
                 }
                 // The link is down or went away; after a pause it may be back, as another one.
@@ -164,7 +164,7 @@ impl Lessee {
         }
         client.handle_release(self.clock.mono(), &mut self.rng);
         if !send(&mut client, &mut port) {
-            tracing::debug!(service = %self.service, "the lease was not given back");
+            log!(debug, Network, "the lease was not given back", service = %self.service);
         }
         self.publish(&client);
     }
@@ -199,7 +199,7 @@ fn send(client: &mut Client, port: &mut Option<Box<dyn FramePort>>) -> bool {
         match port.as_ref().map(|port| port.send(&frame)) {
             Some(Ok(())) => {}
             Some(Err(e)) => {
-                tracing::debug!(error = %e, "a frame of DHCP was not sent");
+                log!(debug, Network, "a frame of DHCP was not sent", error = %e);
                 *port = None;
                 all = false;
             }

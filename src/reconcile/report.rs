@@ -5,6 +5,15 @@ use super::status::{Reconciler, ReconcilerStatus};
 use crate::model::UnixTime;
 use std::collections::BTreeMap;
 
+/// One line of a reconciler: level, reconciler, text, and further fields as `tracing` takes them.
+macro_rules! log {
+    ($level:ident, $reconciler:expr, $text:expr $(, $($field:tt)+)?) => {{
+        let (component, reconciler) = ($reconciler.component(), $reconciler.text());
+        tracing::$level!(component, reconciler, $($($field)+,)? "component={component} reconciler={reconciler} {}", $text);
+    }};
+}
+pub(super) use log;
+
 /// Says each thing once per change.
 #[derive(Debug)]
 pub struct Report {
@@ -19,25 +28,22 @@ impl Report {
     }
 
     pub fn info(&self, text: &str) {
-        let (component, reconciler) = (self.reconciler.component(), self.reconciler.text());
-        tracing::info!(component, reconciler, "component={component} reconciler={reconciler} {text}");
+        log!(info, self.reconciler, text);
     }
 
     pub fn debug(&self, text: &str) {
-        let (component, reconciler) = (self.reconciler.component(), self.reconciler.text());
-        tracing::debug!(component, reconciler, "component={component} reconciler={reconciler} {text}");
+        log!(debug, self.reconciler, text);
     }
 
     fn warn(&self, text: &str) {
-        let (component, reconciler) = (self.reconciler.component(), self.reconciler.text());
-        tracing::warn!(component, reconciler, "component={component} reconciler={reconciler} {text}");
+        log!(warn, self.reconciler, text);
     }
 
     /// What others had changed is again as it was applied.
     pub fn repaired(&mut self, text: &str) {
         self.status.drift_repairs += 1;
-        let (component, reconciler, event) = (self.reconciler.component(), self.reconciler.text(), "drift.repaired");
-        tracing::warn!(component, reconciler, event, "component={component} reconciler={reconciler} {event}: {text}");
+        let event = "drift.repaired";
+        log!(warn, self.reconciler, format_args!("{event}: {text}"), event);
     }
 
     pub fn failure(&mut self, reason: &str) {
