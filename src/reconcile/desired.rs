@@ -399,7 +399,6 @@ pub(super) fn lacks_feature(message: String) -> Skipped {
 
 fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedService {
     let body = &service.body;
-    let limit = if desired.unshaped.contains(&body.target_peer_id) { 0 } else { body.bandwidth_limit_mbps };
     ForwardedService {
         source: body.source_peer_id,
         target: body.target_peer_id,
@@ -409,7 +408,7 @@ fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedSe
             transport => transport,
         },
         transparent: body.fully_transparent,
-        limit_mbps: limit,
+        limit_mbps: body.limit_towards(!desired.unshaped.contains(&body.target_peer_id)),
         mark: marks.of(service.id),
         routes: body.routes.iter().map(|r| (r.source_cidr, r.dest_cidr)).collect(),
         whole_interface: body.requires_interface && body.routes.is_empty(),
