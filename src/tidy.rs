@@ -79,12 +79,12 @@ fn layer(room: &str) -> Option<usize> {
     LAYERS.iter().position(|rooms| rooms.contains(&room))
 }
 
-/// Names of rooms that a text mentions as `crate::room`, also within `use crate::{…}`.
-fn imported_rooms(text: &str) -> Vec<String> {
-    let mut rooms = Vec::new();
-    for after in text.split("crate::").skip(1) {
+/// Names that a text mentions right behind a `prefix` such as `crate::`, also within `use crate::{…}`.
+fn imported(text: &str, prefix: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for after in text.split(prefix).skip(1) {
         let Some(block) = after.strip_prefix('{') else {
-            rooms.extend(after.split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned));
+            names.extend(after.split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned));
             continue;
         };
         let (mut depth, mut word) = (0, String::new());
@@ -93,14 +93,14 @@ fn imported_rooms(text: &str) -> Vec<String> {
                 '{' => depth += 1,
                 '}' if depth == 0 => break,
                 '}' => depth -= 1,
-                ',' if depth == 0 => rooms.push(std::mem::take(&mut word)),
+                ',' if depth == 0 => names.push(std::mem::take(&mut word)),
                 c if depth == 0 => word.push(c),
                 _ => {}
             }
         }
-        rooms.push(word);
+        names.push(word);
     }
-    rooms.iter().map(|r| r.trim().split("::").next().unwrap_or_default().to_owned()).collect()
+    names.iter().map(|n| n.trim().split("::").next().unwrap_or_default().to_owned()).collect()
 }
 
 #[test]
@@ -108,13 +108,28 @@ fn imports_point_down() {
     let mut wrong = Vec::new();
     for source in sources("src") {
         let Some(own) = layer(source.room()) else { continue };
-        for room in imported_rooms(source.product()) {
+        for room in imported(source.product(), "crate::") {
             if layer(&room).is_some_and(|other| other > own) {
                 wrong.push(format!("src/{} imports crate::{room}, which is not below it", source.name));
             }
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn modules_of_the_api_import_each_other_in_no_circle() {
+    let mut imports: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for source in sources("src").iter().filter(|s| s.room() == "api" && !s.is_test()) {
+        let path: Vec<&str> = source.name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+        let Some(&module) = path.get(1) else { continue };
+        let names = ["api::", &"super::".repeat(path.len() - 1)].map(|prefix| imported(source.product(), prefix));
+        imports.entry(module.to_owned()).or_default().extend(names.concat().into_iter().filter(|name| name != module));
+    }
+    while let Some((leaf, _)) = imports.iter().find(|(_, names)| !names.iter().any(|name| imports.contains_key(name))) {
+        imports.remove(&leaf.clone());
+    }
+    assert!(imports.is_empty(), "in a circle, or importing one: {:?}", imports.keys());
 }
 
 #[test]

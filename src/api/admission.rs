@@ -14,10 +14,9 @@ use super::{
     query::Query,
     rate::{RateClass, retry_after_s},
     request::{
-        HEADER_LICENSE_STATE, HEADER_RECOVERY, HEADER_TARGET_PEER, HEADER_VIA, Request, missing_scope,
-        not_bootstrapped, wait_of,
+        Connected, HEADER_LICENSE_STATE, HEADER_RECOVERY, HEADER_TARGET_PEER, HEADER_VIA, Handler, Request, connected,
+        missing_scope, not_bootstrapped, wait_of,
     },
-    server::{Connected, connected},
     signed::{self, Claim},
     token,
 };
@@ -47,6 +46,7 @@ const WRITE_SCOPES: [Scope; 3] = [Scope::PeersWrite, Scope::ServicesWrite, Scope
 pub(super) async fn serve(
     api: Arc<Api>,
     endpoint: Arc<Endpoint>,
+    handler: Handler,
     params: Vec<(String, String)>,
     request: hyper::Request<Body>,
 ) -> Response {
@@ -77,7 +77,7 @@ pub(super) async fn serve(
         body: Bytes::new(),
         switch: parts.extensions.remove(),
     };
-    let served = admit_and_handle(request, body, deadline, &mut caller, &mut asked);
+    let served = admit_and_handle(handler, request, body, deadline, &mut caller, &mut asked);
     let outcome = match tokio::time::timeout(deadline, served).await {
         Ok(outcome) => outcome,
         Err(_) => Err(Refused::new(Code::Internal, format!("no answer within {} s", deadline.as_secs()))),
@@ -104,6 +104,7 @@ pub(super) async fn serve(
 
 /// Tells who called as soon as that is proven. Whoever carries a write through takes `asked`, and keeps the audit.
 async fn admit_and_handle(
+    handler: Handler,
     mut r: Request,
     body: Body,
     deadline: Duration,
@@ -142,17 +143,17 @@ async fn admit_and_handle(
     }
     match r.target {
         Some(target) => proxy::to_target(&r, target, deadline).await,
-        None if r.endpoint.ends_with_caller => (r.endpoint.handler)(r).await,
-        None => carry_through(r, asked.take()).await,
+        None if r.endpoint.ends_with_caller => handler(r).await,
+        None => carry_through(handler, r, asked.take()).await,
     }
 }
 
 /// Serves a request to its end, whether or not its caller stays to hear of it: between a commit and what follows from it
 /// nothing is dropped.
-async fn carry_through(request: Request, asked: Option<audit::Asked>) -> ApiResult {
+async fn carry_through(handler: Handler, request: Request, asked: Option<audit::Asked>) -> ApiResult {
     let (api, endpoint, caller) = (request.api.clone(), request.endpoint.clone(), request.caller.clone());
     let served = async move {
-        let outcome = (endpoint.handler)(request).await;
+        let outcome = handler(request).await;
         if let Some(asked) = asked {
             audit::note(&api, &endpoint, asked, &caller, &outcome);
         }

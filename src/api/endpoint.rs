@@ -1,13 +1,13 @@
 //! What the table says of an endpoint.
 
-use super::{answer::ApiResult, rate::RateClass, request::Request};
+use super::rate::RateClass;
 use crate::{
     license::EndpointGroup,
     model::{Code, Scope},
     wire::applied::WAIT_MAX_S,
 };
 use hyper::Method;
-use std::{future::Future, pin::Pin, time::Duration};
+use std::time::Duration;
 
 const KIB: usize = 1024;
 const BODY_MAX_BYTES: usize = 1024 * KIB;
@@ -38,8 +38,6 @@ pub(super) enum Access {
     Peer,
 }
 
-pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
-
 /// What an answer holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content {
@@ -50,7 +48,7 @@ pub(super) enum Content {
     Text(&'static [&'static str]),
 }
 
-/// One line of the table.
+/// One line of the table, without its handler.
 #[derive(Clone)]
 pub(super) struct Endpoint {
     pub(super) method: Method,
@@ -58,7 +56,6 @@ pub(super) struct Endpoint {
     /// Its row in the allow-lists of licensing.md §3.
     pub(super) group: EndpointGroup,
     pub(super) access: Access,
-    pub(super) handler: Handler,
     /// Of its operation in the OpenAPI document; also the verb of the audit.
     pub(super) id: &'static str,
     pub(super) tag: &'static str,
@@ -87,13 +84,7 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// With what is usual for its kind. Of what peers say to each other `wire` knows the form.
-    pub(super) fn new(
-        method: Method,
-        path: &'static str,
-        group: EndpointGroup,
-        access: Access,
-        handler: Handler,
-    ) -> Self {
+    pub(super) fn new(method: Method, path: &'static str, group: EndpointGroup, access: Access) -> Self {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer};
         let is_message = matches!(group, Gossip | HandshakeKnownPeer | HandshakeNewPeer);
         Self {
@@ -102,7 +93,6 @@ impl Endpoint {
             path,
             group,
             access,
-            handler,
             id: "",
             tag: "",
             summary: "",

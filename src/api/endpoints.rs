@@ -1,6 +1,7 @@
 //! The table of endpoints: what the router, every check and the OpenAPI document are made from.
 
 use super::{
+    answer::{Answer, ApiResult},
     applied, ask, audit, bootstrap, cluster, confirm, credentials,
     endpoint::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
@@ -9,6 +10,7 @@ use super::{
     },
     events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi, peers, perf,
     rate::RateClass,
+    request::{Handler, Request},
     routes, services, ui,
 };
 use crate::{
@@ -43,19 +45,30 @@ macro_rules! table {
         $method:ident $path:expr, $group:ident, $access:expr, $handler:path;
         $id:ident $summary:literal [$($status:literal $content:expr),*] $($field:ident: $value:expr),*;
     )*})*) => {
-        vec![$($(Endpoint {
+        vec![$($((Endpoint {
             id: stringify!($id),
             tag: $tag,
             summary: $summary,
             answers: &[$(($status, $content)),*],
             $($field: $value,)*
-            ..Endpoint::new(Method::$method, $path, EndpointGroup::$group, $access, |r| Box::pin($handler(r)))
-        },)*)*]
+            ..Endpoint::new(Method::$method, $path, EndpointGroup::$group, $access)
+        }, |r| Box::pin($handler(r))),)*)*]
     };
 }
 
 /// Every endpoint.
 pub(super) fn endpoints() -> Vec<Endpoint> {
+    rows().into_iter().map(|(endpoint, _)| endpoint).collect()
+}
+
+/// `GET /v1/openapi.json`: the table describes itself.
+async fn document(r: Request) -> ApiResult {
+    r.query.only(&[])?;
+    Answer::ok(&openapi::document(&endpoints()))
+}
+
+/// Every endpoint with its handler.
+pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
     table! {
         "health" {
             GET "/livez", Probe, Public, health::live;
@@ -66,7 +79,7 @@ pub(super) fn endpoints() -> Vec<Endpoint> {
             GET "/metrics", Published, PublicUnlessInternal, metrics::scrape;
                 metrics "Figures for Prometheus." [200 Text(&["text/plain"])]
                 before_bootstrap: true, codes: &[TokenExpired];
-            GET "/v1/openapi.json", Published, Public, openapi::serve;
+            GET "/v1/openapi.json", Published, Public, document;
                 openapi "This document." [200 Json("Anything")] before_bootstrap: true;
         }
         "dashboard" {

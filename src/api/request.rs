@@ -2,7 +2,7 @@
 
 use super::{
     Api,
-    answer::{invalid, unauthorized},
+    answer::{ApiResult, invalid, unauthorized},
     caller::Caller,
     endpoint::Endpoint,
     query::Query,
@@ -14,9 +14,10 @@ use crate::{
     store::ClusterFacts,
     wire::applied::WAIT_MAX_S,
 };
+use axum::body::Body;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, Uri, header::HeaderName, upgrade::OnUpgrade};
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{future::Future, net::IpAddr, pin::Pin, sync::Arc, time::Duration};
 
 pub(super) const HEADER_RECOVERY: &str = "x-arctic-recovery";
 pub(super) const HEADER_TARGET_PEER: &str = "x-arctic-target-peer";
@@ -27,6 +28,19 @@ pub(super) const HEADER_LAST_EVENT_ID: HeaderName = HeaderName::from_static("las
 pub(super) const PREFER: HeaderName = HeaderName::from_static("prefer");
 
 const WAIT_DEFAULT_S: u64 = 30;
+
+/// What the server knows of a request before it is routed.
+#[derive(Clone, Copy)]
+pub(super) struct Connected {
+    pub(super) source: IpAddr,
+    pub(super) request_id: RequestId,
+}
+
+pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
+    *request.extensions().get().expect("the server puts it into every request")
+}
+
+pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
 
 /// As a handler takes it, once it has passed every check.
 pub(super) struct Request {

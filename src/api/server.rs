@@ -5,11 +5,12 @@ use super::{
     Api, admission,
     answer::{not_found, refusal},
     endpoint::Endpoint,
-    endpoints::endpoints,
+    endpoints::rows,
+    request::{Connected, Handler, connected},
 };
 use crate::{
     env::{BoxListener, BoxStream},
-    model::{Code, Refused, RequestId, UnixTime},
+    model::{Code, Refused, UnixTime},
     wire::{detour::HEADER_CALL_BACK, request::HEADER_PEER},
 };
 use axum::{
@@ -42,12 +43,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, which means that file descriptors ran out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-
-#[derive(Clone, Copy)]
-pub(super) struct Connected {
-    pub(super) source: IpAddr,
-    pub(super) request_id: RequestId,
-}
 
 pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: CancellationToken) {
     let router = router(&api);
@@ -146,13 +141,13 @@ async fn answer(
 
 fn router(api: &Arc<Api>) -> Router {
     let mut router = Router::new();
-    for endpoint in endpoints() {
+    for (endpoint, handler) in rows() {
         let filter = MethodFilter::try_from(endpoint.method.clone()).expect("the table has usual methods only");
         let (api, path, endpoint) = (api.clone(), endpoint.path, Arc::new(endpoint));
-        let handler = move |params: Result<RawPathParams, RawPathParamsRejection>, request: Request<Body>| {
-            dispatch(api.clone(), endpoint.clone(), params, request)
+        let serve = move |params: Result<RawPathParams, RawPathParamsRejection>, request: Request<Body>| {
+            dispatch(api.clone(), endpoint.clone(), handler, params, request)
         };
-        router = router.route(path, on(filter, handler));
+        router = router.route(path, on(filter, serve));
     }
     router.method_not_allowed_fallback(wrong_method).fallback(unknown_path)
 }
@@ -160,6 +155,7 @@ fn router(api: &Arc<Api>) -> Router {
 async fn dispatch(
     api: Arc<Api>,
     endpoint: Arc<Endpoint>,
+    handler: Handler,
     params: Result<RawPathParams, RawPathParamsRejection>,
     request: Request<Body>,
 ) -> Response {
@@ -167,7 +163,7 @@ async fn dispatch(
         return refusal(&not_found("no such object: the path is not UTF-8"), connected(&request).request_id);
     };
     let params = params.iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
-    admission::serve(api, endpoint, params, request).await
+    admission::serve(api, endpoint, handler, params, request).await
 }
 
 async fn wrong_method(request: Request<Body>) -> Response {
@@ -178,10 +174,6 @@ async fn wrong_method(request: Request<Body>) -> Response {
 async fn unknown_path(request: Request<Body>) -> Response {
     let text = format!("no endpoint {}", super::answer::clip(request.uri().path()));
     refusal(&not_found(text), connected(&request).request_id)
-}
-
-pub(super) fn connected(request: &Request<Body>) -> Connected {
-    *request.extensions().get().expect("`answer` puts it into every request")
 }
 
 /// IMF-fixdate (RFC 9110 §5.6.7).

@@ -3,10 +3,7 @@
 mod schemas;
 
 use super::{
-    answer::{Answer, ApiResult},
     endpoint::{Access, Content, Endpoint},
-    endpoints::endpoints,
-    request::Request,
     schema::refer,
 };
 use crate::{
@@ -15,11 +12,6 @@ use crate::{
 };
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-
-pub(super) async fn serve(r: Request) -> ApiResult {
-    r.query.only(&[])?;
-    Answer::ok(&document(&endpoints()))
-}
 
 pub(super) fn document(endpoints: &[Endpoint]) -> Value {
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
@@ -190,6 +182,7 @@ fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::endpoints::endpoints;
 
     #[test]
     fn every_endpoint_is_described() {

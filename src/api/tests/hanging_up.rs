@@ -8,9 +8,9 @@ use crate::{
     api::{
         Api, admission,
         answer::Answer,
-        endpoint::{Endpoint, Handler},
+        endpoint::Endpoint,
         endpoints::endpoints,
-        server::Connected,
+        request::{Connected, Handler},
     },
     model::RequestId,
     store::StoreError,
@@ -87,13 +87,13 @@ async fn an_agent_that_is_bootstrapped_by_a_caller_who_hangs_up_is_bootstrapped(
 /// Calls `POST /v1/bootstrap` as if it were served by another handler.
 async fn call(agent: &Agent, deadline: Duration, handler: Handler) -> u16 {
     let endpoint = endpoints().into_iter().find(|e| e.path == BOOTSTRAP).unwrap();
-    let endpoint = Arc::new(Endpoint { deadline, handler, ..endpoint });
+    let endpoint = Arc::new(Endpoint { deadline, ..endpoint });
     let api = Arc::new(Api::new(agent.node.clone(), None));
     let request_id = RequestId::mint(super::agent::START, &mut api.fork_rng());
     let connected = Connected { source: IpAddr::V4(Ipv4Addr::LOCALHOST), request_id };
     let request = Request::post(BOOTSTRAP).header("content-type", "application/json").extension(connected);
     let request = request.body(Body::from("{}")).unwrap();
-    admission::serve(api, endpoint, Vec::new(), request).await.status().as_u16()
+    admission::serve(api, endpoint, handler, Vec::new(), request).await.status().as_u16()
 }
 
 #[tokio::test]
