@@ -25,7 +25,7 @@ mod trace;
 pub use clock::{EPOCH, SimClock, Skew};
 pub use cluster::{Cluster, Options, SimHost, captures, verdict};
 pub use net::{BadNames, Names, SimNet, Walls};
-pub use operator::{Answer, Operator};
+pub use operator::{AgentAnswer, Operator};
 pub use processes::equal_in_two_processes;
 pub use seeds::{KnownSeed, known_seeds};
 pub use streams::{StreamFault, StreamFaults};

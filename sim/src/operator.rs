@@ -12,12 +12,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An answer of an agent; status 0 when none came.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct AgentAnswer {
     pub status: u16,
     pub body: Value,
 }
 
-impl Answer {
+impl AgentAnswer {
     /// Panics unless the status is as expected.
     #[track_caller]
     pub fn expect(self, status: u16) -> Value {
@@ -74,7 +74,7 @@ impl Operator {
         answer.status == 201
     }
 
-    async fn ask_bootstrap(&self, host: &str, license: &Value) -> Answer {
+    async fn ask_bootstrap(&self, host: &str, license: &Value) -> AgentAnswer {
         let body = serde_json::json!({"license": license, "name": host});
         self.call(host, Method::POST, "/v1/bootstrap", Some(body), None).await
     }
@@ -112,33 +112,33 @@ impl Operator {
     }
 
     /// With a token of the caller's choice, or with none.
-    pub async fn post_with(&self, host: &str, path: &str, body: Value, token: Option<&str>) -> Answer {
+    pub async fn post_with(&self, host: &str, path: &str, body: Value, token: Option<&str>) -> AgentAnswer {
         self.call(host, Method::POST, path, Some(body), token.map(str::to_owned)).await
     }
 
-    pub async fn put(&self, host: &str, path: &str, body: Value) -> Answer {
+    pub async fn put(&self, host: &str, path: &str, body: Value) -> AgentAnswer {
         self.authorized(host, Method::PUT, path, Some(body)).await
     }
 
-    pub async fn get(&self, host: &str, path: &str) -> Answer {
+    pub async fn get(&self, host: &str, path: &str) -> AgentAnswer {
         self.authorized(host, Method::GET, path, None).await
     }
 
     /// With a token that was got earlier, maybe from another agent.
-    pub async fn get_with(&self, host: &str, path: &str, token: &str) -> Answer {
+    pub async fn get_with(&self, host: &str, path: &str, token: &str) -> AgentAnswer {
         self.call(host, Method::GET, path, None, Some(token.to_owned())).await
     }
 
-    pub async fn post(&self, host: &str, path: &str, body: Value) -> Answer {
+    pub async fn post(&self, host: &str, path: &str, body: Value) -> AgentAnswer {
         self.authorized(host, Method::POST, path, Some(body)).await
     }
 
-    pub async fn delete(&self, host: &str, path: &str) -> Answer {
+    pub async fn delete(&self, host: &str, path: &str) -> AgentAnswer {
         self.authorized(host, Method::DELETE, path, None).await
     }
 
     /// A token that has lost its force is replaced once.
-    async fn authorized(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> Answer {
+    async fn authorized(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> AgentAnswer {
         let token = self.own_token(host).await;
         let answer = self.call(host, method.clone(), path, body.clone(), token).await;
         if answer.status != 401 || self.tokens.borrow_mut().remove(host).is_none() {
@@ -148,7 +148,14 @@ impl Operator {
         self.call(host, method, path, body, token).await
     }
 
-    async fn call(&self, host: &str, method: Method, path: &str, body: Option<Value>, token: Option<String>) -> Answer {
+    async fn call(
+        &self,
+        host: &str,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+        token: Option<String>,
+    ) -> AgentAnswer {
         let bytes = body.map(|b| Bytes::from(b.to_string())).unwrap_or_default();
         self.send(host, method, path, "application/json", bytes, token).await
     }
@@ -161,7 +168,7 @@ impl Operator {
         content_type: &str,
         body: Bytes,
         token: Option<String>,
-    ) -> Answer {
+    ) -> AgentAnswer {
         let exchange = async {
             let stream = TcpStream::connect((host, 8080)).await.ok()?;
             let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
@@ -177,9 +184,9 @@ impl Operator {
             let response = sender.send_request(request.body(Full::new(body)).ok()?).await.ok()?;
             let status = response.status().as_u16();
             let bytes = response.into_body().collect().await.ok()?.to_bytes();
-            Some(Answer { status, body: serde_json::from_slice(&bytes).unwrap_or(Value::Null) })
+            Some(AgentAnswer { status, body: serde_json::from_slice(&bytes).unwrap_or(Value::Null) })
         };
-        let none = Answer { status: 0, body: Value::Null };
+        let none = AgentAnswer { status: 0, body: Value::Null };
         tokio::time::timeout(self.patience, exchange).await.ok().flatten().unwrap_or(none)
     }
 
@@ -190,7 +197,7 @@ impl Operator {
         host: &'a str,
         path: &'a str,
         bound: Duration,
-        holds: impl Fn(&Answer) -> bool + 'a,
+        holds: impl Fn(&AgentAnswer) -> bool + 'a,
     ) -> impl Future<Output = Duration> + 'a {
         let asked_from = std::panic::Location::caller();
         async move {

@@ -1,7 +1,7 @@
 //! Production nodes in the simulator: joining, spreading state, partitions, crashes.
 
 use serde_json::{Value, json};
-use sim::{Answer, Cluster, Operator, Options, twin_run};
+use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..11;
@@ -27,7 +27,7 @@ fn three_joined(seed: u64) -> Cluster {
     cluster
 }
 
-fn everyone_is_healthy(answer: &Answer) -> bool {
+fn everyone_is_healthy(answer: &AgentAnswer) -> bool {
     let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
     peers.len() == 3 && peers.iter().all(|p| p["status"] == "healthy")
 }
@@ -84,7 +84,7 @@ fn a_service_of_another_peer_can_be_read_where_it_was_written() {
             op.post("n1", &path, json!({"routes": [{"dest_cidr": "10.7.0.0/16"}]})).await.expect(201);
             let routes = op.get("n1", &path).await.expect(200);
             assert_eq!(routes["routes"][0]["dest_cidr"], "10.7.0.0/16");
-            let applied = |a: &Answer| {
+            let applied = |a: &AgentAnswer| {
                 let firewall =
                     a.body["conditions"].as_array().into_iter().flatten().find(|c| c["reconciler"] == "firewall");
                 firewall.is_some_and(|c| c["status"] == "applied" && c["observed_version"] == a.body["version"])

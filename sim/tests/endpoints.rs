@@ -1,7 +1,7 @@
 //! Endpoint lists (cluster.md §6): failover, return to the first, and endpoints where somebody else answers.
 
 use serde_json::{Value, json};
-use sim::{Answer, Cluster, Operator, Options, twin_run};
+use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 /// Ten simulated minutes each.
@@ -30,13 +30,13 @@ fn three_with(cluster: &mut Cluster, endpoints: &'static [&'static str]) {
     });
 }
 
-fn healthy_peers(answer: &Answer) -> usize {
+fn healthy_peers(answer: &AgentAnswer) -> usize {
     let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
     peers.iter().filter(|p| p["status"] == "healthy").count()
 }
 
 /// Where `peer` answered last, as `cluster status` says it.
-fn answered_at(answer: &Answer, peer: &str) -> Value {
+fn answered_at(answer: &AgentAnswer, peer: &str) -> Value {
     let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
     peers.into_iter().find(|p| p["id"] == peer).map_or(Value::Null, |p| p["endpoint"].clone())
 }
@@ -52,7 +52,7 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
             for host in ["n1", "n3"] {
                 let listed = op.get(host, &format!("/v1/peers/{n2}")).await.expect(200);
                 assert_eq!(listed["endpoints"], json!(["g2:8080", "n2:8080"]), "all members know the whole list");
-                let used = |a: &Answer| answered_at(a, &n2) == "g2:8080";
+                let used = |a: &AgentAnswer| answered_at(a, &n2) == "g2:8080";
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, used).await;
             }
         });
@@ -60,7 +60,7 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
         cluster.act(|op| async move {
             let n2 = id(&op, "n2").await;
             for host in ["n1", "n3"] {
-                let used = |a: &Answer| answered_at(a, &n2) == "n2:8080";
+                let used = |a: &AgentAnswer| answered_at(a, &n2) == "n2:8080";
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, used).await;
             }
         });
@@ -69,7 +69,7 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
             let n2 = id(&op, "n2").await;
             let start = turmoil::elapsed();
             for host in ["n1", "n3"] {
-                let used = |a: &Answer| {
+                let used = |a: &AgentAnswer| {
                     let peers = a.body["peers"].as_array().cloned().unwrap_or_default();
                     assert!(peers.iter().all(|p| p["status"] == "healthy"), "nobody was out of reach: {}", a.body);
                     answered_at(a, &n2) == "g2:8080"
@@ -91,7 +91,7 @@ fn an_endpoint_where_another_peer_answers_is_passed_over() {
         cluster.redirect("g2", "n3");
         cluster.act(|op| async move {
             let [n1, n2] = [id(&op, "n1").await, id(&op, "n2").await];
-            let used = |a: &Answer| answered_at(a, &n2) == "n2:8080";
+            let used = |a: &AgentAnswer| answered_at(a, &n2) == "n2:8080";
             op.eventually("n1", "/v1/cluster/status", CONVERGENCE, used).await;
             let made = op.post("n1", "/v1/services", json!({"source_peer_id": n2, "target_peer_id": n1})).await;
             assert_eq!(made.expect(201)["source_peer_id"], n2.as_str(), "a write reaches its owner");

@@ -1,7 +1,7 @@
 //! The cluster lock (cluster.md §9) among production nodes: competitors, a holder that dies, splits, clocks apart.
 
 use serde_json::{Value, json};
-use sim::{Answer, Cluster, Operator, Options, twin_run};
+use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 41..44;
@@ -30,18 +30,18 @@ fn three_joined(seed: u64) -> Cluster {
     cluster
 }
 
-fn healthy(answer: &Answer) -> usize {
+fn healthy(answer: &AgentAnswer) -> usize {
     let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
     peers.iter().filter(|p| p["status"] == "healthy").count()
 }
 
 /// Takes the lock some milliseconds from now.
-async fn take_late(op: &Operator, host: &str, ms: u64) -> Answer {
+async fn take_late(op: &Operator, host: &str, ms: u64) -> AgentAnswer {
     tokio::time::sleep(Duration::from_millis(ms)).await;
     take(op, host).await
 }
 
-async fn take(op: &Operator, host: &str) -> Answer {
+async fn take(op: &Operator, host: &str) -> AgentAnswer {
     op.post(host, PATH, json!({ "purpose": format!("apply from {host}") })).await
 }
 
@@ -50,11 +50,11 @@ fn token(taken: &Value) -> String {
 }
 
 /// A write that changes nothing: only whether the lock lets it through.
-async fn write(op: &Operator, host: &str) -> Answer {
+async fn write(op: &Operator, host: &str) -> AgentAnswer {
     op.post(host, "/v1/services", json!({})).await
 }
 
-fn is_free(answer: &Answer) -> bool {
+fn is_free(answer: &AgentAnswer) -> bool {
     answer.status == 200 && answer.body["lock"].is_null()
 }
 
@@ -123,7 +123,7 @@ fn the_lock_of_a_dead_holder_ends_by_itself() {
         });
         cluster.restart("n2");
         cluster.act(|op| async move {
-            let held_by_n3 = |a: &Answer| a.body["lock"]["holder_name"] == "n3";
+            let held_by_n3 = |a: &AgentAnswer| a.body["lock"]["holder_name"] == "n3";
             op.eventually("n2", PATH, CONVERGENCE, held_by_n3).await;
         });
     });
@@ -165,7 +165,7 @@ fn a_split_is_noticed_before_the_lock_is_given_and_its_two_sides_agree_again() {
             assert!(refused["error"].as_str().expect("a text").ends_with("by n3"), "{refused}");
             let n3 = op.get("n3", "/v1/cluster/identity").await.expect(200)["peer_id"].clone();
             assert_eq!(refused["details"]["peers"], json!([n3]));
-            let n3_is_gone = |a: &Answer| healthy(a) == 2;
+            let n3_is_gone = |a: &AgentAnswer| healthy(a) == 2;
             op.eventually("n1", "/v1/peers", CONVERGENCE, n3_is_gone).await;
             op.eventually("n3", "/v1/peers", CONVERGENCE, |a| healthy(a) == 1).await;
             // Nobody can do better while they are apart: each side has a lock of its own.

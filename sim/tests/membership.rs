@@ -1,7 +1,7 @@
 //! Who becomes a member, who does not, and who comes back only by an operator's word.
 
 use serde_json::{Value, json};
-use sim::{Answer, Cluster, Operator, Options, twin_run};
+use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 11..21;
@@ -9,15 +9,15 @@ const SEEDS: std::ops::Range<u64> = 11..21;
 const FEW_SEEDS: std::ops::Range<u64> = 11..14;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 
-async fn add(op: &Operator, host: &str, other: &str) -> Answer {
+async fn add(op: &Operator, host: &str, other: &str) -> AgentAnswer {
     op.post(host, "/v1/peers", json!({"endpoints": [format!("{other}:8080")], "name": other})).await
 }
 
-fn peers(answer: &Answer) -> Vec<Value> {
+fn peers(answer: &AgentAnswer) -> Vec<Value> {
     answer.body["peers"].as_array().cloned().unwrap_or_default()
 }
 
-fn healthy(count: usize) -> impl Fn(&Answer) -> bool {
+fn healthy(count: usize) -> impl Fn(&AgentAnswer) -> bool {
     move |answer| peers(answer).len() == count && peers(answer).iter().all(|p| p["status"] == "healthy")
 }
 
@@ -36,7 +36,7 @@ fn exactly_one_of_many_bootstraps_wins() {
             let mut won = 0;
             for call in calls {
                 match call.await.expect("no call panics") {
-                    Answer { status: 201, .. } => won += 1,
+                    AgentAnswer { status: 201, .. } => won += 1,
                     other => assert_eq!(other.expect(409)["code"], "ALREADY_BOOTSTRAPPED"),
                 }
             }
@@ -76,7 +76,7 @@ fn two_that_add_each_other_at_once_are_one_cluster() {
             for host in ["n1", "n2"] {
                 op.eventually(host, "/v1/peers", CONVERGENCE, healthy(2)).await;
             }
-            let id = |a: Answer| a.expect(200)["cluster_id"].clone();
+            let id = |a: AgentAnswer| a.expect(200)["cluster_id"].clone();
             let [one, other] = [op.get("n1", "/v1/cluster/status").await, op.get("n2", "/v1/cluster/status").await];
             assert_eq!(id(one), id(other));
         });
@@ -102,12 +102,12 @@ async fn id_of(op: &Operator, host: &str) -> String {
     op.get(host, "/v1/cluster/identity").await.expect(200)["peer_id"].as_str().expect("an id").to_owned()
 }
 
-async fn service(op: &Operator, host: &str, target: &str, name: &str) -> Answer {
+async fn service(op: &Operator, host: &str, target: &str, name: &str) -> AgentAnswer {
     let target = id_of(op, target).await;
     op.post(host, "/v1/services", json!({"target_peer_id": target, "name": name})).await
 }
 
-fn services(answer: &Answer) -> Vec<Value> {
+fn services(answer: &AgentAnswer) -> Vec<Value> {
     answer.body["services"].as_array().cloned().unwrap_or_default()
 }
 
@@ -150,7 +150,7 @@ fn two_clusters_of_two_become_one_by_one_add() {
             add(&op, "n2", "n3").await.expect(201);
             for host in ["n1", "n2", "n3", "n4"] {
                 op.eventually(host, "/v1/peers", CONVERGENCE, healthy(4)).await;
-                let equal = |a: &Answer| a.body["converged"] == true;
+                let equal = |a: &AgentAnswer| a.body["converged"] == true;
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, equal).await;
                 assert_eq!(ids(&op, host).await, (before[0].clone(), before[1..].to_vec()), "{host}");
                 op.eventually(host, "/v1/services", CONVERGENCE, |a| services(a).len() == 2).await;
@@ -333,7 +333,7 @@ fn two_peers_that_delete_each_other_are_both_out() {
         });
         cluster.act(|op| async move {
             tokio::time::sleep(CONVERGENCE).await;
-            let alone = |a: &Answer| peers(a).len() == 1;
+            let alone = |a: &AgentAnswer| peers(a).len() == 1;
             op.eventually("n3", "/v1/peers", CONVERGENCE, |a| (1..=2).contains(&peers(a).len())).await;
             let left = peers(&op.get("n3", "/v1/peers").await).len();
             if left == 1 {
@@ -362,7 +362,7 @@ fn trust_that_only_one_side_stored_is_repaired_or_withdrawn() {
             for host in ["n1", member] {
                 op.eventually(host, "/v1/peers", CONVERGENCE, healthy(2)).await;
             }
-            let trusts_nobody = |a: &Answer| {
+            let trusts_nobody = |a: &AgentAnswer| {
                 let others = peers(a).into_iter().filter(|p| p["is_local"] == false);
                 others.map(|p| p["status"].clone()).all(|status| status == "unreachable" || status == "discovered")
             };

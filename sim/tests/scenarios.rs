@@ -5,7 +5,7 @@ use arctic::{
     wire::handshake::{Challenge, Init, PROTOCOL, default_api_port},
 };
 use serde_json::{Value, json};
-use sim::{Answer, Cluster, EPOCH, Operator, Options, twin_run};
+use sim::{AgentAnswer, Cluster, EPOCH, Operator, Options, twin_run};
 use std::{cell::Cell, rc::Rc, time::Duration};
 
 /// 6 heartbeat rounds and twice 30 s.
@@ -27,7 +27,7 @@ fn joined(options: &Options) -> Cluster {
     cluster
 }
 
-async fn add(op: &Operator, host: &str, other: &str) -> Answer {
+async fn add(op: &Operator, host: &str, other: &str) -> AgentAnswer {
     op.post(host, "/v1/peers", json!({"endpoints": [format!("{other}:8080")]})).await
 }
 
@@ -50,7 +50,7 @@ fn first_words(rng: &mut Rng) -> Value {
 
 async fn all_healthy(op: &Operator, hosts: &[String]) {
     let count = hosts.len();
-    let healthy = move |answer: &Answer| {
+    let healthy = move |answer: &AgentAnswer| {
         let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
         peers.len() == count && peers.iter().all(|p| p["status"] == "healthy")
     };
@@ -98,7 +98,7 @@ fn oversize_state_never_wedges_the_queue() {
             let small = json!({"source_peer_id": source, "target_peer_id": target, "name": "small"});
             op.post("n3", "/v1/services", small).await.expect(201);
             for host in ["n1", "n2", "n3"] {
-                let all = |a: &Answer| a.body["services"].as_array().map_or(0, Vec::len) == SERVICES + 1;
+                let all = |a: &AgentAnswer| a.body["services"].as_array().map_or(0, Vec::len) == SERVICES + 1;
                 op.eventually(host, "/v1/services", CONVERGENCE, all).await;
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, |a| a.body["converged"] == true).await;
             }

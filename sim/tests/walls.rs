@@ -2,7 +2,7 @@
 
 use arctic::model::Rng;
 use serde_json::{Value, json};
-use sim::{Answer, Cluster, Operator, Options, twin_run};
+use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 51..63;
@@ -22,7 +22,7 @@ async fn identity(op: &Operator, host: &str) -> Value {
     op.get(host, "/v1/cluster/identity").await.expect(200)
 }
 
-fn all_healthy(answer: &Answer) -> bool {
+fn all_healthy(answer: &AgentAnswer) -> bool {
     let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
     peers.len() == HOSTS.len() && peers.iter().all(|peer| peer["status"] == "healthy")
 }

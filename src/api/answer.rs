@@ -27,11 +27,11 @@ pub(super) const RETRY_AFTER_S: &str = "retry_after_s";
 /// What a request without a valid proof is asked for.
 const CHALLENGE: &str = "Bearer realm=\"arctic\"";
 
-pub(super) type ApiResult = Result<Answer, Refused>;
+pub(super) type ApiResult = Result<ApiAnswer, Refused>;
 
 /// A successful answer.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct ApiAnswer {
     status: StatusCode,
     headers: Vec<(HeaderName, HeaderValue)>,
     body: Bytes,
@@ -53,7 +53,7 @@ impl hyper::body::Body for Streamed {
     }
 }
 
-impl Answer {
+impl ApiAnswer {
     pub(super) fn json(status: StatusCode, value: &impl Serialize) -> ApiResult {
         Ok(Self { status, ..Self::encoded(serde_json::to_vec(value).map_err(Refused::internal)?) })
     }

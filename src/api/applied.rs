@@ -1,7 +1,7 @@
 //! `?wait=applied` (api.md §2), and the question by which peers wait for each other.
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     request::Request,
 };
 use crate::{
@@ -22,7 +22,7 @@ pub(super) struct Left {
 }
 
 /// The answer to a write, held back until both ends have applied what it left.
-pub(super) async fn settled(r: &Request, answer: Answer, left: Left) -> ApiResult {
+pub(super) async fn settled(r: &Request, answer: ApiAnswer, left: Left) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
     let wait_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
@@ -51,7 +51,7 @@ pub(super) async fn settled(r: &Request, answer: Answer, left: Left) -> ApiResul
 }
 
 /// The same for a change of the view that this agent alone has.
-pub(super) async fn settled_here(r: &Request, answer: Answer) -> ApiResult {
+pub(super) async fn settled_here(r: &Request, answer: ApiAnswer) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
     let reply = r.node().applied_all_here(within).await;
@@ -82,5 +82,5 @@ pub(super) async fn question(r: Request) -> ApiResult {
     r.peer()?;
     let question: AppliedRequest =
         serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed question: {e}")))?;
-    Answer::ok(&r.node().applied_here(&question).await)
+    ApiAnswer::ok(&r.node().applied_here(&question).await)
 }

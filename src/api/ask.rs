@@ -1,13 +1,13 @@
 //! `GET /v1/peers/{id}/ping` and `POST /v1/test` (api.md §4, §6): questions by the ways that services take.
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     explain,
     fields::Fields,
     peers,
     request::Request,
 };
-use crate::{model::Endpoint, reconcile::Flow, wire::ip::TCP};
+use crate::{model::Endpoint, reconcile::FirstPacket, wire::ip::TCP};
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,7 +20,7 @@ pub(super) async fn ping(r: Request) -> ApiResult {
     let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
     let count = count.ok_or_else(|| invalid(format!("parameter `count` is not a number from 1 to {COUNT_MAX}")))?;
     let planes = r.node().ping(peer.peer_id, count).await;
-    Answer::ok(&json!({ "peer_id": peer.peer_id, "peer_name": peer.display_name(), "planes": planes }))
+    ApiAnswer::ok(&json!({ "peer_id": peer.peer_id, "peer_name": peer.display_name(), "planes": planes }))
 }
 
 /// The target by its name.
@@ -57,8 +57,8 @@ pub(super) async fn test(r: Request) -> ApiResult {
             own.ok_or_else(|| invalid(format!("this host has no way to {ip}: name a client with `src`")))?
         }
     };
-    let flow = Flow { source, dest: ip, protocol: TCP, dest_port: Some(dest.port()), interface: None };
-    let route = explain::told(&r, &flow).await?;
+    let flow = FirstPacket { source, dest: ip, protocol: TCP, dest_port: Some(dest.port()), interface: None };
+    let route = explain::explanation(&r, &flow).await?;
     let (client, dest) = (SocketAddr::new(source, 0), SocketAddr::new(ip, dest.port()));
     let dialled = if route["result"] == "captured" { r.node().dial_as_client(client, dest).await } else { None };
     let (result, by, reason, message) = match &dialled {
@@ -71,7 +71,7 @@ pub(super) async fn test(r: Request) -> ApiResult {
     let ms = |time: std::time::Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
     let peer_ms = route["target_peer_id"].as_str().and_then(|id| r.node().peer_health(id.parse().ok()?).rtt_ms);
     let answer = |key: &str| if dialled.is_some() { route[key].clone() } else { Value::Null };
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "source": source,
         "dest": dest,
         "result": result,

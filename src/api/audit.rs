@@ -2,7 +2,7 @@
 
 use super::{
     Api,
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     caller::Caller,
     endpoint::Endpoint,
     request::Request,
@@ -89,7 +89,7 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, asked: Asked, caller: &Caller
     if asked.is_dry_run || !(first || (endpoint.is_write() && caller.is_authenticated())) {
         return;
     }
-    let made = outcome.as_ref().ok().and_then(Answer::object);
+    let made = outcome.as_ref().ok().and_then(ApiAnswer::object);
     let path = clip_path(&asked.path);
     let result = match outcome {
         Ok(answer) => answer.refused_code().unwrap_or_else(|| "ok".to_owned()),
@@ -124,5 +124,5 @@ pub(super) async fn list(r: Request) -> ApiResult {
     let limit = r.query.limit(SHOWN_DEFAULT)?;
     let kept = r.api.audit.after(0);
     let newest: Vec<&Entry> = kept.iter().rev().take(limit).map(|kept| &kept.entry).collect();
-    Answer::ok(&json!({ "entries": newest }))
+    ApiAnswer::ok(&json!({ "entries": newest }))
 }

@@ -1,7 +1,7 @@
 //! `POST /v1/bootstrap` (api.md §3).
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     fields::Fields,
     request::Request,
     requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
@@ -25,7 +25,7 @@ pub(super) async fn bootstrap(r: Request) -> ApiResult {
     }
     if r.dry_run {
         let license = r.node().check_bootstrap(&request)?;
-        return Answer::ok(&json!({
+        return ApiAnswer::ok(&json!({
             "peer_id": null,
             "peer_public_key": null,
             "client_id": null,
@@ -49,7 +49,7 @@ pub(super) async fn bootstrap(r: Request) -> ApiResult {
         "max_nodes": made.max_nodes,
         "max_services": made.max_services,
     });
-    Ok(Answer::created(&body)?.uncached())
+    Ok(ApiAnswer::created(&body)?.uncached())
 }
 
 /// The wrapped form, or the bare content of a license file. Instead of a license there may be an invitation to one.

@@ -1,7 +1,7 @@
 //! The cluster as this agent sees it (api.md §3, §8).
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     fields::Fields,
     lock,
     request::Request,
@@ -14,7 +14,7 @@ pub(super) async fn identity(r: Request) -> ApiResult {
     let text = |id: Option<String>| id.unwrap_or_default();
     let identity = r.node().identity();
     let cluster = r.node().store().read(|v| v.cluster())?;
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "peer_id": text(identity.as_ref().map(|i| i.peer_id.to_string())),
         "public_key": text(identity.as_ref().map(|i| i.key.public().to_string())),
         "license_id": text(r.node().entitlement().map(|e| e.document.license_id().to_string())),
@@ -50,7 +50,7 @@ pub(super) async fn status(r: Request) -> ApiResult {
             "registries": health.registries,
         }));
     }
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "cluster_id": cluster.cluster_id,
         "aliases": cluster.aliases,
         "local_peer_id": own_id,
@@ -67,12 +67,12 @@ pub(super) async fn status(r: Request) -> ApiResult {
 /// Check by check, worst first.
 pub(super) async fn doctor(r: Request) -> ApiResult {
     let found = super::lock(&r.api.old_secrets).findings(r.now());
-    Answer::ok(&json!({ "checks": r.node().examine(found).await? }))
+    ApiAnswer::ok(&json!({ "checks": r.node().examine(found).await? }))
 }
 
 pub(super) async fn sync(r: Request) -> ApiResult {
     let outcome = r.node().sync().await;
-    Answer::ok(&json!({"triggered": true, "peers": outcome.peers, "reached": outcome.reached}))
+    ApiAnswer::ok(&json!({"triggered": true, "peers": outcome.peers, "reached": outcome.reached}))
 }
 
 /// Without `force` it only says which cluster this is: an agent that answers here has one.
@@ -86,7 +86,7 @@ pub(super) async fn init(r: Request) -> ApiResult {
         true => format!("Cluster {} created; all state of other peers was dropped", init.cluster_id),
         false => format!("Cluster {} exists already", init.cluster_id),
     };
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "cluster_id": init.cluster_id,
         "created_by": init.created_by,
         "oldest_peer_id": init.oldest_peer_id,

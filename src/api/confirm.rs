@@ -1,7 +1,7 @@
 //! `/v1/cluster/pending-confirm` (api.md §8): a change that undoes itself unless it is confirmed.
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     fields::Fields,
     request::Request,
     transaction,
@@ -9,7 +9,7 @@ use super::{
 use crate::{
     membership::{self, PendingConfirm},
     model::{Code, PeerId, Refused},
-    node::{CONFIRM_MAX, CONFIRM_MIN, Call},
+    node::{CONFIRM_MAX, CONFIRM_MIN, PeerCall},
     wire::request::OnBehalf,
 };
 use hyper::Method;
@@ -34,7 +34,7 @@ fn shown(owner: PeerId, pending: &PendingConfirm) -> Value {
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let (pending, unreached) = everywhere(&r).await?;
-    Answer::ok(&json!({"pending": pending, "unreached": unreached}))
+    ApiAnswer::ok(&json!({"pending": pending, "unreached": unreached}))
 }
 
 /// What is pending here and, unless the caller asks for this agent alone, at the other peers; and those that gave no
@@ -66,7 +66,7 @@ async fn ask_others(r: &Request, method: Method, more: &str) -> Result<(Vec<Valu
     let client = OnBehalf { client_id, scopes: r.caller.scopes(), proxied: false };
     let mut calls = JoinSet::new();
     for peer in others {
-        let call = Call { method: method.clone(), ..Call::get(format!("{PATH}?local=true{more}")) };
+        let call = PeerCall { method: method.clone(), ..PeerCall::get(format!("{PATH}?local=true{more}")) };
         let (node, client) = (r.node().clone(), client.clone());
         calls.spawn(async move { (peer, node.call_peer(peer, &call, Some(&client)).await) });
     }
@@ -121,7 +121,7 @@ pub(super) async fn begin(r: Request) -> ApiResult {
         Ok(pending)
     });
     let pending = pending.await?;
-    Ok(Answer::created(&json!({ "pending": shown(own_id, &pending) }))?.about(&pending.id))
+    Ok(ApiAnswer::created(&json!({ "pending": shown(own_id, &pending) }))?.about(&pending.id))
 }
 
 fn already_pending(other: &Value) -> Refused {
@@ -156,5 +156,5 @@ pub(super) async fn confirm(r: Request) -> ApiResult {
         confirmed.extend(answers.iter().filter_map(|answer| answer["confirmed"].as_array()).flatten().cloned());
         unreached = silent;
     }
-    Answer::ok(&json!({"confirmed": confirmed, "unreached": unreached}))
+    ApiAnswer::ok(&json!({"confirmed": confirmed, "unreached": unreached}))
 }

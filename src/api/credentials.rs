@@ -1,7 +1,7 @@
 //! Credentials of API clients, and the one that the cluster shares (api.md §7).
 
 use super::{
-    answer::{Answer, ApiResult, clip, invalid, not_found},
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     fields::Fields,
     forward,
     request::Request,
@@ -84,7 +84,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     let credentials = r.node().store().read(|v| v.credentials())?;
     let uses = super::lock(&r.api.used);
     let views: Vec<CredentialView<'_>> = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
-    Answer::ok(&json!({ "credentials": views }))
+    ApiAnswer::ok(&json!({ "credentials": views }))
 }
 
 fn view<'a>(issuer_peer_id: PeerId, body: &'a CredentialBody, uses: &LastUses) -> CredentialView<'a> {
@@ -125,7 +125,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
         "client_secret": (!r.dry_run).then(|| secret.reveal()),
         "scopes": scopes,
     });
-    Ok(Answer::created(&body)?.uncached().about(client_id))
+    Ok(ApiAnswer::created(&body)?.uncached().about(client_id))
 }
 
 fn more_than_held(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
@@ -151,13 +151,13 @@ pub(super) async fn revoke(r: Request) -> ApiResult {
         }
     }
     transaction::write(&r, move |tx| Ok(membership::revoke_credential(tx, &author, issuer, client_id, now)?)).await?;
-    let answer = Answer::ok(&json!({"deleted": true}))?;
+    let answer = ApiAnswer::ok(&json!({"deleted": true}))?;
     forward::name_written(&r, answer, kind::CREDENTIAL, &client_id.to_string())
 }
 
 pub(super) async fn shared(r: Request) -> ApiResult {
     let shared = r.node().store().read(find_shared)?;
-    Answer::ok(&shown(&shared))
+    ApiAnswer::ok(&shown(&shared))
 }
 
 fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
@@ -185,7 +185,7 @@ pub(super) async fn rotate(r: Request) -> ApiResult {
     let current = r.node().store().read(find_shared)?;
     check_covers(&held, &current)?;
     if current.issuer != author.peer_id {
-        return forward::to_owner(&r, current.issuer).await.map(Answer::uncached);
+        return forward::to_owner(&r, current.issuer).await.map(ApiAnswer::uncached);
     }
     let (secret, by) = (Secret::mint(&mut r.api.fork_rng()), r.caller.client_id());
     let (rotated, secret) =
@@ -194,7 +194,7 @@ pub(super) async fn rotate(r: Request) -> ApiResult {
     body["client_secret"] = json!((!r.dry_run).then(|| secret.reveal()));
     body["old_valid_until"] = json!(now.plus(ROTATION_OVERLAP));
     let id = rotated.body.client_id;
-    let answer = Answer::ok(&body)?.uncached().about(id);
+    let answer = ApiAnswer::ok(&body)?.uncached().about(id);
     forward::name_written(&r, answer, kind::CREDENTIAL, &id.to_string())
 }
 

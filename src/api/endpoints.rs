@@ -1,7 +1,7 @@
 //! The table of endpoints: what the router, every check and the OpenAPI document are made from.
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     applied, ask, audit, bootstrap, cluster, confirm, credentials,
     endpoint::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
@@ -64,7 +64,7 @@ pub(super) fn endpoints() -> Vec<Endpoint> {
 /// `GET /v1/openapi.json`: the table describes itself.
 async fn document(r: Request) -> ApiResult {
     r.query.only(&[])?;
-    Answer::ok(&openapi::document(&endpoints()))
+    ApiAnswer::ok(&openapi::document(&endpoints()))
 }
 
 /// Every endpoint with its handler.

@@ -3,7 +3,7 @@
 use super::{
     answer::{ApiResult, clip, invalid},
     fields::suggestion,
-    listener::{self, Told},
+    listener::{self, Feed},
     request::Request,
 };
 use crate::{
@@ -37,7 +37,7 @@ struct Events {
     wanted: Vec<String>,
 }
 
-impl Told for Events {
+impl Feed for Events {
     fn newest(&self) -> watch::Receiver<u64> {
         self.node.events().newest()
     }

@@ -1,13 +1,13 @@
 //! `POST /v1/routes/explain` (api.md §6).
 
 use super::{
-    answer::{Answer, ApiResult, clip, invalid},
+    answer::{ApiAnswer, ApiResult, clip, invalid},
     fields::Fields,
     request::Request,
 };
 use crate::{
     model::{Refused, Service, ServiceId},
-    reconcile::{Candidate, Flow, Outcome, Plane, Reason, explain},
+    reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain},
     routing::CompiledRoute,
 };
 use serde_json::{Value, json};
@@ -19,11 +19,11 @@ const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
 
 pub(super) async fn explain_route(r: Request) -> ApiResult {
-    Answer::ok(&told(&r, &read(&r.body)?).await?)
+    ApiAnswer::ok(&explanation(&r, &read(&r.body)?).await?)
 }
 
 /// What the called agent does with a packet, and why.
-pub(super) async fn told(r: &Request, flow: &Flow) -> Result<Value, Refused> {
+pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Value, Refused> {
     let own_id = r.identity()?.peer_id;
     let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
     let mut services: Vec<Service> = services.iter().filter(|s| s.body.source_peer_id == own_id).cloned().collect();
@@ -38,13 +38,13 @@ pub(super) async fn told(r: &Request, flow: &Flow) -> Result<Value, Refused> {
     let winner = explanation.winner().and_then(|route| Some((route, *names.get(&route.service)?)));
     let target = winner.and_then(|(route, _)| peers.iter().find(|p| p.peer_id == route.target));
     let (result, message, plane, mark) = match &explanation.outcome {
-        Outcome::Captured { plane, mark } => {
+        CaptureVerdict::Captured { plane, mark } => {
             let trouble = explanation.trouble.iter().map(|trouble| format!(", but {trouble}"));
             let message = format!("a route takes it{}", trouble.collect::<String>());
             ("captured", message, Some(plane_name(*plane)), Some(*mark))
         }
-        Outcome::Excluded(why) => ("excluded", why.clone(), None, None),
-        Outcome::NotCaptured(why) => ("not_captured", why.clone(), None, None),
+        CaptureVerdict::Excluded(why) => ("excluded", why.clone(), None, None),
+        CaptureVerdict::NotCaptured(why) => ("not_captured", why.clone(), None, None),
     };
     let limit = winner.map(|(_, s)| s.body.limit_towards(target.is_none_or(|t| t.qos_enabled)));
     Ok(json!({
@@ -71,7 +71,7 @@ fn plane_name(plane: Plane) -> &'static str {
     }
 }
 
-fn read(body: &[u8]) -> Result<Flow, Refused> {
+fn read(body: &[u8]) -> Result<FirstPacket, Refused> {
     let fields = Fields::parse(body)?.only(&["src", "dst", "proto", "dport", "iface"])?;
     let (source, dest) = (address(&fields, "src")?, address(&fields, "dst")?);
     if source.is_ipv4() != dest.is_ipv4() {
@@ -86,7 +86,7 @@ fn read(body: &[u8]) -> Result<Flow, Refused> {
     if interface.is_some_and(|name| !named(name)) {
         return Err(fields.wrong("iface", "the name of an interface"));
     }
-    Ok(Flow { source, dest, protocol: protocol(&fields)?, dest_port, interface: interface.map(str::to_owned) })
+    Ok(FirstPacket { source, dest, protocol: protocol(&fields)?, dest_port, interface: interface.map(str::to_owned) })
 }
 
 fn address(fields: &Fields, field: &str) -> Result<IpAddr, Refused> {
@@ -161,7 +161,7 @@ mod tests {
     use crate::model::Code;
 
     #[test]
-    fn a_packet_is_told_by_addresses_and_protocol() {
+    fn a_packet_is_described_by_addresses_and_protocol() {
         let flow = |body: Value| read(body.to_string().as_bytes()).map_err(|e| e.code);
         let tcp = flow(json!({"src": "10.0.0.1", "dst": "::ffff:10.1.0.1", "proto": "TCP", "dport": 443})).unwrap();
         assert_eq!((tcp.protocol, tcp.dest_port, tcp.dest), (6, Some(443), "10.1.0.1".parse().unwrap()));

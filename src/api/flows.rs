@@ -2,7 +2,7 @@
 //! each service carries.
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     explain::PROTOCOLS,
     request::Request,
     schema::{Schema, refer, view},
@@ -91,7 +91,7 @@ pub(super) async fn traffic(r: Request) -> ApiResult {
             traffic: traffic.get(&service.id).map(TrafficView::of).unwrap_or_default(),
         })
         .collect();
-    Answer::ok(&BTreeMap::from([("services", shown)]))
+    ApiAnswer::ok(&BTreeMap::from([("services", shown)]))
 }
 
 view! {
@@ -186,7 +186,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();
-    Answer::ok(&FlowList { flows, open: found.open })
+    ApiAnswer::ok(&FlowList { flows, open: found.open })
 }
 
 fn protocol(number: u8) -> String {

@@ -1,13 +1,13 @@
 //! Writes to objects of another peer: asked of their owner, in the name of the caller (cluster.md §5).
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     request::{HEADER_LAST_EVENT_ID, HEADER_LOCK, PREFER, Request},
 };
 use crate::{
     membership::LedgerView,
     model::{PeerId, Refused},
-    node::{Call, Node},
+    node::{Node, PeerCall},
     wire::{
         record::RecordKey,
         request::{HEADER_WRITTEN, Written},
@@ -24,12 +24,12 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(20);
 const COPY_WAIT: Duration = Duration::from_secs(2);
 
 /// The same request to another agent.
-pub(super) fn call(r: &Request, answer_timeout: Duration) -> Call {
+pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
     let passed_on = [IF_MATCH, PREFER, HEADER_LOCK, HEADER_LAST_EVENT_ID].into_iter().filter_map(|name| {
         let value = r.headers.get(&name)?.clone();
         Some((name, value))
     });
-    Call {
+    PeerCall {
         method: r.method.clone(),
         path: r.path_and_query().to_owned(),
         body: r.body.clone(),
@@ -45,7 +45,7 @@ pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
 }
 
 /// The same, and what the write left there.
-pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(Answer, Option<Written>), Refused> {
+pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer, Option<Written>), Refused> {
     let client = r.caller.on_behalf(false)?;
     let answer = r.node().call_peer(owner, &call(r, OWNER_TIMEOUT), Some(&client)).await?;
     let written = answer.headers.get(HEADER_WRITTEN).and_then(|value| Written::parse(value.to_str().ok()?));
@@ -54,12 +54,12 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(Answer, O
     {
         tracing::debug!(%owner, kind = written.kind, id = written.id, "answered before the change was here");
     }
-    let answer = Answer::relayed(answer, |name: &HeaderName| [CONTENT_TYPE, ETAG, RETRY_AFTER].contains(name))?;
+    let answer = ApiAnswer::relayed(answer, |name: &HeaderName| [CONTENT_TYPE, ETAG, RETRY_AFTER].contains(name))?;
     Ok((if answer.is_error() { answer.under(r.request_id) } else { answer }, written))
 }
 
 /// Names the own record that a write has left, for the agent that forwarded it, and gives it to that agent.
-pub(super) fn name_written(r: &Request, answer: Answer, kind: &str, id: &str) -> ApiResult {
+pub(super) fn name_written(r: &Request, answer: ApiAnswer, kind: &str, id: &str) -> ApiResult {
     let Some(by) = r.caller.forwarding_peer() else { return Ok(answer) };
     if r.dry_run {
         return Ok(answer);

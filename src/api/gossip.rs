@@ -1,7 +1,7 @@
 //! What agents say to each other: handshake and gossip (cluster.md §4, §6). The node understands the bodies.
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     request::Request,
 };
 use crate::{
@@ -15,11 +15,11 @@ use crate::{
 use hyper::upgrade::OnUpgrade;
 
 pub(super) async fn handshake_init(r: Request) -> ApiResult {
-    Answer::ok(&r.node().handshake_init(r.source, &r.body).await?)
+    ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
 }
 
 pub(super) async fn handshake_finish(r: Request) -> ApiResult {
-    Answer::ok(&r.node().handshake_finish(r.source, &r.body).await?)
+    ApiAnswer::ok(&r.node().handshake_finish(r.source, &r.body).await?)
 }
 
 pub(super) async fn heartbeat(r: Request) -> ApiResult {
@@ -38,14 +38,14 @@ pub(super) async fn reverse(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let switched = switch(&mut r)?;
     r.node().hold_reverse(from, switched);
-    Ok(Answer::switching())
+    Ok(ApiAnswer::switching())
 }
 
 pub(super) async fn handshake_reverse(mut r: Request) -> ApiResult {
     let HandshakeReverse { session } = decode(&r.body).map_err(malformed)?;
     let switched = switch(&mut r)?;
     r.node().hold_call_back(session, switched)?;
-    Ok(Answer::switching())
+    Ok(ApiAnswer::switching())
 }
 
 pub(super) async fn relay(mut r: Request) -> ApiResult {
@@ -53,7 +53,7 @@ pub(super) async fn relay(mut r: Request) -> ApiResult {
     let Relay { peer_id } = decode(&r.body).map_err(malformed)?;
     let switched = switch(&mut r)?;
     r.node().relay(from, peer_id, switched).await?;
-    Ok(Answer::switching())
+    Ok(ApiAnswer::switching())
 }
 
 pub(super) async fn datagrams(mut r: Request) -> ApiResult {
@@ -61,7 +61,7 @@ pub(super) async fn datagrams(mut r: Request) -> ApiResult {
     let Datagrams { port } = decode(&r.body).map_err(malformed)?;
     let switched = switch(&mut r)?;
     r.node().take_datagrams(from, port, switched)?;
-    Ok(Answer::switching())
+    Ok(ApiAnswer::switching())
 }
 
 pub(super) fn switch(r: &mut Request) -> Result<OnUpgrade, Refused> {
@@ -73,5 +73,5 @@ pub(super) fn malformed(e: MessageError) -> Refused {
 }
 
 async fn gossip(r: Request, op: Op) -> ApiResult {
-    Ok(Answer::encoded(r.node().gossip_message(r.peer()?, op, &r.body).await?))
+    Ok(ApiAnswer::encoded(r.node().gossip_message(r.peer()?, op, &r.body).await?))
 }

@@ -1,7 +1,7 @@
 //! `/livez` and `/readyz` (api.md §3).
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     request::Request,
 };
 use crate::{
@@ -37,13 +37,13 @@ fn word(is_well: bool) -> &'static str {
     if is_well { "ok" } else { "fail" }
 }
 
-fn told(r: &Request, is_well: bool, checks: Option<Vec<Check>>) -> ApiResult {
+fn health_answer(r: &Request, is_well: bool, checks: Option<Vec<Check>>) -> ApiResult {
     let status = if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Answer::json(status, &Health { status: word(is_well), timestamp: r.now(), checks })
+    ApiAnswer::json(status, &Health { status: word(is_well), timestamp: r.now(), checks })
 }
 
 pub(super) async fn live(r: Request) -> ApiResult {
-    told(&r, database(r.node()).is_ok(), None)
+    health_answer(&r, database(r.node()).is_ok(), None)
 }
 
 pub(super) async fn ready(r: Request) -> ApiResult {
@@ -64,7 +64,7 @@ pub(super) async fn ready(r: Request) -> ApiResult {
         let status = word(result.is_ok());
         Check { name, status, message: result.unwrap_or_else(|e| e) }
     });
-    told(&r, is_well, Some(checks.collect()))
+    health_answer(&r, is_well, Some(checks.collect()))
 }
 
 fn database(node: &Node) -> Result<String, String> {

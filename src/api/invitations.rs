@@ -1,7 +1,7 @@
 //! Invitations (api.md §4): one word by which one more host joins.
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     bootstrap::called_at,
     request::Request,
 };
@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 
 pub(super) async fn create(r: Request) -> ApiResult {
     if r.dry_run {
-        return Answer::created(&json!({ "invitation": null, "expires_at": null }));
+        return ApiAnswer::created(&json!({ "invitation": null, "expires_at": null }));
     }
     let made = r.node().invite(called_at(&r)).await?;
     let text = made.invitation.reveal();
-    Ok(Answer::created(&json!({ "invitation": *text, "expires_at": made.expires_at }))?.uncached())
+    Ok(ApiAnswer::created(&json!({ "invitation": *text, "expires_at": made.expires_at }))?.uncached())
 }
 
 /// Of a host that is no peer yet: the invitation is its proof.
 pub(super) async fn redeem(r: Request) -> ApiResult {
     let answer: Value = r.node().redeem(&r.body)?;
-    Ok(Answer::ok(&answer)?.uncached())
+    Ok(ApiAnswer::ok(&answer)?.uncached())
 }

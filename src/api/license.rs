@@ -1,7 +1,7 @@
 //! `GET` and `PUT /v1/license` (api.md §8).
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     bootstrap::license_of,
     fields::Fields,
     request::Request,
@@ -35,7 +35,7 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     let mut warnings = e.warnings();
     warnings.extend(over_limit("nodes", nodes, e.document.max_nodes()));
     warnings.extend(over_limit("services", services, e.document.max_services()));
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "license": e.document.as_value(),
         "state": e.state,
         "state_since": e.state_since,

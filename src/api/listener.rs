@@ -3,7 +3,7 @@
 
 use super::{
     Api, admission,
-    answer::{Answer, ApiResult, RETRY_AFTER_S, clip, invalid},
+    answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid},
     caller::Caller,
     request::{HEADER_LAST_EVENT_ID, Request},
 };
@@ -29,8 +29,8 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNKS_MAX: usize = 16;
 
-/// Numbered things that are told.
-pub(super) trait Told: Send + Sync + 'static {
+/// Numbered entries to listen to: events, or lines of the log.
+pub(super) trait Feed: Send + Sync + 'static {
     /// The number of the last one; changes with each.
     fn newest(&self) -> watch::Receiver<u64>;
     /// Those that are kept and came after a number: each with its number and, if this listener wants it, its text.
@@ -43,49 +43,49 @@ pub(super) trait Told: Send + Sync + 'static {
 }
 
 /// Answers with a stream.
-pub(super) fn listen(r: &Request, told: impl Told) -> ApiResult {
+pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     let last = r.headers.get(&HEADER_LAST_EVENT_ID).map(|v| v.to_str().unwrap_or(""));
-    let from = begin(&told, last.or(r.query.get("since")))?;
+    let from = begin(&feed, last.or(r.query.get("since")))?;
     let place = r.api.streams.clone().try_acquire_owned().map_err(|_| {
         Refused::new(Code::RateLimited, format!("{STREAMS_MAX} streams are open"))
             .with_details(serde_json::json!({ RETRY_AFTER_S: 5 }))
     })?;
     let (chunks, received) = mpsc::channel(CHUNKS_MAX);
-    let listener = Listener { api: r.api.clone(), caller: r.caller.clone(), told, chunks, _place: place };
+    let listener = Listener { api: r.api.clone(), caller: r.caller.clone(), feed, chunks, _place: place };
     tokio::spawn(listener.run(from));
-    let answer = Answer::of_type("text/event-stream", "").streaming(received);
+    let answer = ApiAnswer::of_type("text/event-stream", "").streaming(received);
     Ok(answer.with(CACHE_CONTROL, HeaderValue::from_static("no-store")))
 }
 
 /// After which number a stream begins; none where its listener has missed some that are not kept. `last`: the id of the
 /// last one that the listener has.
-fn begin(told: &impl Told, last: Option<&str>) -> Result<Option<u64>, Refused> {
-    let Some(last) = last.map(str::trim) else { return Ok(Some(*told.newest().borrow())) };
+fn begin(feed: &impl Feed, last: Option<&str>) -> Result<Option<u64>, Refused> {
+    let Some(last) = last.map(str::trim) else { return Ok(Some(*feed.newest().borrow())) };
     if last == "0" {
         return Ok(Some(0));
     }
     let parsed = last.split_once('-').and_then(|(start, number)| Some((start, number.parse().ok()?)));
     let (start, number) = parsed.ok_or_else(|| invalid(format!("`{}` is not the id of an event", clip(last))))?;
-    Ok(told.place_of(start, number))
+    Ok(feed.place_of(start, number))
 }
 
 struct Listener<T> {
     api: Arc<Api>,
     caller: Caller,
-    told: T,
+    feed: T,
     chunks: mpsc::Sender<Bytes>,
     _place: OwnedSemaphorePermit,
 }
 
-impl<T: Told> Listener<T> {
+impl<T: Feed> Listener<T> {
     async fn run(self, from: Option<u64>) {
         let node = self.api.node.clone();
-        let mut newest = self.told.newest();
+        let mut newest = self.feed.newest();
         let mut revision = node.store().revision();
         let mut entitlement = node.entitlement_watch();
         let ends = Instant::now() + LIFETIME;
         let mut last = from.unwrap_or(0);
-        let lost = if from.is_none() { self.told.lost() } else { "" };
+        let lost = if from.is_none() { self.feed.lost() } else { "" };
         if !self.send(format!(": backlog\n\n{lost}")).await {
             return;
         }
@@ -95,7 +95,7 @@ impl<T: Told> Listener<T> {
             newest.borrow_and_update();
             // Asked first: what is told before a stop is sent still.
             let is_stopping = self.api.stopping.is_cancelled();
-            for (number, text) in self.told.after(last) {
+            for (number, text) in self.feed.after(last) {
                 last = number;
                 if let Some(text) = text
                     && !self.send(text).await

@@ -1,14 +1,14 @@
 //! The cluster lock (api.md §8, cluster.md §9), and the question that peers ask each other before one of them holds it.
 
 use super::{
-    answer::{Answer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult, invalid},
     fields::Fields,
     forward,
     request::{HEADER_LOCK, Request, missing_scope},
 };
 use crate::{
     model::{Code, Refused, Scope, Secret},
-    node::{LockView, LockWish},
+    node::{LockOptions, LockView},
     wire::{
         gossip::Digest,
         lock::{LEASE_ID, PURPOSE_MAX_CHARS, TTL_DEFAULT_S, TTL_MAX_S, TTL_MIN_S, is_purpose},
@@ -39,7 +39,7 @@ pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> Value {
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let lock = r.node().lock_view()?.map(|view| shown(&view, None));
-    Answer::ok(&json!({ "lock": lock }))
+    ApiAnswer::ok(&json!({ "lock": lock }))
 }
 
 pub(super) async fn take(r: Request) -> ApiResult {
@@ -55,20 +55,20 @@ pub(super) async fn take(r: Request) -> ApiResult {
     if !is_purpose(purpose) {
         return Err(fields.wrong("purpose", &format!("a text of 1 to {PURPOSE_MAX_CHARS} characters")));
     }
-    let wish = LockWish {
+    let options = LockOptions {
         client_id: r.caller.client_id(),
         purpose: purpose.to_owned(),
         ttl_s: ttl_s.unwrap_or(TTL_DEFAULT_S),
     };
     if r.dry_run {
-        return Answer::created(&json!({ "lock": would_be(&r, &wish)? }));
+        return ApiAnswer::created(&json!({ "lock": would_be(&r, &options)? }));
     }
-    let (view, token) = r.node().take_lock(wish).await?;
-    Ok(Answer::created(&json!({ "lock": shown(&view, Some(&token)) }))?.uncached())
+    let (view, token) = r.node().take_lock(options).await?;
+    Ok(ApiAnswer::created(&json!({ "lock": shown(&view, Some(&token)) }))?.uncached())
 }
 
 /// The lock as this agent would hold it, if nobody else does.
-fn would_be(r: &Request, wish: &LockWish) -> Result<Value, Refused> {
+fn would_be(r: &Request, options: &LockOptions) -> Result<Value, Refused> {
     r.node().check_lock(None)?;
     let own_id = r.identity()?.peer_id;
     let own = r.node().store().read(|v| v.peer(own_id))?;
@@ -76,11 +76,11 @@ fn would_be(r: &Request, wish: &LockWish) -> Result<Value, Refused> {
     Ok(json!({
         "holder_peer": own_id,
         "holder_name": own.map(|row| row.display_name()),
-        "client_id": wish.client_id,
-        "purpose": wish.purpose,
+        "client_id": options.client_id,
+        "purpose": options.purpose,
         "acquired_at": now,
-        "ttl_s": wish.ttl_s,
-        "expires_at": now.plus(Duration::from_secs(wish.ttl_s.into())),
+        "ttl_s": options.ttl_s,
+        "expires_at": now.plus(Duration::from_secs(options.ttl_s.into())),
         "token": null,
     }))
 }
@@ -92,13 +92,13 @@ async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     if r.dry_run
         && let Some(view) = &standing
     {
-        return Answer::ok(&json!({ "lock": shown(view, None) }));
+        return ApiAnswer::ok(&json!({ "lock": shown(view, None) }));
     }
     if let Some(holder) = standing.map(|view| view.lease.holder_peer).filter(|holder| *holder != own_id) {
         return forward::to_owner(r, holder).await;
     }
     let view = r.node().renew_lock(token, ttl_s).await?;
-    let answer = Answer::ok(&json!({ "lock": shown(&view, Some(token)) }))?.uncached();
+    let answer = ApiAnswer::ok(&json!({ "lock": shown(&view, Some(token)) }))?.uncached();
     forward::name_written(r, answer, kind::LOCK, LEASE_ID)
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn clear(r: Request) -> ApiResult {
     if force && !r.caller.scopes().grants(Scope::Admin) {
         return Err(missing_scope(Scope::Admin));
     }
-    let Some(view) = r.node().lock_view()? else { return Answer::ok(&json!({ "cleared": null })) };
+    let Some(view) = r.node().lock_view()? else { return ApiAnswer::ok(&json!({ "cleared": null })) };
     let own_id = r.identity()?.peer_id;
     if !force {
         if !is_holder(&r, &view)? {
@@ -127,7 +127,7 @@ pub(super) async fn clear(r: Request) -> ApiResult {
         }
         r.node().clear_lock(&view).await?;
     }
-    let answer = Answer::ok(&json!({ "cleared": shown(&view, None) }))?;
+    let answer = ApiAnswer::ok(&json!({ "cleared": shown(&view, None) }))?;
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
 }
 
@@ -144,5 +144,5 @@ fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
 
 /// `POST /v1/gossip/lock`.
 pub(super) async fn question(r: Request) -> ApiResult {
-    Answer::ok(&r.node().lock_message(r.peer()?, &r.body)?)
+    ApiAnswer::ok(&r.node().lock_message(r.peer()?, &r.body)?)
 }

@@ -2,10 +2,10 @@
 
 use super::{
     answer::{ApiResult, invalid},
-    listener::{self, Told},
+    listener::{self, Feed},
     request::Request,
 };
-use crate::os::recent::{LEVELS, Recent, Wish, recent};
+use crate::os::recent::{LEVELS, LevelGuard, Recent, recent};
 use tokio::sync::watch;
 use tracing::Level;
 
@@ -14,10 +14,10 @@ struct Logs {
     level: Level,
     start: String,
     /// Lines that only this listener wants are made until it goes.
-    _wish: Wish,
+    _raised: LevelGuard,
 }
 
-impl Told for Logs {
+impl Feed for Logs {
     fn newest(&self) -> watch::Receiver<u64> {
         self.recent.newest()
     }
@@ -46,5 +46,5 @@ pub(super) async fn listen(r: Request) -> ApiResult {
         }
     };
     let start = r.node().start_id().to_owned();
-    listener::listen(&r, Logs { recent, level, start, _wish: recent.wish(level) })
+    listener::listen(&r, Logs { recent, level, start, _raised: recent.raise_to(level) })
 }

@@ -1,7 +1,7 @@
 //! `GET /metrics` (operations.md §4): the text format of Prometheus, version 0.0.4.
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     request::Request,
 };
 use crate::{
@@ -96,7 +96,7 @@ pub(super) async fn scrape(r: Request) -> ApiResult {
     page.add("auth_failures_total", "counter", "Requests without a valid proof.", [(vec![], failures as f64)]);
     let dropped = counts.events_dropped as f64;
     page.add("events_dropped_total", "counter", "Listeners to events that took none any more.", [(vec![], dropped)]);
-    Ok(Answer::of_type(MEDIA_TYPE, page.0))
+    Ok(ApiAnswer::of_type(MEDIA_TYPE, page.0))
 }
 
 fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {

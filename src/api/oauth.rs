@@ -1,7 +1,7 @@
 //! `POST /v1/oauth/token` (RFC 6749 §4.4) and what OpenID clients discover (api.md §2).
 
 use super::{
-    answer::{Answer, ApiResult, clip, error_object, invalid, unauthorized},
+    answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
     query::Query,
     request::Request,
     token::{self, TOKEN_LIFETIME},
@@ -46,7 +46,7 @@ pub(super) async fn token(r: Request) -> ApiResult {
             let text = body.insert("error".into(), json!(word)).unwrap_or_default();
             body.insert("error_description".into(), json!(described(text.as_str().unwrap_or_default())));
             let status = StatusCode::from_u16(refused.code.http_status()).map_err(Refused::internal)?;
-            let answer = Answer::json(status, &body)?;
+            let answer = ApiAnswer::json(status, &body)?;
             match status {
                 StatusCode::UNAUTHORIZED => {
                     answer.with(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"arctic\""))
@@ -64,7 +64,7 @@ fn described(text: &str) -> String {
     text.chars().map(|c| if allowed(c) { c } else { '?' }).collect()
 }
 
-fn issue(r: &Request) -> Result<Answer, Denied> {
+fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
     let text = std::str::from_utf8(&r.body).map_err(|_| invalid("the form is not UTF-8"))?;
     let form = Query::parse(text)?;
     match form.get("grant_type") {
@@ -88,7 +88,7 @@ fn issue(r: &Request) -> Result<Answer, Denied> {
         "expires_in": TOKEN_LIFETIME.as_secs(),
         "scope": scopes.to_string(),
     });
-    Ok(Answer::ok(&body)?)
+    Ok(ApiAnswer::ok(&body)?)
 }
 
 fn missing(field: &str) -> Refused {
@@ -174,7 +174,7 @@ fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
 /// What a client of RFC 8414 discovers. Tokens name the peer that signed them as `iss`.
 pub(super) async fn server(r: Request) -> ApiResult {
     let agent = called_at(&r.headers)?;
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "issuer": agent,
         "token_endpoint": format!("{agent}/v1/oauth/token"),
         "jwks_uri": format!("{agent}/.well-known/jwks.json"),
@@ -187,7 +187,7 @@ pub(super) async fn server(r: Request) -> ApiResult {
 
 pub(super) async fn configuration(r: Request) -> ApiResult {
     let agent = called_at(&r.headers)?;
-    Answer::ok(&json!({
+    ApiAnswer::ok(&json!({
         "issuer": r.identity()?.peer_id,
         "token_endpoint": format!("{agent}/v1/oauth/token"),
         "jwks_uri": format!("{agent}/.well-known/jwks.json"),
@@ -208,7 +208,7 @@ pub(super) async fn keys(r: Request) -> ApiResult {
             json!({"kty": "OKP", "crv": "Ed25519", "x": x, "kid": p.peer_id, "use": "sig", "alg": "EdDSA"})
         })
         .collect();
-    Answer::ok(&json!({ "keys": keys }))
+    ApiAnswer::ok(&json!({ "keys": keys }))
 }
 
 #[cfg(test)]

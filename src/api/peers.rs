@@ -1,7 +1,7 @@
 //! Peers (api.md §4).
 
 use super::{
-    answer::{Answer, ApiResult, clip, invalid, not_found},
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     applied::settled_here,
     fields::Fields,
     request::Request,
@@ -73,23 +73,23 @@ pub(super) async fn list(r: Request) -> ApiResult {
             && status.is_none_or(|s| s == r.node().peer_health(p.peer_id).status)
     };
     let peers: Vec<PeerView> = rows.iter().filter(wanted).map(|p| view(&r, p)).collect::<Result<_, _>>()?;
-    Answer::ok(&json!({ "peers": peers }))
+    ApiAnswer::ok(&json!({ "peers": peers }))
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
-    Answer::ok(&view(&r, &row)?)
+    ApiAnswer::ok(&view(&r, &row)?)
 }
 
 pub(super) async fn add(r: Request) -> ApiResult {
     let wanted = read_new(&r.body)?;
     if r.dry_run {
-        return Answer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
+        return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
     }
     let Added { peer, warnings } = r.node().add_peer(wanted).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
     let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was added")))?;
-    Ok(Answer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
+    Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
 }
 
 /// A peer as it would be after `peers add`: only what its agent says of itself to everybody.
@@ -132,7 +132,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         tx.set_peer_view(id, name.as_deref(), qos_enabled)?;
         tx.peer(id)?.ok_or_else(|| not_found(format!("peer `{id}` not found")))
     });
-    let answer = Answer::ok(&view(&r, &row.await?)?)?;
+    let answer = ApiAnswer::ok(&view(&r, &row.await?)?)?;
     settled_here(&r, answer).await
 }
 
@@ -144,14 +144,14 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     if !r.dry_run {
         r.node().remove_peer(row.peer_id).await?;
     }
-    Ok(Answer::no_content())
+    Ok(ApiAnswer::no_content())
 }
 
 /// The called agent leaves its cluster.
 pub(super) async fn remove_self(r: Request) -> ApiResult {
     if r.dry_run {
         let (identity, cluster) = (r.identity()?, r.cluster()?);
-        return Answer::ok(&json!({
+        return ApiAnswer::ok(&json!({
             "action": "deactivated",
             "peer_id": identity.peer_id,
             "public_key": identity.key.public(),
@@ -161,7 +161,7 @@ pub(super) async fn remove_self(r: Request) -> ApiResult {
             "signature": null,
         }));
     }
-    Answer::ok(&r.node().leave_cluster().await?)
+    ApiAnswer::ok(&r.node().leave_cluster().await?)
 }
 
 fn find(r: &Request) -> Result<PeerRow, Refused> {

@@ -1,7 +1,7 @@
 //! `POST /v1/peers/{id}/perf` (api.md §4): how fast a path is, and whether Arctic gains anything on it.
 
 use super::{
-    answer::{Answer, ApiResult},
+    answer::{ApiAnswer, ApiResult},
     fields::Fields,
     gossip::{malformed, switch},
     peers,
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     model::Transport,
-    node::{Measured, PathPerf, PerfWish},
+    node::{Measured, PathPerf, PerfOptions},
     wire::{
         handshake::decode,
         perf::{MBPS_MAX, Perf, SECONDS_MAX},
@@ -31,24 +31,24 @@ pub(super) async fn measure(r: Request) -> ApiResult {
         Some(0) => Err(fields.wrong(field, &format!("a whole number from 1 to {max}"))),
         given => Ok(given.unwrap_or(usual)),
     };
-    let wish = PerfWish {
+    let options = PerfOptions {
         compare: fields.flag("compare")?.unwrap_or(false),
         reverse: fields.flag("reverse")?.unwrap_or(false),
         seconds: from_one("seconds", SECONDS_MAX, SECONDS_DEFAULT)?,
         max_mbps: from_one("max_mbps", MBPS_MAX, MBPS_DEFAULT)?,
     };
-    let path = r.node().perf(peer.peer_id, wish).await?;
-    let (verdict, message) = judge(&path, wish.max_mbps).unzip();
-    Answer::ok(&json!({
+    let path = r.node().perf(peer.peer_id, options).await?;
+    let (verdict, message) = judge(&path, options.max_mbps).unzip();
+    ApiAnswer::ok(&json!({
         "peer_id": peer.peer_id,
         "peer_name": peer.display_name(),
-        "from_here": wish.reverse,
-        "seconds": wish.seconds,
-        "max_mbps": wish.max_mbps,
+        "from_here": options.reverse,
+        "seconds": options.seconds,
+        "max_mbps": options.max_mbps,
         "rtt_idle_ms": path.rtt_idle_ms,
         "ways": path.ways,
-        "verdict": verdict.filter(|_| wish.compare),
-        "message": message.filter(|_| wish.compare),
+        "verdict": verdict.filter(|_| options.compare),
+        "message": message.filter(|_| options.compare),
     }))
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn take_part(mut r: Request) -> ApiResult {
     let asked: Perf = decode(&r.body).map_err(malformed)?;
     let switched = switch(&mut r)?;
     r.node().serve_perf(from, asked, switched).await?;
-    Ok(Answer::switching())
+    Ok(ApiAnswer::switching())
 }
 
 /// What Arctic does to the path, in a word and in a sentence; absent where there is nothing to compare.

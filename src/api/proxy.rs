@@ -2,7 +2,7 @@
 //! as it is.
 
 use super::{
-    answer::{Answer, ApiResult, clip, invalid, not_found},
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     forward,
     request::{HEADER_TARGET_PEER, HEADER_VIA, Request},
 };
@@ -44,14 +44,14 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     let via = HeaderValue::try_from(own_id.to_string()).map_err(Refused::internal)?;
     if r.endpoint.streams {
         let (head, chunks) = r.node().open_stream(target, &call, &client).await?;
-        return Ok(Answer::relayed(head, is_end_to_end)?.streaming(chunks).with(HEADER_VIA, via));
+        return Ok(ApiAnswer::relayed(head, is_end_to_end)?.streaming(chunks).with(HEADER_VIA, via));
     }
     let asked = r.node().call_peer(target, &call, Some(&client));
     let answer = timeout(patience, asked).await.map_err(|_| {
         let text = format!("peer {target} gave no answer within {} s", patience.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)
     })??;
-    Ok(Answer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
+    Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
 }
 
 /// Whether a header speaks of the answer, not of the connection that it came by.

@@ -1,7 +1,7 @@
 //! Routes of a service (api.md §6): part of the service's record, written by its owner.
 
 use super::{
-    answer::{Answer, ApiResult, clip, invalid, not_found},
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     fields::Fields,
     request::Request,
     requests::Settable,
@@ -65,7 +65,7 @@ fn read_change(body: &[u8]) -> Result<RouteSettings, Refused> {
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let service = find(&r)?;
-    Answer::ok(&json!({ "routes": in_order(&service) }))
+    ApiAnswer::ok(&json!({ "routes": in_order(&service) }))
 }
 
 pub(super) async fn add(r: Request) -> ApiResult {
@@ -86,7 +86,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     if !warnings.is_empty() {
         added["warnings"] = json!(warnings);
     }
-    finish(&r, Answer::created(&added)?, &service).await
+    finish(&r, ApiAnswer::created(&added)?, &service).await
 }
 
 /// What new routes mean for the networks in which their source peer is (dataplane.md §8).
@@ -171,7 +171,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
     });
     let service = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = Answer::ok(&RouteView::of(&service.body.routes[at]))?;
+    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at]))?;
     finish(&r, answer, &service).await
 }
 
@@ -212,7 +212,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
         body.updated_at = now;
         Ok(tx.put_service(&author, service.id, &body)?)
     });
-    finish(&r, Answer::no_content(), &left.await?).await
+    finish(&r, ApiAnswer::no_content(), &left.await?).await
 }
 
 /// The service and the route that the path names.

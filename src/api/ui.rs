@@ -2,7 +2,7 @@
 //! with the token of whoever signs in.
 
 use super::{
-    answer::{Answer, ApiResult, clip, not_found},
+    answer::{ApiAnswer, ApiResult, clip, not_found},
     request::Request,
 };
 use crate::{
@@ -36,8 +36,11 @@ pub(super) async fn serve(r: Request) -> ApiResult {
     let tag = format!("\"{}\"", hex(&Sha256::digest(file.text)[..16]));
     let known = r.headers.get(IF_NONE_MATCH).and_then(|held| held.to_str().ok());
     let is_held = known.is_some_and(|held| held.split(',').any(|one| one.trim().trim_start_matches("W/") == tag));
-    let answer =
-        if is_held { Answer::empty(StatusCode::NOT_MODIFIED) } else { Answer::of_type(file.media_type(), file.text) };
+    let answer = if is_held {
+        ApiAnswer::empty(StatusCode::NOT_MODIFIED)
+    } else {
+        ApiAnswer::of_type(file.media_type(), file.text)
+    };
     let answer =
         HEADERS.into_iter().fold(answer, |answer, (name, value)| answer.with(name, HeaderValue::from_static(value)));
     Ok(answer.with(ETAG, HeaderValue::try_from(tag).map_err(crate::model::Refused::internal)?))
@@ -45,5 +48,5 @@ pub(super) async fn serve(r: Request) -> ApiResult {
 
 /// Its files name each other relative to `/ui/`.
 pub(super) async fn find(_: Request) -> ApiResult {
-    Ok(Answer::empty(StatusCode::PERMANENT_REDIRECT).with(LOCATION, HeaderValue::from_static("ui/")))
+    Ok(ApiAnswer::empty(StatusCode::PERMANENT_REDIRECT).with(LOCATION, HeaderValue::from_static("ui/")))
 }

@@ -4,13 +4,13 @@
 
 use super::{
     args::{Globals, LoginArgs},
-    client::{Auth, Call},
+    client::{ApiCall, Auth},
     config::{ClusterEntry, Config, PeerEntry, peer_entry},
     errors::{CliError, Exit},
     exchange::is_of_this_host,
     files, output,
     prompt::{confirm, must_ask},
-    session::{Session, given, list_of, secret_in},
+    session::{CliSession, given, list_of, secret_in},
 };
 use crate::{
     model::{PeerId, Secret},
@@ -31,7 +31,7 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
             "login is at the called agent and changes the config file: no --peer, no --dry-run",
         ));
     }
-    let mut session = Session::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     let offered = args.client_id.as_ref().zip(args.client_secret_file.as_deref());
     if let Some((client_id, file)) = offered {
         let client_secret = Secret::from_input(&secret_in(file, "the client secret file")?);
@@ -56,7 +56,7 @@ pub struct Login {
 }
 
 /// Where the operator gave no proof, root on the agent's host has one.
-pub async fn prove_by_host(session: &mut Session) -> Result<(), CliError> {
+pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     if matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. }) {
         session.client.auth = Auth::Recovery(token_of_this_host(session).await?);
     }
@@ -64,14 +64,14 @@ pub async fn prove_by_host(session: &mut Session) -> Result<(), CliError> {
 }
 
 /// Stores the credential of the session; where it has another proof, a new one that it gets by that.
-pub async fn keep_login(globals: &Globals, session: &Session) -> Result<Login, CliError> {
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+pub async fn keep_login(globals: &Globals, session: &CliSession) -> Result<Login, CliError> {
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let cluster_id = output::plain(&identity["cluster_id"]);
     if cluster_id.is_empty() {
         let error = CliError::new(Exit::General, "NOT_BOOTSTRAPPED", "this agent is not bootstrapped");
         return Err(error.with_hint("arctic up --name NAME"));
     }
-    let license = session.call(Call::get("/v1/license")).await?;
+    let license = session.call(ApiCall::get("/v1/license")).await?;
     let mut peers = match session.peers().await {
         // Not every credential may list them, and no suspended agent does: the called one is enough.
         Err(e) if cannot_look(&e) => vec![json!({ "id": identity["peer_id"], "is_local": true })],
@@ -105,7 +105,7 @@ pub async fn keep_login(globals: &Globals, session: &Session) -> Result<Login, C
 }
 
 /// Root on the host of the agent needs no file name.
-async fn token_of_this_host(session: &Session) -> Result<String, CliError> {
+async fn token_of_this_host(session: &CliSession) -> Result<String, CliError> {
     let unproven = || CliError::usage("nothing says who logs in").with_hint(LOGIN_HINT);
     match session.client.agent() {
         Some(agent) if is_of_this_host(agent).await => {}
@@ -120,7 +120,7 @@ async fn token_of_this_host(session: &Session) -> Result<String, CliError> {
 /// For a secret that others may know: another credential is stored, then the old one ends with all its tokens.
 pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
-    let mut session = Session::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     let Some(old) = own_client(&session) else {
         return Err(CliError::config("the config file has no credential for this cluster").with_hint("arctic login"));
     };
@@ -139,7 +139,7 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     session.client.prove().await?;
     // Whoever issued the old one hears of the new one first.
     tell_all(&session, None).await;
-    let ended = session.call_as_newcomer(|| Call::delete(format!("/v1/credentials/{old}"))).await;
+    let ended = session.call_as_newcomer(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
     ended.map_err(|e| e.with_fact("stored", &client_id).with_hint(format!("arctic credentials revoke {old}")))?;
     tell_all(&session, None).await;
     let text = format!("Credential {old} ended; {client_id} is in the config file");
@@ -153,8 +153,8 @@ pub struct Ending {
 }
 
 impl Ending {
-    pub async fn with(session: &Session, issuer: &str) -> Result<Ending, CliError> {
-        let all = match session.call(Call::get("/v1/credentials")).await {
+    pub async fn with(session: &CliSession, issuer: &str) -> Result<Ending, CliError> {
+        let all = match session.call(ApiCall::get("/v1/credentials")).await {
             Err(e) if cannot_look(&e) => {
                 session.log.warn(&format!("credentials that end with the peer cannot be listed: {}", e.text));
                 Vec::new()
@@ -166,7 +166,7 @@ impl Ending {
     }
 
     /// For the confirmation.
-    pub fn words(&self, session: &Session) -> Vec<String> {
+    pub fn words(&self, session: &CliSession) -> Vec<String> {
         let own = own_client(session);
         let words = |c: &Value| {
             let [id, scopes, what] = ["client_id", "scopes", "description"].map(|key| output::plain(&c[key]));
@@ -183,7 +183,7 @@ impl Ending {
 
     /// Where the caller's own credential ends, one of a peer that stays takes its place in the config file, or nothing is
     /// removed. Without other peers there is nothing left to call.
-    pub async fn keep_access(&self, session: &Session) -> Result<(), CliError> {
+    pub async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
         if session.writing.dry_run {
             return Ok(());
         }
@@ -203,7 +203,7 @@ impl Ending {
         Ok(())
     }
 
-    async fn replace_own(&self, session: &Session) -> Result<(), CliError> {
+    async fn replace_own(&self, session: &CliSession) -> Result<(), CliError> {
         let mut staying = session.peers().await?;
         staying.retain(|p| p["id"] != self.issuer.as_str());
         // An agent that has just started has not heard of anyone yet.
@@ -243,7 +243,7 @@ fn locked_out(reason: &str) -> CliError {
 
 /// The credential for an agent that becomes a cluster of its own, and so drops what others issued: the stored one where it
 /// is its own, else a new one. None without a config entry.
-pub async fn for_new_cluster(session: &Session, own: &Value) -> Result<Option<Value>, CliError> {
+pub async fn for_new_cluster(session: &CliSession, own: &Value) -> Result<Option<Value>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
     let staying = Ending::with(session, &output::plain(&own["id"])).await?;
     if staying.has(own_client(session)) {
@@ -254,7 +254,7 @@ pub async fn for_new_cluster(session: &Session, own: &Value) -> Result<Option<Va
 
 /// The agent is called in its new cluster from now on, and not as a member of the old one.
 pub fn move_to_new_cluster(
-    session: &Session,
+    session: &CliSession,
     cluster_id: &str,
     credential: &Value,
     own: &Value,
@@ -272,10 +272,10 @@ pub fn move_to_new_cluster(
 }
 
 /// A credential with the scopes of the caller, issued by this peer or the called one.
-async fn issue(session: &Session, at: Option<PeerId>) -> Result<Value, CliError> {
+async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<Value, CliError> {
     let user = std::env::var("USER").map_or(String::new(), |user| format!(" of {user}"));
     let body = json!({ "description": format!("arctic{user}") });
-    let call = || at.into_iter().fold(Call::post("/v1/credentials", &body), Call::at);
+    let call = || at.into_iter().fold(ApiCall::post("/v1/credentials", &body), ApiCall::at);
     match session.write(call()).await {
         Err(e) if e.code == "UNAUTHORIZED" && at.is_some() => {
             tell_all(session, None).await;
@@ -286,7 +286,7 @@ async fn issue(session: &Session, at: Option<PeerId>) -> Result<Value, CliError>
 }
 
 /// Puts a new credential in the place of the stored one, and lists who issued it.
-fn store(session: &Session, made: &Value, issuer: &Value) -> Result<(), CliError> {
+fn store(session: &CliSession, made: &Value, issuer: &Value) -> Result<(), CliError> {
     let place = session.config_path.as_ref().zip(session.cluster.as_ref());
     let (path, cluster) = place.ok_or_else(|| CliError::config("there is no config file to keep a credential in"))?;
     let [client_id, client_secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
@@ -298,7 +298,7 @@ fn store(session: &Session, made: &Value, issuer: &Value) -> Result<(), CliError
 }
 
 /// A peer as the config file lists it: the called agent at the address that works from here.
-pub fn listed(session: &Session, peer: &Value) -> PeerEntry {
+pub fn listed(session: &CliSession, peer: &Value) -> PeerEntry {
     let (id, name) = (output::plain(&peer["id"]), output::plain(&peer["name"]));
     let is_called = peer["is_local"] == true && session.client.target.is_none();
     if let Some(agent) = session.client.agent().filter(|_| is_called) {
@@ -309,19 +309,19 @@ pub fn listed(session: &Session, peer: &Value) -> PeerEntry {
 }
 
 /// So that every member knows what is new, and no credential that ended; their next heartbeats tell them anyway.
-pub async fn tell_all(session: &Session, at: Option<PeerId>) {
-    if let Err(e) = session.call(at.into_iter().fold(Call::sync(), Call::at)).await {
+pub async fn tell_all(session: &CliSession, at: Option<PeerId>) {
+    if let Err(e) = session.call(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
         session.log.debug(&format!("no sync: {}", e.text));
     }
 }
 
 /// The client that the config file logs in as.
-fn own_client(session: &Session) -> Option<String> {
+fn own_client(session: &CliSession) -> Option<String> {
     session.entry().map(|c| c.client_id.clone()).filter(|id| !id.is_empty())
 }
 
 /// The client that a given token is for.
-fn client_of_token(session: &Session) -> Option<String> {
+fn client_of_token(session: &CliSession) -> Option<String> {
     let Auth::Token(token) = &session.client.auth else { return None };
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     let claims: Value = serde_json::from_slice(&claims).ok()?;

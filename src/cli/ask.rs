@@ -2,10 +2,10 @@
 
 use super::{
     args::{Globals, PerfArgs, PingArgs, TestArgs},
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     output::{self, Column, Noun, View, cell_plain},
-    session::{Session, list_of},
+    session::{CliSession, list_of},
     values::agent_url,
 };
 use serde_json::{Value, json};
@@ -65,9 +65,9 @@ fn cell_endpoint(plane: &Value, key: &'static str, _: &View) -> String {
 
 /// Exit 0 where every way answers that there is, 6 where some do, 4 where none does.
 pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
-    let call = Call::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
+    let call = ApiCall::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
     let answer = session.call(call.patience(PING_PATIENCE)).await.map_err(|e| too_old(&session, e))?;
     let name = output::plain(&answer["peer_name"]);
     let planes = list_of(answer, "planes");
@@ -86,11 +86,11 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
 
 /// Exit 0 where a way has a figure, else 4.
 pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;
     let body = json!({ "compare": compare, "reverse": reverse, "seconds": seconds, "max_mbps": max_mbps });
-    let call = Call::post(format!("/v1/peers/{peer}/perf"), &body).patience(PERF_PATIENCE);
+    let call = ApiCall::post(format!("/v1/peers/{peer}/perf"), &body).patience(PERF_PATIENCE);
     let answer = session.call(call).await.map_err(|e| too_old(&session, e))?;
     session.print_result(&rates(&answer), answer.clone())?;
     let ways = answer["ways"].as_array().map_or(&[][..], Vec::as_slice);
@@ -123,9 +123,9 @@ fn rates(answer: &Value) -> String {
 
 /// Exit 0 where the server answers, else 1; 4 where the path to the target does not.
 pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let body = json!({ "dest": args.dest, "src": args.src });
-    let call = Call::post("/v1/test", &body).patience(TEST_PATIENCE);
+    let call = ApiCall::post("/v1/test", &body).patience(TEST_PATIENCE);
     let answer = session.call(call).await.map_err(|e| too_old(&session, e))?;
     session.print_result(&story(&answer), answer.clone())?;
     let text = |key: &str| output::plain(&answer[key]);
@@ -167,7 +167,7 @@ fn story(answer: &Value) -> String {
 }
 
 /// A released agent knows no such question.
-pub fn too_old(session: &Session, error: CliError) -> CliError {
+pub fn too_old(session: &CliSession, error: CliError) -> CliError {
     if error.code != "NOT_FOUND" || !error.text.starts_with("no endpoint") {
         return error;
     }

@@ -2,13 +2,13 @@
 
 use super::{
     args::{BootstrapArgs, Globals},
-    client::Call,
+    client::ApiCall,
     config::{ClusterEntry, Config, peer_entry},
     errors::{CliError, Exit},
     files,
     names::check_name,
     output,
-    session::{Session, agent_address, given, print},
+    session::{CliSession, agent_address, given, print},
 };
 use crate::model::{Endpoint, check_peer_name, shell_word};
 use serde::Serialize;
@@ -29,9 +29,9 @@ pub struct BootstrapRequest<'a> {
 }
 
 impl BootstrapRequest<'_> {
-    pub fn call(&self) -> Call {
+    pub fn call(&self) -> ApiCall {
         let body = serde_json::to_string(self).expect("texts and a license serialize");
-        Call::post("/v1/bootstrap", &body).public()
+        ApiCall::post("/v1/bootstrap", &body).public()
     }
 }
 
@@ -52,7 +52,7 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     let license = read_license(file)?;
     let request = BootstrapRequest { license: Some(&license), name: given(&args.name), ..Default::default() };
     // A config that cannot be written must be known before the secret is given out for its only time.
-    let session = Session::for_bootstrap(globals, agent.clone())?;
+    let session = CliSession::for_bootstrap(globals, agent.clone())?;
     let answer = session.write(request.call()).await.map_err(with_exact_text)?;
     show(&session, &answer)?;
     if session.writing.dry_run {
@@ -94,7 +94,7 @@ const LABELS: [(&str, &str); 8] = [
     ("Max Services", "max_services"),
 ];
 
-fn show(session: &Session, answer: &Value) -> Result<(), CliError> {
+fn show(session: &CliSession, answer: &Value) -> Result<(), CliError> {
     let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&answer[key])));
     session.print_result(&output::labelled(rows), answer.clone())?;
     if !session.view.is_structured() {
@@ -104,7 +104,7 @@ fn show(session: &Session, answer: &Value) -> Result<(), CliError> {
 }
 
 fn save(
-    session: &Session,
+    session: &CliSession,
     agent: &Endpoint,
     args: &BootstrapArgs,
     license: &RawValue,

@@ -5,7 +5,7 @@ use super::{
     config::{self, Config, Preferences},
     errors::{CliError, Exit},
     files, output,
-    session::{self, Session},
+    session::{self, CliSession},
 };
 use crate::{
     env::{Clock, SystemClock},
@@ -130,7 +130,7 @@ async fn refresh(globals: &Globals) -> Result<(), CliError> {
 
 async fn of_cluster(globals: &Globals, key: &str, now: &str) -> Result<CachedCluster, CliError> {
     let asked = Globals { cluster: Some(key.to_owned()), url: None, peer: None, ..globals.clone() };
-    let session = Session::open(&asked).await?;
+    let session = CliSession::open(&asked).await?;
     let peer = |p: &Value| {
         let [id, name] = ["id", "name"].map(|key| output::plain(&p[key]));
         let url = p["address"].as_str().map(|a| format!("http://{a}")).unwrap_or_default();

@@ -3,7 +3,7 @@
 use super::{
     anywhere::means_the_same_anywhere,
     errors::{CliError, Exit},
-    exchange::{Answer, Ask, ExchangeError, exchange, trace_answer, trace_ask},
+    exchange::{Ask, ExchangeError, HttpResponse, exchange, trace_answer, trace_ask},
     log::Log,
     tokens::TokenCache,
     values::agent_url,
@@ -43,7 +43,7 @@ pub enum Auth {
 
 /// One request to the API.
 #[derive(Default)]
-pub struct Call {
+pub struct ApiCall {
     method: Method,
     path: String,
     body: Option<String>,
@@ -64,7 +64,7 @@ pub struct Call {
     last_event_id: Option<String>,
 }
 
-impl Call {
+impl ApiCall {
     /// Any request, as `arctic api` makes it.
     pub fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
         Self { method, path: path.into(), body, ..Self::default() }
@@ -219,14 +219,14 @@ impl Client {
     }
 
     /// How many of the agents may answer, from the first. A recovery token is the secret of one host.
-    fn candidates(&self, call: &Call) -> usize {
+    fn candidates(&self, call: &ApiCall) -> usize {
         let is_free = || !call.here && means_the_same_anywhere(&call.method, &call.path, call.body.as_deref());
         let may_go_on = self.target_of(call).is_some() || is_free();
         if may_go_on && !matches!(self.auth, Auth::Recovery(_)) { self.agents.len() } else { self.meant }
     }
 
     /// The JSON of a successful answer; null for an empty one.
-    pub async fn json(&self, call: Call) -> Result<Value, CliError> {
+    pub async fn json(&self, call: ApiCall) -> Result<Value, CliError> {
         let answer = self.send(&call).await?;
         if !answer.is_success() {
             return Err(self.refusal(&answer));
@@ -242,7 +242,7 @@ impl Client {
 
     /// The answer as it is, whatever its status. A cached token that is refused, and any of our own that has expired, is
     /// replaced once.
-    pub async fn send(&self, call: &Call) -> Result<Answer, CliError> {
+    pub async fn send(&self, call: &ApiCall) -> Result<HttpResponse, CliError> {
         let (token, was_cached) = self.token_for(call).await?;
         let candidates = self.candidates(call);
         let mut answer = self.reach(&self.ask(call, token.as_deref())?, call.patience, candidates).await?;
@@ -257,7 +257,7 @@ impl Client {
         Ok(answer)
     }
 
-    pub fn refusal(&self, answer: &Answer) -> CliError {
+    pub fn refusal(&self, answer: &HttpResponse) -> CliError {
         let mut error = CliError::from_answer(answer.status, &answer.body, answer.header("x-request-id"));
         if let (401, Auth::Nobody | Auth::Credential { .. }, Some(agent)) = (answer.status, &self.auth, self.agent()) {
             let login = format!("arctic login --url {} --recovery-token-file FILE", agent_url(agent));
@@ -270,7 +270,7 @@ impl Client {
     }
 
     /// A bearer token, and whether it comes from the cache.
-    async fn token_for(&self, call: &Call) -> Result<(Option<String>, bool), CliError> {
+    async fn token_for(&self, call: &ApiCall) -> Result<(Option<String>, bool), CliError> {
         if call.public && self.target_of(call).is_none() {
             return Ok((None, false));
         }
@@ -332,9 +332,9 @@ impl Client {
     }
 
     /// The body of a successful answer as it comes.
-    pub async fn stream(&self, call: Call, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
+    pub async fn stream(&self, call: ApiCall, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
         let last_event_id = last_event_id.map(str::to_owned);
-        let mut answer = self.send(&Call { is_endless: true, last_event_id, ..call }).await?;
+        let mut answer = self.send(&ApiCall { is_endless: true, last_event_id, ..call }).await?;
         answer.stream.take().ok_or_else(|| self.refusal(&answer))
     }
 
@@ -344,11 +344,11 @@ impl Client {
         (first..candidates).chain(0..first)
     }
 
-    fn target_of(&self, call: &Call) -> Option<PeerId> {
+    fn target_of(&self, call: &ApiCall) -> Option<PeerId> {
         call.at.or(self.target)
     }
 
-    fn ask(&self, call: &Call, token: Option<&str>) -> Result<Ask, CliError> {
+    fn ask(&self, call: &ApiCall, token: Option<&str>) -> Result<Ask, CliError> {
         let secret = |text: String, what: &str| {
             let value = HeaderValue::from_str(&text);
             let mut value = value.map_err(|_| CliError::usage(format!("{what} holds characters a header cannot")))?;
@@ -390,7 +390,7 @@ impl Client {
 
     /// Asks the first `candidates` agents in turn until one answers. A request that may have been carried out is repeated
     /// only if it changes nothing.
-    async fn reach(&self, ask: &Ask, patience: Option<Duration>, candidates: usize) -> Result<Answer, CliError> {
+    async fn reach(&self, ask: &Ask, patience: Option<Duration>, candidates: usize) -> Result<HttpResponse, CliError> {
         let limit = if self.timeout_is_chosen { self.timeout } else { self.timeout.max(patience.unwrap_or_default()) };
         let mut failures = Vec::new();
         for index in self.in_turn(candidates) {
@@ -441,7 +441,7 @@ impl Client {
         self.warned.set(true);
     }
 
-    fn warn_of_license(&self, answer: &Answer) {
+    fn warn_of_license(&self, answer: &HttpResponse) {
         if let Some(state) = answer.header(LICENSE_HEADER)
             && !self.warned.replace(true)
         {

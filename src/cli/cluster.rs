@@ -3,11 +3,11 @@
 use super::{
     access,
     args::{ClusterCommand, Globals, LockCommand},
-    client::Call,
+    client::ApiCall,
     errors::CliError,
     output::{self, Noun},
     prompt::{confirm, must_ask},
-    session::Session,
+    session::CliSession,
 };
 use serde_json::{Value, json};
 
@@ -27,10 +27,10 @@ const LOCK_ROWS: [(&str, &str); 6] = [
 const IDENTITY: Noun = Noun { keys: &["peer_id", "public_key", "license_id", "cluster_id", "version"], columns: &[] };
 
 pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     match command {
         ClusterCommand::Identity => {
-            let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+            let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
             session.print_one(&IDENTITY, identity)
         }
         ClusterCommand::Status => status(&session).await,
@@ -41,8 +41,8 @@ pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliE
     }
 }
 
-async fn lock_status(session: &Session) -> Result<(), CliError> {
-    let answer = session.call(Call::get("/v1/cluster/lock")).await?;
+async fn lock_status(session: &CliSession) -> Result<(), CliError> {
+    let answer = session.call(ApiCall::get("/v1/cluster/lock")).await?;
     let text = match &answer["lock"] {
         Value::Null => "No lock is held".to_owned(),
         lock => output::labelled(LOCK_ROWS.map(|(label, key)| (label, output::plain(&lock[key])))),
@@ -50,16 +50,16 @@ async fn lock_status(session: &Session) -> Result<(), CliError> {
     session.print_result(&text, answer)
 }
 
-async fn lock_clear(globals: &Globals, session: &Session, force: bool) -> Result<(), CliError> {
+async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
     if force && must_ask(globals)? {
-        let held = session.call(Call::get("/v1/cluster/lock")).await?;
+        let held = session.call(ApiCall::get("/v1/cluster/lock")).await?;
         if !held["lock"].is_null() {
             let text = format!("the lock of {}", lock_text(&held["lock"]));
             confirm("Clear the cluster lock? Whoever holds it may be in the middle of a change.", &[text])?;
         }
     }
     let path = if force { "/v1/cluster/lock?force=true" } else { "/v1/cluster/lock" };
-    let answer = session.write(Call::delete(path)).await?;
+    let answer = session.write(ApiCall::delete(path)).await?;
     let text = match &answer["cleared"] {
         Value::Null => "No lock is held".to_owned(),
         lock => format!("Cluster lock cleared: {}", lock_text(lock)),
@@ -73,8 +73,8 @@ fn lock_text(lock: &Value) -> String {
     format!("{holder} ({purpose}), until {until}")
 }
 
-async fn init(globals: &Globals, session: &Session, force: bool) -> Result<(), CliError> {
-    let init = Call::post("/v1/cluster/init", &json!({ "force": force }));
+async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
+    let init = ApiCall::post("/v1/cluster/init", &json!({ "force": force }));
     if !force {
         let answer = session.write(init).await?;
         return session.print_result(&output::plain(&answer["message"]), answer);
@@ -97,8 +97,8 @@ async fn init(globals: &Globals, session: &Session, force: bool) -> Result<(), C
 }
 
 /// What a forced init takes from the called agent.
-async fn what_init_ends(session: &Session) -> Result<Vec<String>, CliError> {
-    let status = session.call(Call::get("/v1/cluster/status")).await?;
+async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
+    let status = session.call(ApiCall::get("/v1/cluster/status")).await?;
     let peers = session.peers().await?;
     let others = peers.iter().filter(|p| p["is_local"] != true);
     let mut goes = vec![format!("membership in cluster {}", output::plain(&status["cluster_id"]))];
@@ -108,8 +108,8 @@ async fn what_init_ends(session: &Session) -> Result<Vec<String>, CliError> {
     Ok(goes)
 }
 
-async fn sync(session: &Session) -> Result<(), CliError> {
-    let answer = session.write(Call::sync()).await?;
+async fn sync(session: &CliSession) -> Result<(), CliError> {
+    let answer = session.write(ApiCall::sync()).await?;
     let (peers, reached) = (answer["peers"].as_u64().unwrap_or(0), answer["reached"].as_u64().unwrap_or(0));
     session.print_result("Cluster sync triggered", answer)?;
     if reached < peers {
@@ -118,8 +118,8 @@ async fn sync(session: &Session) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn status(session: &Session) -> Result<(), CliError> {
-    let status = session.call(Call::get("/v1/cluster/status")).await?;
+async fn status(session: &CliSession) -> Result<(), CliError> {
+    let status = session.call(ApiCall::get("/v1/cluster/status")).await?;
     session.log.warnings_of(&status);
     session.print_result(&status_text(&status), status)
 }

@@ -2,13 +2,13 @@
 
 use super::{
     args::{ColorWhen, ConfigCommand, Globals},
-    client::Call,
+    client::ApiCall,
     config::{self, ClusterEntry, Config, peer_entry},
     errors::{CliError, Exit},
     fields::CONFIG,
     output::{self, Column, Noun, cell_plain},
     prompt::{confirm, must_ask},
-    session::{Session, agent_address, given, output_of, print_list, say},
+    session::{CliSession, agent_address, given, output_of, print_list, say},
     values::agent_url,
 };
 use crate::{
@@ -195,8 +195,8 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let key = config.choose_cluster(given(&globals.cluster))?.to_owned();
     let endpoints: Vec<Endpoint> = urls.iter().map(|url| agent_address(url)).collect::<Result<_, _>>()?;
     let asked = Globals { url: Some(agent_url(&endpoints[0])), cluster: None, peer: None, ..globals.clone() };
-    let session = Session::open(&asked).await?;
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+    let session = CliSession::open(&asked).await?;
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let (peer_id, cluster_id) = (output::plain(&identity["peer_id"]), output::plain(&identity["cluster_id"]));
     if cluster_id != config.clusters[&key].cluster_id {
         let error = CliError::new(Exit::General, "CONFLICT", "that agent belongs to another cluster");

@@ -3,13 +3,13 @@
 use super::{
     access,
     args::{CredentialsCommand, Globals},
-    client::Call,
+    client::ApiCall,
     config::Config,
     errors::CliError,
     names,
     output::{self, Column, Noun, cell_plain, cell_time, named},
     prompt::{confirm, must_ask},
-    session::{Session, list_of},
+    session::{CliSession, list_of},
 };
 use crate::{api::CredentialView, model::ClientId};
 use serde_json::{Map, Value, json};
@@ -29,9 +29,9 @@ const CREDENTIAL: Noun = Noun {
 
 pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), CliError> {
     match command {
-        CredentialsCommand::List => list(&Session::open(globals).await?).await,
+        CredentialsCommand::List => list(&CliSession::open(globals).await?).await,
         CredentialsCommand::Create { scopes, description } => {
-            create(&Session::open(globals).await?, scopes, description.as_deref()).await
+            create(&CliSession::open(globals).await?, scopes, description.as_deref()).await
         }
         CredentialsCommand::Revoke { id } => revoke(globals, id).await,
         CredentialsCommand::Rotate { update_config } => rotate(globals, *update_config).await,
@@ -39,13 +39,13 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
     }
 }
 
-async fn all(session: &Session) -> Result<Vec<Value>, CliError> {
-    let mut list = list_of(session.call(Call::get("/v1/credentials")).await?, "credentials");
+async fn all(session: &CliSession) -> Result<Vec<Value>, CliError> {
+    let mut list = list_of(session.call(ApiCall::get("/v1/credentials")).await?, "credentials");
     list.sort_by_cached_key(|c| output::plain(&c["client_id"]));
     Ok(list)
 }
 
-async fn list(session: &Session) -> Result<(), CliError> {
+async fn list(session: &CliSession) -> Result<(), CliError> {
     let mut found = all(session).await?;
     if !session.view.is_structured() {
         let peers = session.peers().await?;
@@ -57,17 +57,17 @@ async fn list(session: &Session) -> Result<(), CliError> {
     session.print_list(&CREDENTIAL, found, "No credentials. Make one with: arctic credentials create")
 }
 
-async fn create(session: &Session, scopes: &[String], description: Option<&str>) -> Result<(), CliError> {
+async fn create(session: &CliSession, scopes: &[String], description: Option<&str>) -> Result<(), CliError> {
     let mut body = Map::new();
     if !scopes.is_empty() {
         body.insert("scopes".to_owned(), json!(scopes));
     }
     body.extend(description.map(|d| ("description".to_owned(), json!(d))));
-    let made = session.write(Call::post("/v1/credentials", &Value::Object(body))).await?;
+    let made = session.write(ApiCall::post("/v1/credentials", &Value::Object(body))).await?;
     show_secret(session, made, &[("Client ID", "client_id"), ("Client Secret", "client_secret"), ("Scopes", "scopes")])
 }
 
-fn show_secret(session: &Session, answer: Value, labels: &[(&str, &str)]) -> Result<(), CliError> {
+fn show_secret(session: &CliSession, answer: Value, labels: &[(&str, &str)]) -> Result<(), CliError> {
     if !session.writing.dry_run {
         session.log.warn("the client secret is shown this once: keep it now");
     }
@@ -77,7 +77,7 @@ fn show_secret(session: &Session, answer: Value, labels: &[(&str, &str)]) -> Res
 
 async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = match names::as_id::<ClientId>(argument) {
         Some(id) => id,
         None => {
@@ -94,7 +94,7 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
         confirm(&format!("Revoke credential {id}?"), &goes)?;
     }
     let answer =
-        session.write(Call::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
+        session.write(ApiCall::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
             "CANNOT_REVOKE_CURRENT" => e.with_hint("arctic credentials replace stores another one first"),
             _ => e,
         })?;
@@ -102,13 +102,13 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
 }
 
 async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     // A config that cannot be written must be known before the secret is given out.
     let place = session.config_path.clone().zip(session.cluster.clone());
     if update_config && place.is_none() {
         return Err(CliError::config("--update-config needs a config file with this cluster"));
     }
-    let call = Call::post_empty("/v1/cluster/credentials/rotate");
+    let call = ApiCall::post_empty("/v1/cluster/credentials/rotate");
     let answer = session.write(call).await?;
     let labels = [
         ("Client ID", "client_id"),

@@ -3,12 +3,12 @@
 use super::{
     args::Globals,
     check,
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     exchange::is_of_this_host,
     install::command_to_start,
     output::{self, Column, Noun, cell_plain},
-    session::{Session, list_of, print},
+    session::{CliSession, list_of, print},
     values::agent_url,
 };
 use crate::{
@@ -30,7 +30,7 @@ const CHECK: Noun = Noun {
 
 /// Exit 0 unless a check fails: 4 without an agent, else 6.
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let (checks, has_agent) = look(&session).await?;
     let failed = checks.iter().filter(|check| check["status"] == "fail").count();
@@ -51,9 +51,9 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// What there is to say, and whether an agent answers.
-async fn look(session: &Session) -> Result<(Vec<Value>, bool), CliError> {
+async fn look(session: &CliSession) -> Result<(Vec<Value>, bool), CliError> {
     let one = |id, cause: &str, fix: &str| vec![json!(Check::from(Finding::new(id, cause, fix)))];
-    let identity = match session.client.json(Call::get("/v1/cluster/identity").public().here()).await {
+    let identity = match session.client.json(ApiCall::get("/v1/cluster/identity").public().here()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let agent = session.client.agent();
@@ -78,7 +78,7 @@ async fn look(session: &Session) -> Result<(Vec<Value>, bool), CliError> {
     if identity["cluster_id"].as_str().is_none_or(str::is_empty) {
         return Ok((one("agent.member", "the agent belongs to no cluster yet", "arctic up --name NAME"), true));
     }
-    match session.client.json(Call::get("/v1/doctor").here()).await {
+    match session.client.json(ApiCall::get("/v1/doctor").here()).await {
         Ok(answer) => Ok((list_of(answer, "checks"), true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
         Err(e) if e.code == "NOT_FOUND" => {

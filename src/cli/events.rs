@@ -2,11 +2,11 @@
 
 use super::{
     args::{AuditCommand, EventsArgs, Globals},
-    client::Call,
+    client::ApiCall,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain, cell_time, named},
-    session::{Session, list_of},
-    told::Told,
+    session::{CliSession, list_of},
+    subscription::Subscription,
 };
 use serde_json::Value;
 
@@ -59,16 +59,17 @@ fn cell_about(event: &Value, _: &'static str, _: &View) -> String {
 
 pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliError> {
     let AuditCommand::List { limit } = command;
-    let session = Session::open(globals).await?;
-    let call = Call::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
+    let session = CliSession::open(globals).await?;
+    let call = ApiCall::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
     let entries = list_of(session.call(call).await?, "entries");
     session.print_list(&AUDIT, entries, "No changes are kept.")
 }
 
 pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let kind = args.kind.iter().map(|kind| ("type", kind.clone())).collect();
-    let events = Told { path: "/v1/events", query: kind, what: "events", noun: &EVENT, at: "at", since: args.since };
+    let events =
+        Subscription { path: "/v1/events", query: kind, what: "events", noun: &EVENT, at: "at", since: args.since };
     match args.follow {
         true => events.follow(&session).await,
         false => session.print_list(&EVENT, events.kept(&session).await?, "No events are kept."),

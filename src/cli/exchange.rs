@@ -34,7 +34,7 @@ pub struct Ask {
     pub is_endless: bool,
 }
 
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -42,7 +42,7 @@ pub struct Answer {
     pub stream: Option<Incoming>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|v| v.to_str().ok())
     }
@@ -62,7 +62,7 @@ pub struct ExchangeError {
 }
 
 /// Sends `ask` to `agent` and waits at most `limit` for the whole answer; of an endless one, for its head.
-pub async fn exchange(agent: &Endpoint, ask: &Ask, limit: Duration) -> Result<Answer, ExchangeError> {
+pub async fn exchange(agent: &Endpoint, ask: &Ask, limit: Duration) -> Result<HttpResponse, ExchangeError> {
     let stream = connect(agent, limit).await?;
     let failed = |reason| ExchangeError { agent: agent.clone(), reason, was_sent: true };
     match timeout(limit, converse(stream, agent, ask)).await {
@@ -105,12 +105,13 @@ fn connect_reason(e: &io::Error) -> String {
     }
 }
 
-async fn converse(stream: TcpStream, agent: &Endpoint, ask: &Ask) -> Result<Answer, String> {
+async fn converse(stream: TcpStream, agent: &Endpoint, ask: &Ask) -> Result<HttpResponse, String> {
     let broken = |e: hyper::Error| format!("connection broken: {e}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request_of(agent, ask)?).await.map_err(broken)?.into_parts();
-    let mut answer = Answer { status: head.status.as_u16(), headers: head.headers, body: Bytes::new(), stream: None };
+    let mut answer =
+        HttpResponse { status: head.status.as_u16(), headers: head.headers, body: Bytes::new(), stream: None };
     if ask.is_endless && answer.is_success() {
         answer.stream = Some(body);
     } else {
@@ -128,7 +129,7 @@ pub fn trace_ask(agent: &Endpoint, ask: &Ask) -> String {
 }
 
 /// The answer as `--trace` prints it.
-pub fn trace_answer(answer: &Answer) -> String {
+pub fn trace_answer(answer: &HttpResponse) -> String {
     let mut out = format!("< {}\n", answer.status);
     trace_rest(&mut out, '<', &answer.headers, &answer.body);
     out
@@ -234,7 +235,7 @@ mod tests {
         let form = ask(b"grant_type=client_credentials&client_id=cli_1&client_secret=sec_hidden7");
         let text = trace_ask(&agent, &form);
         assert!(!text.contains("hidden") && text.contains("client_id=cli_1&client_secret=***"), "{text}");
-        let answer = Answer { status: 200, headers, body: Bytes::from_static(body), stream: None };
+        let answer = HttpResponse { status: 200, headers, body: Bytes::from_static(body), stream: None };
         assert!(!trace_answer(&answer).contains("hidden"));
     }
 }

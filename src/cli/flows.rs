@@ -3,10 +3,10 @@
 use super::{
     amounts::{both_ways, bytes_text, rate_text},
     args::{FlowsArgs, Format, Globals},
-    client::Call,
+    client::ApiCall,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain, cell_time},
-    session::{Session, list_of, print},
+    session::{CliSession, list_of, print},
 };
 use crate::api::FlowView;
 use serde_json::Value;
@@ -45,7 +45,7 @@ fn cell_rtt(flow: &Value, key: &'static str, _: &View) -> String {
 }
 
 pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
-    let mut session = Session::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     let service = match &args.service {
         Some(service) => Some(session.service_id(service).await?),
         None => None,
@@ -57,7 +57,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
         let state = args.state.clone().map(|state| ("state", state));
         let service = service.clone().map(|id| ("service_id", id));
         let query: Vec<_> = [state, service, Some(("limit", limit.to_string()))].into_iter().flatten().collect();
-        Call::get("/v1/flows").with_query(&query)
+        ApiCall::get("/v1/flows").with_query(&query)
     };
     if args.follow {
         return follow(&mut session, || asked(FOLLOWED_MAX)).await;
@@ -74,8 +74,8 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
 }
 
 /// Only the ends of a service see its flows.
-async fn tell_who_knows(session: &Session, id: &str) -> Result<(), CliError> {
-    let service = session.call(Call::get(format!("/v1/services/{id}"))).await?;
+async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> {
+    let service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
     // An agent of an earlier version has no such field.
     if service.get("traffic").is_some_and(Value::is_null) {
         let [source, target] = ["source_peer_name", "target_peer_name"].map(|key| output::plain(&service[key]));
@@ -87,7 +87,7 @@ async fn tell_who_knows(session: &Session, id: &str) -> Result<(), CliError> {
 }
 
 /// Prints what opens, ends and is refused, until the operator has enough.
-async fn follow(session: &mut Session, call: impl Fn() -> Call) -> Result<(), CliError> {
+async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<(), CliError> {
     let mut known: Option<BTreeSet<String>> = None;
     loop {
         let flows = list_of(session.call(call()).await?, "flows");

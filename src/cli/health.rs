@@ -2,10 +2,10 @@
 
 use super::{
     args::Globals,
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     output,
-    session::{self, Session},
+    session::{self, CliSession},
     values::agent_url,
 };
 use crate::{license::TrustRoots, model::VERSION};
@@ -17,9 +17,10 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Exit 0, 4 when unreachable, 6 when the agent answers that it does not work.
 pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let path = if readyz { "/readyz" } else { "/livez" };
-    let answer = session.client.send(&Call::get(path).public().here()).await.map_err(|e| session.explain_guess(e))?;
+    let answer =
+        session.client.send(&ApiCall::get(path).public().here()).await.map_err(|e| session.explain_guess(e))?;
     let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     if !body.is_object() || body["error"].is_string() {
         return Err(CliError::from_answer(answer.status, &answer.body, answer.header("x-request-id")));
@@ -95,8 +96,8 @@ struct Versions {
 }
 
 async fn agent_version(globals: &Globals) -> Result<Versions, CliError> {
-    let session = Session::open(globals).await?;
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+    let session = CliSession::open(globals).await?;
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let url = session.client.agent().map(agent_url).unwrap_or_default();
     let known = match session.peers().await {
         Ok(peers) => peers,

@@ -1,13 +1,13 @@
 //! `arctic peers invite` (cli.md §6): the line that makes the next host a member.
 
-use super::{args::Globals, client::Call, errors::CliError, output, session::Session};
+use super::{args::Globals, client::ApiCall, errors::CliError, output, session::CliSession};
 use serde_json::Value;
 
 pub const NEXT_HOST: &str = "On the next host, while its agent runs:";
 
 /// `peers invite`.
 pub async fn invite(globals: &Globals) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let made = make(&session).await?;
     session.log.hint(NEXT_HOST);
     session.print_result(&line_of(&made), made.clone())?;
@@ -15,9 +15,9 @@ pub async fn invite(globals: &Globals) -> Result<(), CliError> {
     Ok(())
 }
 
-pub async fn make(session: &Session) -> Result<Value, CliError> {
+pub async fn make(session: &CliSession) -> Result<Value, CliError> {
     session
-        .write(Call::post_empty("/v1/invitations"))
+        .write(ApiCall::post_empty("/v1/invitations"))
         .await
         .map_err(|e| if e.code == "NOT_FOUND" { too_old(e) } else { e })
 }

@@ -3,12 +3,12 @@
 use super::{
     args::{Globals, LicenseCommand, LicenseUpdateArgs},
     bootstrap::read_license,
-    client::Call,
+    client::ApiCall,
     errors::CliError,
     license_create,
     names::sort_by_name,
     output::{self, Column, Noun, cell_plain},
-    session::{Session, given},
+    session::{CliSession, given},
 };
 use serde_json::{Value, json, value::RawValue};
 
@@ -47,11 +47,11 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
         LicenseCommand::Create(args) => return license_create::run(globals, args),
         LicenseCommand::Status | LicenseCommand::Show => {}
     }
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     if matches!(command, LicenseCommand::Status) {
         session.client.without_license_warning();
     }
-    match (command, session.call(Call::get("/v1/license")).await) {
+    match (command, session.call(ApiCall::get("/v1/license")).await) {
         (LicenseCommand::Show, answer) => session.print_one(&DOCUMENT, answer?["license"].take()),
         (_, Ok(answer)) => status(&session, answer),
         (_, Err(e)) if e.code == "UNAUTHORIZED" && given(&globals.url).is_some() => public_status(&session).await,
@@ -65,7 +65,7 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
         return Err(CliError::usage("--all is for every peer: it cannot be used with --peer"));
     }
     let license = read_license(file)?;
-    let mut session = Session::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     session.client.without_license_warning();
     let answer = put(&session, &license).await?;
     if args.all {
@@ -79,12 +79,12 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
 }
 
 /// Byte by byte: the signature covers what was signed.
-async fn put(session: &Session, license: &RawValue) -> Result<Value, CliError> {
-    session.write(Call::put("/v1/license", &license.get())).await
+async fn put(session: &CliSession, license: &RawValue) -> Result<Value, CliError> {
+    session.write(ApiCall::put("/v1/license", &license.get())).await
 }
 
 /// The called agent has the license; its peers get it through it.
-async fn update_others(session: &mut Session, license: &RawValue, local: Value) -> Result<(), CliError> {
+async fn update_others(session: &mut CliSession, license: &RawValue, local: Value) -> Result<(), CliError> {
     let mut peers = session.peers().await.map_err(|e| e.with_fact("license", "updated on the called agent only"))?;
     // Who is not trusted yet has no record here, and so no name of its own.
     peers.retain(|p| !p["self_name"].is_null());
@@ -109,7 +109,7 @@ async fn update_others(session: &mut Session, license: &RawValue, local: Value) 
     }
 }
 
-async fn put_on(session: &mut Session, peer: &Value, license: &RawValue) -> Result<Value, CliError> {
+async fn put_on(session: &mut CliSession, peer: &Value, license: &RawValue) -> Result<Value, CliError> {
     let id = output::plain(&peer["id"]);
     session.client.target = Some(id.parse().map_err(|e: crate::model::IdError| CliError::usage(e.to_string()))?);
     put(session, license).await
@@ -131,7 +131,7 @@ fn row_of(peer: &Value, result: &Result<Value, CliError>) -> Value {
     row
 }
 
-fn status(session: &Session, answer: Value) -> Result<(), CliError> {
+fn status(session: &CliSession, answer: Value) -> Result<(), CliError> {
     session.log.warnings_of(&answer);
     session.print_result(&status_text(&answer), answer)
 }
@@ -155,8 +155,8 @@ fn status_text(answer: &Value) -> String {
 }
 
 /// What an agent tells anyone (cli.md §5): enough to see that two licenses differ.
-async fn public_status(session: &Session) -> Result<(), CliError> {
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+async fn public_status(session: &CliSession) -> Result<(), CliError> {
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     session.log.warn("no credential for this agent: its license state is unknown");
     let (license, cluster) = (&identity["license_id"], &identity["cluster_id"]);
     let rows = [("License ID", license), ("Cluster ID", cluster), ("State", &json!("unknown"))];

@@ -5,8 +5,8 @@ use super::{
     ask::too_old,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain},
-    session::Session,
-    told::Told,
+    session::CliSession,
+    subscription::Subscription,
 };
 use serde_json::Value;
 
@@ -32,9 +32,10 @@ fn cell_message(line: &Value, key: &'static str, _: &View) -> String {
 }
 
 pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let level = args.level.iter().map(|level| ("level", level.clone())).collect();
-    let lines = Told { path: "/v1/logs", query: level, what: "log lines", noun: &LINE, at: "ts", since: args.since };
+    let lines =
+        Subscription { path: "/v1/logs", query: level, what: "log lines", noun: &LINE, at: "ts", since: args.since };
     if args.follow {
         return lines.follow(&session).await.map_err(|e| too_old(&session, e));
     }

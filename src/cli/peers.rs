@@ -3,14 +3,14 @@
 use super::{
     access::{Ending, listed},
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
-    client::Call,
+    client::ApiCall,
     config::{Config, SharedCredential},
     errors::CliError,
     invitations,
     names::{check_name, service_line, sort_by_name},
     output::{self, Column, Noun, View, cell_plain, cell_time},
     prompt::{confirm, must_ask},
-    session::Session,
+    session::CliSession,
 };
 use crate::{
     api::PeerView,
@@ -61,8 +61,8 @@ fn cell_last_seen(peer: &Value, key: &'static str, view: &View) -> String {
 
 pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliError> {
     match command {
-        PeersCommand::List(args) => list(&Session::open(globals).await?, args).await,
-        PeersCommand::Get(PeerArgument { peer }) => get(&Session::open(globals).await?, peer).await,
+        PeersCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
+        PeersCommand::Get(PeerArgument { peer }) => get(&CliSession::open(globals).await?, peer).await,
         PeersCommand::Add(args) => add(globals, args).await,
         PeersCommand::Invite => invitations::invite(globals).await,
         PeersCommand::Update(args) => update(globals, args).await,
@@ -71,7 +71,7 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
     }
 }
 
-async fn list(session: &Session, args: &PeersListArgs) -> Result<(), CliError> {
+async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError> {
     let mut peers = session.peers().await?;
     peers.retain(|p| !(args.remote && is_local(p) || args.local && !is_local(p)));
     if let Some(status) = &args.status {
@@ -81,23 +81,23 @@ async fn list(session: &Session, args: &PeersListArgs) -> Result<(), CliError> {
     session.print_list(&PEER, peers, "No peers. Add one with: arctic peers add HOST:8080")
 }
 
-async fn get(session: &Session, peer: &str) -> Result<(), CliError> {
+async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {
     let id = session.peer_id("peer", peer).await?;
-    let peer = session.call(Call::get(format!("/v1/peers/{id}"))).await?;
+    let peer = session.call(ApiCall::get(format!("/v1/peers/{id}"))).await?;
     session.print_one(&PEER, peer)
 }
 
 async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
     let body = new_peer(args)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     session.log.debug(&format!("handshake with {}", args.endpoints.join(", ")));
     let peer = join(&session, &body).await?;
     session.print_one(&PEER, peer)
 }
 
 /// Makes another agent and the called one peers, and brings the config file in line.
-pub(super) async fn join(session: &Session, body: &Value) -> Result<Value, CliError> {
-    let call = Call::post("/v1/peers", body).patience(ADD_PATIENCE);
+pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Value, CliError> {
+    let call = ApiCall::post("/v1/peers", body).patience(ADD_PATIENCE);
     let peer = session.write(call).await?;
     session.log.warnings_of(&peer);
     if session.writing.dry_run {
@@ -129,7 +129,7 @@ pub(super) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
 }
 
 /// A peer that was not bootstrapped from here is called too, when others do not answer.
-fn list_in_config(session: &Session, cluster: Option<&String>, peer: &Value) -> Result<(), CliError> {
+fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Value) -> Result<(), CliError> {
     let (Some(cluster), Some(path)) = (cluster, &session.config_path) else { return Ok(()) };
     let peer = listed(session, peer);
     Config::update_cluster(path, cluster, |entry| entry.list_peer(peer))
@@ -138,9 +138,9 @@ fn list_in_config(session: &Session, cluster: Option<&String>, peer: &Value) -> 
 /// Brings the config in line with the merge (cli.md §5).
 ///
 /// Returns the key of the entry that the caller's has become, if that changed.
-pub async fn fold_newcomer(session: &Session, peer_id: &str) -> Result<Option<String>, CliError> {
+pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
     let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let surviving = identity["cluster_id"].as_str().filter(|id| !id.is_empty()).unwrap_or(caller);
     let newcomer = session.config.newcomer(caller, peer_id);
     if newcomer.is_none() && surviving == caller {
@@ -170,9 +170,9 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
     if settings == PeerSettings::default() {
         return Err(CliError::missing("--name or --qos"));
     }
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = session.peer_id_here("peer", &args.argument.peer).await?;
-    let peer = session.write(Call::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
+    let peer = session.write(ApiCall::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
     if let (Some(name), false) = (&args.name, session.writing.dry_run)
         && let Err(e) = rename_in_config(&session, &id, name)
     {
@@ -183,7 +183,7 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
 }
 
 /// A new name is also written to the local config (cli.md §3).
-fn rename_in_config(session: &Session, id: &str, name: &str) -> Result<(), CliError> {
+fn rename_in_config(session: &CliSession, id: &str, name: &str) -> Result<(), CliError> {
     let listed = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id && p.name != name));
     let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, listed) else { return Ok(()) };
     Config::update_cluster(path, cluster, |entry| {
@@ -193,7 +193,7 @@ fn rename_in_config(session: &Session, id: &str, name: &str) -> Result<(), CliEr
 
 async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = session.peer_id_here("peer", peer).await?;
     let gone = session.doomed("/v1/peers", &id).await?;
     // The agent itself refuses to delete its own peer, and one that it does not know.
@@ -206,14 +206,14 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
         }
         ending.keep_access(&session).await?;
     }
-    let answer = session.write(Call::delete(format!("/v1/peers/{id}"))).await?;
+    let answer = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
     forget_in_config(&session, &id);
     session.tell_name(&gone);
     session.print_deleted("Peer", &id, &answer)
 }
 
 /// A peer that went is not called any more.
-fn forget_in_config(session: &Session, id: &str) {
+fn forget_in_config(session: &CliSession, id: &str) {
     let lists_it = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id));
     let goes = lists_it && !session.writing.dry_run;
     let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, goes) else { return };
@@ -225,7 +225,7 @@ fn forget_in_config(session: &Session, id: &str) {
 /// `peers remove-self` and `remove-self`: the called agent leaves its cluster and stops.
 pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     session.refuse_unnamed_agent(globals, "remove-self").await?;
     let leaving = session.own_peer().await?;
     let (id, title) = (output::plain(&leaving["id"]), output::title(&leaving));
@@ -242,7 +242,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
         confirm(&format!("Take {title} out of its cluster?"), &goes)?;
     }
     ending.keep_access(&session).await?;
-    let announcement = session.write(Call::delete("/v1/peers/self")).await?;
+    let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
     forget_in_config(&session, &id);
     session.tell_name(&leaving);
     let text = match session.writing.dry_run {

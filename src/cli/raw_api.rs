@@ -2,10 +2,10 @@
 
 use super::{
     args::{ApiArgs, Globals},
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     files, output,
-    session::{Session, print},
+    session::{CliSession, print},
 };
 use hyper::Method;
 use serde_json::Value;
@@ -19,9 +19,9 @@ pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
         return Err(CliError::usage("a path begins with / and has no blanks").with_hint("arctic api GET /v1/peers"));
     }
     let body = args.data.as_deref().map(body_of).transpose()?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let is_get = method == Method::GET;
-    let mut call = Call::new(method, args.path.as_str(), body).applied();
+    let mut call = ApiCall::new(method, args.path.as_str(), body).applied();
     if !is_get {
         call = session.writing.call(call);
     }

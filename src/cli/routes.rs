@@ -2,11 +2,11 @@
 
 use super::{
     args::{Globals, RoutesAddArgs, RoutesCommand, RoutesExplainArgs, RoutesUpdateArgs},
-    client::Call,
+    client::ApiCall,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain},
     prompt::{confirm, must_ask},
-    session::{Session, list_of},
+    session::{CliSession, list_of},
     values::{cleared_or, network},
     via::{self, Carrier},
 };
@@ -40,26 +40,29 @@ const HINT: &str = "No routes. Add one with: arctic routes add --service SERVICE
 
 pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliError> {
     match command {
-        RoutesCommand::List { service: Some(service) } => list(&Session::open(globals).await?, service).await,
-        RoutesCommand::List { service: None } => list_all(&Session::open(globals).await?).await,
+        RoutesCommand::List { service: Some(service) } => list(&CliSession::open(globals).await?, service).await,
+        RoutesCommand::List { service: None } => list_all(&CliSession::open(globals).await?).await,
         RoutesCommand::Add(args) => add(globals, args).await,
         RoutesCommand::Update(args) => update(globals, args).await,
-        RoutesCommand::Explain(args) => explain(&Session::open(globals).await?, args).await,
+        RoutesCommand::Explain(args) => explain(&CliSession::open(globals).await?, args).await,
         RoutesCommand::Delete { service, route } => delete(globals, service.as_deref(), *route).await,
     }
 }
 
 /// The agent gives the routes of a service in evaluation order.
-async fn routes_of(session: &Session, service_id: &str) -> Result<Vec<Value>, CliError> {
-    session.call(Call::get(format!("/v1/services/{service_id}/routes"))).await.map(|answer| list_of(answer, "routes"))
+async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Value>, CliError> {
+    session
+        .call(ApiCall::get(format!("/v1/services/{service_id}/routes")))
+        .await
+        .map(|answer| list_of(answer, "routes"))
 }
 
-async fn list(session: &Session, service: &str) -> Result<(), CliError> {
+async fn list(session: &CliSession, service: &str) -> Result<(), CliError> {
     let id = session.service_id(service).await?;
     session.print_list(&ROUTE, routes_of(session, &id).await?, HINT)
 }
 
-async fn list_all(session: &Session) -> Result<(), CliError> {
+async fn list_all(session: &CliSession) -> Result<(), CliError> {
     let mut all = Vec::new();
     for service in session.services_with_routes().await? {
         for mut route in service["routes"].as_array().cloned().unwrap_or_default() {
@@ -104,14 +107,14 @@ async fn add(globals: &Globals, args: &RoutesAddArgs) -> Result<(), CliError> {
         return Err(CliError::missing("--service").with_hint("arctic services list, or --via PEER instead"));
     };
     let route = new_route(args)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
     add_to(&session, &id, &route, args.priority).await
 }
 
 async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<(), CliError> {
     let route = new_route(args)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let Carrier { service, is_new, transport } = via::carrier(&session, peer).await?;
     let [id, name] = ["id", "name"].map(|key| output::plain(&service[key]));
     if id.is_empty() {
@@ -137,8 +140,8 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     added
 }
 
-async fn add_to(session: &Session, id: &str, route: &RouteSettings, priority: u16) -> Result<(), CliError> {
-    let call = Call::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
+async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, priority: u16) -> Result<(), CliError> {
+    let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
     let answer = session.write(call).await.map_err(failed)?;
     session.log.warnings_of(&answer);
@@ -174,9 +177,9 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     if settings == RouteSettings::default() {
         return Err(CliError::missing("--source-cidr, --dest-cidr or --priority"));
     }
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
-    let call = Call::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
+    let call = ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
     let answer = session.write(call).await?;
     session.print_one(&ROUTE, answer.clone())?;
     session.writing.check(&answer)
@@ -186,7 +189,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
 const CANDIDATE: [&str; 8] =
     ["outcome", "service_name", "route_id", "source_cidr", "dest_cidr", "priority", "interface", "message"];
 
-async fn explain(session: &Session, args: &RoutesExplainArgs) -> Result<(), CliError> {
+async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), CliError> {
     let src = args.src.ok_or_else(|| CliError::missing("--src"))?;
     let dst = args.dst.ok_or_else(|| CliError::missing("--dst"))?;
     let proto = args.proto.parse::<u8>().map_or_else(|_| json!(args.proto.to_lowercase()), Value::from);
@@ -197,7 +200,7 @@ async fn explain(session: &Session, args: &RoutesExplainArgs) -> Result<(), CliE
     if let Some(iface) = &args.iface {
         body["iface"] = json!(iface);
     }
-    let answer = session.call(Call::post("/v1/routes/explain", &body)).await?;
+    let answer = session.call(ApiCall::post("/v1/routes/explain", &body)).await?;
     session.print_result(&explain_text(&answer), answer)
 }
 
@@ -231,7 +234,7 @@ async fn delete(globals: &Globals, service: Option<&str>, route: Option<RouteId>
     let route = route
         .ok_or_else(|| CliError::missing("--route").with_hint(format!("arctic routes list --service {service}")))?;
     let asks = must_ask(globals)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
     let service = session.doomed("/v1/services", &id).await?;
     if asks {
@@ -239,7 +242,7 @@ async fn delete(globals: &Globals, service: Option<&str>, route: Option<RouteId>
         let what = routes.iter().find(|r| r["id"] == route).map_or_else(|| format!("route {route}"), description);
         confirm(&format!("Delete {what} of service {}?", output::title(&service)), &[])?;
     }
-    let answer = session.write(Call::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
+    let answer = session.write(ApiCall::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
     session.tell_name(&service);
     session.print_deleted("Route", route, &answer)
 }

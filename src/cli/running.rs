@@ -3,9 +3,9 @@
 
 use super::{
     args::Globals,
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
-    session::{Session, agent_address},
+    session::{CliSession, agent_address},
     systemd::{SERVICE, failed, started, systemctl},
 };
 use crate::node::handover::Other;
@@ -86,8 +86,8 @@ fn property(name: &str) -> Option<String> {
 /// Those that run through the agent of this host; none where it does not tell, as with API_ACCESS=internal.
 async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     let here = agent_address(&format!("http://localhost:{port}"));
-    let session = here.and_then(|agent| Session::for_bootstrap(globals, agent)).ok()?;
-    let page = session.client.send(&Call::get("/metrics").public().patience(METRICS_PATIENCE)).await;
+    let session = here.and_then(|agent| CliSession::for_bootstrap(globals, agent)).ok()?;
+    let page = session.client.send(&ApiCall::get("/metrics").public().patience(METRICS_PATIENCE)).await;
     let page = page.ok().filter(|answer| answer.is_success())?;
     let page = String::from_utf8_lossy(&page.body);
     let of_services = page.lines().filter(|line| line.starts_with("arctic_service_connections{"));

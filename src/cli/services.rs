@@ -6,12 +6,12 @@ use super::{
         Globals, ServiceFields, ServicesCommand, ServicesCreateArgs, ServicesDeleteArgs, ServicesListArgs,
         ServicesUpdateArgs,
     },
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     names::{check_name, service_line, sort_by_name},
     output::{self, Column, Noun, View, cell_plain, named},
     prompt::{confirm, must_ask},
-    session::{Session, print},
+    session::{CliSession, print},
     values::cleared_or,
 };
 use crate::{
@@ -75,15 +75,15 @@ fn cell_limit(service: &Value, key: &'static str, _: &View) -> String {
 
 pub async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), CliError> {
     match command {
-        ServicesCommand::List(args) => list(&Session::open(globals).await?, args).await,
-        ServicesCommand::Get { service } => get(&Session::open(globals).await?, service).await,
+        ServicesCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
+        ServicesCommand::Get { service } => get(&CliSession::open(globals).await?, service).await,
         ServicesCommand::Create(args) => create(globals, args).await,
         ServicesCommand::Update(args) => update(globals, args).await,
         ServicesCommand::Delete(args) => delete(globals, args).await,
     }
 }
 
-async fn list(session: &Session, args: &ServicesListArgs) -> Result<(), CliError> {
+async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliError> {
     let mut services = session.services().await?;
     // Filtered here, not by the query: scripts delete what this list names.
     for (peer, key) in [(&args.source_peer, "source_peer_id"), (&args.target_peer, "target_peer_id")] {
@@ -112,9 +112,9 @@ async fn list(session: &Session, args: &ServicesListArgs) -> Result<(), CliError
     Ok(())
 }
 
-async fn get(session: &Session, service: &str) -> Result<(), CliError> {
+async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
     let id = session.service_id(service).await?;
-    let mut service = session.call(Call::get(format!("/v1/services/{id}"))).await?;
+    let mut service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
     if let Some(traffic) = service.get_mut("traffic").filter(|_| !session.view.is_structured()) {
         *traffic = json!(traffic_text(traffic).unwrap_or_else(|| "only its source and its target know it".to_owned()));
     }
@@ -126,7 +126,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
         return Err(CliError::missing("--target-peer").with_hint("arctic peers list"));
     };
     let mut body = json!(settings_of(&args.fields)?);
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let target = session.peer_id_here("target peer", target).await?;
     body["target_peer_id"] = json!(target);
     add_fallbacks(&session, &args.fields, &mut body).await?;
@@ -134,7 +134,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
         let source = session.peer_id_here("source peer", source).await?;
         body["source_peer_id"] = json!(source);
     }
-    let service = session.write(Call::post("/v1/services", &body).applied()).await?;
+    let service = session.write(ApiCall::post("/v1/services", &body).applied()).await?;
     let id = output::plain(&service["id"]);
     if session.view.is_structured() {
         session.print_one(&SERVICE, service.clone())?;
@@ -155,18 +155,18 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
         let error = CliError::usage("nothing to change: give at least one field");
         return Err(error.with_hint("arctic services update --help"));
     }
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let id = session.service_id(&args.service).await?;
     let mut body = json!(settings);
     add_fallbacks(&session, &args.fields, &mut body).await?;
-    let call = Call::put(format!("/v1/services/{id}"), &body).applied();
+    let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
     let service = session.write(call).await?;
     session.print_one(&SERVICE, service.clone())?;
     session.writing.check(&service)
 }
 
 /// `--or ""` alone means none.
-async fn add_fallbacks(session: &Session, args: &ServiceFields, body: &mut Value) -> Result<(), CliError> {
+async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Value) -> Result<(), CliError> {
     let mut ids = Vec::new();
     for peer in args.fallbacks.iter().filter(|peer| !peer.is_empty()) {
         ids.push(session.peer_id_here("target peer", peer).await?);
@@ -197,7 +197,7 @@ pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliEr
 
 async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let doomed = doomed(&session, args).await?;
     if asks && !doomed.is_empty() {
         let goes: Vec<String> = doomed.iter().map(service_line).collect();
@@ -206,7 +206,7 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     let (mut done, mut failures, mut waiting) = (Vec::new(), Vec::new(), Ok(()));
     for service in &doomed {
         let id = output::plain(&service["id"]);
-        match session.write(Call::delete(format!("/v1/services/{id}")).applied()).await {
+        match session.write(ApiCall::delete(format!("/v1/services/{id}")).applied()).await {
             Ok(answer) => {
                 waiting = waiting.and(session.writing.check(&answer));
                 session.tell_name(service);
@@ -226,7 +226,7 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     waiting
 }
 
-async fn doomed(session: &Session, args: &ServicesDeleteArgs) -> Result<Vec<Value>, CliError> {
+async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<Value>, CliError> {
     if let (true, Some(peer)) = (args.all, &args.target_peer) {
         let peer = session.peer_id_here("target peer", peer).await?;
         let mut services = session.services().await?;

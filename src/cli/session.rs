@@ -2,7 +2,7 @@
 
 use super::{
     args::{Format, Globals},
-    client::{Auth, Call, Client},
+    client::{ApiCall, Auth, Client},
     config::{self, ClusterEntry, Config, Preferences},
     errors::{CliError, Exit},
     exchange::is_of_this_host,
@@ -61,7 +61,7 @@ impl Writing {
         Ok(Self { dry_run: globals.dry_run, wait: wait.filter(|_| !globals.dry_run) })
     }
 
-    pub fn call(self, call: Call) -> Call {
+    pub fn call(self, call: ApiCall) -> ApiCall {
         if self.dry_run {
             return call.with_query(&[("dry_run", "true".to_owned())]);
         }
@@ -90,7 +90,7 @@ impl Writing {
     }
 }
 
-pub struct Session {
+pub struct CliSession {
     pub config: Config,
     pub config_path: Option<PathBuf>,
     /// Key of the config entry whose credential is used.
@@ -103,14 +103,14 @@ pub struct Session {
     guessed: bool,
 }
 
-impl Session {
-    pub async fn open(globals: &Globals) -> Result<Session, CliError> {
+impl CliSession {
+    pub async fn open(globals: &Globals) -> Result<CliSession, CliError> {
         let config_path = config::path_or_default(globals.config.as_ref()).ok();
         let read = config_path.as_deref().map(Config::read).transpose()?.flatten();
         if let (None, Some(path)) = (&read, &globals.config) {
             return Err(CliError::config(format!("config file {} does not exist", path.display())));
         }
-        let mut session = Session::prepare(globals, read.unwrap_or_default(), config_path)?;
+        let mut session = CliSession::prepare(globals, read.unwrap_or_default(), config_path)?;
         let wanted = given(&globals.cluster);
         if let Some(url) = given(&globals.url) {
             let agent = agent_address(url)?;
@@ -143,18 +143,18 @@ impl Session {
     }
 
     /// A session for `bootstrap`: the config need not exist, no credential is used.
-    pub fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<Session, CliError> {
+    pub fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<CliSession, CliError> {
         let (path, config) = Config::of(globals)?;
-        let mut session = Session::prepare(globals, config, Some(path))?;
+        let mut session = CliSession::prepare(globals, config, Some(path))?;
         session.client.call_at(vec![agent], 1);
         Ok(session)
     }
 
-    /// A session whose agent is found later, by [`Session::use_agents`].
-    pub fn without_agent(globals: &Globals) -> Result<Session, CliError> {
+    /// A session whose agent is found later, by [`CliSession::use_agents`].
+    pub fn without_agent(globals: &Globals) -> Result<CliSession, CliError> {
         let config_path = config::path_or_default(globals.config.as_ref()).ok();
         let config = config_path.as_deref().map(Config::read).transpose()?.flatten().unwrap_or_default();
-        let mut session = Session::prepare(globals, config, config_path)?;
+        let mut session = CliSession::prepare(globals, config, config_path)?;
         if let Some(auth) = operator_auth(globals)? {
             session.client.auth = auth;
         }
@@ -180,7 +180,7 @@ impl Session {
         Ok(())
     }
 
-    fn prepare(globals: &Globals, config: Config, config_path: Option<PathBuf>) -> Result<Session, CliError> {
+    fn prepare(globals: &Globals, config: Config, config_path: Option<PathBuf>) -> Result<CliSession, CliError> {
         let preferences = config.preferences.clone().unwrap_or_default();
         let (view, log) = output_by(globals, &preferences)?;
         let tokens = TokenCache::new(files::cache_dir().map(|dir| dir.join("tokens.json")), log);
@@ -189,7 +189,7 @@ impl Session {
         client.timeout = globals.timeout.or(preferred).unwrap_or(client.timeout);
         client.timeout_is_chosen = globals.timeout.is_some();
         let writing = Writing::of(globals)?;
-        Ok(Session { config, config_path, cluster: None, client, view, log, writing, guessed: false })
+        Ok(CliSession { config, config_path, cluster: None, client, view, log, writing, guessed: false })
     }
 
     pub fn entry(&self) -> Option<&ClusterEntry> {
@@ -197,12 +197,12 @@ impl Session {
     }
 
     /// Calls the API. A failure to reach the agent that was only a guess says what is really missing.
-    pub async fn call(&self, call: Call) -> Result<Value, CliError> {
+    pub async fn call(&self, call: ApiCall) -> Result<Value, CliError> {
         self.client.json(call).await.map_err(|e| self.explain_guess(e))
     }
 
     /// Calls another member as one that may have joined a moment ago: until then that one does not know the credential.
-    pub async fn call_as_newcomer(&self, call: impl Fn() -> Call) -> Result<Value, CliError> {
+    pub async fn call_as_newcomer(&self, call: impl Fn() -> ApiCall) -> Result<Value, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
@@ -217,7 +217,7 @@ impl Session {
     }
 
     /// A write as the operator wants it made.
-    pub async fn write(&self, call: Call) -> Result<Value, CliError> {
+    pub async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
         let answer = self.call(self.writing.call(call)).await?;
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
@@ -234,19 +234,19 @@ impl Session {
     }
 
     pub async fn peers(&self) -> Result<Vec<Value>, CliError> {
-        self.call(Call::get("/v1/peers")).await.map(|answer| list_of(answer, "peers"))
+        self.call(ApiCall::get("/v1/peers")).await.map(|answer| list_of(answer, "peers"))
     }
 
     pub async fn services(&self) -> Result<Vec<Value>, CliError> {
-        self.call(Call::get("/v1/services")).await.map(|answer| list_of(answer, "services"))
+        self.call(ApiCall::get("/v1/services")).await.map(|answer| list_of(answer, "services"))
     }
 
     /// Services with their routes: in one answer, or from a released agent, whose list leaves them out, one by one.
     pub async fn services_with_routes(&self) -> Result<Vec<Value>, CliError> {
-        let listed = list_of(self.call(Call::get("/v1/services").whole()).await?, "services");
+        let listed = list_of(self.call(ApiCall::get("/v1/services").whole()).await?, "services");
         let whole = listed.into_iter().map(async |service| match service["routes"].is_array() {
             true => Ok(service),
-            false => self.call(Call::get(format!("/v1/services/{}", output::plain(&service["id"])))).await,
+            false => self.call(ApiCall::get(format!("/v1/services/{}", output::plain(&service["id"])))).await,
         });
         let whole = together(whole, CALLS_AT_ONCE).await.into_iter();
         // Deleted since the list was made.
@@ -255,15 +255,15 @@ impl Session {
 
     /// The id of the peer that `argument` names; `kind` begins the error text.
     pub async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(Call::get("/v1/peers"), kind, argument).await
+        self.peer_id_by(ApiCall::get("/v1/peers"), kind, argument).await
     }
 
     /// The same for a write: each agent has names of its own for its peers.
     pub async fn peer_id_here(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(Call::get("/v1/peers").here(), kind, argument).await
+        self.peer_id_by(ApiCall::get("/v1/peers").here(), kind, argument).await
     }
 
-    async fn peer_id_by(&self, list: Call, kind: &str, argument: &str) -> Result<String, CliError> {
+    async fn peer_id_by(&self, list: ApiCall, kind: &str, argument: &str) -> Result<String, CliError> {
         match names::as_id::<PeerId>(argument) {
             Some(id) => Ok(id),
             None => names::pick(kind, PeerId::PREFIX, argument, &list_of(self.call(list).await?, "peers")),
@@ -272,7 +272,7 @@ impl Session {
 
     /// An object that will be deleted, for what is said about it; its id alone where it is gone, as the deletion will say.
     pub async fn doomed(&self, list: &str, id: &str) -> Result<Value, CliError> {
-        match self.call(Call::get(format!("{list}/{id}"))).await {
+        match self.call(ApiCall::get(format!("{list}/{id}"))).await {
             Err(e) if e.code == "NOT_FOUND" => Ok(json!({ "id": id })),
             other => other,
         }
@@ -280,10 +280,10 @@ impl Session {
 
     /// Id and name of the peer whose agent is meant. One that is suspended does not tell its name: then that of the config.
     pub async fn own_peer(&self) -> Result<Value, CliError> {
-        let identity = self.call(Call::get("/v1/cluster/identity").public().here()).await?;
+        let identity = self.call(ApiCall::get("/v1/cluster/identity").public().here()).await?;
         let id = output::plain(&identity["peer_id"]);
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
-        let name = match self.call(Call::get(format!("/v1/peers/{id}")).here()).await {
+        let name = match self.call(ApiCall::get(format!("/v1/peers/{id}")).here()).await {
             Ok(peer) => peer["name"].clone(),
             Err(_) => json!(listed.map(|p| &p.name)),
         };

@@ -2,10 +2,10 @@
 
 use super::{
     args::Globals,
-    client::{Call, stand_in_words},
+    client::{ApiCall, stand_in_words},
     errors::{CliError, Exit},
     output,
-    session::Session,
+    session::CliSession,
 };
 use crate::api::NO_PASS_YET;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ const DEGRADED: &str = "degraded";
 
 /// Exit 0 when ready, 4 when there is no agent, 6 otherwise. The state is shown in each of them.
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let (object, failure) = look(&session).await;
     session.print_result(&screen(&object), object)?;
@@ -36,10 +36,10 @@ fn not_ready(state: &str, text: &str) -> Option<CliError> {
     Some(CliError::new(Exit::Degraded, "NOT_READY", text).with_fact("state", state))
 }
 
-async fn look(session: &Session) -> (Value, Option<CliError>) {
+async fn look(session: &CliSession) -> (Value, Option<CliError>) {
     let mut object = json!({"state": null, "url": null, "peer": null, "cluster_id": null, "version": null,
         "worst": null, "license": null, "peers": null, "services": null, "checks": null, "findings": [], "warnings": []});
-    let identity = match session.client.json(Call::get("/v1/cluster/identity").public()).await {
+    let identity = match session.client.json(ApiCall::get("/v1/cluster/identity").public()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let explained = session.explain_guess(e);
@@ -99,8 +99,8 @@ fn is_starting(checks: &Value) -> bool {
     failing.peek().is_some() && failing.all(|check| check["message"] == NO_PASS_YET)
 }
 
-async fn add_checks(session: &Session, object: &mut Value) -> bool {
-    let Ok(answer) = session.client.send(&Call::get("/readyz").public()).await else { return false };
+async fn add_checks(session: &CliSession, object: &mut Value) -> bool {
+    let Ok(answer) = session.client.send(&ApiCall::get("/readyz").public()).await else { return false };
     let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     object["checks"] = body["checks"].clone();
     for check in body["checks"].as_array().into_iter().flatten().filter(|c| c["status"] == "fail") {
@@ -118,11 +118,11 @@ fn push_warning(object: &mut Value, text: &str) {
     }
 }
 
-async fn add_cluster(session: &Session, object: &mut Value) -> Result<(), CliError> {
-    let license = session.client.json(Call::get("/v1/license")).await?;
+async fn add_cluster(session: &CliSession, object: &mut Value) -> Result<(), CliError> {
+    let license = session.client.json(ApiCall::get("/v1/license")).await?;
     object["license"] = json!({"state": license["state"], "expires_at": license["expires_at"],
         "days_left": license["days_left"], "nodes": license["nodes"], "services": license["services"]});
-    let cluster = session.client.json(Call::get("/v1/cluster/status")).await?;
+    let cluster = session.client.json(ApiCall::get("/v1/cluster/status")).await?;
     for warning in cluster["warnings"].as_array().into_iter().flatten() {
         push_warning(object, &output::plain(warning));
     }
@@ -132,7 +132,7 @@ async fn add_cluster(session: &Session, object: &mut Value) -> Result<(), CliErr
     }
     object["lock"] = cluster["lock"].clone();
     // A released agent knows no such question.
-    if let Ok(doctor) = session.client.json(Call::get("/v1/doctor")).await {
+    if let Ok(doctor) = session.client.json(ApiCall::get("/v1/doctor")).await {
         let worst = doctor["checks"].as_array().and_then(|checks| checks.first());
         object["worst"] =
             worst.filter(|check| ["fail", "warn"].iter().any(|bad| check["status"] == *bad)).cloned().into();

@@ -9,7 +9,7 @@ use super::{
     exchange::{is_of_this_host, mask_secrets},
     install::{settings_in_force, settings_shown},
     output::lines,
-    session::{Session, output_of, print_result},
+    session::{CliSession, output_of, print_result},
 };
 use crate::{
     env::{Clock, SystemClock},
@@ -134,7 +134,7 @@ async fn situation(globals: &Globals) -> (bool, bool) {
     if globals.peer.is_some() {
         return (false, true);
     }
-    let Ok(session) = Session::open(globals).await else { return (true, false) };
+    let Ok(session) = CliSession::open(globals).await else { return (true, false) };
     let is_here = match session.client.agent() {
         Some(agent) => is_of_this_host(agent).await,
         None => true,

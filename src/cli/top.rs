@@ -3,11 +3,11 @@
 use super::{
     amounts::{both_ways, bytes_text, rate_text},
     args::Globals,
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     output::{plain, visible},
     screen::{self, Input, Screen},
-    session::{Session, list_of},
+    session::{CliSession, list_of},
 };
 use serde_json::Value;
 use std::{cmp::Reverse, io, time::Duration};
@@ -73,7 +73,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
         let error = CliError::usage("arctic top needs a terminal");
         return Err(error.with_hint("arctic flows prints the same as a list"));
     }
-    let mut session = Session::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     // What stands in the way from the start is said where it can be read.
     let agent = plain(&session.own_peer().await?["name"]);
     let mut seen = Seen { agent, ..Seen::default() };
@@ -92,7 +92,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Until the operator has enough; the status to end with.
-async fn watch(session: &Session, screen: &mut Screen, seen: &mut Seen) -> io::Result<i32> {
+async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io::Result<i32> {
     let (mut order, mut is_paused, mut due) = (Order::Rate, false, Instant::now() + REFRESH);
     loop {
         let (width, height) = screen.size();
@@ -125,14 +125,14 @@ async fn watch(session: &Session, screen: &mut Screen, seen: &mut Seen) -> io::R
 }
 
 /// With so many of the busiest flows.
-async fn look(session: &Session, seen: &mut Seen, flows: usize) -> Result<(), CliError> {
-    let services = match session.call(Call::get("/v1/traffic")).await {
+async fn look(session: &CliSession, seen: &mut Seen, flows: usize) -> Result<(), CliError> {
+    let services = match session.call(ApiCall::get("/v1/traffic")).await {
         // An agent of an earlier release.
         Err(e) if e.code == "NOT_FOUND" => session.services().await?,
         listed => list_of(listed?, "services"),
     };
     let query = [("busiest", "true".to_owned()), ("limit", flows.to_string())];
-    let answer = session.call(Call::get("/v1/flows").with_query(&query)).await?;
+    let answer = session.call(ApiCall::get("/v1/flows").with_query(&query)).await?;
     seen.services = services.into_iter().filter_map(with_traffic).collect();
     seen.open = answer["open"].as_u64().unwrap_or(0);
     seen.flows = list_of(answer, "flows");

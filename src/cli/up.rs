@@ -4,13 +4,13 @@ use super::{
     access,
     args::{Globals, UpArgs},
     bootstrap::{BootstrapRequest, read_license, with_exact_text},
-    client::{Auth, Call},
+    client::{ApiCall, Auth},
     config,
     errors::{CliError, Exit},
     install::command_to_start,
     invitations::{self, NEXT_HOST, too_old},
     license_create, names, output, peers,
-    session::{LOCAL_AGENT, Session, agent_address, given},
+    session::{CliSession, LOCAL_AGENT, agent_address, given},
     values::agent_url,
 };
 use crate::{
@@ -32,8 +32,8 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     }
     let invitation = args.join.as_deref().map(read_invitation).transpose()?;
     let agent = agent_address(given(&globals.url).unwrap_or(LOCAL_AGENT))?;
-    let new = Session::for_bootstrap(globals, agent.clone())?;
-    let identity = new.call(Call::get("/v1/cluster/identity").public()).await.map_err(not_running)?;
+    let new = CliSession::for_bootstrap(globals, agent.clone())?;
+    let identity = new.call(ApiCall::get("/v1/cluster/identity").public()).await.map_err(not_running)?;
     let is_new = output::plain(&identity["cluster_id"]).is_empty();
     let session = if is_new {
         let made = bootstrap(&new, args).await?;
@@ -63,7 +63,7 @@ fn not_running(error: CliError) -> CliError {
 }
 
 /// Makes the agent a member: of the cluster that invites it, or the first one of its own.
-async fn bootstrap(new: &Session, args: &UpArgs) -> Result<Value, CliError> {
+async fn bootstrap(new: &CliSession, args: &UpArgs) -> Result<Value, CliError> {
     let license = match &args.join {
         Some(_) => None,
         None => {
@@ -99,7 +99,7 @@ fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result
 }
 
 /// Keeps the credential that was given out this once, and goes on with it.
-async fn enter(globals: &Globals, mut new: Session, agent: &Endpoint, made: &Value) -> Result<Session, CliError> {
+async fn enter(globals: &Globals, mut new: CliSession, agent: &Endpoint, made: &Value) -> Result<CliSession, CliError> {
     let [client_id, secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
     new.client.auth = Auth::Credential { client_id, client_secret: Secret::from_input(&secret) };
     let login = access::keep_login(globals, &new).await?;
@@ -107,9 +107,9 @@ async fn enter(globals: &Globals, mut new: Session, agent: &Endpoint, made: &Val
 }
 
 /// With the stored credential, else a new one that root on the host gets.
-async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Result<Session, CliError> {
+async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Result<CliSession, CliError> {
     let globals_here = Globals { url: Some(agent_url(agent)), ..globals.clone() };
-    let mut session = Session::open(&globals_here).await?;
+    let mut session = CliSession::open(&globals_here).await?;
     let listed = session.config.cluster_at(agent).map(str::to_owned);
     if let Some(key) = listed.or_else(|| session.config.clusters.get_key_value(cluster_id).map(|(key, _)| key.clone()))
     {
@@ -120,13 +120,13 @@ async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Res
     open(globals, agent, &login.cluster_id).await
 }
 
-async fn open(globals: &Globals, agent: &Endpoint, cluster: &str) -> Result<Session, CliError> {
+async fn open(globals: &Globals, agent: &Endpoint, cluster: &str) -> Result<CliSession, CliError> {
     let (url, cluster) = (Some(agent_url(agent)), Some(cluster.to_owned()));
-    Session::open(&Globals { url, cluster, ..globals.clone() }).await
+    CliSession::open(&Globals { url, cluster, ..globals.clone() }).await
 }
 
-async fn join(session: &Session, invitation: &Invitation) -> Result<(), CliError> {
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliError> {
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let known = inviter_among(&session.peers().await?, &output::plain(&identity["cluster_id"]), invitation)?;
     let is_member = known.is_some();
     let inviter = match known {
@@ -137,7 +137,7 @@ async fn join(session: &Session, invitation: &Invitation) -> Result<(), CliError
         }
     };
     let own = session.own_peer().await?;
-    let cluster = output::plain(&session.call(Call::get("/v1/cluster/identity").public()).await?["cluster_id"]);
+    let cluster = output::plain(&session.call(ApiCall::get("/v1/cluster/identity").public()).await?["cluster_id"]);
     let [name, with] = [&own, &inviter].map(|peer| output::plain(&peer["name"]));
     let already = if is_member { " already; nothing was changed" } else { "" };
     let text = format!("{name} is a member of cluster {cluster}{already}");
@@ -185,15 +185,15 @@ fn half_way(error: CliError) -> CliError {
     }
 }
 
-fn tell_next(session: &Session, peer: &str) {
+fn tell_next(session: &CliSession, peer: &str) {
     let peer = shell_word(peer);
     session.log.hint(&format!("To send a network by way of {peer}: arctic routes add NETWORK --via {peer}"));
 }
 
 /// The called agent is a member: says so, and how the next host becomes one.
-async fn tell_member(session: &Session, is_new: bool) -> Result<(), CliError> {
+async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError> {
     let own = session.own_peer().await?;
-    let cluster = output::plain(&session.call(Call::get("/v1/cluster/identity").public()).await?["cluster_id"]);
+    let cluster = output::plain(&session.call(ApiCall::get("/v1/cluster/identity").public()).await?["cluster_id"]);
     let name = output::plain(&own["name"]);
     let text = match is_new {
         true => format!("{name} is the first member of cluster {cluster}"),

@@ -1,6 +1,6 @@
 //! `routes add NETWORK --via PEER`: the service that carries it is found, or made.
 
-use super::{client::Call, errors::CliError, output, session::Session};
+use super::{client::ApiCall, errors::CliError, output, session::CliSession};
 use serde_json::{Value, json};
 
 pub struct Carrier {
@@ -12,7 +12,7 @@ pub struct Carrier {
 }
 
 /// The service from the called agent's peer to `peer`.
-pub async fn carrier(session: &Session, peer: &str) -> Result<Carrier, CliError> {
+pub async fn carrier(session: &CliSession, peer: &str) -> Result<Carrier, CliError> {
     let target = session.peer_id_here("peer", peer).await?;
     let own = session.own_peer().await?;
     let mut found = session.services().await?;
@@ -21,7 +21,7 @@ pub async fn carrier(session: &Session, peer: &str) -> Result<Carrier, CliError>
         0 => {
             let create = async |transport| {
                 let body = json!({ "target_peer_id": target, "transport_type": transport });
-                session.write(Call::post("/v1/services", &body)).await.map(|made| (made, transport))
+                session.write(ApiCall::post("/v1/services", &body)).await.map(|made| (made, transport))
             };
             // Agents of earlier releases know no `auto`.
             let (made, transport) = match create("auto").await {

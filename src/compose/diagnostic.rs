@@ -8,7 +8,7 @@ const SHOWN_MAX_CHARS: usize = 160;
 
 /// A place in the text: line and column count from 1, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize)]
-pub struct Place {
+pub struct TextSpan {
     pub line: usize,
     pub column: usize,
     #[serde(skip)]
@@ -27,16 +27,16 @@ pub enum Severity {
 pub struct Diagnostic {
     pub severity: Severity,
     #[serde(flatten)]
-    pub place: Place,
+    pub place: TextSpan,
     pub message: String,
     pub suggestion: Option<String>,
 }
 
 impl Diagnostic {
-    pub fn error(place: Place, message: impl Into<String>) -> Self {
+    pub fn error(place: TextSpan, message: impl Into<String>) -> Self {
         Self { severity: Severity::Error, place, message: message.into(), suggestion: None }
     }
-    pub fn warning(place: Place, message: impl Into<String>) -> Self {
+    pub fn warning(place: TextSpan, message: impl Into<String>) -> Self {
         Self { severity: Severity::Warning, ..Self::error(place, message) }
     }
     pub fn suggest(mut self, suggestion: Option<impl Into<String>>) -> Self {
@@ -49,7 +49,7 @@ impl Diagnostic {
 
     /// `cluster.yaml:7:5: error: …`, the line, a caret below what is meant, and the suggestion.
     pub fn render(&self, file: &str, text: &str) -> String {
-        let Place { line, column, width } = self.place;
+        let TextSpan { line, column, width } = self.place;
         let kind = if self.is_error() { "error" } else { "warning" };
         let mut out = format!("{file}:{line}:{column}: {kind}: {}\n", self.message);
         if let Some(source) = text.lines().nth(line.saturating_sub(1)) {
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_finding_shows_its_line_with_a_caret_and_the_suggestion() {
-        let place = Place { line: 2, column: 3, width: 4 };
+        let place = TextSpan { line: 2, column: 3, width: 4 };
         let found = Diagnostic::error(place, "unknown key `nmae`").suggest(Some("did you mean name?"));
         let text = "a:\n  nmae: x\n";
         assert_eq!(
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn of_a_long_line_its_part_with_the_place_is_shown() {
         let text = format!("{}wrong{}", "a".repeat(1000), "b".repeat(1000));
-        let found = Diagnostic::error(Place { line: 1, column: 1001, width: 5 }, "x").render("f", &text);
+        let found = Diagnostic::error(TextSpan { line: 1, column: 1001, width: 5 }, "x").render("f", &text);
         let lines: Vec<Vec<char>> = found.lines().map(|line| line.chars().collect()).collect();
         let at = lines[2].iter().position(|c| *c == '^').unwrap();
         assert_eq!(lines[1][at..at + 5].iter().collect::<String>(), "wrong", "{found}");
@@ -95,9 +95,9 @@ mod tests {
 
     #[test]
     fn a_place_behind_the_end_is_no_reason_to_fail() {
-        let found = Diagnostic::error(Place { line: 9, column: 40, width: 3 }, "x");
+        let found = Diagnostic::error(TextSpan { line: 9, column: 40, width: 3 }, "x");
         assert_eq!(found.render("f", "a: b"), "f:9:40: error: x\n");
-        let found = Diagnostic::warning(Place { line: 1, column: 40, width: 3 }, "x");
+        let found = Diagnostic::warning(TextSpan { line: 1, column: 40, width: 3 }, "x");
         assert!(found.render("f", "a: b").ends_with("^\n"));
     }
 }

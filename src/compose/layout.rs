@@ -15,7 +15,7 @@ const STEP: usize = 2;
 
 /// What stands at a place of the tree, as far as the format knows it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum NodeShape {
     Map(Table),
     List(Table),
     Other,
@@ -24,16 +24,16 @@ enum Role {
 /// The file in canonical form. Formatting the result again changes nothing.
 pub fn format(document: &Document) -> String {
     let mut root = document.root.clone();
-    arrange(&mut root, Role::Map(Table::Root), 0, document.root.has_anchors());
+    arrange(&mut root, NodeShape::Map(Table::Root), 0, document.root.has_anchors());
     let mut page = Page { out: String::new() };
     page.lines(0, &document.head);
     if !document.head.is_empty() {
         page.out.push('\n');
     }
     match &root.content {
-        Content::Map(map) if !map.entries.is_empty() => page.map(0, map, Role::Map(Table::Root)),
+        Content::Map(map) if !map.entries.is_empty() => page.map(0, map, NodeShape::Map(Table::Root)),
         _ => {
-            page.lines(0, &[one_line(&root, Role::Other)]);
+            page.lines(0, &[one_line(&root, NodeShape::Other)]);
             page.lines(0, root.collection().map_or(&[], |c| &c.foot));
         }
     }
@@ -42,10 +42,10 @@ pub fn format(document: &Document) -> String {
 
 /// Sorts keys as their table has them, and puts comments that lose their line above the next outer entry: those in an empty
 /// collection, and those between a dash and what begins on its line.
-fn arrange(node: &mut Node, role: Role, indent: usize, keep_order: bool) {
+fn arrange(node: &mut Node, role: NodeShape, indent: usize, keep_order: bool) {
     let is_list = matches!(node.content, Content::List(_));
     let Some(collection) = node.collection_mut() else { return };
-    if let (Role::Map(table), false) = (role, keep_order) {
+    if let (NodeShape::Map(table), false) = (role, keep_order) {
         let place = |e: &Entry| table.fields().iter().position(|f| f.name == e.key_text()).unwrap_or(usize::MAX);
         collection.entries.sort_by_key(place);
     }
@@ -66,27 +66,27 @@ fn arrange(node: &mut Node, role: Role, indent: usize, keep_order: bool) {
     }
 }
 
-impl Role {
-    fn of_value(self, key: &str) -> Role {
-        let Role::Map(table) = self else { return Role::Other };
+impl NodeShape {
+    fn of_value(self, key: &str) -> NodeShape {
+        let NodeShape::Map(table) = self else { return NodeShape::Other };
         match table.field(key).map(|f| f.kind) {
-            Some(Kind::One(inner)) => Role::Map(inner),
-            Some(Kind::Many(inner)) => Role::List(inner),
-            _ => Role::Other,
+            Some(Kind::One(inner)) => NodeShape::Map(inner),
+            Some(Kind::Many(inner)) => NodeShape::List(inner),
+            _ => NodeShape::Other,
         }
     }
-    fn of_item(self) -> Role {
+    fn of_item(self) -> NodeShape {
         match self {
-            Role::List(table) => Role::Map(table),
-            _ => Role::Other,
+            NodeShape::List(table) => NodeShape::Map(table),
+            _ => NodeShape::Other,
         }
     }
     fn fits_one_line(self, node: &Node) -> bool {
         let scalars = |c: &Collection| c.entries.iter().all(|e| matches!(e.value.content, Content::Scalar(_)));
         match (self, &node.content) {
-            (Role::Map(Table::Peer | Table::Interface | Table::Qos | Table::Route), Content::Map(_)) => true,
-            (Role::Other, Content::List(c)) => scalars(c),
-            (Role::Other, Content::Map(c)) => c.flow && scalars(c),
+            (NodeShape::Map(Table::Peer | Table::Interface | Table::Qos | Table::Route), Content::Map(_)) => true,
+            (NodeShape::Other, Content::List(c)) => scalars(c),
+            (NodeShape::Other, Content::Map(c)) => c.flow && scalars(c),
             _ => false,
         }
     }
@@ -103,10 +103,10 @@ impl Page {
         }
     }
 
-    fn map(&mut self, indent: usize, map: &Collection, role: Role) {
+    fn map(&mut self, indent: usize, map: &Collection, role: NodeShape) {
         for (i, entry) in map.entries.iter().enumerate() {
             let inner = role.of_value(entry.key_text());
-            if role == Role::Map(Table::Root) && i > 0 && is_block(&entry.value, inner, indent) {
+            if role == NodeShape::Map(Table::Root) && i > 0 && is_block(&entry.value, inner, indent) {
                 self.out.push('\n');
             }
             self.lines(indent, &entry.above);
@@ -117,10 +117,10 @@ impl Page {
         self.lines(indent, &map.foot);
     }
 
-    fn list(&mut self, indent: usize, list: &Collection, role: Role) {
+    fn list(&mut self, indent: usize, list: &Collection, role: NodeShape) {
         let inner = role.of_item();
         for (i, entry) in list.entries.iter().enumerate() {
-            if i > 0 && role == Role::List(Table::Service) {
+            if i > 0 && role == NodeShape::List(Table::Service) {
                 self.out.push('\n');
             }
             self.lines(indent, &entry.above);
@@ -136,7 +136,7 @@ impl Page {
         self.lines(indent, &list.foot);
     }
 
-    fn block(&mut self, indent: usize, node: &Node, role: Role) {
+    fn block(&mut self, indent: usize, node: &Node, role: NodeShape) {
         match &node.content {
             Content::Map(map) => self.map(indent, map, role),
             Content::List(list) => self.list(indent, list, role),
@@ -145,7 +145,7 @@ impl Page {
     }
 
     /// What follows a key or a dash, up to and with the end of its line, and the lines below it.
-    fn value(&mut self, indent: usize, entry: &Entry, role: Role, before: usize) {
+    fn value(&mut self, indent: usize, entry: &Entry, role: NodeShape, before: usize) {
         let node = &entry.value;
         let block = is_block(node, role, indent + before);
         let anchor = node.anchor.as_ref().map(|anchor| format!("&{anchor}"));
@@ -165,7 +165,7 @@ impl Page {
 
 /// Whether a value takes lines of its own.
 /// `before` counts the columns that are used already.
-fn is_block(node: &Node, role: Role, before: usize) -> bool {
+fn is_block(node: &Node, role: NodeShape, before: usize) -> bool {
     let Some(collection) = node.collection().filter(|c| !c.entries.is_empty()) else { return false };
     let has_anchors = collection.entries.iter().any(|e| e.value.has_anchors());
     !role.fits_one_line(node)
@@ -174,7 +174,7 @@ fn is_block(node: &Node, role: Role, before: usize) -> bool {
         || before + 1 + one_line(node, role).chars().count() > WIDTH_MAX_CHARS
 }
 
-fn one_line(node: &Node, role: Role) -> String {
+fn one_line(node: &Node, role: NodeShape) -> String {
     match &node.content {
         Content::Scalar(scalar) => scalar_text(scalar, false),
         Content::Alias(name, _) => format!("*{name}"),
@@ -184,7 +184,7 @@ fn one_line(node: &Node, role: Role) -> String {
     }
 }
 
-fn joined(collection: &Collection, role: Role) -> String {
+fn joined(collection: &Collection, role: NodeShape) -> String {
     let one = |e: &Entry| {
         let inner = if e.key.is_some() { role.of_value(e.key_text()) } else { role.of_item() };
         let value = match &e.value.content {

@@ -26,7 +26,7 @@ mod yaml;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use diagnostic::{Diagnostic, Place, Severity};
+pub use diagnostic::{Diagnostic, Severity, TextSpan};
 pub use export::{Export, SCHEMA_LINE, export, peer_ids};
 pub use fields::{Field, Table};
 pub use graph::{dot, mermaid};

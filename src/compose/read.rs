@@ -1,7 +1,7 @@
 //! From the tree to the model: types, required fields, and the rules of compose.md §1. Finds everything that is wrong.
 
 use super::{
-    diagnostic::{Diagnostic, Place},
+    diagnostic::{Diagnostic, TextSpan},
     fields::Table,
     model::{ClusterFile, Interface, Peer, Route, Service},
     types::{At, Row},
@@ -58,14 +58,14 @@ pub(super) struct Reader<'a> {
 /// A service with the places that later checks need.
 struct ReadService {
     service: Service,
-    name: Place,
-    source: Place,
+    name: TextSpan,
+    source: TextSpan,
     /// Of each target.
-    targets: Vec<Place>,
+    targets: Vec<TextSpan>,
 }
 
 impl Reader<'_> {
-    pub(super) fn error(&mut self, place: Place, text: impl Into<String>) {
+    pub(super) fn error(&mut self, place: TextSpan, text: impl Into<String>) {
         self.found.push(Diagnostic::error(place, text));
     }
 
@@ -82,7 +82,7 @@ impl Reader<'_> {
         if peers.is_empty() && row.fields.contains_key("peers") {
             self.error(row.key_place("peers"), "a file lists at least one peer");
         }
-        let mut names: BTreeMap<String, Place> = BTreeMap::new();
+        let mut names: BTreeMap<String, TextSpan> = BTreeMap::new();
         let mut read_peers = Vec::with_capacity(peers.len());
         for node in peers {
             if let Some((peer, place)) = self.peer(node) {
@@ -104,7 +104,7 @@ impl Reader<'_> {
         Some(ClusterFile { license, peers, services })
     }
 
-    fn unique(&mut self, names: &mut BTreeMap<String, Place>, what: &str, name: &str, place: Place) {
+    fn unique(&mut self, names: &mut BTreeMap<String, TextSpan>, what: &str, name: &str, place: TextSpan) {
         if let Some(first) = names.insert(name.to_lowercase(), place) {
             let text = format!("a second {what} is named `{name}`");
             let first = format!("the first one is in line {}", first.line);
@@ -112,7 +112,7 @@ impl Reader<'_> {
         }
     }
 
-    fn peer(&mut self, node: &Node) -> Option<(Peer, Place)> {
+    fn peer(&mut self, node: &Node) -> Option<(Peer, TextSpan)> {
         let row = self.row(node, Table::Peer)?;
         let name = self.text(&row, "name");
         if let Some(name) = &name {
@@ -149,7 +149,7 @@ impl Reader<'_> {
         access
     }
 
-    fn word(&mut self, place: Place, field: &str, given: &str, known: &[&'static str]) {
+    fn word(&mut self, place: TextSpan, field: &str, given: &str, known: &[&'static str]) {
         let text = format!("{field} is {}, not `{given}`", known.join(" or "));
         let near = nearest(given, known.iter().copied()).map(|near| format!("did you mean {near}?"));
         self.found.push(Diagnostic::error(place, text).suggest(near));
@@ -197,7 +197,7 @@ impl Reader<'_> {
     }
 
     /// Only the first ones: behind it a peer may list an address that it had, or that two sites use.
-    fn check_endpoints(&mut self, peers: &[(Peer, Place)]) {
+    fn check_endpoints(&mut self, peers: &[(Peer, TextSpan)]) {
         let mut owners: BTreeMap<&Endpoint, &str> = BTreeMap::new();
         for (peer, place) in peers.iter().filter(|_| self.rules == Rules::Full) {
             if let Some(endpoint) = peer.endpoints.first()
@@ -280,7 +280,7 @@ impl Reader<'_> {
         service
     }
 
-    fn known_peer(&mut self, name: String, place: Place, peers: &[Peer]) -> String {
+    fn known_peer(&mut self, name: String, place: TextSpan, peers: &[Peer]) -> String {
         if let Some(peer) = peers.iter().find(|p| same_name(&p.name, &name)) {
             return peer.name.clone();
         }
@@ -360,7 +360,7 @@ impl Reader<'_> {
         Some(net)
     }
 
-    fn warn_of_same_routes(&mut self, services: &Vec<Service>, place: Place) {
+    fn warn_of_same_routes(&mut self, services: &Vec<Service>, place: TextSpan) {
         let mut owners: BTreeMap<(&str, Option<IpNet>, Option<IpNet>), &str> = BTreeMap::new();
         for service in services {
             for route in &service.routes {
@@ -373,7 +373,7 @@ impl Reader<'_> {
         }
     }
 
-    fn warn_of_idle_peers(&mut self, peers: &[(Peer, Place)], services: &[Service]) {
+    fn warn_of_idle_peers(&mut self, peers: &[(Peer, TextSpan)], services: &[Service]) {
         if services.is_empty() {
             return;
         }

@@ -1,7 +1,7 @@
 //! Types: what a node of the tree must be, with merges, aliases and variables read through.
 
 use super::{
-    diagnostic::{Diagnostic, Place},
+    diagnostic::{Diagnostic, TextSpan},
     fields::{Field, Table},
     read::{Reader, Rules},
     yaml::{Collection, Content, Entry, Node, Scalar},
@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 /// A value with the place it was written at.
 pub(super) struct At<T> {
     pub(super) value: T,
-    pub(super) place: Place,
+    pub(super) place: TextSpan,
 }
 
 /// The fields of one map by name.
 pub(super) struct Row<'n> {
-    pub(super) place: Place,
+    pub(super) place: TextSpan,
     pub(super) fields: BTreeMap<&'static str, &'n Entry>,
 }
 
 impl Row<'_> {
-    pub(super) fn key_place(&self, name: &str) -> Place {
+    pub(super) fn key_place(&self, name: &str) -> TextSpan {
         self.fields.get(name).and_then(|e| e.key.as_ref()).map_or(self.place, |key| key.place)
     }
 }
@@ -150,7 +150,7 @@ impl Reader<'_> {
     }
 
     /// `$${` stands for `${`. In a backup both do: those of earlier versions have names as they are.
-    fn substituted(&mut self, text: &str, place: Place) -> Option<String> {
+    fn substituted(&mut self, text: &str, place: TextSpan) -> Option<String> {
         let mut out = String::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
@@ -170,7 +170,7 @@ impl Reader<'_> {
     }
 
     /// The value of the variable that a text begins with, and what is behind its `}`.
-    fn variable<'t>(&mut self, text: &'t str, place: Place) -> Option<(String, &'t str)> {
+    fn variable<'t>(&mut self, text: &'t str, place: TextSpan) -> Option<(String, &'t str)> {
         let (message, fix) = match text.split_once('}') {
             None => ("`${` without its `}`".to_owned(), "write $${ where it is text".to_owned()),
             Some((name, _)) if !is_variable_name(name) => {

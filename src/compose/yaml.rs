@@ -2,7 +2,7 @@
 
 use super::{
     comments::{self, Comment},
-    diagnostic::{Diagnostic, Place},
+    diagnostic::{Diagnostic, TextSpan},
 };
 use granit_parser::{Event, Parser, ScalarStyle, Span, StructureStyle, Tag};
 use std::{collections::BTreeMap, net::Ipv6Addr, rc::Rc};
@@ -16,7 +16,7 @@ const ALIAS_DEPTH_MAX: usize = 32;
 /// A value and where it stands.
 #[derive(Debug, Clone)]
 pub struct Node {
-    pub place: Place,
+    pub place: TextSpan,
     /// Byte offsets in the text. The end of a block collection is not known exactly.
     pub start: usize,
     pub end: usize,
@@ -62,7 +62,7 @@ pub struct Entry {
 #[derive(Debug, Clone)]
 pub struct Key {
     pub scalar: Scalar,
-    pub place: Place,
+    pub place: TextSpan,
     pub start: usize,
 }
 
@@ -150,12 +150,12 @@ fn parse_tree(text: &str) -> Result<Document, Diagnostic> {
     };
     for next in Parser::new_from_str_with_options(text, options) {
         let (event, span) = next.map_err(|e| {
-            let place = Place { line: e.marker().line(), column: e.marker().col() + 1, width: 1 };
+            let place = TextSpan { line: e.marker().line(), column: e.marker().col() + 1, width: 1 };
             Diagnostic::error(place, format!("not valid YAML: {}", e.info()))
         })?;
         builder.take(event, span)?;
     }
-    let nothing = || Diagnostic::error(Place { line: 1, column: 1, width: 1 }, "the file is empty");
+    let nothing = || Diagnostic::error(TextSpan { line: 1, column: 1, width: 1 }, "the file is empty");
     let mut root = builder.root.take().ok_or_else(nothing)?;
     let head = comments::attach(text, &mut root, builder.comments);
     Ok(Document { head, root })
@@ -312,7 +312,7 @@ fn new_key(node: Node, before: &[Entry]) -> Result<Key, Diagnostic> {
 const SCALAR_TAGS: [&str; 6] = ["str", "int", "float", "bool", "null", "merge"];
 
 /// Tags of YAML itself, as `!!str`, say what a value is; others are not for cluster files.
-fn standard_tag(tag: &Tag, known: &[&'static str], place: Place) -> Result<&'static str, Diagnostic> {
+fn standard_tag(tag: &Tag, known: &[&'static str], place: TextSpan) -> Result<&'static str, Diagnostic> {
     let name = tag.suffix_in_namespace("tag:yaml.org,2002:");
     let known = known.iter().find(|known| name.as_deref() == Some(**known));
     known.copied().ok_or_else(|| Diagnostic::error(place, "custom tags are not allowed in a cluster file"))
@@ -328,10 +328,10 @@ fn offset(text: &str, bytes: Option<usize>, chars: usize) -> usize {
     bytes.unwrap_or(chars).min(text.len())
 }
 
-fn place_of(span: &Span) -> Place {
+fn place_of(span: &Span) -> TextSpan {
     let one_line = span.start.line() == span.end.line();
     let width = if one_line { span.end.col().saturating_sub(span.start.col()) } else { 1 };
-    Place { line: span.start.line(), column: span.start.col() + 1, width: width.max(1) }
+    TextSpan { line: span.start.line(), column: span.start.col() + 1, width: width.max(1) }
 }
 
 #[cfg(test)]
@@ -342,12 +342,12 @@ mod tests {
     fn places_of_keys_values_and_lists_are_exact() {
         let doc = parse("peers:\n  - name: syd\n    endpoints: [a, \"b\"]\n").unwrap();
         let root = doc.root.collection().unwrap();
-        assert_eq!(root.entries[0].key.as_ref().unwrap().place, Place { line: 1, column: 1, width: 5 });
+        assert_eq!(root.entries[0].key.as_ref().unwrap().place, TextSpan { line: 1, column: 1, width: 5 });
         let peers = root.entries[0].value.collection().unwrap();
         assert_eq!((peers.indent, peers.flow), (2, false));
         let peer = peers.entries[0].value.collection().unwrap();
         assert_eq!((peer.indent, peer.flow), (4, false));
-        assert_eq!(peer.entries[0].value.place, Place { line: 2, column: 11, width: 3 });
+        assert_eq!(peer.entries[0].value.place, TextSpan { line: 2, column: 11, width: 3 });
         let endpoints = &peer.entries[1].value;
         assert_eq!((endpoints.place.line, endpoints.place.column), (3, 16));
         assert!(endpoints.collection().unwrap().flow);

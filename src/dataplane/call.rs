@@ -3,7 +3,7 @@
 
 use super::{
     carrier::{Carrier, Received},
-    exit::Place,
+    exit::Permit,
     tls_stream::with_scratch,
 };
 use crate::model::PeerId;
@@ -21,12 +21,12 @@ pub struct Called {
     arrived: Vec<u8>,
     taken: usize,
     /// A session that no service needs lasts as long as this.
-    _needed: Option<Place<PeerId>>,
+    _needed: Option<Permit<PeerId>>,
 }
 
 impl Called {
     /// `arrived`: what has been read already.
-    pub(super) fn new(carrier: impl Carrier, arrived: Vec<u8>, needed: Option<Place<PeerId>>) -> Self {
+    pub(super) fn new(carrier: impl Carrier, arrived: Vec<u8>, needed: Option<Permit<PeerId>>) -> Self {
         Self { carrier: Box::new(carrier), arrived, taken: 0, _needed: needed }
     }
 

@@ -6,7 +6,7 @@ use super::{
     carrier::{Carrier, Received},
     choice,
     counters::Refusal,
-    exit::{self, Place},
+    exit::{self, Permit},
     kcp::KcpStream,
     source,
     tls_stream::TlsStream,
@@ -142,7 +142,7 @@ async fn call(core: &Arc<Core>, peer: PeerId, by: Transport) -> Result<BoxStream
     }
 }
 
-async fn lead_to_api<S: Carrier>(mut carrier: S, needed: Option<Place<PeerId>>) -> Result<BoxStream, EchoError> {
+async fn lead_to_api<S: Carrier>(mut carrier: S, needed: Option<Permit<PeerId>>) -> Result<BoxStream, EchoError> {
     match ask(&mut carrier, &StreamHeader::call().encode()).await? {
         (Ok(()), arrived) => Ok(Box::new(Called::new(carrier, arrived, needed))),
         (Err(_), _) => Err(EchoError::TooOld),

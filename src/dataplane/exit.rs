@@ -34,25 +34,25 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// Counts under a key, each with a limit; a place is given back when dropped.
-pub(super) struct Places<K: Ord + Copy> {
+/// Counts under a key, each with a limit; a permit is given back when dropped.
+pub(super) struct Permits<K: Ord + Copy> {
     /// All, and those of each key.
     taken: Mutex<(usize, BTreeMap<K, usize>)>,
     limit_each: usize,
     limit_all: usize,
 }
 
-pub(super) struct Place<K: Ord + Copy> {
-    places: Arc<Places<K>>,
+pub(super) struct Permit<K: Ord + Copy> {
+    permits: Arc<Permits<K>>,
     key: K,
 }
 
-impl<K: Ord + Copy> Places<K> {
+impl<K: Ord + Copy> Permits<K> {
     pub fn new(limit_each: usize, limit_all: usize) -> Arc<Self> {
         Arc::new(Self { taken: Mutex::new((0, BTreeMap::new())), limit_each, limit_all })
     }
 
-    pub fn take(self: &Arc<Self>, key: K) -> Option<Place<K>> {
+    pub fn take(self: &Arc<Self>, key: K) -> Option<Permit<K>> {
         let mut taken = lock(&self.taken);
         let (all, by_key) = &mut *taken;
         let each = by_key.get(&key).copied().unwrap_or(0);
@@ -61,7 +61,7 @@ impl<K: Ord + Copy> Places<K> {
         }
         *all += 1;
         by_key.insert(key, each + 1);
-        Some(Place { places: self.clone(), key })
+        Some(Permit { permits: self.clone(), key })
     }
 
     pub fn holds(&self, key: &K) -> bool {
@@ -69,9 +69,9 @@ impl<K: Ord + Copy> Places<K> {
     }
 }
 
-impl<K: Ord + Copy> Drop for Place<K> {
+impl<K: Ord + Copy> Drop for Permit<K> {
     fn drop(&mut self) {
-        let mut taken = lock(&self.places.taken);
+        let mut taken = lock(&self.permits.taken);
         let (all, by_key) = &mut *taken;
         *all -= 1;
         match by_key.get_mut(&self.key) {
@@ -84,10 +84,10 @@ impl<K: Ord + Copy> Drop for Place<K> {
 }
 
 fn enter(core: &Arc<Core>, tcp: TcpStream, from: SocketAddr) {
-    let Some(place) = core.handshakes.take(prefix(from.ip().to_canonical())) else {
+    let Some(permit) = core.handshakes.take(prefix(from.ip().to_canonical())) else {
         return core.counters.refuse(Refusal::Busy, format_args!("{from}: too many handshakes in progress"));
     };
-    core.spawn(admit(core.clone(), place, tcp, from));
+    core.spawn(admit(core.clone(), permit, tcp, from));
 }
 
 /// Accepts connections of other engines until the engine retires.
@@ -124,13 +124,13 @@ fn prefix(ip: IpAddr) -> IpAddr {
     }
 }
 
-async fn admit(core: Arc<Core>, place: Place<IpAddr>, tcp: TcpStream, from: SocketAddr) {
+async fn admit(core: Arc<Core>, permit: Permit<IpAddr>, tcp: TcpStream, from: SocketAddr) {
     let (carrier, peer, key) = match timeout(core.timing.handshake, handshake(&core, tcp)).await {
         Ok(Ok(admitted)) => admitted,
         Ok(Err(e)) => return core.counters.refuse(Refusal::Handshake, format_args!("{from}: {e}")),
         Err(_) => return core.counters.refuse(Refusal::Handshake, format_args!("{from}: no handshake in time")),
     };
-    drop(place);
+    drop(permit);
     let Some(idle) = core.idle.take(peer) else {
         return core.counters.refuse(Refusal::Busy, format_args!("{peer} keeps too many connections without a stream"));
     };
@@ -143,7 +143,7 @@ async fn admit(core: Arc<Core>, place: Place<IpAddr>, tcp: TcpStream, from: Sock
 }
 
 /// One stream after the other.
-async fn serve_streams(core: &Core, carrier: TlsStream, peer: PeerId, idle: Place<PeerId>) {
+async fn serve_streams(core: &Core, carrier: TlsStream, peer: PeerId, idle: Permit<PeerId>) {
     let mut next = Some((carrier, idle));
     while let Some((carrier, idle)) = next {
         let Some(carrier) = serve_stream(core, carrier, peer, Some(idle)).await else { return };
@@ -163,13 +163,13 @@ async fn handshake(core: &Core, tcp: TcpStream) -> io::Result<(TlsStream, PeerId
     Ok((TlsStream::new(tcp, tls.into()), *peer, key))
 }
 
-/// Serves a stream of a peer that proved its key; it keeps its place until the header is there. Gives the carrier back
+/// Serves a stream of a peer that proved its key; it keeps its permit until the header is there. Gives the carrier back
 /// where another stream may follow.
 pub(super) async fn serve_stream<S: Carrier>(
     core: &Core,
     mut carrier: S,
     peer: PeerId,
-    idle: Option<Place<PeerId>>,
+    idle: Option<Permit<PeerId>>,
 ) -> Option<S> {
     let read = read_header(core, &mut carrier).await;
     drop(idle);
@@ -335,7 +335,7 @@ fn report(core: &Core, peer: PeerId, header: &StreamHeader, by: Transport, refus
 pub(super) type Dialled = (SocketAddr, SocketAddr);
 
 /// What a connection to a server takes here.
-type Taken = (Option<Place<Dialled>>, OwnedSemaphorePermit);
+type Taken = (Option<Permit<Dialled>>, OwnedSemaphorePermit);
 
 async fn open(core: &Core, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken), StreamRefusal> {
     let permit = core.room.clone().try_acquire_owned().map_err(|_| StreamRefusal::Busy)?;
@@ -376,10 +376,10 @@ async fn dial(
     client: SocketAddr,
     named: SocketAddr,
     transparent: bool,
-) -> Result<(TcpStream, Option<Place<Dialled>>), StreamRefusal> {
+) -> Result<(TcpStream, Option<Permit<Dialled>>), StreamRefusal> {
     let dest = dialled(named);
     let connect = async {
-        let (server, place) = if transparent {
+        let (server, permit) = if transparent {
             (sockets::transparent_edge_socket(client, core.own_mark)?.connect(dest).await?, None)
         } else {
             // Before there is an answer: a source that captures it asks here before it gives one.
@@ -388,7 +388,7 @@ async fn dial(
         };
         sockets::tune_edge(&server)?;
         sockets::set_reset_on_drop(&server, true)?;
-        Ok((server, place))
+        Ok((server, permit))
     };
     match timeout(core.timing.exit_connect, connect).await {
         Ok(Ok(dialled)) => Ok(dialled),
@@ -430,17 +430,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_bounded_for_each_and_for_all_and_given_back() {
-        let places = Places::new(2, 3);
-        let held: Vec<_> = [1, 1, 2].into_iter().filter_map(|key| places.take(key)).collect();
+    fn permits_are_bounded_for_each_and_for_all_and_given_back() {
+        let permits = Permits::new(2, 3);
+        let held: Vec<_> = [1, 1, 2].into_iter().filter_map(|key| permits.take(key)).collect();
         assert_eq!(held.len(), 3);
-        assert!(places.take(2).is_none(), "all are taken");
+        assert!(permits.take(2).is_none(), "all are taken");
         drop(held);
-        let _two = [places.take(1), places.take(1)].map(Option::unwrap);
-        assert!(places.holds(&1) && !places.holds(&2));
-        assert!(places.take(1).is_none(), "its own are taken");
-        assert!(places.take(2).is_some());
-        assert_eq!(places.taken.lock().unwrap().1.len(), 1, "keys without places are forgotten");
+        let _two = [permits.take(1), permits.take(1)].map(Option::unwrap);
+        assert!(permits.holds(&1) && !permits.holds(&2));
+        assert!(permits.take(1).is_none(), "its own are taken");
+        assert!(permits.take(2).is_some());
+        assert_eq!(permits.taken.lock().unwrap().1.len(), 1, "keys without permits are forgotten");
     }
 
     #[test]

@@ -27,13 +27,13 @@ const COUNTED_MAX: u64 = 5000;
 const LOSES_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
-struct Path {
+struct PathLoss {
     sent: u64,
     lost: u64,
     loses_until: Option<Instant>,
 }
 
-impl Path {
+impl PathLoss {
     fn count(&mut self, now: Instant, segments: &DataSegments) {
         let DataSegments { sent, sent_again, received, received_early } = *segments;
         (self.sent, self.lost) = (self.sent + u64::from(sent), self.lost + u64::from(sent_again));
@@ -55,7 +55,7 @@ impl Path {
 pub(super) struct Repeats {
     /// Absent without privileges, and where the kernel cannot.
     repeater: Option<Repeater>,
-    paths: Mutex<BTreeMap<PeerId, Path>>,
+    paths: Mutex<BTreeMap<PeerId, PathLoss>>,
 }
 
 impl Repeats {
@@ -89,7 +89,7 @@ impl Repeats {
         self.lock().entry(peer).or_default().count(Instant::now(), &carrier.take_segments());
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Path>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, PathLoss>> {
         lock(&self.paths)
     }
 }
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_path_loses_packets_for_a_while_after_it_has_lost_some() {
-        let (start, mut path) = (Instant::now(), Path::default());
+        let (start, mut path) = (Instant::now(), PathLoss::default());
         let sent = |sent, sent_again| DataSegments { sent, sent_again, ..DataSegments::default() };
         path.count(start, &sent(2000, 1));
         path.count(start, &sent(2000, 2));
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn a_download_shows_the_loss_too() {
         let loses = |received, received_early| {
-            let (start, mut path) = (Instant::now(), Path::default());
+            let (start, mut path) = (Instant::now(), PathLoss::default());
             path.count(start, &DataSegments { sent: 3, received, received_early, ..DataSegments::default() });
             path.loses(start)
         };

@@ -85,7 +85,7 @@ pub(super) async fn carry(core: Arc<Core>, client: TcpStream, source: SocketAddr
                 format_args!("{most} at most: each takes two of the files that the agent may have open"),
             )
         })?;
-        let flow = Flow::new(&core, &forwarding, service, known)?;
+        let flow = SourceFlow::new(&core, &forwarding, service, known)?;
         let opened = match opened {
             Some(opened) => opened,
             // What opening takes is free again while the flow is carried.
@@ -132,7 +132,7 @@ pub(super) async fn open_ahead(core: &Arc<Core>, mark: u32, client: SocketAddr, 
     let mut services = forwarding.services.iter();
     let (service, known) = services.find(|(_, s)| s.source == core.local && s.mark == Some(mark))?;
     let opened = async {
-        let flow = Flow::new(core, &forwarding, *service, known)?;
+        let flow = SourceFlow::new(core, &forwarding, *service, known)?;
         flow.while_valid(flow.open(known, client, dest, None)).await
     };
     match opened.await {
@@ -154,7 +154,7 @@ pub(super) async fn try_out(
     let service = forwarding.select(client.ip(), dest.ip(), None)?.service;
     let known = forwarding.services.get(&service)?;
     let opened = async {
-        let flow = Flow::new(core, &forwarding, service, known)?;
+        let flow = SourceFlow::new(core, &forwarding, service, known)?;
         flow.while_valid(flow.open(known, client, dest, None)).await
     };
     match opened.await {
@@ -252,7 +252,7 @@ fn carried_by(carrier: TlsStream, target: &Arc<Target>) -> Stream {
     Stream::Tcp(carrier, target.clone())
 }
 
-struct Flow<'a> {
+struct SourceFlow<'a> {
     core: &'a Arc<Core>,
     service: ServiceId,
     target: PeerId,
@@ -260,7 +260,7 @@ struct Flow<'a> {
     counters: Arc<ServiceCounters>,
 }
 
-impl<'a> Flow<'a> {
+impl<'a> SourceFlow<'a> {
     fn new(
         core: &'a Arc<Core>,
         forwarding: &Forwarding,

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     kernel::{ANSWERS_GROUP, MarkMask},
     model::{Finding, Findings, lock},
-    os::answers::{Answer, Answers, other_listener},
+    os::answers::{Answers, SynAck, other_listener},
     routing::ForwardedService,
 };
 use std::{
@@ -70,7 +70,7 @@ pub(super) struct Welcome {
 struct Asked {
     opened: Option<Opened>,
     /// The kernel's last one, and when it was made.
-    answer: (Answer, Instant),
+    answer: (SynAck, Instant),
     /// Dropped, it tells that the place is free.
     _held: oneshot::Sender<Infallible>,
 }
@@ -124,7 +124,7 @@ impl Welcome {
 
     /// Of a client that waits already: whether it may hear this answer. Not what the kernel repeats: it gives the opening up
     /// right after that.
-    fn is_let_in(&self, answer: &Answer, now: Instant) -> Option<bool> {
+    fn is_let_in(&self, answer: &SynAck, now: Instant) -> Option<bool> {
         let mut asked = lock(&self.asked);
         let known = asked.get_mut(&(answer.client, answer.dest))?;
         if answer.repeats(&known.answer.0) {
@@ -135,7 +135,7 @@ impl Welcome {
     }
 
     /// Ends when the place is free; nothing if it is taken.
-    fn begin(&self, answer: &Answer, now: Instant) -> Option<oneshot::Receiver<Infallible>> {
+    fn begin(&self, answer: &SynAck, now: Instant) -> Option<oneshot::Receiver<Infallible>> {
         let mut asked = lock(&self.asked);
         let ends = (answer.client, answer.dest);
         if asked.contains_key(&ends) {
@@ -147,7 +147,7 @@ impl Welcome {
     }
 
     /// The answer that the client may hear now; none if it has to ask again first.
-    fn put(&self, ends: Ends, opened: Opened, now: Instant) -> Option<Answer> {
+    fn put(&self, ends: Ends, opened: Opened, now: Instant) -> Option<SynAck> {
         let mut asked = lock(&self.asked);
         let known = asked.get_mut(&ends)?;
         known.opened = Some(opened);
@@ -173,7 +173,7 @@ pub(super) async fn serve(core: Arc<Core>, answers: Answers) {
                 None => core.welcome.may_promise(mark, answer.dest, now),
             };
             if may_hear {
-                told(answers.pass_on(&answer), &answer);
+                log_failure(answers.pass_on(&answer), &answer);
                 continue;
             }
             core.spawn(ask(core.clone(), answers.clone(), answer, mark));
@@ -182,14 +182,14 @@ pub(super) async fn serve(core: Arc<Core>, answers: Answers) {
 }
 
 /// Answers a client as the destination does.
-async fn ask(core: Arc<Core>, answers: Arc<Answers>, answer: Answer, mark: u32) {
+async fn ask(core: Arc<Core>, answers: Arc<Answers>, answer: SynAck, mark: u32) {
     let ends = (answer.client, answer.dest);
     let Some(free) = core.welcome.begin(&answer, Instant::now()) else { return };
     match source::open_ahead(&core, mark, answer.client, answer.dest).await {
         Some(opened) => {
             let good = core.welcome.put(ends, opened, Instant::now());
             if let Some(answer) = &good {
-                told(answers.pass_on(answer), answer);
+                log_failure(answers.pass_on(answer), answer);
             }
             if timeout(if good.is_some() { CLIENT_WITHIN } else { ASKED_AGAIN_WITHIN }, free).await.is_err()
                 && let Some(opened) = core.welcome.take(answer.client, answer.dest)
@@ -199,13 +199,13 @@ async fn ask(core: Arc<Core>, answers: Arc<Answers>, answer: Answer, mark: u32) 
         }
         None => {
             core.welcome.take(answer.client, answer.dest);
-            told(answers.deny(&answer), &answer);
+            log_failure(answers.deny(&answer), &answer);
         }
     }
 }
 
 /// A client that is not told hears the kernel's next answer, a second later.
-fn told(sent: std::io::Result<()>, answer: &Answer) {
+fn log_failure(sent: std::io::Result<()>, answer: &SynAck) {
     if let Err(e) = sent {
         tracing::debug!("cannot answer {} for {}: {e}", answer.client, answer.dest);
     }

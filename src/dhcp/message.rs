@@ -99,7 +99,7 @@ pub enum Answering {
 
 /// What a server says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct ServerMessage {
     pub kind: Answering,
     pub transaction: u32,
     pub mac: [u8; 6],
@@ -125,7 +125,7 @@ pub enum Malformed {
     Mask,
 }
 
-impl Answer {
+impl ServerMessage {
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let head = bytes.get(..COOKIE_AT).ok_or(Malformed::Head)?;
         let options = bytes.get(COOKIE_AT..).and_then(|rest| rest.strip_prefix(&COOKIE)).ok_or(Malformed::Head)?;
@@ -216,7 +216,7 @@ impl Options {
 }
 
 #[cfg(test)]
-pub(super) fn encoded(answer: &Answer) -> Vec<u8> {
+pub(super) fn encoded(answer: &ServerMessage) -> Vec<u8> {
     let mut out = vec![REPLY, ETHERNET, MAC_BYTES, 0];
     out.extend(answer.transaction.to_be_bytes());
     out.resize(16, 0);

@@ -9,7 +9,7 @@ mod message;
 mod tests;
 
 pub use frame::To;
-pub use message::{Answer, Answering, Asking, Malformed, Question};
+pub use message::{Answering, Asking, Malformed, Question, ServerMessage};
 
 use crate::model::{Mono, Rng};
 use ipnet::Ipv4Net;
@@ -164,7 +164,7 @@ impl Client {
     /// One received Ethernet frame. A rejected one has changed nothing.
     pub fn handle_frame(&mut self, now: Mono, frame: &[u8], rng: &mut Rng) -> Result<(), Reject> {
         let (from, bytes) = frame::unwrap(frame).ok_or(Reject::Frame)?;
-        let answer = Answer::decode(bytes)?;
+        let answer = ServerMessage::decode(bytes)?;
         if answer.transaction != self.transaction || self.asked == 0 {
             return Err(Reject::Transaction);
         }
@@ -312,7 +312,7 @@ fn half_of_the_rest(now: Mono, end: Mono) -> Duration {
     (rest / 2).max(RENEWAL_PAUSE_MIN).min(rest.max(JITTER))
 }
 
-fn lease_of(answer: &Answer, server_mac: [u8; 6], now: Mono) -> Result<Lease, Reject> {
+fn lease_of(answer: &ServerMessage, server_mac: [u8; 6], now: Mono) -> Result<Lease, Reject> {
     let address = answer.address;
     let host = !(address.is_unspecified()
         || address.is_loopback()

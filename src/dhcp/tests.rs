@@ -30,13 +30,13 @@ impl World {
         std::iter::from_fn(|| self.client.poll_frame()).map(|frame| Said::read(&frame)).collect()
     }
 
-    fn hear(&mut self, answer: &Answer) -> Result<(), Reject> {
+    fn hear(&mut self, answer: &ServerMessage) -> Result<(), Reject> {
         let frame = frame::answered(SERVER_MAC, &message::encoded(answer));
         self.client.handle_frame(self.now, &frame, &mut self.rng)
     }
 
-    fn answer(&self, kind: Answering) -> Answer {
-        Answer {
+    fn answer(&self, kind: Answering) -> ServerMessage {
+        ServerMessage {
             kind,
             transaction: self.client.transaction,
             mac: MAC,
@@ -125,7 +125,7 @@ fn a_lease_is_renewed_and_rebound_when_the_server_said() {
     world.speak();
     world.hear(&world.answer(Answering::Offer)).unwrap();
     world.said();
-    let ack = Answer { renewal_s: Some(600), rebinding_s: Some(1200), ..world.answer(Answering::Ack) };
+    let ack = ServerMessage { renewal_s: Some(600), rebinding_s: Some(1200), ..world.answer(Answering::Ack) };
     world.hear(&ack).unwrap();
     let bound = world.now;
     assert_eq!(world.speak(), said(3, "10.0.0.1", "10.0.0.9", false));
@@ -177,14 +177,14 @@ fn answers_to_something_else_change_nothing() {
     let mut world = World::new();
     world.speak();
     let good = world.answer(Answering::Offer);
-    let bad_address = |text: &str| Answer { address: text.parse().unwrap(), ..good.clone() };
+    let bad_address = |text: &str| ServerMessage { address: text.parse().unwrap(), ..good.clone() };
     for (bad, why) in [
-        (Answer { transaction: good.transaction ^ 1, ..good.clone() }, Reject::Transaction),
-        (Answer { mac: [2; 6], ..good.clone() }, Reject::Mac),
-        (Answer { kind: Answering::Ack, ..good.clone() }, Reject::Unexpected),
-        (Answer { kind: Answering::Nak, ..good.clone() }, Reject::Unexpected),
-        (Answer { prefix: None, ..good.clone() }, Reject::Incomplete),
-        (Answer { lease_s: None, ..good.clone() }, Reject::Incomplete),
+        (ServerMessage { transaction: good.transaction ^ 1, ..good.clone() }, Reject::Transaction),
+        (ServerMessage { mac: [2; 6], ..good.clone() }, Reject::Mac),
+        (ServerMessage { kind: Answering::Ack, ..good.clone() }, Reject::Unexpected),
+        (ServerMessage { kind: Answering::Nak, ..good.clone() }, Reject::Unexpected),
+        (ServerMessage { prefix: None, ..good.clone() }, Reject::Incomplete),
+        (ServerMessage { lease_s: None, ..good.clone() }, Reject::Incomplete),
         (bad_address("127.0.0.1"), Reject::Address("127.0.0.1".parse().unwrap())),
         (bad_address("224.0.0.1"), Reject::Address("224.0.0.1".parse().unwrap())),
         (bad_address("10.0.0.0"), Reject::Address("10.0.0.0".parse().unwrap())),
@@ -198,10 +198,10 @@ fn answers_to_something_else_change_nothing() {
     world.said();
     let ack = world.answer(Answering::Ack);
     let other = Ipv4Addr::new(10, 0, 0, 2);
-    assert_eq!(world.hear(&Answer { server: other, ..ack.clone() }), Err(Reject::Server));
-    assert_eq!(world.hear(&Answer { server: other, kind: Answering::Nak, ..ack.clone() }), Err(Reject::Server));
+    assert_eq!(world.hear(&ServerMessage { server: other, ..ack.clone() }), Err(Reject::Server));
+    assert_eq!(world.hear(&ServerMessage { server: other, kind: Answering::Nak, ..ack.clone() }), Err(Reject::Server));
     let moved = Ipv4Addr::new(10, 0, 0, 10);
-    assert_eq!(world.hear(&Answer { address: moved, ..ack.clone() }), Err(Reject::Address(moved)));
+    assert_eq!(world.hear(&ServerMessage { address: moved, ..ack.clone() }), Err(Reject::Address(moved)));
     world.hear(&ack).unwrap();
     assert_eq!(world.hear(&ack), Err(Reject::Transaction), "nothing is asked now");
 }
@@ -225,7 +225,8 @@ fn a_hasty_server_does_not_make_the_client_ask_all_the_time() {
     world.speak();
     world.hear(&world.answer(Answering::Offer)).unwrap();
     world.said();
-    let ack = Answer { lease_s: Some(0), renewal_s: Some(0), rebinding_s: Some(0), ..world.answer(Answering::Ack) };
+    let ack =
+        ServerMessage { lease_s: Some(0), renewal_s: Some(0), rebinding_s: Some(0), ..world.answer(Answering::Ack) };
     world.hear(&ack).unwrap();
     let bound = world.now;
     world.speak();
@@ -243,7 +244,7 @@ fn every_cut_of_a_message_is_refused() {
     let bytes = message::encoded(&world.answer(Answering::Offer));
     // The last byte only says that no option follows.
     for length in 0..bytes.len() - 1 {
-        let whole = Answer::decode(&bytes[..length]);
+        let whole = ServerMessage::decode(&bytes[..length]);
         assert!(whole.as_ref() != Ok(&world.answer(Answering::Offer)), "{length}");
     }
     assert!(world.client.handle_frame(world.now, &frame, &mut world.rng).is_ok());
@@ -319,10 +320,10 @@ fn a_request_tells_the_same_time_as_the_search_before_it() {
 #[test]
 fn options_may_stand_in_place_of_the_names_of_server_and_file() {
     let answer = World::new().answer(Answering::Offer);
-    let mut bytes = message::encoded(&Answer { prefix: None, lease_s: None, ..answer.clone() });
+    let mut bytes = message::encoded(&ServerMessage { prefix: None, lease_s: None, ..answer.clone() });
     let end = bytes.len() - 1;
     bytes.splice(end.., [52, 1, 3, 255]);
     bytes[108..115].copy_from_slice(&[51, 4, 0, 0, 14, 16, 255]);
     bytes[44..51].copy_from_slice(&[1, 4, 255, 255, 255, 0, 255]);
-    assert_eq!(Answer::decode(&bytes), Ok(answer));
+    assert_eq!(ServerMessage::decode(&bytes), Ok(answer));
 }

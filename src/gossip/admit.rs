@@ -3,7 +3,7 @@
 use super::{
     Event, Gossip,
     index::{Entry, Load},
-    revocation::{Standing, is_about_its_id},
+    revocation::{RevocationStatus, is_about_its_id},
     tombstones::floor_of,
 };
 use crate::{
@@ -225,8 +225,8 @@ impl Gossip {
         }
         let held = self.links.get(&key.owner).map(|link| link.key);
         match (self.revocations.standing(key.owner, held.as_ref()), held) {
-            (Standing::Clear, Some(held)) => Authority::Key(held),
-            (Standing::Clear, None) => match farewell_key(record) {
+            (RevocationStatus::Clear, Some(held)) => Authority::Key(held),
+            (RevocationStatus::Clear, None) => match farewell_key(record) {
                 Some(own) => Authority::AnyOf(vec![own]),
                 None => Authority::Stranger,
             },
@@ -262,7 +262,7 @@ impl Gossip {
         if self.discovered.get(&peer).is_some_and(|seen| *seen >= entry.head) {
             return Ok(());
         }
-        if self.revocations.standing(peer, Some(&body.public_key)) != Standing::Clear {
+        if self.revocations.standing(peer, Some(&body.public_key)) != RevocationStatus::Clear {
             return Err(Refusal::RevokedOwner);
         }
         self.charge_stranger(sender)?;
@@ -283,7 +283,7 @@ impl Gossip {
         let voucher: Voucher = record.body_as().ok()?;
         let subject = voucher.subject_peer_id;
         let is_news = subject != self.local.peer_id && !self.links.contains_key(&subject);
-        let is_clear = self.revocations.standing(subject, Some(&voucher.subject_public_key)) == Standing::Clear;
+        let is_clear = self.revocations.standing(subject, Some(&voucher.subject_public_key)) == RevocationStatus::Clear;
         let is_genuine =
             voucher.issuer_peer_id == record.key.owner && voucher.transcript().verify(issuer_key, &voucher.signature);
         (is_news && is_clear && is_genuine).then(|| Event::Vouched(Box::new(voucher)))
@@ -315,14 +315,14 @@ impl Gossip {
         self.walks.reconsider();
         let mut revoked = BTreeSet::new();
         for link in self.links.values() {
-            if self.revocations.standing(link.peer(), Some(&link.key)) != Standing::Clear {
+            if self.revocations.standing(link.peer(), Some(&link.key)) != RevocationStatus::Clear {
                 revoked.insert(link.peer());
             }
         }
         for (owner, owned) in self.index.owners() {
             if owner != self.local.peer_id
                 && owned.records > 0
-                && self.revocations.standing(owner, None) != Standing::Clear
+                && self.revocations.standing(owner, None) != RevocationStatus::Clear
             {
                 revoked.insert(owner);
             }
@@ -351,14 +351,14 @@ impl Gossip {
         self.left_behind = untrusted.map(|(_, owned)| owned).fold(Load::default(), Load::with);
     }
 
-    pub(super) fn standing_of(&self, peer: PeerId) -> Standing {
+    pub(super) fn standing_of(&self, peer: PeerId) -> RevocationStatus {
         self.revocations.standing(peer, self.links.get(&peer).map(|link| &link.key))
     }
 
     /// What a peer owns in which trust has ended though nobody removed it: nobody else takes it from here. Revocations
     /// stay, and what a peer owned before it left by itself.
     pub(super) fn forget_stranger(&mut self, owner: PeerId) {
-        let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != Standing::Clear;
+        let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != RevocationStatus::Clear;
         if is_removed || self.revocations.left_at(owner).is_some() {
             return;
         }
@@ -375,8 +375,8 @@ impl Gossip {
     /// A peer that learns of its own revocation stays a cluster of one. A later handshake may give it peers again.
     fn settle_local_standing(&mut self, now: Mono) {
         let standing = self.revocations.standing(self.local.peer_id, Some(&self.local.public_key));
-        let newly = standing != Standing::Clear && !self.locally_revoked;
-        self.locally_revoked = standing != Standing::Clear;
+        let newly = standing != RevocationStatus::Clear && !self.locally_revoked;
+        self.locally_revoked = standing != RevocationStatus::Clear;
         if newly {
             self.now = now;
             let peers: Vec<_> = self.links.keys().collect();

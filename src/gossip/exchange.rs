@@ -1,6 +1,6 @@
 //! Heartbeats and pushes: what goes out, what an answer leads to.
 
-use super::{Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, link::Call, reconcile::Room};
+use super::{Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::Room, link::PendingCall};
 use crate::{
     model::{Mono, PeerId},
     wire::{
@@ -37,7 +37,7 @@ impl Gossip {
         let next = self.next_heartbeat(now);
         let work = self.links.get_mut(&peer)?.work_mut();
         work.heartbeat_at = next;
-        work.heartbeat = Some(Call { sent_at: now, what: () });
+        work.heartbeat = Some(PendingCall { sent_at: now, what: () });
         Some(Transmit { to: peer, request: Request::Heartbeat(self.heartbeat(lives)) })
     }
 
@@ -59,7 +59,7 @@ impl Gossip {
         if room.records.is_empty() {
             return None;
         }
-        work.push = Some(Call { sent_at: now, what: sent });
+        work.push = Some(PendingCall { sent_at: now, what: sent });
         let (instance, digests) = (self.facts.instance.clone(), self.index.digests());
         let push = PushRequest { instance, records: Records::shared(room.records), hops, digests };
         Some(Transmit { to: peer, request: Request::Push(push) })

@@ -6,7 +6,7 @@ use crate::{
     wire::{
         gossip::{
             Digest, Digests, ENVELOPE_MAX_BYTES, Registry,
-            range::{Part, Path, Prefix, Salt},
+            range::{Part, Prefix, Salt, TriePath},
         },
         record::{Record, RecordHead, RecordKey},
     },
@@ -25,7 +25,7 @@ pub(super) struct Entry {
     pub head: RecordHead,
     /// Bytes of JSON, rounded up.
     pub wire_bytes: usize,
-    pub path: Path,
+    pub path: TriePath,
 }
 
 impl Entry {
@@ -34,7 +34,7 @@ impl Entry {
         let record = record.into();
         let canonical = crate::wire::canonical::to_canonical(&record.body).ok()?;
         let head = RecordHead { version: record.version, hash: Sha256::digest(&canonical).into() };
-        let path = Path::of(&record.key);
+        let path = TriePath::of(&record.key);
         Some(Self { record, head, wire_bytes: canonical.len() + ENVELOPE_MAX_BYTES, path })
     }
 

@@ -1,7 +1,7 @@
 //! What is known of one trusted peer, and what is under way to it. A link of which nothing is under way is small: a
 //! simulation holds a hundred million.
 
-use super::reconcile::{Step, Walk};
+use super::compare::{Step, Walk};
 use crate::{
     model::{Mono, PeerId, PublicKey},
     wire::{
@@ -29,7 +29,7 @@ pub(super) struct Heard {
 
 /// A call that has not been answered yet.
 #[derive(Debug, Clone)]
-pub(super) struct Call<T> {
+pub(super) struct PendingCall<T> {
     pub sent_at: Mono,
     pub what: T,
 }
@@ -75,14 +75,14 @@ impl LastLife {
 pub(super) struct Work {
     /// When the next heartbeat is due; none while others take their turn in a large cluster.
     pub heartbeat_at: Option<Mono>,
-    pub heartbeat: Option<Call<()>>,
+    pub heartbeat: Option<PendingCall<()>>,
     pub walk: Option<Box<Walk>>,
-    pub step: Option<Call<Box<Step>>>,
+    pub step: Option<PendingCall<Box<Step>>>,
     /// Key to how often receivers pass it on.
     pub pending: BTreeMap<RecordKey, u8>,
     pub push_at: Mono,
     pub pending_since: Mono,
-    pub push: Option<Call<Vec<(RecordKey, u8)>>>,
+    pub push: Option<PendingCall<Vec<(RecordKey, u8)>>>,
     pub push_failures: u32,
     /// Comparisons in a row that moved no record, and heartbeats to let pass before the next.
     pub fruitless: u32,

@@ -9,13 +9,13 @@
 //! record is in the index only if its owner signed it; nothing is ordered by a wall clock.
 
 mod admit;
+mod compare;
 mod exchange;
 mod index;
 mod instance;
 mod life;
 mod link;
 mod quota;
-mod reconcile;
 mod revocation;
 #[cfg(test)]
 mod tests;
@@ -25,7 +25,7 @@ mod trie;
 
 pub use admit::{Drops, Refusal};
 pub use index::RegistryState;
-pub use revocation::{Revocations, Standing};
+pub use revocation::{RevocationStatus, Revocations};
 
 pub use crate::wire::gossip::Facts;
 
@@ -36,12 +36,12 @@ use crate::{
         record::{Record, RecordHead, RecordKey, RevocationBody, Voucher, kind},
     },
 };
+use compare::Walks;
 use index::{Entry, Index, Load};
 use instance::Copies;
 use life::News;
 use link::{Link, Links};
 use quota::Quotas;
-use reconcile::Walks;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -373,7 +373,7 @@ impl Gossip {
                 continue;
             }
             self.unlink(*peer);
-            if self.revocations.standing(*peer, Some(key)) == Standing::Clear {
+            if self.revocations.standing(*peer, Some(key)) == RevocationStatus::Clear {
                 self.link(*peer, *key, now);
                 new.insert(*peer);
             } else {
@@ -535,7 +535,7 @@ impl Gossip {
     /// Links withheld peers that have been readmitted, and gives up on those that were not.
     fn settle_withheld(&mut self, now: Mono) {
         for (peer, (key, until)) in self.withheld.clone() {
-            if self.revocations.standing(peer, Some(&key)) == Standing::Clear {
+            if self.revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {
                 self.withheld.remove(&peer);
                 self.link(peer, key, now);
             } else if now >= until {

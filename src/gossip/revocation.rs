@@ -37,20 +37,20 @@ pub struct Revocations {
 
 /// What stands against a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum RevocationStatus {
     Clear,
     /// It left by itself and nobody removed it: its services stay listed until they are deleted by hand.
     Left,
     Revoked,
 }
 
-impl Standing {
+impl RevocationStatus {
     /// Whether records of this kind stay valid. Revocations outlive their issuer: two peers revoking each other both stand.
     pub fn keeps(self, record_kind: &str) -> bool {
         match self {
-            Standing::Clear => true,
-            Standing::Left => matches!(record_kind, kind::REVOCATION | kind::SERVICE | kind::FLOOR),
-            Standing::Revoked => record_kind == kind::REVOCATION,
+            RevocationStatus::Clear => true,
+            RevocationStatus::Left => matches!(record_kind, kind::REVOCATION | kind::SERVICE | kind::FLOOR),
+            RevocationStatus::Revoked => record_kind == kind::REVOCATION,
         }
     }
 }
@@ -103,7 +103,7 @@ impl Revocations {
         }
         let mut next: Vec<_> = open.keys().copied().collect();
         while let Some(issuer) = next.pop() {
-            if !open.contains_key(&issuer) || self.standing(issuer, None) != Standing::Clear {
+            if !open.contains_key(&issuer) || self.standing(issuer, None) != RevocationStatus::Clear {
                 continue;
             }
             for subject in open.remove(&issuer).into_iter().flatten() {
@@ -126,17 +126,17 @@ impl Revocations {
     }
 
     /// What stands against the peer `id`, or against its key where that is known.
-    pub fn standing(&self, id: PeerId, key: Option<&PublicKey>) -> Standing {
+    pub fn standing(&self, id: PeerId, key: Option<&PublicKey>) -> RevocationStatus {
         let by_key = key.into_iter().flat_map(|key| self.about_key(key));
-        let mut standing = Standing::Clear;
+        let mut standing = RevocationStatus::Clear;
         for revocation in self.about_id(id).chain(by_key) {
             if self.is_answered(revocation, id, key) {
                 continue;
             }
             if revocation.reason != RevocationReason::Deactivated || revocation.this.issuer != id {
-                return Standing::Revoked;
+                return RevocationStatus::Revoked;
             }
-            standing = Standing::Left;
+            standing = RevocationStatus::Left;
         }
         standing
     }

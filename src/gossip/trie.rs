@@ -6,7 +6,7 @@ use super::index::Entry;
 use crate::wire::{
     gossip::{
         Digest,
-        range::{FANOUT, LEAF_MAX_RECORDS, PATH_DIGITS, Path, Prefix},
+        range::{FANOUT, LEAF_MAX_RECORDS, PATH_DIGITS, Prefix, TriePath},
     },
     record::RecordKey,
 };
@@ -59,7 +59,7 @@ impl Default for Node {
 
 impl Trie {
     pub fn get(&self, key: &RecordKey) -> Option<&Entry> {
-        let path = Path::of(key);
+        let path = TriePath::of(key);
         let mut node = &self.root;
         for depth in 0.. {
             match node {
@@ -76,7 +76,7 @@ impl Trie {
     }
 
     pub fn remove(&mut self, key: &RecordKey) -> Option<Entry> {
-        self.root.remove(&Path::of(key), key, 0)
+        self.root.remove(&TriePath::of(key), key, 0)
     }
 
     /// Computes the digests that changes have left open.
@@ -111,7 +111,7 @@ impl Trie {
     }
 
     /// The leaf that `path` lies in.
-    pub fn leaf_prefix(&self, path: &Path) -> Prefix {
+    pub fn leaf_prefix(&self, path: &TriePath) -> Prefix {
         let (mut node, mut prefix) = (&self.root, Prefix::ROOT);
         while let Node::Inner(inner) = node {
             let digit = path.digit(prefix.digits());
@@ -170,7 +170,7 @@ impl Node {
         Node::Inner(Box::new(Inner { children, count, digest: None }))
     }
 
-    fn remove(&mut self, path: &Path, key: &RecordKey, depth: usize) -> Option<Entry> {
+    fn remove(&mut self, path: &TriePath, key: &RecordKey, depth: usize) -> Option<Entry> {
         match self {
             Node::Leaf(leaf) => {
                 let at = leaf.position(path, key).ok()?;
@@ -213,7 +213,7 @@ impl Node {
 }
 
 impl Leaf {
-    fn position(&self, path: &Path, key: &RecordKey) -> Result<usize, usize> {
+    fn position(&self, path: &TriePath, key: &RecordKey) -> Result<usize, usize> {
         self.entries.binary_search_by(|e| (&e.path, &e.record.key).cmp(&(path, key)))
     }
 

@@ -62,7 +62,7 @@ impl Local {
 
 /// What is held of others: keys from handshakes and vouchers, trust, revocations.
 #[derive(Debug, Clone, Default)]
-pub struct Held {
+pub struct KnownPeers {
     keys: BTreeMap<PeerId, PublicKey>,
     owners: BTreeMap<PublicKey, PeerId>,
     trusted: BTreeSet<PeerId>,
@@ -71,7 +71,7 @@ pub struct Held {
     revoked_keys: BTreeSet<PublicKey>,
 }
 
-impl Held {
+impl KnownPeers {
     /// Holds `key` for `peer`, from a voucher or an earlier handshake.
     pub fn hold(&mut self, peer: PeerId, key: PublicKey) {
         if let Some(old) = self.keys.insert(peer, key) {
@@ -122,7 +122,7 @@ impl Held {
 
 /// How a peer stands before it has proven anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct PriorTrust {
     pub trusted: bool,
     /// A trusted peer has taken it in.
     pub vouched: bool,
@@ -130,7 +130,7 @@ pub(super) struct Standing {
 }
 
 /// Judges an id and a key by what is held. `readmit`: an operator here asked for this very peer.
-pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: bool) -> Result<Standing, Reason> {
+pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: bool) -> Result<PriorTrust, Reason> {
     let Here { local, held, .. } = here;
     if *peer == local.peer_id || *key == local.key.public() {
         return Err(Reason::OwnId);
@@ -144,7 +144,7 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
     if held.conflicts(peer, key) {
         return Err(Reason::KeyChanged);
     }
-    let standing = Standing {
+    let standing = PriorTrust {
         trusted: held.trusts(peer) && !revoked,
         vouched: held.vouched.contains(peer) && !revoked,
         readmitted: revoked,
@@ -157,7 +157,7 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
 }
 
 /// Refuses one more stranger where there is no room for any.
-pub(super) fn room_for_one(here: Here<'_>, peer: PeerId, standing: Standing) -> Result<(), Reason> {
+pub(super) fn room_for_one(here: Here<'_>, peer: PeerId, standing: PriorTrust) -> Result<(), Reason> {
     node_limit(here, peer, standing, &[], u32::MAX)
 }
 
@@ -167,7 +167,7 @@ pub(super) fn room_for_one(here: Here<'_>, peer: PeerId, standing: Standing) -> 
 fn node_limit(
     here: Here<'_>,
     peer: PeerId,
-    standing: Standing,
+    standing: PriorTrust,
     members: &[PeerId],
     their_max_nodes: u32,
 ) -> Result<(), Reason> {
@@ -253,7 +253,7 @@ pub(super) fn license(here: Here<'_>, claim: Claim, part: InitiatorPart) -> Resu
 }
 
 impl Licensed {
-    pub fn node_limit(&self, here: Here<'_>, standing: Standing) -> Result<(), Reason> {
+    pub fn node_limit(&self, here: Here<'_>, standing: PriorTrust) -> Result<(), Reason> {
         node_limit(here, self.claim.peer_id, standing, &self.part.members, self.max_nodes)
     }
 

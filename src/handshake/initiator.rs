@@ -45,7 +45,7 @@ pub struct Target {
 
 /// One HTTP call that the driver makes; its outcome comes back by [`Initiator::handle_reply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
+pub struct HandshakeCall {
     pub endpoint: Endpoint,
     pub request: Request,
 }
@@ -131,7 +131,7 @@ pub struct Initiator {
     endpoint: usize,
     step: Step,
     tried: Vec<Tried>,
-    outbox: Option<Call>,
+    outbox: Option<HandshakeCall>,
     event: Option<Event>,
     last_now: Mono,
 }
@@ -168,7 +168,7 @@ impl Initiator {
         self.is_renewal || self.target.pinned_key.is_some() || self.target.expected_peer.is_some()
     }
 
-    pub fn poll_transmit(&mut self) -> Option<Call> {
+    pub fn poll_transmit(&mut self) -> Option<HandshakeCall> {
         self.outbox.take()
     }
 
@@ -232,7 +232,7 @@ impl Initiator {
     fn call(&mut self, step: Step, request: Request) {
         let Some(endpoint) = self.target.endpoints.get(self.endpoint).cloned() else { return };
         self.step = step;
-        self.outbox = Some(Call { endpoint, request });
+        self.outbox = Some(HandshakeCall { endpoint, request });
     }
 
     /// Next endpoint, next attempt, or the end.

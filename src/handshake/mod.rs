@@ -16,10 +16,10 @@ mod voucher;
 #[cfg(test)]
 mod tests;
 
-pub use admission::{Held, LicenseCheck, Local, PeerLicense, judge_again};
+pub use admission::{KnownPeers, LicenseCheck, Local, PeerLicense, judge_again};
 pub use failure::{Direction, Failure, Reason, Refusal, Tried};
 pub use initiator::{
-    ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Call, Event, Initiator, Purpose, Reply, Request, Target,
+    ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Event, HandshakeCall, Initiator, Purpose, Reply, Request, Target,
 };
 pub use invitations::{Asking, INVITATION_LIFETIME, INVITATIONS_MAX, Invitations, Inviter};
 pub use responder::{PendingReverse, REVERSE_BUDGET, ReverseAnswer};
@@ -36,7 +36,7 @@ use crate::wire::record::{Record, Voucher};
 #[derive(Clone, Copy)]
 pub struct Here<'a> {
     pub local: &'a Local,
-    pub held: &'a Held,
+    pub held: &'a KnownPeers,
     pub licenses: &'a dyn LicenseCheck,
 }
 

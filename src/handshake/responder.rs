@@ -3,7 +3,7 @@
 use super::admission::{self, Licensed};
 use super::failure::{Reason, Refusal};
 use super::seal::{DirectionKey, Ephemeral, SessionKeys};
-use super::sessions::{Responder, Session};
+use super::sessions::{OpenHandshake, Responder};
 use super::{Accepted, Here, voucher};
 use crate::model::{Endpoint, Mono, PeerId, PublicKey, Rng, Signature, UnixTime};
 use crate::wire::handshake::{
@@ -118,7 +118,7 @@ impl Responder {
         }
         let phase = Phase::Opened { keys, transcript: initiator_transcript(init, &response) };
         let (init, trusted) = (init.clone(), standing.trusted);
-        self.open.insert(response.session, Session { opened: now, address: source, trusted, init, phase });
+        self.open.insert(response.session, OpenHandshake { opened: now, address: source, trusted, init, phase });
         Ok(response)
     }
 
@@ -126,7 +126,7 @@ impl Responder {
     pub fn handle_finish(&mut self, here: Here<'_>, finish: &Finish, now: Mono) -> Result<PendingReverse, Refusal> {
         self.handle_timeout(now);
         finish.check()?;
-        let Some(Session { phase: Phase::Opened { keys, .. }, .. }) = self.open.get(&finish.session) else {
+        let Some(OpenHandshake { phase: Phase::Opened { keys, .. }, .. }) = self.open.get(&finish.session) else {
             return Err(Reason::SessionExpired.into());
         };
         let bound = bound_to_finish(&finish.session, &finish.signature);
@@ -145,7 +145,7 @@ impl Responder {
             seen_at: seen_at(init, source)?,
         };
         let phase = Phase::Reversing { reply_key: keys.to_initiator, initiator: Box::new(initiator) };
-        self.open.insert(finish.session, Session { phase, ..session });
+        self.open.insert(finish.session, OpenHandshake { phase, ..session });
         Ok(pending)
     }
 
@@ -160,10 +160,10 @@ impl Responder {
         rng: &mut Rng,
     ) -> Result<(FinishResponse, Accepted), Refusal> {
         self.handle_timeout(now);
-        if !self.open.get(session).is_some_and(Session::is_proven) {
+        if !self.open.get(session).is_some_and(OpenHandshake::is_proven) {
             return Err(Reason::SessionExpired.into());
         }
-        let Session { init, phase, address, .. } = self.take(session, now).ok_or(Reason::SessionExpired)?;
+        let OpenHandshake { init, phase, address, .. } = self.take(session, now).ok_or(Reason::SessionExpired)?;
         let Phase::Reversing { reply_key, initiator } = phase else { return Err(Reason::SessionExpired.into()) };
 
         check_answer(&init, answer).map_err(|reason| Refusal::reverse(reason, answer.endpoint.clone()))?;
@@ -235,5 +235,5 @@ pub(super) fn kept_bytes(init: &Init) -> usize {
     const TRANSCRIPT_BYTES: usize = 512;
     let endpoints = init.endpoints.iter().chain(&init.target_endpoints);
     let heap: usize = endpoints.map(|e| size_of::<Endpoint>() + e.host().len()).sum();
-    size_of::<Session>() + heap + TRANSCRIPT_BYTES
+    size_of::<OpenHandshake>() + heap + TRANSCRIPT_BYTES
 }

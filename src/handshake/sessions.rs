@@ -31,7 +31,7 @@ impl From<IpAddr> for SourcePrefix {
 }
 
 /// One open session with what the responder keeps for it.
-pub(super) struct Session {
+pub(super) struct OpenHandshake {
     pub opened: Mono,
     /// That the initiator called from.
     pub address: IpAddr,
@@ -41,7 +41,7 @@ pub(super) struct Session {
     pub phase: Phase,
 }
 
-impl Session {
+impl OpenHandshake {
     /// The initiator has proven its key and license; such a session is not given away.
     pub fn is_proven(&self) -> bool {
         matches!(self.phase, Phase::Reversing { .. })
@@ -55,7 +55,7 @@ impl Session {
 /// All sessions that others have opened with this agent: at most 64, one use each.
 #[derive(Default)]
 pub struct Responder {
-    pub(super) open: BTreeMap<SessionId, Session>,
+    pub(super) open: BTreeMap<SessionId, OpenHandshake>,
     spent: BTreeMap<Challenge, Mono>,
 }
 
@@ -99,7 +99,7 @@ impl Responder {
     }
 
     /// Takes a session out: it serves once.
-    pub(super) fn take(&mut self, id: &SessionId, now: Mono) -> Option<Session> {
+    pub(super) fn take(&mut self, id: &SessionId, now: Mono) -> Option<OpenHandshake> {
         let session = self.open.remove(id)?;
         if self.spent.len() >= SPENT_CHALLENGES_MAX
             && let Some(oldest) = self.spent.iter().min_by_key(|(_, since)| **since).map(|(c, _)| *c)
@@ -115,7 +115,7 @@ impl Responder {
     }
 
     /// Sessions that a newcomer may displace: a stranger only strangers.
-    fn displaceable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &Session)> {
+    fn displaceable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &OpenHandshake)> {
         self.open.iter().filter(move |(_, s)| !s.is_proven() && (by_trusted || !s.trusted))
     }
 

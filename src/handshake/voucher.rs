@@ -1,6 +1,6 @@
 //! Vouchers: a trusted peer's signed word about a third one (cluster.md §4).
 
-use super::{Held, Local};
+use super::{KnownPeers, Local};
 use crate::model::{CustomerId, Endpoint, PeerId, PublicKey, Signature, UnixTime};
 use crate::wire::record::Voucher;
 use std::time::Duration;
@@ -24,10 +24,10 @@ pub fn issue(local: &Local, peer: PeerId, key: PublicKey, endpoints: Vec<Endpoin
 }
 
 /// Judges a voucher about a third peer. Where it is good, the subject's key counts as held; trust still needs a
-/// handshake. The caller holds the key with [`Held::hold`]. Otherwise says why it is void.
+/// handshake. The caller holds the key with [`KnownPeers::hold`]. Otherwise says why it is void.
 pub fn accept_voucher(
     voucher: &Voucher,
-    held: &Held,
+    held: &KnownPeers,
     customer: CustomerId,
     now: UnixTime,
 ) -> Result<(PeerId, PublicKey), &'static str> {

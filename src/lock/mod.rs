@@ -25,7 +25,7 @@ pub const CLEARING_MEMORY: Duration = Duration::from_secs(60);
 
 /// A lease that stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct ActiveLease {
     pub lease: Lease,
     /// Until then, if nothing renews it.
     pub until: Mono,
@@ -42,7 +42,7 @@ pub struct Unsound;
 pub struct Lock {
     local: PeerId,
     /// What each peer holds or asks for.
-    leases: BTreeMap<PeerId, Standing>,
+    leases: BTreeMap<PeerId, ActiveLease>,
     /// Newest version of each peer's lease record, tombstones included: an older one is never news.
     versions: BTreeMap<PeerId, u64>,
     /// Since when each lease is known to be cleared.
@@ -78,7 +78,7 @@ impl Lock {
                     if owner != self.local || known.is_some_and(|k| k.lease.token == lease.token && k.until > now) =>
                 {
                     let until = now + Duration::from_secs(lease.ttl_s.into());
-                    self.leases.insert(owner, Standing { lease, until, is_held: true });
+                    self.leases.insert(owner, ActiveLease { lease, until, is_held: true });
                 }
                 None if owner != self.local && known.is_some_and(|known| known.is_held) => {
                     self.leases.remove(&owner);
@@ -94,13 +94,13 @@ impl Lock {
     }
 
     /// The lease that stands now.
-    pub fn standing(&self, now: Mono) -> Option<&Standing> {
+    pub fn standing(&self, now: Mono) -> Option<&ActiveLease> {
         let live = self.leases.values().filter(|known| known.until > now);
         live.min_by_key(|known| (!known.is_held, known.lease.rank()))
     }
 
     /// Whether a single write may be made: nobody has the lock, or `token` is the holder's.
-    pub fn check_write(&self, token: Option<Digest>, now: Mono) -> Result<(), Box<Standing>> {
+    pub fn check_write(&self, token: Option<Digest>, now: Mono) -> Result<(), Box<ActiveLease>> {
         match self.standing(now) {
             Some(standing) if Some(standing.lease.token) != token => Err(standing.clone().into()),
             _ => Ok(()),
@@ -108,14 +108,14 @@ impl Lock {
     }
 
     /// A lease of this agent, to be asked for at every healthy peer.
-    pub fn ask(&mut self, lease: Lease, now: Mono) -> Result<(), Box<Standing>> {
+    pub fn ask(&mut self, lease: Lease, now: Mono) -> Result<(), Box<ActiveLease>> {
         self.check_write(None, now)?;
-        self.leases.insert(self.local, Standing { lease, until: now + ASKED_LIFETIME, is_held: false });
+        self.leases.insert(self.local, ActiveLease { lease, until: now + ASKED_LIFETIME, is_held: false });
         Ok(())
     }
 
     /// Every healthy peer has granted the lease under `token`; what stands instead, if it was not to be.
-    pub fn hold(&mut self, token: Digest, now: Mono) -> Result<(), Option<Box<Standing>>> {
+    pub fn hold(&mut self, token: Digest, now: Mono) -> Result<(), Option<Box<ActiveLease>>> {
         self.renewable(token, now)?;
         if let Some(own) = self.leases.get_mut(&self.local) {
             (own.is_held, own.until) = (true, now + Duration::from_secs(own.lease.ttl_s.into()));
@@ -124,7 +124,7 @@ impl Lock {
     }
 
     /// The lease of this agent under `token`, whose record renews it; otherwise what stands instead.
-    pub fn renewable(&self, token: Digest, now: Mono) -> Result<Lease, Option<Box<Standing>>> {
+    pub fn renewable(&self, token: Digest, now: Mono) -> Result<Lease, Option<Box<ActiveLease>>> {
         match self.standing(now) {
             Some(s) if s.lease.token == token && s.lease.holder_peer == self.local => Ok(s.lease.clone()),
             other => Err(other.filter(|s| s.lease.token != token).cloned().map(Box::new)),
@@ -144,7 +144,7 @@ impl Lock {
                 return Ok(LockReply::Granted);
             }
         };
-        let is_in_the_way = |known: &&Standing| match known.lease.holder_peer {
+        let is_in_the_way = |known: &&ActiveLease| match known.lease.holder_peer {
             // This question is older, and came late.
             holder if holder == from => known.lease.rank() > lease.rank(),
             // Whoever asks for it here hears of the other one.
@@ -156,7 +156,7 @@ impl Lock {
             return Ok(LockReply::Refused { lease: other.lease.clone(), held: other.is_held });
         }
         if !live().any(|known| known.lease.token == lease.token) {
-            let asked = Standing { lease: lease.clone(), until: now + ASKED_LIFETIME, is_held: false };
+            let asked = ActiveLease { lease: lease.clone(), until: now + ASKED_LIFETIME, is_held: false };
             self.leases.insert(from, asked);
         }
         Ok(LockReply::Granted)

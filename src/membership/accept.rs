@@ -1,6 +1,6 @@
 //! Taking peers in: after a handshake as trusted ones, after a voucher as candidates for one (cluster.md §3, §4).
 
-use super::{Author, Ledger, Own, PeerRow, cluster, side::side};
+use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context};
 use crate::{
     handshake::{self, Accepted},
     model::{Code, Endpoint, PeerId, Refused, UnixTime},
@@ -35,17 +35,17 @@ pub enum By {
     Agent,
 }
 
-/// Stores a proven peer: trust, its record, our word about it, and what the two clusters become. Gives the records that
+/// Stores a proven peer: trust, its record, our voucher for it, and what the two clusters become. Gives the records that
 /// the gossip machine has to know before it is told of the trust.
 ///
 /// Revocations, the license and the node limits are judged once more: they may have changed since the handshake did,
 /// and two handshakes may have passed the limit at the same time.
 pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<Record>, Refused> {
-    let side = side(ledger, own).map_err(Into::into)?;
-    let side = side.ok_or_else(|| Refused::new(Code::NotBootstrapped, "agent is not bootstrapped"))?;
-    handshake::judge_again(side.here(own), &acceptance.accepted)
+    let context = handshake_context(ledger, own).map_err(Into::into)?;
+    let context = context.ok_or_else(|| Refused::new(Code::NotBootstrapped, "agent is not bootstrapped"))?;
+    handshake::judge_again(context.here(own), &acceptance.accepted)
         .map_err(|reason| Refused::new(reason.code(), reason.text()))?;
-    store(ledger, own, &side.local, acceptance).map_err(Into::into)
+    store(ledger, own, &context.local, acceptance).map_err(Into::into)
 }
 
 fn store<L: Ledger>(
@@ -81,10 +81,10 @@ fn store<L: Ledger>(
     Ok(brought)
 }
 
-/// Keeps the own word about a peer. One that says the same and is not half over stays as it is.
+/// Keeps the own voucher for a peer. One that says the same and is not half over stays as it is.
 fn vouch<L: Ledger>(ledger: &L, author: &Author, voucher: &Voucher, now: UnixTime) -> Result<(), L::Error> {
     let peer = voucher.subject_peer_id;
-    let is_said = own_word(ledger, author, peer)?.is_some_and(|held| {
+    let is_said = own_voucher(ledger, author, peer)?.is_some_and(|held| {
         held.subject_public_key == voucher.subject_public_key
             && held.subject_endpoints == voucher.subject_endpoints
             && held.customer_id == voucher.customer_id
@@ -96,7 +96,7 @@ fn vouch<L: Ledger>(ledger: &L, author: &Author, voucher: &Voucher, now: UnixTim
     Ok(())
 }
 
-fn own_word<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<Option<Voucher>, L::Error> {
+fn own_voucher<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<Option<Voucher>, L::Error> {
     let key = RecordKey { kind: kind::VOUCHER.into(), id: peer.to_string(), owner: author.peer_id };
     let held = ledger.record(&key)?.filter(|record| !record.deleted);
     Ok(held.and_then(|record| record.body_as().ok()))
@@ -107,18 +107,18 @@ fn is_fresh(voucher: &Voucher, now: UnixTime) -> bool {
     voucher.expires_at > now.plus(handshake::VOUCHER_LIFETIME / 2) && voucher.issued_at <= now
 }
 
-/// Gives the own word about trusted peers anew where it is half over, so that members which a long split has kept apart
+/// Gives the own voucher for trusted peers anew where it is half over, so that members which a long split has kept apart
 /// still introduce their newcomers to each other. At most [`RENEWED_AT_ONCE_MAX`] of them, the lowest ids first; gives
 /// how many. A contested copy of an identity gives none.
 pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<usize, L::Error> {
-    let Some(side) = side(ledger, own)? else { return Ok(0) };
+    let Some(context) = handshake_context(ledger, own)? else { return Ok(0) };
     if ledger.is_contested()? {
         return Ok(0);
     }
     let mut due = Vec::new();
     for peer in ledger.trusted_peers()? {
         if peer.peer_id != own.author.peer_id
-            && !own_word(ledger, own.author, peer.peer_id)?.is_some_and(|word| is_fresh(&word, now))
+            && !own_voucher(ledger, own.author, peer.peer_id)?.is_some_and(|voucher| is_fresh(&voucher, now))
         {
             due.push(peer);
         }
@@ -126,7 +126,7 @@ pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Res
     due.truncate(RENEWED_AT_ONCE_MAX);
     for peer in &due {
         let endpoints = bounded_endpoints(&peer.all_endpoints());
-        let voucher = handshake::issue_voucher(&side.local, peer.peer_id, peer.public_key, endpoints, now);
+        let voucher = handshake::issue_voucher(&context.local, peer.peer_id, peer.public_key, endpoints, now);
         ledger.put_own(own.author, kind::VOUCHER, &peer.peer_id.to_string(), &voucher)?;
     }
     Ok(due.len())
@@ -177,15 +177,15 @@ pub fn discovered<L: Ledger>(
     voucher: &Voucher,
     now: UnixTime,
 ) -> Result<Option<(PeerId, Vec<Endpoint>)>, L::Error> {
-    let Some(side) = side(ledger, own)? else { return Ok(None) };
-    let (peer, key) = match handshake::accept_voucher(voucher, &side.held, side.local.customer_id, now) {
+    let Some(context) = handshake_context(ledger, own)? else { return Ok(None) };
+    let (peer, key) = match handshake::accept_voucher(voucher, &context.held, context.local.customer_id, now) {
         Ok(subject) => subject,
         Err(void) => {
             tracing::debug!(peer = %voucher.subject_peer_id, reason = %void, "voucher refused");
             return Ok(None);
         }
     };
-    if peer == own.author.peer_id || side.held.trusts(&peer) {
+    if peer == own.author.peer_id || context.held.trusts(&peer) {
         return Ok(None);
     }
     let endpoints = voucher.subject_endpoints.clone();
@@ -196,7 +196,7 @@ pub fn discovered<L: Ledger>(
     Ok(Some((peer, endpoints)))
 }
 
-/// Forgets candidates for whom no word of a trusted peer stands any more: it was withdrawn, has expired, or its issuer is
+/// Forgets candidates for whom no voucher of a trusted peer stands any more: it was withdrawn, has expired, or its issuer is
 /// trusted no longer. Where others vouch for the same peer with another key, that counts from now on; gives the endpoints
 /// at which a handshake is worth an attempt, as [`discovered`] does.
 pub fn forget_unvouched<L: Ledger>(
@@ -208,20 +208,20 @@ pub fn forget_unvouched<L: Ledger>(
     let trusted: BTreeSet<PeerId> = peers.iter().filter(|row| row.trusted).map(|row| row.peer_id).collect();
     let mut met = Vec::new();
     for candidate in peers.iter().filter(|row| row.is_candidate() && row.peer_id != own.author.peer_id) {
-        let words = words_about(ledger, candidate.peer_id, &trusted, now)?;
-        if words.iter().any(|word| word.subject_public_key == candidate.public_key) {
+        let vouchers = vouchers_for(ledger, candidate.peer_id, &trusted, now)?;
+        if vouchers.iter().any(|voucher| voucher.subject_public_key == candidate.public_key) {
             continue;
         }
         ledger.forget_peer(candidate.peer_id)?;
-        for word in words {
-            met.extend(discovered(ledger, own, &word, now)?);
+        for voucher in vouchers {
+            met.extend(discovered(ledger, own, &voucher, now)?);
         }
     }
     Ok(met)
 }
 
 /// What trusted peers say of this one now.
-fn words_about<L: Ledger>(
+fn vouchers_for<L: Ledger>(
     ledger: &L,
     peer: PeerId,
     trusted: &BTreeSet<PeerId>,
@@ -229,6 +229,6 @@ fn words_about<L: Ledger>(
 ) -> Result<Vec<Voucher>, L::Error> {
     let records = ledger.records_about(kind::VOUCHER, &peer.to_string())?;
     let live = records.iter().filter(|record| !record.deleted && trusted.contains(&record.key.owner));
-    let words = live.filter_map(|record| record.body_as().ok());
-    Ok(words.filter(|word: &Voucher| word.subject_peer_id == peer && word.expires_at > now).collect())
+    let vouchers = live.filter_map(|record| record.body_as().ok());
+    Ok(vouchers.filter(|voucher: &Voucher| voucher.subject_peer_id == peer && voucher.expires_at > now).collect())
 }

@@ -3,7 +3,7 @@
 
 use super::{Author, Ledger, LedgerView};
 use crate::{
-    gossip::Standing,
+    gossip::RevocationStatus,
     model::{ClientId, Code, PeerId, Refused, Service, ServiceBody, ServiceId, UnixTime},
     wire::record::kind,
 };
@@ -97,7 +97,7 @@ pub fn restore_services<L: Ledger>(
 ) -> Result<Restored, L::Error> {
     let mut restored = Restored::default();
     let revocations = ledger.revocations()?;
-    let is_removed = |peer: &PeerId| revocations.standing(*peer, None) == Standing::Revoked;
+    let is_removed = |peer: &PeerId| revocations.standing(*peer, None) == RevocationStatus::Revoked;
     for was in pending.kept.iter().filter_map(|kept| kept.was.as_ref()) {
         let removed: Vec<PeerId> = was.body.targets().filter(is_removed).collect();
         let left = removed.into_iter().try_fold(was.body.clone(), ServiceBody::without_target);

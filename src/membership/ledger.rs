@@ -2,7 +2,7 @@
 
 use super::ClusterFacts;
 use crate::{
-    gossip::{Revocations, Standing},
+    gossip::{RevocationStatus, Revocations},
     model::{
         Code, Endpoint, LicenseId, PeerId, PublicKey, Refused, Service, ServiceBody, ServiceId, SigningKey, UnixTime,
     },
@@ -167,7 +167,7 @@ pub trait LedgerView {
     /// Identities with a standing revocation.
     fn revoked_identities(&self) -> Result<BTreeSet<(PeerId, PublicKey)>, Self::Error> {
         let revocations = self.revocations()?;
-        let stands = |(id, key): &(PeerId, PublicKey)| revocations.standing(*id, Some(key)) != Standing::Clear;
+        let stands = |(id, key): &(PeerId, PublicKey)| revocations.standing(*id, Some(key)) != RevocationStatus::Clear;
         Ok(revocations.subjects().filter(stands).collect())
     }
 
@@ -198,7 +198,7 @@ pub trait LedgerView {
         let (mut counted, others): (BTreeSet<_>, BTreeSet<_>) = owners.partition(|owner| trusted.contains(owner));
         if !others.is_empty() {
             let revocations = self.revocations()?;
-            counted.extend(others.into_iter().filter(|o| revocations.standing(*o, None) == Standing::Left));
+            counted.extend(others.into_iter().filter(|o| revocations.standing(*o, None) == RevocationStatus::Left));
         }
         Ok(counted)
     }

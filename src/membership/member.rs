@@ -1,9 +1,9 @@
 //! What a member does when gossip, a handshake or an operator speaks.
 //!
-//! Each word is decided in one transaction of the [`Ledger`] and followed once that is committed:
+//! Each input is decided in one transaction of the [`Ledger`] and followed once that is committed:
 //!
 //! ```text
-//! word --> Member::commit, ::accept, ::remove_peer, … (ledger) --> Vec<Then> --> committed --> Member::follow
+//! input --> Member::commit, ::accept, ::remove_peer, … (ledger) --> Vec<Then> --> committed --> Member::follow
 //! ```
 //!
 //! What fails has led to nothing: an event of the gossip machine stays the next one until it is done.
@@ -76,7 +76,7 @@ impl Member {
                 if records.iter().any(revokes_client) {
                     retire_revoked_credentials(ledger, author)?;
                 }
-                if records.iter().any(ends_a_word) {
+                if records.iter().any(ends_a_voucher) {
                     return forget_strangers(ledger, own, now);
                 }
             }
@@ -157,8 +157,8 @@ impl Member {
         peer: PeerId,
         grounds: &[Record],
     ) -> Result<Vec<Then>, L::Error> {
-        let told = take_grounds(ledger, own.author, grounds)?;
-        Ok(vec![if told.is_empty() { Then::Unknown(peer) } else { Then::Trust(told) }])
+        let revocations = take_grounds(ledger, own.author, grounds)?;
+        Ok(vec![if revocations.is_empty() { Then::Unknown(peer) } else { Then::Trust(revocations) }])
     }
 
     /// Keeps what this agent says of its peers valid, and what others say of strangers (cluster.md §4), and the number of
@@ -326,6 +326,6 @@ fn revokes_client(record: &Record) -> bool {
 }
 
 /// Whether somebody who vouched for peers may do so no longer.
-fn ends_a_word(record: &Record) -> bool {
+fn ends_a_voucher(record: &Record) -> bool {
     record.key.kind == kind::REVOCATION || (record.key.kind == kind::VOUCHER && record.deleted)
 }

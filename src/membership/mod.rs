@@ -11,6 +11,7 @@ mod attempts;
 mod birth;
 mod cluster;
 mod confirm;
+mod context;
 mod credentials;
 mod ledger;
 mod member;
@@ -18,7 +19,6 @@ mod past;
 mod places;
 mod reached;
 mod removal;
-mod side;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +30,7 @@ pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX
 pub use birth::{Birth, FirstWords, OwnSettings, publish_settings};
 pub use cluster::{ClusterFacts, merge_records};
 pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services};
+pub use context::{HandshakeContext, Own, handshake_context};
 pub use credentials::{
     Credential, NewCredential, ROTATION_OVERLAP, issue_credential, retire_revoked_credentials, revoke_credential,
     revoked_clients, rotate_credential, shared_credential,
@@ -44,4 +45,3 @@ pub use reached::{Detour, Reached};
 pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,
 };
-pub use side::{Own, Side, side};

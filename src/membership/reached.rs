@@ -18,7 +18,7 @@ pub enum Detour {
 }
 
 #[derive(Debug, Clone)]
-struct Place {
+struct ReachedEndpoint {
     endpoint: Endpoint,
     /// Since when it is this one.
     since: Mono,
@@ -35,7 +35,7 @@ struct Silence {
 
 #[derive(Debug, Clone, Default)]
 pub struct Reached {
-    by_peer: BTreeMap<PeerId, Place>,
+    by_peer: BTreeMap<PeerId, ReachedEndpoint>,
     silent: BTreeMap<PeerId, Silence>,
 }
 
@@ -43,7 +43,7 @@ impl Reached {
     pub fn handle_answer(&mut self, peer: PeerId, endpoint: Endpoint, round_trip: Duration, now: Mono) {
         let standing = self.by_peer.get(&peer).filter(|p| p.endpoint == endpoint && now - p.since < RETURN_TO_FIRST);
         let since = standing.map_or(now, |place| place.since);
-        self.by_peer.insert(peer, Place { endpoint, since, round_trip });
+        self.by_peer.insert(peer, ReachedEndpoint { endpoint, since, round_trip });
         self.silent.remove(&peer);
     }
 

@@ -2,7 +2,7 @@
 
 use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service};
 use crate::{
-    gossip::Standing,
+    gossip::RevocationStatus,
     model::{PeerId, PublicKey, ServiceId, UnixTime},
     wire::{
         gossip::{ENVELOPE_MAX_BYTES, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT},
@@ -90,7 +90,7 @@ pub fn remove_peer<L: Ledger>(
         revoked_at: now,
     };
     let revocation = ledger.put_own(author, kind::REVOCATION, &peer.to_string(), &body)?;
-    drop_target(ledger, author, peer, Standing::Revoked)?;
+    drop_target(ledger, author, peer, RevocationStatus::Revoked)?;
     withdraw_voucher(ledger, author, peer)?;
     ledger.forget_peer(peer)?;
     Ok(Some(revocation))
@@ -105,7 +105,7 @@ pub fn withdraw_trust<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> R
     let Some(row) = ledger.peer(peer)?.filter(|row| row.trusted) else { return Ok(false) };
     ledger.put_peer(&PeerRow { trusted: false, ..row })?;
     let revocations = ledger.revocations()?;
-    let is_clear = |id, key: Option<&PublicKey>| revocations.standing(id, key) == Standing::Clear;
+    let is_clear = |id, key: Option<&PublicKey>| revocations.standing(id, key) == RevocationStatus::Clear;
     let is_stranger = is_clear(peer, None) && revocations.left_at(peer).is_none();
     if is_stranger && is_clear(author.peer_id, Some(&author.key.public())) {
         let owned = ledger.records_since(peer, 0)?.into_iter().map(|record| record.key);
@@ -149,7 +149,7 @@ pub fn peer_was_revoked<L: Ledger>(
     // An operator may have taken it back since the machine spoke.
     let key = row.as_ref().map(|row| row.public_key);
     let standing = ledger.revocations()?.standing(peer, key.as_ref());
-    if standing == Standing::Clear {
+    if standing == RevocationStatus::Clear {
         return Ok(false);
     }
     void.iter().try_for_each(|key| ledger.forget_record(key))?;
@@ -160,7 +160,12 @@ pub fn peer_was_revoked<L: Ledger>(
 }
 
 /// Own services lose a target that was removed or has left. Those without another one end if it was removed.
-fn drop_target<L: Ledger>(ledger: &L, author: &Author, target: PeerId, standing: Standing) -> Result<(), L::Error> {
+fn drop_target<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    target: PeerId,
+    standing: RevocationStatus,
+) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         // The other copy of this identity deletes them, or this one when it is heard again.
         return Ok(());
@@ -172,7 +177,7 @@ fn drop_target<L: Ledger>(ledger: &L, author: &Author, target: PeerId, standing:
         let id = service.id.to_string();
         match service.body.without_target(target) {
             Some(body) => drop(ledger.put_own(author, kind::SERVICE, &id, &body)?),
-            None if standing == Standing::Revoked => drop(ledger.delete_own(author, kind::SERVICE, &id)?),
+            None if standing == RevocationStatus::Revoked => drop(ledger.delete_own(author, kind::SERVICE, &id)?),
             None => {}
         }
     }
@@ -195,7 +200,7 @@ pub(super) fn end_what_is_for_removed<L: Ledger>(
     let revocations = ledger.revocations()?;
     for subject in subjects {
         let standing = revocations.standing(subject, None);
-        if standing != Standing::Clear && !ledger.peer(subject)?.is_some_and(|row| row.trusted) {
+        if standing != RevocationStatus::Clear && !ledger.peer(subject)?.is_some_and(|row| row.trusted) {
             drop_target(ledger, author, subject, standing)?;
             withdraw_voucher(ledger, author, subject)?;
             ledger.forget_peer(subject)?;

@@ -1,6 +1,6 @@
 //! Waiting until the reconcilers have applied a change: here, and at other peers (api.md §2, `?wait=applied`).
 
-use super::{Call, Node};
+use super::{Node, PeerCall};
 use crate::{
     model::{PeerId, Refused},
     reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status},
@@ -38,7 +38,7 @@ impl Node {
     /// The same at another peer.
     pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
         let answer_timeout = Duration::from_millis(wish.wait_ms) + ANSWER_MARGIN;
-        let call = Call { answer_timeout, ..Call::post(PATH, json!(wish).to_string()) };
+        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(wish).to_string()) };
         let silent = |why: String| AppliedReply { waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)] };
         match self.call_peer(peer, &call, None).await {
             Ok(answer) if answer.status == 200 => {

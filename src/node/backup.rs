@@ -51,7 +51,7 @@ pub fn save(data_dir: &Path, now: UnixTime, to: &Path) -> Result<BackupSummary, 
     }
     let identity = identity::read_text(data_dir)?.ok_or_else(|| HostBackupError::Nothing(data_dir.to_owned()))?;
     // Not while the agent runs: the log is its own then.
-    let held = data_dir::lock(data_dir).ok();
+    let held = data_dir::lock_file(data_dir).ok();
     if held.is_some() {
         drop_foreign_log(&database)?;
     }
@@ -69,7 +69,7 @@ pub fn restore(file: &Path, data_dir: &Path) -> Result<(BackupSummary, Option<Pa
     let backup = Backup::open(file)?;
     let summary = summary(file, &backup)?;
     data_dir::create(data_dir)?;
-    let _held = data_dir::lock(data_dir)?;
+    let _held = data_dir::lock_file(data_dir)?;
     let kept = keep(data_dir)?;
     backup.restore(&data_dir.join(DATABASE))?;
     identity::write_text(data_dir, backup.identity())?;
@@ -135,7 +135,7 @@ mod tests {
     async fn a_host_comes_back_from_a_backup_of_its_running_agent_and_what_was_there_is_kept() {
         let (first, first_id, running) = host(1, 7).await;
         let file = first.path().join("london.backup");
-        let held = data_dir::lock(first.path()).unwrap();
+        let held = data_dir::lock_file(first.path()).unwrap();
         let now = UnixTime::from_secs(1_800_000_000);
         let saved = save(first.path(), now, &file).unwrap();
         assert_eq!((saved.peer_id, saved.saved_at, saved.cluster_id), (first_id, now, None));
@@ -190,7 +190,7 @@ mod tests {
             let refused = restore(&torn, dir.path()).unwrap_err().to_string();
             assert!(refused.contains("no sound backup"), "{n}: {refused}");
         }
-        let _held = data_dir::lock(dir.path()).unwrap();
+        let _held = data_dir::lock_file(dir.path()).unwrap();
         assert!(matches!(restore(&file, dir.path()), Err(HostBackupError::DataDir(DataDirError::InUse { .. }))));
         assert_eq!(fs::read(dir.path().join(DATABASE)).unwrap(), before);
         assert!(matches!(

@@ -74,7 +74,7 @@ pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
         system_seed().map_err(DaemonError::Randomness)?,
     );
     data_dir::create(&config.data_dir)?;
-    let held = data_dir::lock(&config.data_dir)?;
+    let held = data_dir::lock_file(&config.data_dir)?;
     let stop = CancellationToken::new();
     let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
     let token = recovery::renew(&config.recovery_token_path, &mut env.rng("recovery"));

@@ -23,7 +23,7 @@ pub(super) fn create(path: &Path) -> Result<(), DataDirError> {
 }
 
 /// Keeps a second agent out of the same database and identity; the kernel gives the lock back when the process ends.
-pub(super) fn lock(path: &Path) -> Result<File, DataDirError> {
+pub(super) fn lock_file(path: &Path) -> Result<File, DataDirError> {
     let unusable = |source| DataDirError::Unusable { path: path.to_owned(), source };
     let name = path.join("agent.lock");
     let made = File::options().write(true).create(true).truncate(false).open(&name);
@@ -84,10 +84,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new");
         create(&path).unwrap();
-        let held = lock(&path).unwrap();
-        assert!(matches!(lock(&path), Err(DataDirError::InUse { .. })));
+        let held = lock_file(&path).unwrap();
+        assert!(matches!(lock_file(&path), Err(DataDirError::InUse { .. })));
         drop(held);
-        assert!(lock(&path).is_ok());
+        assert!(lock_file(&path).is_ok());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Datagrams of the data planes between two hosts that reach each other only through a third (cluster.md §12). Here they go
 //! to a port of this host, from there over a connection, and there from a port of that host to the data plane.
 
-use super::{Call, Node, lock};
+use super::{Node, PeerCall, lock};
 use crate::{
     env::BoxStream,
     membership::Detour,
@@ -82,7 +82,7 @@ impl Node {
 
     async fn open_datagrams(&self, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
         let identity = self.identity().ok_or(io::ErrorKind::NotConnected)?;
-        let call = Call::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
+        let call = PeerCall::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
         let (connection, _) = self.connect_around(peer).await.map_err(io::Error::other)?;
         self.client().switch(Some((&identity, peer)), connection, &call).await.map_err(io::Error::other)
     }

@@ -1,6 +1,6 @@
 //! Drives the gossip machine: requests out and in, merges into the store before anything is answered.
 
-use super::{Call, CallError, Node, PeerAnswer, STORE_RETRY, join::Participant, peer_client::Connection};
+use super::{CallError, Node, PeerAnswer, PeerCall, STORE_RETRY, join::Participant, peer_client::Connection};
 use crate::{
     gossip::{self, CallFailed, Event, Transmit},
     license::{Entitlement, State},
@@ -78,7 +78,12 @@ impl Node {
 
     /// A peer-signed call to a trusted peer, endpoints in order; a fallback is tried only while nothing was sent. Without an
     /// answer `details.sent` says whether the peer may have acted upon it.
-    pub async fn call_peer(&self, peer: PeerId, call: &Call, who: Option<&OnBehalf>) -> Result<PeerAnswer, Refused> {
+    pub async fn call_peer(
+        &self,
+        peer: PeerId,
+        call: &PeerCall,
+        who: Option<&OnBehalf>,
+    ) -> Result<PeerAnswer, Refused> {
         self.check_trust(peer)?;
         self.call_member(peer, call, who).await
     }
@@ -87,7 +92,7 @@ impl Node {
     pub async fn open_stream(
         &self,
         peer: PeerId,
-        call: &Call,
+        call: &PeerCall,
         who: &OnBehalf,
     ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), Refused> {
         self.check_trust(peer)?;
@@ -105,7 +110,7 @@ impl Node {
     }
 
     /// As [`Self::call_peer`], also to a peer that was just removed, as long as it is known where it answered last.
-    async fn call_member(&self, peer: PeerId, call: &Call, who: Option<&OnBehalf>) -> Result<PeerAnswer, Refused> {
+    async fn call_member(&self, peer: PeerId, call: &PeerCall, who: Option<&OnBehalf>) -> Result<PeerAnswer, Refused> {
         let identity = self.identity().ok_or_else(not_bootstrapped)?;
         let ask = async |connection| Ok((self.client().call_signed(&identity, peer, connection, call, who).await?, ()));
         self.ask_member(peer, true, ask).await.map(|(answer, ())| answer)
@@ -359,7 +364,7 @@ impl Node {
         if self.is_silent() {
             return (to, Err(CallFailed { op }));
         }
-        let call = Call::post(op.path(), request.encode());
+        let call = PeerCall::post(op.path(), request.encode());
         let reply = match self.call_member(to, &call, None).await {
             Ok(answer) if answer.status == 200 => Reply::decode(op, &answer.body).map_err(|e| e.to_string()),
             Ok(answer) => {

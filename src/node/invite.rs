@@ -1,6 +1,6 @@
 //! Invitations (cluster.md §11): a member makes and redeems them, a new host asks with one for the license.
 
-use super::{Call, Node};
+use super::{Node, PeerCall};
 use crate::{
     handshake::{Asking, INVITATION_LIFETIME, Inviter, Reason},
     kernel::{DefaultRoute, HostFacts, Link},
@@ -90,7 +90,7 @@ impl Node {
         let (mut refusal, mut tried) = (None, Vec::new());
         for endpoint in &invitation.endpoints {
             let asking = Asking::new(invitation, own, &mut rng);
-            let call = Call::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
+            let call = PeerCall::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
             let reason = match self.client().call(endpoint, &call).await {
                 Err(e) => super::join::dial_failure(e),
                 Ok(answer) => match decode::<Redeemed>(&answer.body) {

@@ -1,7 +1,7 @@
 //! Drives the handshake machines: as initiator for `peers add` and for discovered peers, as responder for others.
 
 use super::{
-    Call, CallError, Identity, Node, PeerAnswer,
+    CallError, Identity, Node, PeerAnswer, PeerCall,
     peer_client::{Connection, PeerClient},
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
         Responder, ReverseAnswer, Target,
     },
     license::Entitlement,
-    membership::{self, Acceptance, By, Member, Own, Side, Then, VOUCHER_CHECK_INTERVAL},
+    membership::{self, Acceptance, By, HandshakeContext, Member, Own, Then, VOUCHER_CHECK_INTERVAL},
     model::{Code, Endpoint, PeerId, PublicKey, Refused, Rng},
     store::{PeerRow, Revision, StoreError},
     wire::handshake::{
@@ -57,13 +57,13 @@ pub(super) struct Participant {
 
 /// This side of a handshake as of one state of the store and one of the license.
 #[derive(Clone)]
-pub(super) struct KnownSide {
+pub(super) struct CachedContext {
     revision: Revision,
     entitlement: Arc<Entitlement>,
-    side: Arc<Side>,
+    context: Arc<HandshakeContext>,
 }
 
-impl KnownSide {
+impl CachedContext {
     fn is_of(&self, revision: Revision, entitlement: &Arc<Entitlement>) -> bool {
         self.revision == revision && Arc::ptr_eq(&self.entitlement, entitlement)
     }
@@ -75,7 +75,7 @@ pub(super) struct Handshakes {
     pub(super) responder: Mutex<Responder>,
     pub(super) invitations: Mutex<Invitations>,
     /// What handshakes were judged against last.
-    pub(super) side: Mutex<Option<KnownSide>>,
+    pub(super) context: Mutex<Option<CachedContext>>,
 }
 
 impl Node {
@@ -89,7 +89,7 @@ impl Node {
 
     /// Whom an operator named; this agent itself is refused.
     pub(super) async fn wished(&self, wish: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
-        let side = self.side(&self.participant()?)?;
+        let context = self.handshake_context(&self.participant()?)?;
         let places = self.store().read(|v| v.places())?;
         let here: BTreeSet<IpAddr> =
             self.env().kernel.read_host().await.map(|host| host.addresses().collect()).unwrap_or_default();
@@ -98,7 +98,7 @@ impl Node {
             let is_loopback = e.host() == "localhost" || e.ip().is_some_and(|ip| ip.is_loopback());
             // An address that this host had may be another's now.
             let is_lost = places.knows(e) && e.ip().is_some_and(|ip| !here.contains(&ip));
-            (is_loopback && e.port() == api_port) || (side.local.endpoints.contains(e) && !is_lost)
+            (is_loopback && e.port() == api_port) || (context.local.endpoints.contains(e) && !is_lost)
         };
         if let Some(own) = wish.endpoints.iter().find(is_own) {
             return Err(Refused::new(Code::InvalidRequest, format!("endpoint {own} is this agent itself")));
@@ -208,8 +208,8 @@ impl Node {
         rng: &mut Rng,
     ) -> Result<(), Refused> {
         let participant = self.participant()?;
-        let side = self.side(&participant)?;
-        machine.handle_reply(side.here(self.own(&participant)), reply, self.env().clock.mono(), rng);
+        let context = self.handshake_context(&participant)?;
+        machine.handle_reply(context.here(self.own(&participant)), reply, self.env().clock.mono(), rng);
         Ok(())
     }
 
@@ -239,10 +239,14 @@ impl Node {
         connected.map(|(connection, _)| connection).map_err(|e| failed.unwrap_or(e))
     }
 
-    pub(super) async fn make_call(&self, call: &handshake::Call, meant: Option<PeerId>) -> Result<Reply, Reason> {
+    pub(super) async fn make_call(
+        &self,
+        call: &handshake::HandshakeCall,
+        meant: Option<PeerId>,
+    ) -> Result<Reply, Reason> {
         let http = match &call.request {
-            Request::Identity => Call::get(IDENTITY_PATH),
-            other => Call::post(other.path(), other.body()),
+            Request::Identity => PeerCall::get(IDENTITY_PATH),
+            other => PeerCall::post(other.path(), other.body()),
         };
         tracing::debug!(endpoint = %call.endpoint, path = call.request.path(), "handshake call");
         let connection = self.connect_for_handshake(&call.endpoint, meant).await.map_err(dial_failure)?;
@@ -254,12 +258,12 @@ impl Node {
     pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let init: Init = decode(body).map_err(malformed)?;
         let participant = self.participant()?;
-        let side = self.side(&participant)?;
+        let context = self.handshake_context(&participant)?;
         let mut rng = self.fork_rng();
         let now = self.env().clock.mono();
-        let response = self.responder().handle_init(side.here(self.own(&participant)), source, &init, now, &mut rng);
+        let response = self.responder().handle_init(context.here(self.own(&participant)), source, &init, now, &mut rng);
         let response = response.inspect_err(|refusal| {
-            tracing::info!(initiator = %init.peer_id, responder = %side.local.peer_id, %source,
+            tracing::info!(initiator = %init.peer_id, responder = %context.local.peer_id, %source,
                 cause = refusal.cause, "{refusal}");
         })?;
         // Its keys have to go with it.
@@ -272,21 +276,21 @@ impl Node {
     pub async fn handshake_finish(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let finish: Finish = decode(body).map_err(malformed)?;
         let participant = self.participant()?;
-        let side = self.side(&participant)?;
+        let context = self.handshake_context(&participant)?;
         let clock = &self.env().clock;
         let log = |refusal: &handshake::Refusal| {
-            tracing::warn!(responder = %side.local.peer_id, %source, cause = refusal.cause, "{refusal}");
+            tracing::warn!(responder = %context.local.peer_id, %source, cause = refusal.cause, "{refusal}");
         };
-        let here = side.here(self.own(&participant));
+        let here = context.here(self.own(&participant));
         let pending = self.responder().handle_finish(here, &finish, clock.mono()).inspect_err(log)?;
         let (answer, is_reverse) = self.call_back(&pending).await;
         // The store may have moved on during the call back.
-        let side = self.side(&participant)?;
+        let context = self.handshake_context(&participant)?;
         let mut rng = self.fork_rng();
         let (response, accepted) = self
             .responder()
             .confirm_reverse(
-                side.here(self.own(&participant)),
+                context.here(self.own(&participant)),
                 &pending.session,
                 &answer,
                 clock.mono(),
@@ -341,7 +345,7 @@ impl Node {
 
     async fn ask_by_reverse(&self, session: SessionId) -> Option<Result<PeerIdentity, Reason>> {
         let connection = self.take_call_back(session).await?;
-        Some(identity_in(self.client().call_over(connection, &Call::get(IDENTITY_PATH)).await))
+        Some(identity_in(self.client().call_over(connection, &PeerCall::get(IDENTITY_PATH)).await))
     }
 
     pub(super) fn participant(&self) -> Result<Participant, StoreError> {
@@ -360,22 +364,22 @@ impl Node {
     }
 
     /// Read anew only where something has changed: strangers make an agent ask for it.
-    fn side(&self, participant: &Participant) -> Result<Arc<Side>, StoreError> {
+    fn handshake_context(&self, participant: &Participant) -> Result<Arc<HandshakeContext>, StoreError> {
         // Before the store is read: what is committed meanwhile makes it out of date.
         let revision = *self.store().revision().borrow();
-        let known = self.known_side().clone();
+        let known = self.cached_context().clone();
         if let Some(known) = known.filter(|known| known.is_of(revision, &participant.entitlement)) {
-            return Ok(known.side);
+            return Ok(known.context);
         }
-        let side = self.store().read(|v| membership::side(v, self.own(participant)))?;
-        let side = Arc::new(side.ok_or(StoreError::NotAMember)?);
+        let context = self.store().read(|v| membership::handshake_context(v, self.own(participant)))?;
+        let context = Arc::new(context.ok_or(StoreError::NotAMember)?);
         let entitlement = participant.entitlement.clone();
-        *self.known_side() = Some(KnownSide { revision, entitlement, side: side.clone() });
-        Ok(side)
+        *self.cached_context() = Some(CachedContext { revision, entitlement, context: context.clone() });
+        Ok(context)
     }
 
-    fn known_side(&self) -> MutexGuard<'_, Option<KnownSide>> {
-        super::lock(&self.inner.handshakes.side)
+    fn cached_context(&self) -> MutexGuard<'_, Option<CachedContext>> {
+        super::lock(&self.inner.handshakes.context)
     }
 
     /// Takes a proven peer in.
@@ -395,7 +399,7 @@ impl Node {
 async fn call_back_at(env: &Env, client: &PeerClient, pending: &PendingReverse, answers: &mut Vec<ReverseAnswer>) {
     while let Some(endpoint) = pending.next(answers) {
         let result = if has_address(env, endpoint).await {
-            identity_in(client.call(endpoint, &Call::get(IDENTITY_PATH)).await)
+            identity_in(client.call(endpoint, &PeerCall::get(IDENTITY_PATH)).await)
         } else {
             Err(Reason::NameNotFound)
         };

@@ -1,8 +1,8 @@
 //! Takes and gives back the cluster lock (cluster.md §9): asks the peers, publishes the lease, follows what the store holds.
 
-use super::{Call, Identity, Node, STORE_RETRY};
+use super::{Identity, Node, PeerCall, STORE_RETRY};
 use crate::{
-    lock::{Lock, Standing},
+    lock::{ActiveLease, Lock},
     membership::Author,
     model::{ClientId, Code, Mono, PeerId, PeerStatus, Refused, Secret, UnixTime},
     store::{StoreError, Tx},
@@ -34,7 +34,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
 /// What a client wants the lock for.
 #[derive(Debug, Clone)]
-pub struct LockWish {
+pub struct LockOptions {
     /// None: an operator with the recovery token.
     pub client_id: Option<ClientId>,
     pub purpose: String,
@@ -70,7 +70,7 @@ impl Node {
         standing.map(|standing| self.shown(standing)).transpose()
     }
 
-    fn shown(&self, Standing { lease, until, .. }: Standing) -> Result<LockView, Refused> {
+    fn shown(&self, ActiveLease { lease, until, .. }: ActiveLease) -> Result<LockView, Refused> {
         let clock = &self.env().clock;
         let holder = self.store().read(|v| v.peer(lease.holder_peer))?;
         let holder_name = holder.map_or_else(|| lease.holder_peer.to_string(), |row| row.display_name());
@@ -84,16 +84,16 @@ impl Node {
         checked.map_err(|standing| self.locked(*standing))
     }
 
-    fn locked(&self, standing: Standing) -> Refused {
+    fn locked(&self, standing: ActiveLease) -> Refused {
         self.shown(standing).map_or_else(|refused| refused, |view| cluster_locked(&view))
     }
 
     /// Takes the lock; gives its token, which nobody else ever learns. Goes on if the caller hangs up, and gives back
     /// then what it has taken.
-    pub async fn take_lock(&self, wish: LockWish) -> Result<(LockView, Secret), Refused> {
+    pub async fn take_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
         let (node, (done, outcome)) = (self.clone(), oneshot::channel());
         tokio::spawn(async move {
-            let taken = node.claim_lock(wish).await;
+            let taken = node.claim_lock(options).await;
             if let Err(Ok((view, _))) = done.send(taken)
                 && let Err(e) = node.clear_lock(&view).await
             {
@@ -103,16 +103,16 @@ impl Node {
         outcome.await.map_err(Refused::internal)?
     }
 
-    async fn claim_lock(&self, wish: LockWish) -> Result<(LockView, Secret), Refused> {
+    async fn claim_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
         let identity = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
         let token = Secret::mint(&mut self.fork_rng());
         let lease = Lease {
             holder_peer: identity.peer_id,
-            client_id: wish.client_id,
-            purpose: wish.purpose,
+            client_id: options.client_id,
+            purpose: options.purpose,
             token: Digest(token.digest()),
             acquired_at: self.env().clock.unix(),
-            ttl_s: wish.ttl_s,
+            ttl_s: options.ttl_s,
         };
         self.with_lock(|lock, now| lock.ask(lease.clone(), now))?.map_err(|standing| self.locked(*standing))?;
         let won = self.win(identity.clone(), &lease).await;
@@ -147,7 +147,7 @@ impl Node {
                         let until = clock.mono() + Duration::from_secs(other.ttl_s.into());
                         // A claim of larger rank gives way once its agent has met ours.
                         let is_lost = held || other.rank() < lease.rank();
-                        let locked = self.locked(Standing { lease: other, until, is_held: held });
+                        let locked = self.locked(ActiveLease { lease: other, until, is_held: held });
                         if is_lost {
                             return Err(locked);
                         }
@@ -180,7 +180,8 @@ impl Node {
         question: LockRequest,
         within: Duration,
     ) -> Vec<(PeerId, Option<LockReply>)> {
-        let call = Call { answer_timeout: GRANT_TIMEOUT, ..Call::post(lock::PATH, json!(question).to_string()) };
+        let call =
+            PeerCall { answer_timeout: GRANT_TIMEOUT, ..PeerCall::post(lock::PATH, json!(question).to_string()) };
         let ask = |peer: PeerId| {
             let (node, call) = (self.clone(), call.clone());
             async move {
@@ -206,7 +207,7 @@ impl Node {
     }
 
     /// Why a lease of this agent is over: another one stands, or it has expired or was cleared.
-    fn lost(&self, other: Option<Box<Standing>>) -> Refused {
+    fn lost(&self, other: Option<Box<ActiveLease>>) -> Refused {
         other.map_or_else(lease_gone, |standing| self.locked(*standing))
     }
 

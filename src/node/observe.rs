@@ -34,7 +34,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
 /// What the store says.
 #[derive(Debug, Clone, PartialEq, Default)]
-struct Held {
+struct StoreSnapshot {
     services: BTreeMap<ServiceId, Service>,
     credentials: BTreeMap<ClientId, HeldCredential>,
     /// Trusted peers but this one, by name.
@@ -54,7 +54,7 @@ struct HeldCredential {
 /// Everything that events are about, but the health of peers.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Seen {
-    held: Arc<Held>,
+    held: Arc<StoreSnapshot>,
     lock: Option<(Digest, Value)>,
     license: Option<(State, UnixTime)>,
     conditions: BTreeMap<ServiceId, Vec<Condition>>,
@@ -144,8 +144,8 @@ impl Seen {
     }
 }
 
-impl Held {
-    fn news_since(&self, before: &Held) -> Vec<News> {
+impl StoreSnapshot {
+    fn news_since(&self, before: &StoreSnapshot) -> Vec<News> {
         let mut news = Vec::new();
         for id in self.aliases.difference(&before.aliases) {
             news.push(News::new("cluster.merged", json!({"cluster_id": self.cluster, "alias": id})));
@@ -233,7 +233,7 @@ fn applied_version(conditions: &[Condition]) -> Option<u64> {
 
 /// What was told of one peer's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Told {
+struct ReportedHealth {
     status: PeerStatus,
     at: Mono,
     /// Changes told with less than [`HOLD_LONGEST`] between them.
@@ -242,7 +242,7 @@ struct Told {
     seen: (PeerStatus, Mono),
 }
 
-impl Told {
+impl ReportedHealth {
     /// When a change may be told.
     fn due(self) -> Mono {
         match self.flaps {
@@ -266,7 +266,7 @@ struct Health {
 
 /// The health of peers as it was told.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Healths(BTreeMap<PeerId, Told>);
+struct Healths(BTreeMap<PeerId, ReportedHealth>);
 
 impl Healths {
     /// What is to be told now, and when to look again for what is held back.
@@ -289,12 +289,12 @@ impl Healths {
             if told.is_some_and(|told| told.status == *status) {
                 continue;
             }
-            if let Some(due) = told.map(Told::due).filter(|due| *due > now) {
+            if let Some(due) = told.map(ReportedHealth::due).filter(|due| *due > now) {
                 next = Some(next.map_or(due, |next| next.min(due)));
                 continue;
             }
             let flaps = told.map_or(0, |told| if now - told.at >= HOLD_LONGEST { 1 } else { told.flaps + 1 });
-            self.0.insert(*peer, Told { status: *status, at: now, flaps, seen: (*status, now) });
+            self.0.insert(*peer, ReportedHealth { status: *status, at: now, flaps, seen: (*status, now) });
             let mut about = json!({"peer_id": peer, "name": name, "status": status});
             if let Some(reason) = reason {
                 about["reason"] = json!(reason);
@@ -388,13 +388,13 @@ impl Node {
         Ok(next.map_or(IDLE_WAIT, |due| due.saturating_since(mono)))
     }
 
-    fn look_into_store(&self) -> Result<Held, StoreError> {
+    fn look_into_store(&self) -> Result<StoreSnapshot, StoreError> {
         let own = self.identity().map(|i| i.peer_id);
         self.store().read(|v| {
             let cluster = v.cluster()?;
             let trusted = v.trusted_peers()?.into_iter().map(|p| (p.peer_id, p.display_name()));
             let (own, others): (Vec<_>, Vec<_>) = trusted.partition(|(id, _)| Some(*id) == own);
-            Ok(Held {
+            Ok(StoreSnapshot {
                 services: v.services()?.iter().map(|s| (s.id, s.clone())).collect(),
                 credentials: v
                     .credentials()?
@@ -412,7 +412,7 @@ impl Node {
         })
     }
 
-    fn look(&self, held: Arc<Held>) -> Result<Seen, StoreError> {
+    fn look(&self, held: Arc<StoreSnapshot>) -> Result<Seen, StoreError> {
         let status = self.reconcile_status();
         let lock = self.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
         let left_open = held.services.iter().filter(|(_, service)| service.body.transport_type == Transport::Auto);
@@ -429,7 +429,7 @@ impl Node {
         })
     }
 
-    fn healths(&self, held: &Held) -> BTreeMap<PeerId, Health> {
+    fn healths(&self, held: &StoreSnapshot) -> BTreeMap<PeerId, Health> {
         let own = self.identity().map(|i| i.peer_id);
         let others = self.store().read(|v| v.peers()).unwrap_or_default();
         let others = others.into_iter().filter(|p| Some(p.peer_id) != own);
@@ -468,13 +468,13 @@ mod tests {
         Service { id: ServiceId::mint(now, &mut rng), version, body }
     }
 
-    fn held(services: impl IntoIterator<Item = Service>) -> Held {
-        Held { services: services.into_iter().map(|s| (s.id, s)).collect(), ..Held::default() }
+    fn held(services: impl IntoIterator<Item = Service>) -> StoreSnapshot {
+        StoreSnapshot { services: services.into_iter().map(|s| (s.id, s)).collect(), ..StoreSnapshot::default() }
     }
 
     #[test]
     fn a_service_is_told_by_what_changed_of_it() {
-        let told = |old: &Held, new: &Held| kinds(&new.news_since(old));
+        let told = |old: &StoreSnapshot, new: &StoreSnapshot| kinds(&new.news_since(old));
         let (one, none) = (held([service(1, "a", 0)]), held([]));
         assert_eq!(told(&none, &one), ["service.created"]);
         assert_eq!(told(&one, &one), [""; 0]);

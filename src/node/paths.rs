@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     model::{Endpoint, PeerId, PeerStatus},
-    routing::{Forwarding, Path, Paths},
+    routing::{Forwarding, PathMonitor, Paths},
     wire::request::HEADER_PEER,
 };
 use http_body_util::{BodyExt, Full, Limited};
@@ -61,7 +61,7 @@ impl Node {
 
     async fn watch_path(self, peer: PeerId, forwarding: watch::Receiver<Arc<Forwarding>>, paths: watch::Sender<Paths>) {
         let clock = self.env().clock.clone();
-        let mut path = Path::new(clock.mono());
+        let mut path = PathMonitor::new(clock.mono());
         let (mut idle, mut open) = (Vec::<Line>::new(), JoinSet::new());
         // Connections begun since the last answer: each goes to the next endpoint.
         let mut begun = 0;

@@ -79,7 +79,7 @@ pub struct PeerAnswer {
 
 /// One call. `path` includes the query.
 #[derive(Debug, Clone)]
-pub struct Call {
+pub struct PeerCall {
     pub method: Method,
     pub path: String,
     pub body: Bytes,
@@ -88,7 +88,7 @@ pub struct Call {
     pub passed_on: Vec<(HeaderName, HeaderValue)>,
 }
 
-impl Call {
+impl PeerCall {
     pub fn get(path: impl Into<String>) -> Self {
         Self { method: Method::GET, ..Self::post(path, "") }
     }
@@ -149,11 +149,11 @@ impl PeerClient {
     }
 
     /// An unsigned call: identity and handshake.
-    pub async fn call(&self, endpoint: &Endpoint, call: &Call) -> Result<PeerAnswer, CallError> {
+    pub async fn call(&self, endpoint: &Endpoint, call: &PeerCall) -> Result<PeerAnswer, CallError> {
         self.call_over(self.connect(endpoint).await?, call).await
     }
 
-    pub async fn call_over(&self, connection: Connection, call: &Call) -> Result<PeerAnswer, CallError> {
+    pub async fn call_over(&self, connection: Connection, call: &PeerCall) -> Result<PeerAnswer, CallError> {
         self.exchange(connection, call, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
     }
 
@@ -163,7 +163,7 @@ impl PeerClient {
         author: &Author,
         target: PeerId,
         connection: Connection,
-        call: &Call,
+        call: &PeerCall,
         on_behalf: Option<&OnBehalf>,
     ) -> Result<PeerAnswer, CallError> {
         let headers = self.signature(author, target, call, on_behalf);
@@ -178,7 +178,7 @@ impl PeerClient {
         author: &Author,
         target: PeerId,
         connection: Connection,
-        call: &Call,
+        call: &PeerCall,
         on_behalf: Option<&OnBehalf>,
     ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), CallError> {
         let headers = self.signature(author, target, call, on_behalf);
@@ -205,7 +205,7 @@ impl PeerClient {
         &self,
         signed: Option<(&Author, PeerId)>,
         connection: Connection,
-        call: &Call,
+        call: &PeerCall,
     ) -> Result<BoxStream, CallError> {
         let mut headers = signed.map_or_else(Vec::new, |(author, target)| self.signature(author, target, call, None));
         headers.extend([("connection", "upgrade".to_owned()), ("upgrade", SWITCHED_PROTOCOL.to_owned())]);
@@ -232,7 +232,7 @@ impl PeerClient {
         &self,
         author: &Author,
         target: PeerId,
-        call: &Call,
+        call: &PeerCall,
         on_behalf: Option<&OnBehalf>,
     ) -> Vec<(&'static str, String)> {
         let nonce = mint_nonce(&mut super::lock(&self.nonces));
@@ -252,7 +252,7 @@ impl PeerClient {
     async fn exchange(
         &self,
         connection: Connection,
-        call: &Call,
+        call: &PeerCall,
         headers: Vec<(&'static str, String)>,
         answer_max_bytes: usize,
     ) -> Result<PeerAnswer, CallError> {
@@ -271,7 +271,7 @@ impl PeerClient {
     async fn ask(
         &self,
         Connection { stream, host }: Connection,
-        call: &Call,
+        call: &PeerCall,
         headers: Vec<(&'static str, String)>,
     ) -> Result<(Response<Incoming>, Duration, HttpConnection), CallError> {
         let mut connection = HttpConnection::over(stream).await.map_err(protocol)?;
@@ -302,7 +302,7 @@ fn is_of(headers: &HeaderMap, target: PeerId) -> bool {
 
 fn request_of(
     host: &str,
-    call: &Call,
+    call: &PeerCall,
     headers: Vec<(&'static str, String)>,
 ) -> Result<Request<Full<Bytes>>, CallError> {
     let mut request = Request::builder()

@@ -6,7 +6,7 @@ use crate::{
     dataplane::Called,
     env::{BoxStream, Clock, EchoError},
     model::{Code, Mono, PeerId, Refused, Rng, Transport},
-    node::Call,
+    node::PeerCall,
     os::{net::tcp_of_any, sockets},
     wire::{
         detour::READY,
@@ -43,7 +43,7 @@ pub(super) type Turn = Arc<Mutex<()>>;
 
 /// What an operator asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PerfWish {
+pub struct PerfOptions {
     /// By every way, a plain connection included; else by the one that services would take.
     pub compare: bool,
     /// From here to the peer.
@@ -247,7 +247,7 @@ impl Node {
     }
 
     /// Measures the path to a peer, way by way.
-    pub async fn perf(&self, peer: PeerId, wish: PerfWish) -> Result<PathPerf, Refused> {
+    pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
         let _turn = self.turn_to_measure().await?;
         let mut idle = Vec::new();
         drop(timeout(SILENCE_MAX, self.watch_round_trip(peer, IDLE_QUESTIONS, &mut idle)).await);
@@ -255,7 +255,7 @@ impl Node {
         let direct = |bbr| Over::Direct { bbr };
         let compared = [direct(false), direct(true), Over::Carrier(Transport::Tcp), Over::Carrier(Transport::Kcp)];
         let mut ways = Vec::<Measured>::new();
-        for over in compared.into_iter().filter(|over| wish.compare || *over == Over::Carrier(chosen)) {
+        for over in compared.into_iter().filter(|over| options.compare || *over == Over::Carrier(chosen)) {
             // Nothing new where the first plain connection failed, or had BBR.
             let is_usual = |way: &Measured| way.status == "ok" && way.congestion.as_deref() != Some("bbr");
             if over == direct(true) && !ways.iter().any(is_usual) {
@@ -265,7 +265,7 @@ impl Node {
                 Over::Direct { .. } => "direct",
                 Over::Carrier(transport) => transport.text(),
             };
-            match self.measure(peer, over, wish).await {
+            match self.measure(peer, over, options).await {
                 Ok(measured) => ways.push(Measured { way, status: "ok", ..measured }),
                 Err(Failure::Refused(refused)) => return Err(refused),
                 Err(Failure::Way(reason)) => {
@@ -289,10 +289,10 @@ impl Node {
         }
     }
 
-    async fn measure(&self, peer: PeerId, over: Over, wish: PerfWish) -> Result<Measured, Failure> {
+    async fn measure(&self, peer: PeerId, over: Over, options: PerfOptions) -> Result<Measured, Failure> {
         let bbr = over == Over::Direct { bbr: true };
-        let asked = Perf { sends: !wish.reverse, bbr, seconds: wish.seconds, max_mbps: wish.max_mbps };
-        if bbr && wish.reverse && !sockets::offers_bbr() {
+        let asked = Perf { sends: !options.reverse, bbr, seconds: options.seconds, max_mbps: options.max_mbps };
+        if bbr && options.reverse && !sockets::offers_bbr() {
             return Err(Failure::Absent);
         }
         let connection = match over {
@@ -304,7 +304,7 @@ impl Node {
         let identity = self.identity().ok_or(Failure::Absent)?;
         // The peer need not have BBR to take what is sent to it.
         let told = Perf { bbr: bbr && asked.sends, ..asked };
-        let call = Call::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
+        let call = PeerCall::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
         let switched = self.client().switch(Some((&identity, peer)), connection, &call).await;
         let stream = switched.map_err(|e| match e {
             CallError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),

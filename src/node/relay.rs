@@ -2,7 +2,7 @@
 //! reaches it. Who is relayed for proves itself to the far end; the relay only passes bytes on.
 
 use super::{
-    Call, CallError, Inner, Node, datagrams::Bridges, gossip::not_bootstrapped, peer_client::Connection,
+    CallError, Inner, Node, PeerCall, datagrams::Bridges, gossip::not_bootstrapped, peer_client::Connection,
     reverse::Reverse,
 };
 use crate::{
@@ -139,7 +139,7 @@ impl Node {
         let identity = self.identity().ok_or(CallError::NotAnotherHost)?;
         let body = serde_json::to_vec(&Relay { peer_id: peer }).expect("an id serializes");
         let lead = |relay| {
-            let (node, identity, call) = (self.clone(), identity.clone(), Call::post(RELAY_PATH, body.clone()));
+            let (node, identity, call) = (self.clone(), identity.clone(), PeerCall::post(RELAY_PATH, body.clone()));
             async move {
                 let connection = node.connect_near(relay).await?;
                 let stream = node.client().switch(Some((&identity, relay)), connection, &call).await?;

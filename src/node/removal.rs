@@ -1,6 +1,6 @@
 //! Taking peers out of the cluster, this one included (cluster.md §8).
 
-use super::{Call, Identity, Node, gossip::not_bootstrapped};
+use super::{Identity, Node, PeerCall, gossip::not_bootstrapped};
 use crate::{
     gossip::PUSH_ALL_PEERS,
     membership::{self, Departure, Member, Then},
@@ -117,7 +117,7 @@ impl Node {
         // Of no instance: it is the word of the identity, whichever copy of it the others believe in.
         let instance = String::new();
         let push = Request::Push(PushRequest { instance, records: last_words.into(), hops, digests });
-        let call = Arc::new(Call::post(push.op().path(), push.encode()));
+        let call = Arc::new(PeerCall::post(push.op().path(), push.encode()));
         let mut calls = JoinSet::new();
         for peer in &others {
             let (node, peer, call) = (self.clone(), *peer, call.clone());
@@ -144,7 +144,7 @@ impl Node {
 
     /// In memory what the emptied database says.
     fn end_membership(&self) {
-        *super::lock(&self.inner.handshakes.side) = None;
+        *super::lock(&self.inner.handshakes.context) = None;
         *super::lock(&self.inner.lock) = None;
         *super::lock(&self.inner.licensing.licensed) = None;
         self.inner.licensing.entitlement.send_replace(None);

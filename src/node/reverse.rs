@@ -1,7 +1,7 @@
 //! Reverse connections (cluster.md §12): a host that others cannot call opens some to them, and they make their calls by
 //! these as if they had begun them.
 
-use super::{Call, CallError, Node, PeerAnswer, lock, peer_client::Connection};
+use super::{CallError, Node, PeerAnswer, PeerCall, lock, peer_client::Connection};
 use crate::{
     env::{BoxFuture, BoxListener, BoxStream, Listener},
     handshake::{Reason, Refusal},
@@ -52,7 +52,7 @@ type Used = (BoxStream, SocketAddr);
 /// Both ends of reverse connections.
 pub(super) struct Reverse {
     /// Opened by peers, for calls to them.
-    held: Mutex<BTreeMap<PeerId, Held>>,
+    held: Mutex<BTreeMap<PeerId, IdleStreams>>,
     /// For the call back of a handshake, as soon as they are ready.
     call_backs: Mutex<Vec<(SessionId, Option<BoxStream>)>>,
     came: Notify,
@@ -62,7 +62,7 @@ pub(super) struct Reverse {
     arrivals: Mutex<Option<mpsc::Receiver<Used>>>,
 }
 
-struct Held {
+struct IdleStreams {
     streams: VecDeque<(BoxStream, Mono)>,
     last_came: Mono,
 }
@@ -121,7 +121,7 @@ impl Reverse {
     fn put(&self, peer: PeerId, stream: BoxStream, now: Mono) {
         let mut held = lock(&self.held);
         held.retain(|_, held| now - held.last_came < REPLACED_AFTER);
-        let held = held.entry(peer).or_insert_with(|| Held { streams: VecDeque::new(), last_came: now });
+        let held = held.entry(peer).or_insert_with(|| IdleStreams { streams: VecDeque::new(), last_came: now });
         held.last_came = now;
         held.streams.push_back((stream, now));
         if held.streams.len() > SPARE_MAX {
@@ -303,7 +303,7 @@ impl Node {
     async fn open_reverse(&self, peer: PeerId) -> Result<bool, CallError> {
         let identity = self.identity().ok_or(CallError::NotAnotherHost)?;
         let connection = self.connect_to_endpoint(peer, false).await?;
-        let call = Call::post(REVERSE_PATH, "");
+        let call = PeerCall::post(REVERSE_PATH, "");
         let switched = self.client().switch(Some((&identity, peer)), connection, &call).await?;
         self.serve_reverse(switched, REPLACED_AFTER).await
     }
@@ -322,7 +322,7 @@ impl Node {
     /// Lets the responder of a handshake call back by a connection from here.
     pub(super) async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), CallError> {
         let body = serde_json::to_vec(&HandshakeReverse { session }).expect("a session number serializes");
-        let switched = self.client().switch(None, connection, &Call::post(HANDSHAKE_REVERSE_PATH, body)).await?;
+        let switched = self.client().switch(None, connection, &PeerCall::post(HANDSHAKE_REVERSE_PATH, body)).await?;
         self.serve_reverse(switched, SWITCH_WITHIN).await.map(drop)
     }
 }

@@ -1,6 +1,6 @@
 //! The life of a node: API and reconcilers from the start, everything else once it is a member of a cluster.
 
-use super::{Call, Node, RecoveryToken, events::News};
+use super::{Node, PeerCall, RecoveryToken, events::News};
 use crate::{api::Api, license::State};
 use serde_json::json;
 use std::{net::SocketAddr, time::Duration};
@@ -80,7 +80,7 @@ impl Node {
                 if calls.len() == LAST_WORDS_AT_ONCE_MAX {
                     calls.join_next().await;
                 }
-                let (node, call) = (self.clone(), Call::post(word.request.op().path(), word.request.encode()));
+                let (node, call) = (self.clone(), PeerCall::post(word.request.op().path(), word.request.encode()));
                 calls.spawn(async move { node.call_peer(word.to, &call, None).await });
             }
             while calls.join_next().await.is_some() {}

@@ -1,6 +1,6 @@
 //! One node on a network that the test plays.
 
-use super::{AddPeer, BootstrapRequest, Call, Config, Node, PeerAnswer};
+use super::{AddPeer, BootstrapRequest, Config, Node, PeerAnswer, PeerCall};
 use crate::{
     dataplane::LinuxEngines,
     env::{BoxFuture, BoxListener, BoxStream, Env, Net, SystemClock},
@@ -154,7 +154,8 @@ async fn a_stream_to_a_peer_that_is_called_around_does_not_try_its_endpoints() {
     let row = PeerRow::trusted(peer, key, vec!["10.0.0.5".parse().unwrap()], now);
     node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
     let who = OnBehalf { client_id: ClientId::mint(now, &mut rng), scopes: ScopeSet::admin(), proxied: true };
-    let open = async || node.open_stream(peer, &Call::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
+    let open =
+        async || node.open_stream(peer, &PeerCall::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
 
     node.reached().handle_silence(peer, node.env().clock.mono());
     node.reached().handle_detour(peer, Some((Detour::Reverse, None)));

@@ -35,7 +35,7 @@ const TCP_ACK: u8 = 0x10;
 
 /// The kernel's answer to a client, SYN and ACK, which has not left yet.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct SynAck {
     pub client: SocketAddr,
     pub dest: SocketAddr,
     /// Of the connection.
@@ -43,7 +43,7 @@ pub struct Answer {
     segment: Vec<u8>,
 }
 
-impl Answer {
+impl SynAck {
     fn parse(packet: &[u8], mark: u32) -> Option<Self> {
         let address = |at: usize, length: usize| ip::address(packet.get(at..at + length)?);
         let (from, to, protocol, start) = match packet.first()? >> 4 {
@@ -114,7 +114,7 @@ impl Answers {
     }
 
     /// The next ones. Cancel-safe.
-    pub async fn receive(&self) -> io::Result<Vec<Answer>> {
+    pub async fn receive(&self) -> io::Result<Vec<SynAck>> {
         loop {
             let mut ready = self.netlink.readable().await?;
             match self.netlink.get_ref().receive() {
@@ -131,12 +131,12 @@ impl Answers {
     }
 
     /// The client hears that its connection is open.
-    pub fn pass_on(&self, answer: &Answer) -> io::Result<()> {
+    pub fn pass_on(&self, answer: &SynAck) -> io::Result<()> {
         self.to_clients.send(answer.dest, answer.client, answer.segment.clone())
     }
 
     /// The client hears that the port is closed, and the kernel that nobody waits for its answer.
-    pub fn deny(&self, answer: &Answer) -> io::Result<()> {
+    pub fn deny(&self, answer: &SynAck) -> io::Result<()> {
         let acknowledged = answer.acknowledged();
         let left = segment(answer.client, answer.dest, acknowledged, [0; 4], TCP_RST);
         // First, or the client might be back before its old opening is forgotten.
@@ -146,9 +146,9 @@ impl Answers {
     }
 }
 
-fn parse(payload: &[u8]) -> Option<Answer> {
+fn parse(payload: &[u8]) -> Option<SynAck> {
     let mark = attribute(payload, 2).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
-    Answer::parse(attribute(payload, 9)?, mark)
+    SynAck::parse(attribute(payload, 9)?, mark)
 }
 
 /// A segment without data and options.
@@ -207,7 +207,7 @@ mod tests {
         let segment = segment("[fd02::9]:80".parse().unwrap(), "[fd01::2]:4000".parse().unwrap(), [1; 4], [2; 4], 0x12);
         let ends = ["fd02::9", "fd01::2"].map(|ip| ip.parse::<std::net::Ipv6Addr>().unwrap().octets()).concat();
         let packet = [&[0x60, 0, 0, 0, 0, 20, TCP, 64][..], &ends, &segment].concat();
-        let answer = Answer::parse(&packet, 7).unwrap();
+        let answer = SynAck::parse(&packet, 7).unwrap();
         assert_eq!((answer.dest, answer.client), ("[fd02::9]:80".parse().unwrap(), "[fd01::2]:4000".parse().unwrap()));
         assert_eq!((answer.mark, answer.acknowledged()), (7, [2; 4]));
     }
@@ -215,7 +215,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_packet_makes_the_reader_panic(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
-            if let Some(answer) = Answer::parse(&packet, 0) {
+            if let Some(answer) = SynAck::parse(&packet, 0) {
                 prop_assert_eq!(answer.acknowledged().len(), 4);
             }
         }

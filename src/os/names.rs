@@ -23,10 +23,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const KNOWN_MAX: usize = 16_384;
 
 /// None until there is one.
-type Answer = Option<Result<Vec<IpAddr>, String>>;
+type Resolution = Option<Result<Vec<IpAddr>, String>>;
 
 /// Questions that are under way.
-static ASKED: Mutex<BTreeMap<String, watch::Receiver<Answer>>> = Mutex::new(BTreeMap::new());
+static ASKED: Mutex<BTreeMap<String, watch::Receiver<Resolution>>> = Mutex::new(BTreeMap::new());
 static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
 
 struct Known {
@@ -75,7 +75,7 @@ pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
 
 /// Asks, unless that is under way. Each question takes a thread until the system gives up, whoever still waits for it, and
 /// the settings of the kernel need some of these threads too.
-fn ask(host: &str) -> watch::Receiver<Answer> {
+fn ask(host: &str) -> watch::Receiver<Resolution> {
     let mut asked = lock(&ASKED);
     if let Some(answer) = asked.get(host).filter(|answer| answer.has_changed().is_ok()) {
         return answer.clone();

@@ -1,4 +1,4 @@
-//! The last lines of the log in memory, for who asks the agent for them. A listener may wish for more than the log of the
+//! The last lines of the log in memory, for who asks the agent for them. A listener may ask for more than the log of the
 //! agent holds: such lines are made as long as it listens, and go nowhere else.
 
 use super::log::JsonLines;
@@ -20,7 +20,7 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// Of the lines of the log, and again of those that were only wished for.
+/// Of the lines of the log, and again of those that were only asked for.
 const KEPT_MAX_BYTES: usize = 1 << 20;
 /// From the least to the most.
 pub const LEVELS: [Level; 5] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE];
@@ -49,7 +49,7 @@ pub struct Recent {
 struct Kept {
     /// Place in [`LEVELS`] of what the log holds.
     own: usize,
-    wished: Vec<usize>,
+    raised: Vec<usize>,
     lines: Ring,
     beyond: Ring,
 }
@@ -61,7 +61,7 @@ struct Ring {
 }
 
 /// Lines of a level are made as long as it lives.
-pub struct Wish(&'static Recent, usize);
+pub struct LevelGuard(&'static Recent, usize);
 
 pub fn recent() -> &'static Recent {
     &RECENT
@@ -105,11 +105,11 @@ impl Recent {
         lines
     }
 
-    pub fn wish(&'static self, level: Level) -> Wish {
+    pub fn raise_to(&'static self, level: Level) -> LevelGuard {
         let place = place(level);
-        self.kept().wished.push(place);
+        self.kept().raised.push(place);
         self.retake();
-        Wish(self, place)
+        LevelGuard(self, place)
     }
 
     fn record(&self, level: Level, text: &[u8]) {
@@ -128,11 +128,11 @@ impl Recent {
         self.newest.send_replace(number);
     }
 
-    /// What is taken follows from the log and all wishes.
+    /// What is taken follows from the log and all guards.
     fn retake(&self) {
         let mut kept = self.kept();
-        let most = kept.wished.iter().copied().fold(kept.own, usize::max);
-        if kept.wished.is_empty() {
+        let most = kept.raised.iter().copied().fold(kept.own, usize::max);
+        if kept.raised.is_empty() {
             kept.beyond = Ring::default();
         }
         let changed = self.taken.swap(most, Relaxed) != most;
@@ -147,12 +147,12 @@ impl Recent {
     }
 }
 
-impl Drop for Wish {
+impl Drop for LevelGuard {
     fn drop(&mut self) {
         let Self(recent, place) = self;
         let mut kept = recent.kept();
-        if let Some(at) = kept.wished.iter().position(|wished| wished == place) {
-            kept.wished.swap_remove(at);
+        if let Some(at) = kept.raised.iter().position(|raised| raised == place) {
+            kept.raised.swap_remove(at);
         }
         drop(kept);
         recent.retake();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_log_holds_is_there_as_long_as_somebody_wishes_for_it() {
+    fn more_than_the_log_holds_is_there_as_long_as_somebody_asks_for_it() {
         let recent: &'static Recent = Box::leak(Box::default());
         recent.kept().own = place(Level::INFO);
         recent.retake();
@@ -224,8 +224,8 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::debug!("early");
             tracing::info!("one");
-            let wish = recent.wish(Level::DEBUG);
-            let other = recent.wish(Level::WARN);
+            let guard = recent.raise_to(Level::DEBUG);
+            let other = recent.raise_to(Level::WARN);
             tracing::debug!("two");
             tracing::trace!("never");
             tracing::warn!(target: "other", "three");
@@ -233,7 +233,7 @@ mod tests {
             drop(other);
             assert_eq!(messages(recent, Level::DEBUG), ["\"one\"", "\"two\"", "\"three\""]);
             assert_eq!(messages(recent, Level::INFO), ["\"one\"", "\"three\""]);
-            drop(wish);
+            drop(guard);
             tracing::debug!("late");
         });
         assert_eq!(messages(recent, Level::TRACE), ["\"one\"", "\"three\""]);

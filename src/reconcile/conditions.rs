@@ -2,7 +2,7 @@
 
 use super::{
     desired::{Compiled, Desired, Skipped},
-    network::{Worked, interface_wishes},
+    network::{Worked, interface_specs},
     status::{Condition, ConditionStatus, Reconciler, Status},
 };
 use crate::model::{ServiceId, UnixTime};
@@ -17,17 +17,17 @@ impl Condition {
 /// `worked`: what became of the interfaces.
 pub(super) fn set_interface_conditions(status: &mut Status, desired: &Desired, worked: &Worked, at: UnixTime) {
     let by = Reconciler::Network;
-    let (wishes, _) = interface_wishes(desired);
+    let (specs, _) = interface_specs(desired);
     let left: Vec<ServiceId> = status.conditions.keys().copied().collect();
     for id in left {
-        if !worked.skipped.contains_key(&id) && !wishes.iter().any(|wish| wish.service == id) {
+        if !worked.skipped.contains_key(&id) && !specs.iter().any(|spec| spec.service == id) {
             status.drop_condition(id, by);
         }
     }
     for service in &desired.services {
         let said = match worked.skipped.get(&service.id) {
             Some(skipped) => Some(skipped.clone()),
-            None => wishes.iter().find(|w| w.service == service.id).and_then(|wish| wish.shortfall(worked)),
+            None => specs.iter().find(|spec| spec.service == service.id).and_then(|spec| spec.shortfall(worked)),
         };
         let about_it = worked.facts.contains_key(&service.id) || said.is_some();
         let applied = || Condition::applied(by, "its interface is in the kernel", service.version, at);

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 
 /// A packet that opens a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Flow {
+pub struct FirstPacket {
     pub source: IpAddr,
     /// Of the same family.
     pub dest: IpAddr,
@@ -52,7 +52,7 @@ pub struct Candidate {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CaptureVerdict {
     /// By the candidate with [`Reason::Wins`]; the mark is shifted into the mask.
     Captured {
         plane: Plane,
@@ -65,7 +65,7 @@ pub enum Outcome {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    pub outcome: Outcome,
+    pub outcome: CaptureVerdict,
     /// In evaluation order.
     pub candidates: Vec<Candidate>,
     /// What keeps a captured packet from arriving.
@@ -79,7 +79,7 @@ impl Explanation {
 }
 
 /// What becomes of `flow` on this host, whose outgoing services are `services`.
-pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &Flow) -> Explanation {
+pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &FirstPacket) -> Explanation {
     let counted = services.iter().flat_map(|s| CompiledRoute::of(s).into_iter().filter(|r| counts(r, s, flow)));
     let mut routes: Vec<CompiledRoute> = counted.collect();
     sort_routes(&mut routes);
@@ -92,7 +92,7 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
 }
 
 /// A route of a service with an interface stands twice in the order. The one that decides is told.
-fn counts(route: &CompiledRoute, service: &Service, flow: &Flow) -> bool {
+fn counts(route: &CompiledRoute, service: &Service, flow: &FirstPacket) -> bool {
     let entered = service.body.requires_interface && flow.interface == Some(interface_name(service.id));
     route.route.is_none() || route.interface.is_some() == entered
 }
@@ -102,7 +102,7 @@ fn judge(
     routes: Vec<CompiledRoute>,
     ruleset: &Ruleset,
     host: &HostView,
-    flow: &Flow,
+    flow: &FirstPacket,
     why_inactive: impl Fn(ServiceId) -> String,
 ) -> Explanation {
     let carried = plane(ruleset, flow);
@@ -136,22 +136,22 @@ fn judge(
         routes.into_iter().map(|route| Candidate { reason: reason(&route, &mut first), route }).collect();
     let mark = first.and_then(|route| marks.get(&(route.service, route.route)).copied());
     let outcome = match (excluded, mark, carried) {
-        (Some(why), ..) => Outcome::Excluded(why),
+        (Some(why), ..) => CaptureVerdict::Excluded(why),
         (None, None, _) => match own {
-            Some(own) => Outcome::Excluded(format!("no route names {own}, a network of this host")),
-            None => Outcome::NotCaptured("no route matches".to_owned()),
+            Some(own) => CaptureVerdict::Excluded(format!("no route names {own}, a network of this host")),
+            None => CaptureVerdict::NotCaptured("no route matches".to_owned()),
         },
-        (None, Some(_), Err(why)) => Outcome::NotCaptured(why),
+        (None, Some(_), Err(why)) => CaptureVerdict::NotCaptured(why),
         (None, Some(mark), Ok(plane)) => {
             let mask = ruleset.mask;
             let mark = if plane == Plane::Tproxy { mask.service(mark) } else { mask.tunnel(mark) };
-            Outcome::Captured { plane, mark }
+            CaptureVerdict::Captured { plane, mark }
         }
     };
     Explanation { outcome, candidates, trouble: None }
 }
 
-fn plane(ruleset: &Ruleset, flow: &Flow) -> Result<Plane, String> {
+fn plane(ruleset: &Ruleset, flow: &FirstPacket) -> Result<Plane, String> {
     if flow.protocol != TCP {
         return match ruleset.tunnel {
             Some(_) => Ok(Plane::Iptun),
@@ -167,7 +167,7 @@ fn plane(ruleset: &Ruleset, flow: &Flow) -> Result<Plane, String> {
 }
 
 /// Why such a packet is never captured (dataplane.md §8).
-fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &Flow) -> Option<String> {
+fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<String> {
     let dest = flow.dest;
     if host.not_forwarded.contains(&dest) {
         return Some(format!("{dest} is an address of this host, or a broadcast address of its networks"));
@@ -297,9 +297,9 @@ mod tests {
         }
     }
 
-    fn flow(rng: &mut Rng) -> Flow {
+    fn flow(rng: &mut Rng) -> FirstPacket {
         let v4 = rng.below(4) > 0;
-        Flow {
+        FirstPacket {
             source: address(rng, v4),
             dest: address(rng, v4),
             protocol: [TCP, TCP, UDP, 1][rng.below(4) as usize],
@@ -309,7 +309,7 @@ mod tests {
     }
 
     /// What the compiled rules do.
-    fn by_the_rules(ruleset: &Ruleset, shape: Shape, host: &HostView, flow: &Flow) -> Verdict {
+    fn by_the_rules(ruleset: &Ruleset, shape: Shape, host: &HostView, flow: &FirstPacket) -> Verdict {
         let packet = Packet {
             arrival: match flow.interface.clone() {
                 Some(interface) => Arrival::Entered { interface },
@@ -350,15 +350,15 @@ mod tests {
                 let told = judge(routes.clone(), &ruleset, &host, &flow, |_| String::new());
                 let done = by_the_rules(&ruleset, shape, &host, &flow);
                 match (&told.outcome, &done) {
-                    (Outcome::Captured { mark, .. }, Verdict::Captured { mark: set, comment }) => {
+                    (CaptureVerdict::Captured { mark, .. }, Verdict::Captured { mark: set, comment }) => {
                         let winner = told.winner().unwrap();
                         prop_assert_eq!(mark, set);
                         prop_assert_eq!(&format!("{}/{}", winner.service, winner.route.unwrap()), comment);
                     }
-                    (Outcome::Excluded(_), Verdict::Excluded(_)) => prop_assert!(told.winner().is_none()),
-                    (Outcome::NotCaptured(_), Verdict::Plain) => prop_assert!(told.winner().is_none()),
+                    (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(told.winner().is_none()),
+                    (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(told.winner().is_none()),
                     // Left alone as a network of the host, or for another reason too.
-                    (Outcome::NotCaptured(_) | Outcome::Excluded(_), Verdict::Plain | Verdict::Excluded(_))
+                    (CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_), Verdict::Plain | Verdict::Excluded(_))
                         if network_of(&ruleset.own_networks, flow.dest).is_some() =>
                     {
                         prop_assert!(told.winner().is_none());
@@ -403,7 +403,7 @@ mod tests {
         });
         let intercept = Intercept { v4: Some("127.0.0.1:1".parse().unwrap()), v6: None };
         let ruleset = Ruleset { captures: captures.collect(), intercept, ..Ruleset::default() };
-        let flow = Flow {
+        let flow = FirstPacket {
             source: "10.1.2.3".parse().unwrap(),
             dest: "192.168.100.9".parse().unwrap(),
             protocol: TCP,
@@ -427,9 +427,10 @@ mod tests {
                 (6, &Reason::Mismatch(Mismatch::OtherFamily)),
             ]
         );
-        let udp =
-            judge(vec![first], &ruleset, &HostView::default(), &Flow { protocol: UDP, ..flow }, |_| String::new());
+        let udp = judge(vec![first], &ruleset, &HostView::default(), &FirstPacket { protocol: UDP, ..flow }, |_| {
+            String::new()
+        });
         assert_eq!(udp.candidates[0].reason, Reason::NotCarried);
-        assert!(matches!(udp.outcome, Outcome::NotCaptured(why) if why.contains("only TCP")));
+        assert!(matches!(udp.outcome, CaptureVerdict::NotCaptured(why) if why.contains("only TCP")));
     }
 }

@@ -29,10 +29,10 @@ mod tproxy;
 mod tests;
 
 pub use desired::{Change, Compiled, Desired, Marks, Source, StoreSource, TARGET_UNREACHABLE, compile};
-pub use explain::{Candidate, Explanation, Flow, Outcome, Plane, Reason, explain};
+pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};
 pub use neighbours::lacking;
-pub use network::{InterfacePlan, InterfaceStep, InterfaceWish, interface_wishes, plan_interfaces, remove_interfaces};
+pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};
 pub use pace::Pace;
 pub use run::{Reconcile, Settings};
 pub use status::{Condition, ConditionStatus, InterfaceFacts, PEER_UNREACHABLE, Reconciler, ReconcilerStatus, Status};

@@ -3,7 +3,7 @@
 use super::{
     desired::{Desired, Skipped, has_transparent_exit, lacks_feature},
     lease::Leases,
-    probe::{Answer, Probes, Question},
+    probe::{ProbeResult, Probes, Question},
     status::InterfaceFacts,
 };
 use crate::{
@@ -21,7 +21,7 @@ use std::{
 
 /// A service that is to have an interface here.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InterfaceWish {
+pub struct InterfaceSpec {
     pub service: ServiceId,
     /// While nothing may be carried it is kept, and down.
     pub up: bool,
@@ -30,7 +30,7 @@ pub struct InterfaceWish {
     pub leases: bool,
 }
 
-impl InterfaceWish {
+impl InterfaceSpec {
     /// What is missing of the interface though nothing is wrong.
     pub(super) fn shortfall(&self, worked: &Worked) -> Option<Skipped> {
         let (reason, message) = match worked.facts.get(&self.service) {
@@ -63,7 +63,7 @@ pub struct InterfacePlan {
 }
 
 /// The interfaces that `desired` asks for, and those that it must not have.
-pub fn interface_wishes(desired: &Desired) -> (Vec<InterfaceWish>, BTreeMap<ServiceId, Skipped>) {
+pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<ServiceId, Skipped>) {
     let here = |s: &&Service| s.body.requires_interface && Some(s.body.source_peer_id) == desired.local;
     let here = desired.services.iter().filter(here);
     // While no license runs, interfaces are kept.
@@ -71,31 +71,31 @@ pub fn interface_wishes(desired: &Desired) -> (Vec<InterfaceWish>, BTreeMap<Serv
         let unlicensed = || lacks_feature("the license does not include the feature macvlan".to_owned());
         return (vec![], here.map(|service| (service.id, unlicensed())).collect());
     }
-    let wish = |service: &Service| {
+    let spec = |service: &Service| {
         let addresses = [service.body.desired_ipv4_cidr, service.body.desired_ipv6_cidr];
         let addresses: BTreeSet<IpNet> = addresses.into_iter().flatten().collect();
         let up = desired.data_plane_runs && !desired.contested;
-        InterfaceWish { service: service.id, up, leases: addresses.is_empty(), addresses }
+        InterfaceSpec { service: service.id, up, leases: addresses.is_empty(), addresses }
     };
-    (here.map(wish).collect(), BTreeMap::new())
+    (here.map(spec).collect(), BTreeMap::new())
 }
 
-/// The steps from what `host` has to what is wished. `parent`: `PARENT_INTERFACE`; `default_link`: see `Kernel`.
+/// The steps from what `host` has to what `specs` ask for. `parent`: `PARENT_INTERFACE`; `default_link`: see `Kernel`.
 pub fn plan_interfaces(
-    wishes: &[InterfaceWish],
+    specs: &[InterfaceSpec],
     host: &HostFacts,
     default_link: Option<u32>,
     parent: Option<&str>,
 ) -> InterfacePlan {
     let mut plan = InterfacePlan::default();
     let mut taken: BTreeMap<IpNet, ServiceId> = BTreeMap::new();
-    for wish in wishes {
-        match wanted(wish, host, default_link, parent, &taken) {
+    for spec in specs {
+        match wanted(spec, host, default_link, parent, &taken) {
             Ok(interface) => {
-                taken.extend(interface.addresses.iter().map(|net| (host_net(net), wish.service)));
-                plan.wanted.insert(wish.service, interface);
+                taken.extend(interface.addresses.iter().map(|net| (host_net(net), spec.service)));
+                plan.wanted.insert(spec.service, interface);
             }
-            Err(reason) => drop(plan.skipped.insert(wish.service, reason)),
+            Err(reason) => drop(plan.skipped.insert(spec.service, reason)),
         }
     }
     plan.steps = steps(&plan.wanted, host);
@@ -103,8 +103,8 @@ pub fn plan_interfaces(
 }
 
 fn steps(wanted: &BTreeMap<ServiceId, Interface>, host: &HostFacts) -> Vec<InterfaceStep> {
-    let of_a_wish = |link: &Link| wanted.keys().any(|service| link.is_of(*service));
-    let stale = host.links.values().filter(|link| link.is_ours() && !of_a_wish(link));
+    let is_wanted = |link: &Link| wanted.keys().any(|service| link.is_of(*service));
+    let stale = host.links.values().filter(|link| link.is_ours() && !is_wanted(link));
     let missing = wanted.values().filter(|wanted| !host.links.values().any(|link| link.holds(wanted)));
     let removed = stale.map(|link| InterfaceStep::Remove(link.name.clone()));
     removed.chain(missing.cloned().map(InterfaceStep::Set)).collect()
@@ -116,14 +116,14 @@ fn host_net(net: &IpNet) -> IpNet {
 }
 
 fn wanted(
-    wish: &InterfaceWish,
+    spec: &InterfaceSpec,
     host: &HostFacts,
     default_link: Option<u32>,
     parent: Option<&str>,
     taken: &BTreeMap<IpNet, ServiceId>,
 ) -> Result<Interface, Skipped> {
-    let name = interface_name(wish.service);
-    let foreign = |link: &&Link| link.name == name && !link.is_of(wish.service);
+    let name = interface_name(spec.service);
+    let foreign = |link: &&Link| link.name == name && !link.is_of(spec.service);
     if let Some(link) = host.links.values().find(foreign).filter(|link| !link.is_ours()) {
         let kind = link.kind.as_deref().unwrap_or("a device");
         return Err(Skipped::failed(
@@ -131,8 +131,8 @@ fn wanted(
             format!("another device is named {name} already ({kind}): remove or rename it"),
         ));
     }
-    for net in &wish.addresses {
-        let own = |link: &Link| link.is_ours() || link.is_of(wish.service);
+    for net in &spec.addresses {
+        let own = |link: &Link| link.is_ours() || link.is_of(spec.service);
         let holds = |link: &&Link| !own(link) && link.addresses.iter().any(|held| held.addr() == net.addr());
         if let Some(link) = host.links.values().find(holds) {
             let message = format!("{} is an address of {} already", net.addr(), link.name);
@@ -144,18 +144,18 @@ fn wanted(
         }
     }
     let (parent, link) =
-        choose_parent(wish, host, default_link, parent).map_err(|m| Skipped::failed("NO_PARENT", m))?;
-    let (service, up, addresses) = (wish.service, wish.up, wish.addresses.clone());
+        choose_parent(spec, host, default_link, parent).map_err(|m| Skipped::failed("NO_PARENT", m))?;
+    let (service, up, addresses) = (spec.service, spec.up, spec.addresses.clone());
     Ok(Interface { service, parent, carrier: link.carrier(parent), mtu: link.mtu, up, addresses })
 }
 
 fn choose_parent<'a>(
-    wish: &InterfaceWish,
+    spec: &InterfaceSpec,
     host: &'a HostFacts,
     default_link: Option<u32>,
     parent: Option<&str>,
 ) -> Result<(u32, &'a Link), String> {
-    let ethernet = |link: &Link| link.mac.is_some() && !link.is_ours() && !link.is_of(wish.service);
+    let ethernet = |link: &Link| link.mac.is_some() && !link.is_ours() && !link.is_of(spec.service);
     let suitable = |link: &Link| ethernet(link) && !link.wireless;
     let unfit = |link: &Link| match link.wireless {
         true => "is a station of a Wi-Fi network, which delivers to its own MAC only",
@@ -177,7 +177,7 @@ fn choose_parent<'a>(
         let length = |held: &IpNet| held.contains(&net.addr()).then(|| held.prefix_len());
         link.set_addresses().filter_map(|held| length(&held)).max()
     };
-    for net in &wish.addresses {
+    for net in &spec.addresses {
         let holding = host
             .links
             .iter()
@@ -191,14 +191,14 @@ fn choose_parent<'a>(
     match default {
         Some((index, link)) if suitable(link) => Ok((index, link)),
         Some((_, link)) => Err(format!("{}, where the default route leads, {}: {SET_IT}", link.name, unfit(link))),
-        None => Err(format!("no interface has a network of {}, and there is no default route: {SET_IT}", nets(wish))),
+        None => Err(format!("no interface has a network of {}, and there is no default route: {SET_IT}", nets(spec))),
     }
 }
 
 const SET_IT: &str = "set PARENT_INTERFACE";
 
-fn nets(wish: &InterfaceWish) -> String {
-    let nets: Vec<String> = wish.addresses.iter().map(IpNet::to_string).collect();
+fn nets(spec: &InterfaceSpec) -> String {
+    let nets: Vec<String> = spec.addresses.iter().map(IpNet::to_string).collect();
     if nets.is_empty() { "the service".to_owned() } else { nets.join(" or ") }
 }
 
@@ -234,25 +234,25 @@ impl Network {
         desired: &Desired,
         parent: Option<&str>,
     ) -> Result<Worked, KernelError> {
-        let (mut wishes, unlicensed) = interface_wishes(desired);
-        for wish in wishes.iter_mut().filter(|wish| wish.leases) {
-            wish.addresses.extend(leases.address_of(wish.service));
+        let (mut specs, unlicensed) = interface_specs(desired);
+        for spec in specs.iter_mut().filter(|spec| spec.leases) {
+            spec.addresses.extend(leases.address_of(spec.service));
         }
         let host = kernel.read_host().await?;
         // Only where it may decide: a host can have very many routes.
-        let default_route = match !wishes.is_empty() || takes_everything(desired) {
+        let default_route = match !specs.is_empty() || takes_everything(desired) {
             true => kernel.default_route().await?,
             false => None,
         };
-        let mut plan = plan_interfaces(&wishes, &host, default_route.map(|route| route.link), parent);
+        let mut plan = plan_interfaces(&specs, &host, default_route.map(|route| route.link), parent);
         let mut worked = Worked { skipped: unlicensed, ..Worked::default() };
         worked.own_networks = own_networks(desired, &host, default_route.and_then(|route| route.gateway));
         worked.skipped.extend(std::mem::take(&mut plan.skipped));
         let questions = questions(&plan, &host, default_route);
         let answers = questions.iter().map(|(id, question)| (*id, probes.answer(*id, question))).collect();
         hold_back(&mut plan, &host, &answers);
-        let leasing = |wish: &&InterfaceWish| wish.leases && wish.up && plan.wanted.contains_key(&wish.service);
-        let leasing: BTreeSet<ServiceId> = wishes.iter().filter(leasing).map(|wish| wish.service).collect();
+        let leasing = |spec: &&InterfaceSpec| spec.leases && spec.up && plan.wanted.contains_key(&spec.service);
+        let leasing: BTreeSet<ServiceId> = specs.iter().filter(leasing).map(|spec| spec.service).collect();
         leases.keep(&leasing).await;
         for step in &plan.steps {
             self.apply(kernel, step, &plan.wanted, &mut worked).await;
@@ -301,7 +301,7 @@ impl Network {
             },
             InterfaceStep::Set(interface) => match kernel.set_interface(interface).await {
                 Ok(change) => {
-                    let text = told(interface, change);
+                    let text = describe(interface, change);
                     let before = self.applied.get(&interface.service);
                     if before.is_some() && before == wanted.get(&interface.service) {
                         worked.repaired.push(text.clone());
@@ -365,7 +365,7 @@ fn questions(
 }
 
 /// An address is given when nobody else has it; one that an interface has already it keeps meanwhile.
-fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, answers: &BTreeMap<ServiceId, Answer>) {
+fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, answers: &BTreeMap<ServiceId, ProbeResult>) {
     for (service, wanted) in plan.wanted.iter_mut().filter(|(_, wanted)| wanted.up) {
         let link = host.links.values().find(|link| link.is_of(*service) && link.parent == wanted.carrier);
         let answer = answers.get(service);
@@ -381,7 +381,7 @@ fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, answers: &BTreeMap<Serv
 /// What a network said that keeps a service from its traffic.
 fn obstacle(
     service: ServiceId,
-    answer: &Answer,
+    answer: &ProbeResult,
     applied: &BTreeMap<ServiceId, Interface>,
     host: &HostFacts,
 ) -> Option<(Skipped, Option<Finding>)> {
@@ -439,7 +439,7 @@ pub async fn remove_interfaces(kernel: &dyn Kernel) -> Result<(), KernelError> {
     result
 }
 
-fn told(interface: &Interface, change: InterfaceChange) -> String {
+fn describe(interface: &Interface, change: InterfaceChange) -> String {
     let verb = if change == InterfaceChange::Created { "created" } else { "changed" };
     let addresses: Vec<String> = interface.addresses.iter().map(IpNet::to_string).collect();
     let state = if interface.up { "up" } else { "down" };

@@ -34,7 +34,7 @@ pub struct Question {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Answer {
+pub struct ProbeResult {
     pub free: BTreeSet<IpAddr>,
     pub held: BTreeMap<IpAddr, Mac>,
     /// The gateway, where it answers the parent and not the interface.
@@ -43,7 +43,7 @@ pub struct Answer {
     pub failure: Option<KernelError>,
 }
 
-pub type Answers = BTreeMap<ServiceId, (Question, Answer)>;
+pub type Answers = BTreeMap<ServiceId, (Question, ProbeResult)>;
 
 pub struct Probes {
     kernel: Arc<dyn Kernel>,
@@ -62,7 +62,7 @@ impl Probes {
     }
 
     /// What was heard of exactly this question.
-    pub fn answer(&self, service: ServiceId, question: &Question) -> Answer {
+    pub fn answer(&self, service: ServiceId, question: &Question) -> ProbeResult {
         let answers = self.answers.borrow();
         answers
             .get(&service)
@@ -100,9 +100,9 @@ impl Drop for Probes {
 
 /// Until nothing stands in the way.
 async fn ask(kernel: Arc<dyn Kernel>, service: ServiceId, question: Question, answers: watch::Sender<Answers>) {
-    let mut answer = Answer::default();
+    let mut answer = ProbeResult::default();
     loop {
-        let tell = |answer: &Answer| {
+        let tell = |answer: &ProbeResult| {
             let now = (question.clone(), answer.clone());
             answers.send_if_modified(|all| all.insert(service, now.clone()) != Some(now));
         };
@@ -121,7 +121,7 @@ async fn ask(kernel: Arc<dyn Kernel>, service: ServiceId, question: Question, an
 async fn ask_for_addresses(
     kernel: &Arc<dyn Kernel>,
     question: &Question,
-    answer: &mut Answer,
+    answer: &mut ProbeResult,
 ) -> Result<(), KernelError> {
     let mut asked = JoinSet::new();
     for address in question.addresses.difference(&answer.free).copied() {

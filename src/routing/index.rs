@@ -13,7 +13,7 @@ pub(super) struct RouteIndex(Vec<Tier>);
 struct Tier {
     kind: Kind,
     /// The first route of each place; in a tier of interfaces also under no interface, the first of any.
-    places: BTreeMap<Place, usize>,
+    places: BTreeMap<RouteKey, usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ struct Kind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct RouteKey {
     source: Option<IpNet>,
     dest: Option<IpNet>,
     interface: Option<String>,
@@ -51,9 +51,9 @@ impl RouteIndex {
             }
             let Some(tier) = tiers.last_mut() else { continue };
             let (source, dest) = (route.source.map(|n| n.trunc()), route.dest.map(|n| n.trunc()));
-            let place = Place { source, dest, interface: route.interface.clone() };
+            let place = RouteKey { source, dest, interface: route.interface.clone() };
             if kind.of_interface {
-                tier.places.entry(Place { interface: None, ..place.clone() }).or_insert(at);
+                tier.places.entry(RouteKey { interface: None, ..place.clone() }).or_insert(at);
             }
             tier.places.entry(place).or_insert(at);
         }
@@ -73,7 +73,8 @@ impl RouteIndex {
                 Entered::Unknown if tier.kind.of_interface => None,
                 Entered::Unknown => return None,
             };
-            let place = Place { source: net(source, tier.kind.source)?, dest: net(dest, tier.kind.dest)?, interface };
+            let place =
+                RouteKey { source: net(source, tier.kind.source)?, dest: net(dest, tier.kind.dest)?, interface };
             tier.places.get(&place).copied()
         })
     }

@@ -11,4 +11,4 @@ pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
 pub use order::{CompiledRoute, sort_routes};
 pub use own::{covers_among_others, network_of};
-pub use path::{Path, PathState, Paths, choose};
+pub use path::{PathMonitor, PathState, Paths, choose};

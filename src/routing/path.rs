@@ -34,7 +34,7 @@ pub enum PathState {
 
 /// One path, as long as its peer is asked again and again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Path {
+pub struct PathMonitor {
     state: PathState,
     /// Of the last answer, or the start.
     heard_at: Mono,
@@ -43,7 +43,7 @@ pub struct Path {
     round_trip: Option<Duration>,
 }
 
-impl Path {
+impl PathMonitor {
     pub fn new(now: Mono) -> Self {
         Self { state: PathState::Up, heard_at: now, since: now, round_trip: None }
     }
@@ -99,8 +99,8 @@ mod tests {
         Mono::from_ms(ms)
     }
 
-    fn answering(round_trip: Duration) -> Path {
-        let mut path = Path::new(at(0));
+    fn answering(round_trip: Duration) -> PathMonitor {
+        let mut path = PathMonitor::new(at(0));
         path.handle_answer(round_trip, at(0));
         path
     }
@@ -122,7 +122,7 @@ mod tests {
         for (round_trip, limit) in [(100, 1900), (600, 3900), (3000, 4000)] {
             assert_eq!(answering(Duration::from_millis(round_trip)).poll_timeout(), Some(at(limit)));
         }
-        assert_eq!(Path::new(at(0)).poll_timeout(), Some(at(4000)));
+        assert_eq!(PathMonitor::new(at(0)).poll_timeout(), Some(at(4000)));
         let mut path = answering(Duration::from_millis(500));
         path.handle_answer(Duration::from_millis(100), at(0));
         assert_eq!(path.patience(), Duration::from_millis(1900));
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_path_that_never_worked_is_down_when_nothing_else_is_heard_of_the_peer() {
-        let mut path = Path::new(at(0));
+        let mut path = PathMonitor::new(at(0));
         path.handle_timeout(true, at(4000));
         assert_eq!((path.state(), path.poll_timeout()), (PathState::Up, Some(at(8000))));
         path.handle_timeout(false, at(8000));

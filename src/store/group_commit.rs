@@ -83,7 +83,7 @@ impl Store {
                 let outcome = match (result, commit) {
                     (Some(Err(e)), _) => Err(e),
                     (Some(Ok(value)), Ok(())) => Ok(value),
-                    (_, Err(error)) => Err(error.told().into()),
+                    (_, Err(error)) => Err(error.for_each_writer().into()),
                     (None, Ok(())) => Err(StoreError::Commit("the write was not run".into()).into()),
                 };
                 // A caller that has gone away wants no answer.

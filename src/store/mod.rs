@@ -113,7 +113,7 @@ impl StoreError {
     }
 
     /// The same for each whose write was in it.
-    fn told(&self) -> Self {
+    fn for_each_writer(&self) -> Self {
         match self.disk_refused() {
             Some(reason) => Self::Disk(reason),
             None if matches!(self, Self::Locked) => Self::Locked,

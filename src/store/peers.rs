@@ -56,7 +56,7 @@ fn read_peer(row: &Row<'_>) -> Result<PeerRow, StoreError> {
 mod tests {
     use super::*;
     use crate::{
-        gossip::{Revocations, Standing},
+        gossip::{RevocationStatus, Revocations},
         model::{PublicKey, Rng, SigningKey},
         store::{Author, Store},
         wire::record::{AnsweredRevocation, ReadmissionBody, Record, RevocationBody, RevocationReason, kind},
@@ -153,6 +153,6 @@ mod tests {
         let answers = second.body_as::<ReadmissionBody>().unwrap().answers;
         assert!(answers.len() == against.len() && against.iter().all(|revocation| answers.contains(revocation)));
         let held = Revocations::of([&of_c, &again, &second]);
-        assert_eq!(held.standing(c.peer_id, Some(&c.key.public())), Standing::Clear);
+        assert_eq!(held.standing(c.peer_id, Some(&c.key.public())), RevocationStatus::Clear);
     }
 }

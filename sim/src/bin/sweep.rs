@@ -211,7 +211,7 @@ fn whole_nodes_replayed(seed: u64, is_traced: bool) -> bool {
 }
 
 /// The failed run again, cut down to the faults that it takes.
-fn print_needed(failed: &chaos::Outcome) {
+fn print_needed(failed: &chaos::ChaosReport) {
     let needed = chaos::shrink(failed, Shape::default());
     println!("shrunk      {} faults -> {}", failed.kept.len(), needed.len());
     println!("{}\n", chaos::retold(failed, Shape::default(), &needed));

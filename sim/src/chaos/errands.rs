@@ -5,7 +5,7 @@ use super::{
     memory::Ending,
     workload::{Workload, ending_of},
 };
-use crate::{Answer, Cluster, EPOCH};
+use crate::{AgentAnswer, Cluster, EPOCH};
 use arctic::model::Rng;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -125,7 +125,7 @@ impl Workload {
     }
 
     /// Whether it was refused; what was granted is remembered as a violation.
-    fn must_refuse(&self, host: &str, errand: &Errand, answer: &Answer) -> bool {
+    fn must_refuse(&self, host: &str, errand: &Errand, answer: &AgentAnswer) -> bool {
         if ending_of(answer) == Ending::Acknowledged {
             self.memory.borrow_mut().seen.push(format!("{} {host}: granted {errand:?}", errand.name()));
         }
@@ -133,7 +133,7 @@ impl Workload {
     }
 
     /// Whether it was refused to a caller whom nobody knows, before anything that he asked for was looked at.
-    fn must_not_know(&self, host: &str, errand: &Errand, answer: &Answer) -> bool {
+    fn must_not_know(&self, host: &str, errand: &Errand, answer: &AgentAnswer) -> bool {
         if matches!(answer.status, 200..300 | 400 | 403 | 404 | 409 | 422) && answer.body["code"] != "LICENSE_READ_ONLY"
         {
             let status = answer.status;
@@ -143,7 +143,7 @@ impl Workload {
     }
 
     /// A service that nobody may make: it would be found at the end.
-    async fn write_with(&self, host: &str, token: Option<&str>) -> Answer {
+    async fn write_with(&self, host: &str, token: Option<&str>) -> AgentAnswer {
         let body = json!({
             "name": "forged", "source_peer_id": self.peer_ids[host], "target_peer_id": self.peer_ids[host]
         });

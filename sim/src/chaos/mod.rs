@@ -42,7 +42,7 @@ const JOINING_BOUND: Duration = Duration::from_secs(60);
 
 /// What became of one run.
 #[derive(Debug, Clone, Default)]
-pub struct Outcome {
+pub struct ChaosReport {
     pub seed: u64,
     pub nodes: usize,
     pub chaos: Duration,
@@ -82,22 +82,22 @@ impl Default for Shape {
 }
 
 /// One run; a violated invariant or a panic is in its outcome.
-pub fn run(seed: u64) -> Outcome {
+pub fn run(seed: u64) -> ChaosReport {
     run_part(seed, Shape::default(), |_| true)
 }
 
 /// The same; `joined` is called when all have become one cluster, before the first fault.
-pub fn run_from_joined(seed: u64, joined: impl Fn()) -> Outcome {
+pub fn run_from_joined(seed: u64, joined: impl Fn()) -> ChaosReport {
     run_with(seed, Shape::default(), |_| true, joined)
 }
 
 /// The same with those faults of the list that `keep` chooses by position.
-pub fn run_part(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool) -> Outcome {
+pub fn run_part(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool) -> ChaosReport {
     run_with(seed, shape, keep, || {})
 }
 
-fn run_with(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl Fn()) -> Outcome {
-    let mut outcome = Outcome { seed, chaos: shape.chaos, ..Outcome::default() };
+fn run_with(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl Fn()) -> ChaosReport {
+    let mut outcome = ChaosReport { seed, chaos: shape.chaos, ..ChaosReport::default() };
     let ended = catch_unwind(AssertUnwindSafe(|| play(&mut outcome, shape, keep, joined)));
     if let Err(panic) = ended {
         outcome.violated.push(format!("panic: {}", panic_text(panic.as_ref())));
@@ -116,22 +116,22 @@ pub fn known_seeds() -> Result<Vec<u64>, String> {
 }
 
 /// One run; the variable `SIM_FAULTS=0,3` keeps only those faults of the list.
-pub fn run_chosen(seed: u64, shape: Shape) -> Outcome {
+pub fn run_chosen(seed: u64, shape: Shape) -> ChaosReport {
     let chosen = std::env::var("SIM_FAULTS").ok();
     let chosen: Option<Vec<usize>> = chosen.map(|list| list.split(',').filter_map(|n| n.parse().ok()).collect());
     run_part(seed, shape, |n| chosen.as_ref().is_none_or(|kept| kept.contains(&n)))
 }
 
 /// The same with its trace, line by line.
-pub fn run_traced(seed: u64, shape: Shape) -> (Outcome, Trace) {
-    let mut outcome = Outcome::default();
+pub fn run_traced(seed: u64, shape: Shape) -> (ChaosReport, Trace) {
+    let mut outcome = ChaosReport::default();
     let trace = trace::recorded("chaos", seed, || outcome = run_chosen(seed, shape));
     (outcome, trace)
 }
 
 /// The failed run once more with these faults alone and its trace kept in a file, for a report.
-pub fn retold(failed: &Outcome, shape: Shape, needed: &[usize]) -> Outcome {
-    let mut outcome = Outcome::default();
+pub fn retold(failed: &ChaosReport, shape: Shape, needed: &[usize]) -> ChaosReport {
+    let mut outcome = ChaosReport::default();
     let trace = trace::recorded(STORY, failed.seed, || {
         outcome = run_part(failed.seed, shape, |n| needed.contains(&n));
     });
@@ -148,7 +148,7 @@ pub fn check(seed: u64, shape: Shape) {
     assert!(outcome.violated.is_empty(), "{outcome}");
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for ChaosReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.violated.is_empty() {
             let (simulated, after) = (self.simulated.as_secs(), self.converged_after.as_secs_f64());
@@ -180,7 +180,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-impl Outcome {
+impl ChaosReport {
     /// The command that runs it again.
     fn reproduce(&self) -> String {
         let kept: Vec<String> = self.kept.iter().map(usize::to_string).collect();
@@ -191,7 +191,7 @@ impl Outcome {
     }
 }
 
-fn play(outcome: &mut Outcome, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl Fn()) {
+fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl Fn()) {
     let mut rng = Rng::from_seed(derive(outcome.seed, "chaos", 0));
     let drawn = 3 + rng.below(4) as usize;
     outcome.nodes = shape.nodes.unwrap_or(drawn);
@@ -262,7 +262,7 @@ fn join_all(cluster: &mut Cluster, license: &serde_json::Value) -> BTreeMap<Stri
         }
         let count = hosts.len();
         for host in &hosts {
-            let all_healthy = move |answer: &crate::Answer| {
+            let all_healthy = move |answer: &crate::AgentAnswer| {
                 let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
                 peers.len() == count && peers.iter().all(|p| p["status"] == "healthy")
             };

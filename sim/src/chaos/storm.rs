@@ -27,7 +27,7 @@ const LOG_INDEX: &str = "arctic.db-shm";
 
 /// What one direction of a link does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Flow {
+enum LinkState {
     Open,
     Cut,
     Held,
@@ -40,7 +40,7 @@ pub(super) struct Storm {
     begun: Duration,
     hosts: Vec<String>,
     /// Other than open.
-    flows: BTreeMap<(String, String), Flow>,
+    flows: BTreeMap<(String, String), LinkState>,
     down: BTreeSet<String>,
     memory: Rc<RefCell<Memory>>,
     /// Nobody counts on a copy that this host has.
@@ -200,7 +200,9 @@ impl Storm {
             Fault::Bridge { over, one, other } => is_up(over) && one.iter().any(is_up) && other.iter().any(is_up),
             Fault::Swizzle(order) => {
                 let mut held = order.iter().filter(|host| is_up(host) && self.is_swizzled(active, order, host));
-                held.any(|host| self.hosts.iter().any(|other| other != host && self.wanted(host, other) == Flow::Held))
+                held.any(|host| {
+                    self.hosts.iter().any(|other| other != host && self.wanted(host, other) == LinkState::Held)
+                })
             }
             Fault::Drift { host, ppm } => {
                 let lasted = self.now.saturating_sub(active.until.saturating_sub(active.planned.lasts));
@@ -209,7 +211,7 @@ impl Storm {
             Fault::Names { host, .. } => cluster.host(host).names.misled() > active.misled,
             Fault::Partition { one, other } => one.iter().any(is_up) && other.iter().any(is_up),
             Fault::OneWay { from: one, to: other } | Fault::Clog { one, other } => is_up(one) && is_up(other),
-            Fault::Slow { one, other, .. } => is_up(one) && is_up(other) && self.wanted(one, other) == Flow::Open,
+            Fault::Slow { one, other, .. } => is_up(one) && is_up(other) && self.wanted(one, other) == LinkState::Open,
             Fault::Isolate(host) => is_up(host) && self.hosts.iter().any(|other| other != host && is_up(other)),
             Fault::Clock { host, .. } => is_up(host),
             // A crash that met a host that was down already has not become active; what a kernel was told to do and never
@@ -271,8 +273,8 @@ impl Storm {
         }
         cluster.crash(host);
         for other in self.hosts.iter().filter(|o| *o != host) {
-            self.flows.insert((host.to_owned(), other.clone()), Flow::Cut);
-            self.flows.insert((other.clone(), host.to_owned()), Flow::Cut);
+            self.flows.insert((host.to_owned(), other.clone()), LinkState::Cut);
+            self.flows.insert((other.clone(), host.to_owned()), LinkState::Cut);
         }
         true
     }
@@ -284,24 +286,26 @@ impl Storm {
         }
     }
 
-    fn wanted(&self, from: &str, to: &str) -> Flow {
+    fn wanted(&self, from: &str, to: &str) -> LinkState {
         if self.down.contains(from) || self.down.contains(to) {
-            return Flow::Cut;
+            return LinkState::Cut;
         }
         let within = |one: &[String], other: &[String]| one.iter().any(|h| h == from) && other.iter().any(|h| h == to);
         let of = |active: &Active| match &active.planned.fault {
-            Fault::Partition { one, other } if within(one, other) || within(other, one) => Flow::Cut,
-            Fault::Bridge { one, other, .. } if within(one, other) || within(other, one) => Flow::Cut,
-            Fault::OneWay { from: a, to: b } if a == from && b == to => Flow::Cut,
+            Fault::Partition { one, other } if within(one, other) || within(other, one) => LinkState::Cut,
+            Fault::Bridge { one, other, .. } if within(one, other) || within(other, one) => LinkState::Cut,
+            Fault::OneWay { from: a, to: b } if a == from && b == to => LinkState::Cut,
             Fault::Swizzle(order) if [from, to].into_iter().any(|host| self.is_swizzled(active, order, host)) => {
-                Flow::Held
+                LinkState::Held
             }
-            Fault::Isolate(host) if host == from || host == to => Flow::Cut,
-            Fault::Clog { one, other } if (one == from && other == to) || (one == to && other == from) => Flow::Held,
-            _ => Flow::Open,
+            Fault::Isolate(host) if host == from || host == to => LinkState::Cut,
+            Fault::Clog { one, other } if (one == from && other == to) || (one == to && other == from) => {
+                LinkState::Held
+            }
+            _ => LinkState::Open,
         };
-        let flows: Vec<Flow> = self.active.iter().map(of).collect();
-        [Flow::Cut, Flow::Held].into_iter().find(|f| flows.contains(f)).unwrap_or(Flow::Open)
+        let flows: Vec<LinkState> = self.active.iter().map(of).collect();
+        [LinkState::Cut, LinkState::Held].into_iter().find(|f| flows.contains(f)).unwrap_or(LinkState::Open)
     }
 
     /// One after the other in the first half of the time; free again in the second half, the first one last but for the
@@ -319,20 +323,20 @@ impl Storm {
         for (i, one) in hosts.iter().enumerate() {
             for other in &hosts[i + 1..] {
                 let ways = [(one.clone(), other.clone()), (other.clone(), one.clone())];
-                let is = ways.clone().map(|way| self.flows.get(&way).copied().unwrap_or(Flow::Open));
+                let is = ways.clone().map(|way| self.flows.get(&way).copied().unwrap_or(LinkState::Open));
                 let wanted = ways.clone().map(|(from, to)| self.wanted(&from, &to));
                 if is == wanted {
                     continue;
                 }
-                if is.contains(&Flow::Held) {
+                if is.contains(&LinkState::Held) {
                     cluster.release(one, other);
                 }
                 cluster.heal(&[one], &[other]);
-                if wanted.contains(&Flow::Held) {
+                if wanted.contains(&LinkState::Held) {
                     cluster.hold(one, other);
                 }
                 for ((from, to), flow) in ways.iter().zip(wanted) {
-                    if flow == Flow::Cut {
+                    if flow == LinkState::Cut {
                         cluster.partition_oneway(from, to);
                     }
                     self.flows.insert((from.clone(), to.clone()), flow);

@@ -1,6 +1,6 @@
 //! Many seeds, and what they say together.
 
-use super::{KNOBS, Outcome, Shape, run_part};
+use super::{ChaosReport, KNOBS, Shape, run_part};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -25,11 +25,11 @@ pub struct Summary {
     pub acknowledged: u64,
     pub slowest_convergence: Duration,
     pub fired: BTreeMap<&'static str, u64>,
-    pub failed: Vec<Outcome>,
+    pub failed: Vec<ChaosReport>,
 }
 
 impl Summary {
-    pub fn add(&mut self, outcome: Outcome) {
+    pub fn add(&mut self, outcome: ChaosReport) {
         self.seeds += 1;
         self.simulated += outcome.simulated;
         self.node_time += outcome.simulated * u32::try_from(outcome.nodes).unwrap_or(u32::MAX);
@@ -73,8 +73,8 @@ impl fmt::Display for Summary {
 pub fn sweep(
     seeds: impl IntoIterator<Item = u64, IntoIter: Send>,
     threads: usize,
-    run: impl Fn(u64) -> Outcome + Sync,
-    done: impl Fn(&Outcome) + Sync,
+    run: impl Fn(u64) -> ChaosReport + Sync,
+    done: impl Fn(&ChaosReport) + Sync,
 ) -> Summary {
     let (seeds, summary) = (Mutex::new(seeds.into_iter()), Mutex::new(Summary::default()));
     let next = || seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
@@ -93,7 +93,7 @@ pub fn sweep(
 }
 
 /// Leaves out faults one by one while the run still fails; positions in the list of those that are needed.
-pub fn shrink(failed: &Outcome, shape: Shape) -> Vec<usize> {
+pub fn shrink(failed: &ChaosReport, shape: Shape) -> Vec<usize> {
     let mut needed = failed.kept.clone();
     for candidate in failed.kept.iter().copied().rev() {
         let fewer: Vec<usize> = needed.iter().copied().filter(|n| *n != candidate).collect();
@@ -120,7 +120,7 @@ mod tests {
     fn swept(seeds: u64, dead: Option<&str>) -> Summary {
         let fired: BTreeMap<_, _> = KNOBS.into_iter().map(|knob| (knob, u64::from(dead != Some(knob)))).collect();
         let mut summary = Summary::default();
-        (0..seeds).for_each(|seed| summary.add(Outcome { seed, fired: fired.clone(), ..Outcome::default() }));
+        (0..seeds).for_each(|seed| summary.add(ChaosReport { seed, fired: fired.clone(), ..ChaosReport::default() }));
         summary
     }
 
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn a_violated_invariant_makes_a_sweep_red() {
         let mut summary = swept(1, None);
-        summary.add(Outcome { violated: vec!["D1".into()], ..Outcome::default() });
+        summary.add(ChaosReport { violated: vec!["D1".into()], ..ChaosReport::default() });
         assert!(!summary.is_green() && summary.failed.len() == 1);
     }
 }

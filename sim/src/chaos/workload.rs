@@ -5,7 +5,7 @@ use super::{
     errands::Licenses,
     memory::{Ending, Memory, Presence},
 };
-use crate::{Answer, Operator};
+use crate::{AgentAnswer, Operator};
 use arctic::model::Rng;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -82,7 +82,7 @@ impl Workload {
         self.pick(&usable)
     }
 
-    async fn send(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> (Ending, Answer) {
+    async fn send(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> (Ending, AgentAnswer) {
         let losses = self.memory.borrow().losses;
         self.memory.borrow_mut().in_flight = Some(host.to_owned());
         let answer = match (method, body) {
@@ -220,7 +220,7 @@ pub(super) fn endpoint_of(host: &str) -> Value {
 }
 
 /// An owner that was asked and gave no answer may have acted all the same, and so may the other side of a handshake.
-pub(super) fn ending_of(answer: &Answer) -> Ending {
+pub(super) fn ending_of(answer: &AgentAnswer) -> Ending {
     let may_be_done = match answer.body["code"].as_str() {
         Some("PEER_UNREACHABLE") => answer.body["details"]["sent"] != false,
         Some("HANDSHAKE_FAILED") => true,

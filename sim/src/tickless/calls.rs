@@ -2,7 +2,7 @@
 
 use super::{
     faults::Kind,
-    message::{Answer, Message},
+    message::{Message, PeerReply},
     network::{Leg, Rule},
     node::{Pending, Purpose, ReplyTo},
     world::{Event, World},
@@ -19,8 +19,8 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 const SERVE_TIME: Duration = Duration::from_micros(500);
 
 /// A call is over.
-pub enum Outcome {
-    Answered(Answer),
+pub enum CallOutcome {
+    Answered(PeerReply),
     /// Nothing was sent.
     Unsent(Reason),
     /// It may have been acted upon.
@@ -102,7 +102,7 @@ fn serve_time(world: &mut World, node: usize) -> Duration {
 }
 
 /// Sends an answer on its way.
-pub fn reply(world: &mut World, from: usize, to: ReplyTo, answer: Answer) {
+pub fn reply(world: &mut World, from: usize, to: ReplyTo, answer: PeerReply) {
     world.witness_answer(from, to, &answer);
     let answer = answer.encoded(world.options.encoding);
     let copies = world.network.carry(&mut world.rng, world.now, (from, to.node), Leg::Answer, answer.size());
@@ -123,25 +123,25 @@ fn take_pending(world: &mut World, caller: ReplyTo) -> Option<Pending> {
     process.calls.remove(&caller.call)
 }
 
-pub fn answered(world: &mut World, caller: ReplyTo, answer: Answer) {
+pub fn answered(world: &mut World, caller: ReplyTo, answer: PeerReply) {
     if let Some(pending) = take_pending(world, caller) {
         let percent = world.nodes[caller.node].panic_percent;
         if percent > 0 && world.rng.below(100) < percent {
             sometimes!("the task of a call dies with its answer");
             world.fire(Kind::Panic);
-            return world.conclude(caller.node, pending, Outcome::Unanswered);
+            return world.conclude(caller.node, pending, CallOutcome::Unanswered);
         }
         if let (Purpose::Gossip { to, .. }, Some(process)) = (pending.purpose, &mut world.nodes[caller.node].process) {
             process.reached.handle_answer(to, pending.current.clone(), Duration::ZERO, world.now);
         }
-        world.conclude(caller.node, pending, Outcome::Answered(answer));
+        world.conclude(caller.node, pending, CallOutcome::Answered(answer));
     }
 }
 
 pub fn gave_up(world: &mut World, caller: ReplyTo) {
     if let Some(pending) = take_pending(world, caller) {
         sometimes!("a call gives up waiting");
-        world.conclude(caller.node, pending, Outcome::Unanswered);
+        world.conclude(caller.node, pending, CallOutcome::Unanswered);
     }
 }
 
@@ -154,7 +154,7 @@ pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
         return dial(world, caller);
     }
     if let Some(pending) = take_pending(world, caller) {
-        world.conclude(caller.node, pending, Outcome::Unsent(failure));
+        world.conclude(caller.node, pending, CallOutcome::Unsent(failure));
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{
     calls::{self, ANSWER_TIMEOUT},
     faults::Kind,
-    message::{Auth, Body, Encoding, Message, Path},
+    message::{Auth, Body, Encoding, Message, PeerOp},
     node::{Hostility, Purpose},
     world::World,
 };
@@ -139,7 +139,7 @@ impl World {
         let nonce = node.rng.bytes();
         let auth =
             Auth::sign(&node.author.key, node.author.peer_id, to, Op::Push.path(), bytes, node.clock.unix(now), nonce);
-        let message = Message { path: Path::Gossip(Op::Push), auth: Some(auth), body };
+        let message = Message { path: PeerOp::Gossip(Op::Push), auth: Some(auth), body };
         calls::begin(self, n, purpose, endpoints, message, ANSWER_TIMEOUT);
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{
     book::{Signed, domain, exchange, seal},
-    message::{Answer, Body, Message, Path},
+    message::{Body, Message, PeerOp, PeerReply},
     node::ReplyTo,
     world::{World, derive},
 };
@@ -72,8 +72,8 @@ impl World {
     fn shake_hands_as(&mut self, victim: usize, target: usize, n: usize, flaw: Flaw, rng: &mut Rng) {
         let Some((init, secret)) = self.init_as(victim, target, flaw, rng) else { return };
         let body = Body::Init(Box::new(init.clone()));
-        let opened = self.serve_init(target, ADDRESS, &Message { path: Path::Init, auth: None, body });
-        let Ok(Answer::Init(response)) = opened else { return };
+        let opened = self.serve_init(target, ADDRESS, &Message { path: PeerOp::Init, auth: None, body });
+        let Ok(PeerReply::Init(response)) = opened else { return };
         let Some(license) = self.license_shown(target, flaw) else { return };
         let own = &self.nodes[victim].author;
         let key = RecordKey { kind: kind::PEER.into(), id: own.peer_id.to_string(), owner: own.peer_id };
@@ -84,7 +84,7 @@ impl World {
         let body = Body::Finish(Box::new(Finish { session: response.session, signature, sealed }));
         let reply_to = ReplyTo { call: self.next_call, node: n, boot: self.nodes[n].boots };
         self.next_call += 1;
-        let _refused = self.serve_finish(target, reply_to, &Message { path: Path::Finish, auth: None, body });
+        let _refused = self.serve_finish(target, reply_to, &Message { path: PeerOp::Finish, auth: None, body });
     }
 
     fn init_as(&self, victim: usize, target: usize, flaw: Flaw, rng: &mut Rng) -> Option<(Init, StaticSecret)> {

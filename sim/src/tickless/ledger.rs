@@ -79,7 +79,7 @@ impl From<DiskError> for Refused {
 
 /// A record with the head that orders it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredRecord {
     pub record: Arc<Record>,
     pub head: RecordHead,
     /// What a live `peer` record says, read once.
@@ -87,7 +87,7 @@ pub struct Held {
     pub origin: Origin,
 }
 
-impl Held {
+impl StoredRecord {
     fn new(record: &Record, origin: Origin) -> Result<Self, RecordError> {
         let says_peer = record.key.kind == kind::PEER && !record.deleted;
         let peer = says_peer.then(|| record.body_as().ok().map(Arc::new)).flatten();
@@ -111,7 +111,7 @@ pub struct Facts {
 /// All that survives a restart. Cheap to copy while records are shared.
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    pub records: BTreeMap<RecordKey, Held>,
+    pub records: BTreeMap<RecordKey, StoredRecord>,
     pub peers: BTreeMap<PeerId, Arc<PeerRow>>,
     pub facts: Facts,
     /// A record on a page that was flipped.
@@ -135,13 +135,13 @@ impl State {
 #[derive(Debug, Clone)]
 pub struct Change {
     pub key: RecordKey,
-    pub before: Option<Held>,
-    pub after: Option<Held>,
+    pub before: Option<StoredRecord>,
+    pub after: Option<StoredRecord>,
 }
 
 /// What something was before, or is to be.
 enum Undo {
-    Record(RecordKey, Option<Held>),
+    Record(RecordKey, Option<StoredRecord>),
     Peer(PeerId, Option<Arc<PeerRow>>),
     Facts(Box<Facts>),
 }
@@ -166,7 +166,7 @@ pub struct Disk {
 }
 
 impl Inner {
-    fn set_record(&mut self, key: RecordKey, after: Option<Held>) {
+    fn set_record(&mut self, key: RecordKey, after: Option<StoredRecord>) {
         let before = match after.clone() {
             Some(held) => self.state.records.insert(key.clone(), held),
             None => self.state.records.remove(&key),
@@ -300,7 +300,7 @@ impl Disk {
     /// Whether every record is the one whose head is written beside it. A start reads them all; those that nothing has
     /// happened to are left out here.
     pub fn is_sound(&self) -> bool {
-        let is_whole = |held: &Held| held.record.head().is_ok_and(|head| head == held.head);
+        let is_whole = |held: &StoredRecord| held.record.head().is_ok_and(|head| head == held.head);
         self.read(|s| s.suspect.as_ref().and_then(|key| s.records.get(key)).is_none_or(is_whole))
     }
 
@@ -382,7 +382,7 @@ impl LedgerView for Disk {
         Ok(self.read(|s| s.facts.contested))
     }
     fn taken_of(&self, owner: PeerId) -> Result<BTreeSet<RecordKey>, DiskError> {
-        let is_taken = |(key, held): &(&RecordKey, &Held)| key.owner == owner && held.origin == Origin::Taken;
+        let is_taken = |(key, held): &(&RecordKey, &StoredRecord)| key.owner == owner && held.origin == Origin::Taken;
         Ok(self.read(|s| s.records.iter().filter(is_taken).map(|(key, _)| key.clone()).collect()))
     }
     fn starts(&self) -> Result<u64, DiskError> {
@@ -409,7 +409,7 @@ impl Ledger for Disk {
         Ok(())
     }
     fn put_record(&self, record: &Record, origin: Origin) -> Result<(), DiskError> {
-        let held = Held::new(record, origin)?;
+        let held = StoredRecord::new(record, origin)?;
         self.inner.borrow_mut().set_record(record.key.clone(), Some(held));
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! A member's drivers, as `node` has them: commit what the machine decided, then send, then wait.
 
 use super::{
-    calls::{self, ANSWER_TIMEOUT, Outcome},
+    calls::{self, ANSWER_TIMEOUT, CallOutcome},
     faults::Kind,
     ledger::{DiskError, NoResult},
-    message::{Auth, Body, Encoding, Message, Path},
+    message::{Auth, Body, Encoding, Message, PeerOp},
     node::{Handshake, Pending, Purpose, Why},
     world::{Event, World},
 };
@@ -14,7 +14,8 @@ use arctic::{
     handshake::{self, Here, Initiator, Target},
     license::{Entitlement, MARK_PERSIST_INTERVAL, State, TICK_INTERVAL, TrustRoots},
     membership::{
-        self, Acceptance, Author, By, JOINS_AT_ONCE_MAX, LedgerView, Member, Own, Side, Then, VOUCHER_CHECK_INTERVAL,
+        self, Acceptance, Author, By, HandshakeContext, JOINS_AT_ONCE_MAX, LedgerView, Member, Own, Then,
+        VOUCHER_CHECK_INTERVAL,
     },
     model::{Code, Endpoint, PeerId, PeerStatus, Refused},
     wire::{handshake::default_api_port, nonces::mint_nonce, record::Record},
@@ -30,8 +31,8 @@ pub(super) fn own<'a>(author: &'a Author, entitlement: &'a Entitlement, roots: &
     Own { author, entitlement, licenses: roots, api_port: default_api_port(), endpoints_are_set: false }
 }
 
-pub(super) fn here<'a>(side: &'a Side, roots: &'a TrustRoots) -> Here<'a> {
-    Here { local: &side.local, held: &side.held, licenses: roots }
+pub(super) fn here<'a>(context: &'a HandshakeContext, roots: &'a TrustRoots) -> Here<'a> {
+    Here { local: &context.local, held: &context.held, licenses: roots }
 }
 
 impl World {
@@ -224,7 +225,7 @@ impl World {
         if let Some(auth) = auth.as_ref().filter(|_| self.options.authenticates) {
             self.witness_minted(n, auth.nonce);
         }
-        let message = Message { path: Path::Gossip(op), auth, body };
+        let message = Message { path: PeerOp::Gossip(op), auth, body };
         let size = message.size();
         let name = self.peer_name(to);
         self.trace.line(now, format_args!("n{} -> {name} {} {size}", n + 1, op.text()));
@@ -261,7 +262,7 @@ impl World {
     }
 
     /// A call of this node is over.
-    pub(super) fn conclude(&mut self, n: usize, pending: Pending, outcome: Outcome) {
+    pub(super) fn conclude(&mut self, n: usize, pending: Pending, outcome: CallOutcome) {
         match pending.purpose {
             Purpose::Gossip { to, op } => self.take_gossip_reply(n, to, op, outcome),
             Purpose::Handshake { id } => self.take_handshake_reply(n, id, outcome),
@@ -270,11 +271,11 @@ impl World {
         }
     }
 
-    fn take_gossip_reply(&mut self, n: usize, to: PeerId, op: arctic::wire::gossip::Op, outcome: Outcome) {
+    fn take_gossip_reply(&mut self, n: usize, to: PeerId, op: arctic::wire::gossip::Op, outcome: CallOutcome) {
         let now = self.now;
         let (mut unauthorized, mut is_contested_there) = (None, false);
         let reply = match outcome {
-            Outcome::Answered(answer) => {
+            CallOutcome::Answered(answer) => {
                 unauthorized = answer.revocations().filter(|_| answer.status() == 401);
                 is_contested_there = answer.has_code(Code::IdentityConflict);
                 if let Some(text) = answer.refusal_text() {
@@ -356,21 +357,23 @@ impl World {
         }
     }
 
-    fn take_handshake_reply(&mut self, n: usize, id: u64, outcome: Outcome) {
+    fn take_handshake_reply(&mut self, n: usize, id: u64, outcome: CallOutcome) {
         let now = self.now;
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(now);
         let (Some(member), disk) = (node.process.as_ref().and_then(|p| p.member.as_ref()), &node.disk) else { return };
-        let Ok(Some(side)) = membership::side(disk, own(&node.author, &member.entitlement, &self.roots)) else {
+        let Ok(Some(context)) =
+            membership::handshake_context(disk, own(&node.author, &member.entitlement, &self.roots))
+        else {
             return;
         };
         let Some(handshake) = node.process.as_mut().and_then(|p| p.handshakes.get_mut(&id)) else { return };
         let reply = match (outcome, &handshake.request) {
-            (Outcome::Answered(answer), Some(request)) => Ok(answer.to_handshake(request)),
-            (Outcome::Unsent(failure), _) => Err(failure),
+            (CallOutcome::Answered(answer), Some(request)) => Ok(answer.to_handshake(request)),
+            (CallOutcome::Unsent(failure), _) => Err(failure),
             _ => Err(handshake::Reason::ConnectionTimeout),
         };
-        handshake.machine.handle_reply(here(&side, &self.roots), reply, mono, &mut handshake.rng);
+        handshake.machine.handle_reply(here(&context, &self.roots), reply, mono, &mut handshake.rng);
         self.drive_handshake(n, id);
         self.settle(n);
     }

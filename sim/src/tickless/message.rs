@@ -65,20 +65,20 @@ impl Auth {
 
 /// Where a request is posted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Path {
+pub enum PeerOp {
     Identity,
     Init,
     Finish,
     Gossip(Op),
 }
 
-impl Path {
+impl PeerOp {
     pub fn name(self) -> &'static str {
         match self {
-            Path::Identity => "identity",
-            Path::Init => "init",
-            Path::Finish => "finish",
-            Path::Gossip(op) => op.text(),
+            PeerOp::Identity => "identity",
+            PeerOp::Init => "init",
+            PeerOp::Finish => "finish",
+            PeerOp::Gossip(op) => op.text(),
         }
     }
 }
@@ -94,7 +94,7 @@ pub enum Body {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Message {
-    pub path: Path,
+    pub path: PeerOp,
     pub auth: Option<Auth>,
     pub body: Body,
 }
@@ -103,9 +103,9 @@ impl Message {
     /// A message as the run's encoding carries it.
     pub fn handshake(request: &handshake::Request, encoding: Encoding) -> Self {
         let (path, value) = match request {
-            handshake::Request::Identity => return Self { path: Path::Identity, auth: None, body: Body::None },
-            handshake::Request::Init(init) => (Path::Init, Body::Init(init.clone())),
-            handshake::Request::Finish(finish) => (Path::Finish, Body::Finish(finish.clone())),
+            handshake::Request::Identity => return Self { path: PeerOp::Identity, auth: None, body: Body::None },
+            handshake::Request::Init(init) => (PeerOp::Init, Body::Init(init.clone())),
+            handshake::Request::Finish(finish) => (PeerOp::Finish, Body::Finish(finish.clone())),
         };
         let body = if encoding == Encoding::Bytes { Body::Bytes(request.body()) } else { value };
         Self { path, auth: None, body }
@@ -154,7 +154,7 @@ pub fn unreadable() -> Refused {
 
 /// What comes back.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
+pub enum PeerReply {
     Identity(Identity),
     Init(Box<InitResponse>),
     Finish(FinishResponse),
@@ -163,14 +163,14 @@ pub enum Answer {
     Bytes { status: u16, body: Vec<u8> },
 }
 
-impl Answer {
+impl PeerReply {
     pub fn refused(refused: &Refused) -> Self {
         let body = ErrorBody {
             error: refused.text.clone(),
             code: refused.code.text().into(),
             details: refused.details.clone(),
         };
-        Answer::Refused { status: refused.code.http_status(), body }
+        PeerReply::Refused { status: refused.code.http_status(), body }
     }
 
     /// As the run's encoding carries it.
@@ -179,24 +179,24 @@ impl Answer {
             return self;
         }
         let (status, json) = match self {
-            Answer::Identity(m) => (200, serde_json::to_vec(&m)),
-            Answer::Init(m) => (200, serde_json::to_vec(&m)),
-            Answer::Finish(m) => (200, serde_json::to_vec(&m)),
-            Answer::Gossip(m) => (200, Ok(m.encode())),
-            Answer::Refused { status, body } => (status, serde_json::to_vec(&body)),
-            Answer::Bytes { status, body } => (status, Ok(body)),
+            PeerReply::Identity(m) => (200, serde_json::to_vec(&m)),
+            PeerReply::Init(m) => (200, serde_json::to_vec(&m)),
+            PeerReply::Finish(m) => (200, serde_json::to_vec(&m)),
+            PeerReply::Gossip(m) => (200, Ok(m.encode())),
+            PeerReply::Refused { status, body } => (status, serde_json::to_vec(&body)),
+            PeerReply::Bytes { status, body } => (status, Ok(body)),
         };
-        Answer::Bytes { status, body: json.expect("messages have string keys and no fallible parts") }
+        PeerReply::Bytes { status, body: json.expect("messages have string keys and no fallible parts") }
     }
 
     pub fn size(&self) -> usize {
-        if let Answer::Bytes { body, .. } = self { body.len() } else { 0 }
+        if let PeerReply::Bytes { body, .. } = self { body.len() } else { 0 }
     }
 
     pub fn damaged(mut self, damage: Damage) -> Option<Self> {
         match &mut self {
             _ if damage == Damage::Reset => return None,
-            Answer::Bytes { body, .. } => damage.apply(body),
+            PeerReply::Bytes { body, .. } => damage.apply(body),
             _ => return None,
         }
         Some(self)
@@ -204,7 +204,7 @@ impl Answer {
 
     pub fn status(&self) -> u16 {
         match self {
-            Answer::Refused { status, .. } | Answer::Bytes { status, .. } => *status,
+            PeerReply::Refused { status, .. } | PeerReply::Bytes { status, .. } => *status,
             _ => 200,
         }
     }
@@ -212,8 +212,8 @@ impl Answer {
     /// What a refusal says.
     pub fn refusal_text(&self) -> Option<String> {
         match self {
-            Answer::Refused { body, .. } => Some(body.error.clone()),
-            Answer::Bytes { status, body } if *status != 200 => decode::<ErrorBody>(body).ok().map(|b| b.error),
+            PeerReply::Refused { body, .. } => Some(body.error.clone()),
+            PeerReply::Bytes { status, body } if *status != 200 => decode::<ErrorBody>(body).ok().map(|b| b.error),
             _ => None,
         }
     }
@@ -221,8 +221,8 @@ impl Answer {
     /// A refusal with this code.
     pub fn has_code(&self, code: Code) -> bool {
         match self {
-            Answer::Refused { body, .. } => body.code == code.text(),
-            Answer::Bytes { body, .. } => decode::<ErrorBody>(body).is_ok_and(|body| body.code == code.text()),
+            PeerReply::Refused { body, .. } => body.code == code.text(),
+            PeerReply::Bytes { body, .. } => decode::<ErrorBody>(body).is_ok_and(|body| body.code == code.text()),
             _ => false,
         }
     }
@@ -230,12 +230,12 @@ impl Answer {
     /// As the answer to a handshake request.
     pub fn to_handshake(&self, request: &handshake::Request) -> handshake::Reply {
         match self {
-            Answer::Identity(m) => handshake::Reply::Identity(m.clone()),
-            Answer::Init(m) => handshake::Reply::Init((**m).clone()),
-            Answer::Finish(m) => handshake::Reply::Finish(m.clone()),
-            Answer::Refused { body, .. } => handshake::Reply::Refused(body.clone()),
-            Answer::Bytes { status, body } => handshake::Reply::decode(request, *status, body),
-            Answer::Gossip(_) => handshake::Reply::Unreadable,
+            PeerReply::Identity(m) => handshake::Reply::Identity(m.clone()),
+            PeerReply::Init(m) => handshake::Reply::Init((**m).clone()),
+            PeerReply::Finish(m) => handshake::Reply::Finish(m.clone()),
+            PeerReply::Refused { body, .. } => handshake::Reply::Refused(body.clone()),
+            PeerReply::Bytes { status, body } => handshake::Reply::decode(request, *status, body),
+            PeerReply::Gossip(_) => handshake::Reply::Unreadable,
         }
     }
 
@@ -243,8 +243,8 @@ impl Answer {
     pub fn revocations(&self) -> Option<Vec<Record>> {
         let parsed;
         let body = match self {
-            Answer::Refused { body, .. } => Some(body),
-            Answer::Bytes { body, .. } => {
+            PeerReply::Refused { body, .. } => Some(body),
+            PeerReply::Bytes { body, .. } => {
                 parsed = decode::<ErrorBody>(body).ok();
                 parsed.as_ref()
             }
@@ -256,16 +256,16 @@ impl Answer {
 
     pub fn to_identity(&self) -> Option<Identity> {
         match self {
-            Answer::Identity(m) => Some(m.clone()),
-            Answer::Bytes { status: 200, body } => decode(body).ok(),
+            PeerReply::Identity(m) => Some(m.clone()),
+            PeerReply::Bytes { status: 200, body } => decode(body).ok(),
             _ => None,
         }
     }
 
     pub fn into_gossip(self, op: Op) -> Option<gossip::Reply> {
         match self {
-            Answer::Gossip(reply) => Some(*reply),
-            Answer::Bytes { status: 200, body } => gossip::Reply::decode(op, &body).ok(),
+            PeerReply::Gossip(reply) => Some(*reply),
+            PeerReply::Bytes { status: 200, body } => gossip::Reply::decode(op, &body).ok(),
             _ => None,
         }
     }

@@ -1,12 +1,12 @@
 //! What a node does with the requests of others, as `api` and `node` do.
 
 use super::{
-    calls::{self, CONNECT_TIMEOUT, Outcome},
+    calls::{self, CONNECT_TIMEOUT, CallOutcome},
     faults::Kind,
     invariants::proofs::verifications,
     ledger::NoResult,
     member::{here, not_bootstrapped, own},
-    message::{Answer, Body, Message, Path, unreadable},
+    message::{Body, Message, PeerOp, PeerReply, unreadable},
     node::{Hostility, Purpose, ReplyTo, Reverse},
     world::World,
 };
@@ -38,13 +38,13 @@ impl World {
         if percent > 0 && self.rng.below(100) < percent {
             self.fire(Kind::FullQueue);
             let busy = Refused::new(Code::RateLimited, "too many requests wait");
-            return calls::reply(self, n, reply_to, Answer::refused(&busy));
+            return calls::reply(self, n, reply_to, PeerReply::refused(&busy));
         }
         let answer = match message.path {
-            Path::Identity => Some(Ok(Answer::Identity(self.identity_of(n)))),
-            Path::Init => Some(self.serve_init(n, source, message)),
-            Path::Finish => self.serve_finish(n, reply_to, message),
-            Path::Gossip(op) => {
+            PeerOp::Identity => Some(Ok(PeerReply::Identity(self.identity_of(n)))),
+            PeerOp::Init => Some(self.serve_init(n, source, message)),
+            PeerOp::Finish => self.serve_finish(n, reply_to, message),
+            PeerOp::Gossip(op) => {
                 let was_trusted = self.nodes[n].disk.trusted_key(self.nodes[reply_to.node].id()).is_some();
                 let answer = self.serve_gossip(n, op, message);
                 if let Some(Ok(_)) = answer {
@@ -56,7 +56,7 @@ impl World {
         let Some(answer) = answer else { return };
         let answer = answer.unwrap_or_else(|refused| {
             self.trace.line(now, format_args!("n{} refuses n{}: {}", n + 1, reply_to.node + 1, refused.text));
-            Answer::refused(&refused)
+            PeerReply::refused(&refused)
         });
         calls::reply(self, n, reply_to, answer);
     }
@@ -75,25 +75,25 @@ impl World {
         }
     }
 
-    pub(super) fn serve_init(&mut self, n: usize, source: IpAddr, message: &Message) -> Result<Answer, Refused> {
+    pub(super) fn serve_init(&mut self, n: usize, source: IpAddr, message: &Message) -> Result<PeerReply, Refused> {
         let init = message.as_init()?;
         let now = self.now;
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(now);
         let member = node.process.as_ref().and_then(|p| p.member.as_ref()).ok_or_else(not_bootstrapped)?;
-        let side = membership::side(&node.disk, own(&node.author, &member.entitlement, &self.roots))
+        let context = membership::handshake_context(&node.disk, own(&node.author, &member.entitlement, &self.roots))
             .map_err(Refused::internal)?;
-        let side = side.ok_or_else(not_bootstrapped)?;
+        let context = context.ok_or_else(not_bootstrapped)?;
         let Some(process) = node.process.as_mut() else { return Err(not_bootstrapped()) };
         let mut rng = process.rng.fork();
         let before = verifications();
-        let response = process.responder.handle_init(here(&side, &self.roots), source, &init, mono, &mut rng);
+        let response = process.responder.handle_init(here(&context, &self.roots), source, &init, mono, &mut rng);
         self.witness_session(n, &init, response.as_ref().ok(), verifications() - before);
         if response.is_ok() {
             self.follow(n, vec![Then::Contacted(init.peer_id)]);
         }
         self.settle(n);
-        Ok(Answer::Init(Box::new(response?)))
+        Ok(PeerReply::Init(Box::new(response?)))
     }
 
     /// Begins the call back; the answer follows when it is over.
@@ -102,7 +102,7 @@ impl World {
         n: usize,
         reply_to: ReplyTo,
         message: &Message,
-    ) -> Option<Result<Answer, Refused>> {
+    ) -> Option<Result<PeerReply, Refused>> {
         let finish = match message.as_finish() {
             Ok(finish) => finish,
             Err(refused) => return Some(Err(refused)),
@@ -111,10 +111,12 @@ impl World {
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(now);
         let member = node.process.as_ref().and_then(|p| p.member.as_ref())?;
-        let side = membership::side(&node.disk, own(&node.author, &member.entitlement, &self.roots)).ok().flatten()?;
+        let context = membership::handshake_context(&node.disk, own(&node.author, &member.entitlement, &self.roots))
+            .ok()
+            .flatten()?;
         let process = node.process.as_mut()?;
         let before = verifications();
-        let outcome = process.responder.handle_finish(here(&side, &self.roots), &finish, mono);
+        let outcome = process.responder.handle_finish(here(&context, &self.roots), &finish, mono);
         self.witness_finish(n, reply_to.call, &finish, outcome.as_ref(), verifications() - before);
         let pending = match outcome {
             Ok(pending) => pending,
@@ -155,16 +157,16 @@ impl World {
             return self.end_call_back(n, id);
         };
         let budget = (reverse.ends - now).min(CONNECT_TIMEOUT);
-        let message = Message { path: Path::Identity, auth: None, body: Body::None };
+        let message = Message { path: PeerOp::Identity, auth: None, body: Body::None };
         calls::begin(self, n, Purpose::Reverse { id }, vec![endpoint], message, budget);
     }
 
-    pub(super) fn take_reverse_reply(&mut self, n: usize, id: u64, endpoint: &Endpoint, outcome: Outcome) {
+    pub(super) fn take_reverse_reply(&mut self, n: usize, id: u64, endpoint: &Endpoint, outcome: CallOutcome) {
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.get_mut(&id)) else { return };
         let result = match outcome {
-            Outcome::Answered(answer) => answer.to_identity().ok_or(Reason::ConnectionFailed),
-            Outcome::Unsent(failure) => Err(failure),
-            Outcome::Unanswered => Err(Reason::ConnectionTimeout),
+            CallOutcome::Answered(answer) => answer.to_identity().ok_or(Reason::ConnectionFailed),
+            CallOutcome::Unsent(failure) => Err(failure),
+            CallOutcome::Unanswered => Err(Reason::ConnectionTimeout),
         };
         reverse.answers.push(ReverseAnswer { endpoint: endpoint.clone(), result: result.clone() });
         let session = reverse.pending.session;
@@ -174,46 +176,46 @@ impl World {
 
     fn end_call_back(&mut self, n: usize, id: u64) {
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.remove(&id)) else { return };
-        let answer = self.confirm(n, &reverse).unwrap_or_else(|refused| Answer::refused(&refused));
+        let answer = self.confirm(n, &reverse).unwrap_or_else(|refused| PeerReply::refused(&refused));
         if self.nodes[n].is_up() {
             calls::reply(self, n, reverse.reply_to, answer);
             self.settle(n);
         }
     }
 
-    fn confirm(&mut self, n: usize, reverse: &Reverse) -> Result<Answer, Refused> {
+    fn confirm(&mut self, n: usize, reverse: &Reverse) -> Result<PeerReply, Refused> {
         let now = self.now;
         let node = &mut self.nodes[n];
         let (mono, wall) = (node.clock.mono(now), node.clock.unix(now));
         let member = node.process.as_ref().and_then(|p| p.member.as_ref()).ok_or_else(not_bootstrapped)?;
-        let side = membership::side(&node.disk, own(&node.author, &member.entitlement, &self.roots))
+        let context = membership::handshake_context(&node.disk, own(&node.author, &member.entitlement, &self.roots))
             .map_err(Refused::internal)?;
-        let side = side.ok_or_else(not_bootstrapped)?;
+        let context = context.ok_or_else(not_bootstrapped)?;
         let Some(process) = node.process.as_mut() else { return Err(not_bootstrapped()) };
         let mut rng = process.rng.fork();
         let session = reverse.pending.session;
         let confirmed = process.responder.confirm_reverse(
-            here(&side, &self.roots),
+            here(&context, &self.roots),
             &session,
             &reverse.pending.decisive(reverse.answers.clone()),
             mono,
             wall,
             &mut rng,
         );
-        let replayed = process.responder.handle_finish(here(&side, &self.roots), &replay_of(session), mono).err();
+        let replayed = process.responder.handle_finish(here(&context, &self.roots), &replay_of(session), mono).err();
         self.witness_over(n, &session, replayed.map(|refusal| refusal.reason));
         sometimes!(confirmed.is_err(), "the call back of a handshake fails");
         let (response, accepted) = confirmed?;
         self.witness_confirmed(n, &session, reverse.pending.peer_id);
         match self.accept(n, accepted, By::Peer) {
-            Ok(()) => Ok(Answer::Finish(response)),
+            Ok(()) => Ok(PeerReply::Finish(response)),
             Err(NoResult::Refused(refused)) => Err(refused),
             Err(_) => Err(Refused::new(Code::Internal, "not stored")),
         }
     }
 
     /// A peer-signed gossip request; no answer from a node that died over it.
-    fn serve_gossip(&mut self, n: usize, op: Op, message: &Message) -> Option<Result<Answer, Refused>> {
+    fn serve_gossip(&mut self, n: usize, op: Op, message: &Message) -> Option<Result<PeerReply, Refused>> {
         let from = match self.authenticate(n, op, message) {
             Ok(from) => from,
             Err(refused) => return Some(Err(refused)),
@@ -252,7 +254,11 @@ impl World {
             return None;
         }
         self.settle(n);
-        Some(if is_committed { Ok(Answer::Gossip(Box::new(reply))) } else { Err(Refused::new(Code::Internal, "disk")) })
+        Some(if is_committed {
+            Ok(PeerReply::Gossip(Box::new(reply)))
+        } else {
+            Err(Refused::new(Code::Internal, "disk"))
+        })
     }
 
     /// A trusted peer, a clock near ours, a nonce not seen, a signature made for us.

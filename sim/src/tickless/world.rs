@@ -4,7 +4,7 @@ use super::{
     calls,
     faults::{Fault, Kind},
     invariants::{Violation, Witness},
-    message::{Answer, Encoding, Message},
+    message::{Encoding, Message, PeerReply},
     network::Network,
     node::{Node, ReplyTo},
     trace::{Detail, Trace},
@@ -79,7 +79,7 @@ pub enum Event {
     },
     Answer {
         to: ReplyTo,
-        answer: Box<Answer>,
+        answer: Box<PeerReply>,
     },
     /// A connection was not made.
     Unconnected {

@@ -5,7 +5,7 @@ mod request;
 mod view;
 
 use super::{
-    answer::{Answer, ApiResult, clip, invalid, not_found},
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     applied::{Left, settled},
     forward,
     request::{PREFER, Request},
@@ -46,7 +46,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     Surroundings::with(&r, |surroundings| {
         let show = |s| if whole { surroundings.show_whole(s) } else { surroundings.show_in_list(s) };
         let services: Vec<ServiceView<'_>> = services.iter().filter(wanted).map(show).collect();
-        Answer::ok(&BTreeMap::from([("services", services)]))
+        ApiAnswer::ok(&BTreeMap::from([("services", services)]))
     })
 }
 
@@ -58,11 +58,11 @@ fn wants_whole(r: &Request) -> bool {
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let service = find(&r)?;
-    tagged(Answer::ok(&whole(&r, &service)?)?, &service)
+    tagged(ApiAnswer::ok(&whole(&r, &service)?)?, &service)
 }
 
 /// With the version as the tag that `If-Match` takes.
-fn tagged(answer: Answer, service: &Service) -> ApiResult {
+fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
     let tag = HeaderValue::try_from(format!("\"{}\"", service.version)).map_err(Refused::internal)?;
     Ok(answer.with(ETAG, tag))
 }
@@ -100,7 +100,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
         Ok(tx.put_service(&author, id, &body)?)
     });
     let made = made.await?;
-    let answer = Answer::created(&whole(&r, &made)?)?.about(made.id);
+    let answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
     finish(&r, answer, &made).await
 }
 
@@ -136,7 +136,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         Ok(tx.put_service(&author, current.id, &body)?)
     });
     let updated = updated.await?;
-    let answer = tagged(Answer::ok(&whole(&r, &updated)?)?, &updated)?;
+    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated)?)?, &updated)?;
     finish(&r, answer, &updated).await
 }
 
@@ -148,7 +148,7 @@ fn ends(r: &Request, service: &Service) -> (PeerId, PeerId) {
 }
 
 /// The answer to a write that has left an own service so.
-pub(super) async fn finish(r: &Request, answer: Answer, service: &Service) -> ApiResult {
+pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     let left = Left { service: service.id, version: Some(service.version), source, target };
     let answer = settled(r, answer, left).await?;
@@ -168,7 +168,7 @@ pub(super) async fn to_source(r: &Request, service: &Service) -> ApiResult {
 
 async fn forwarded(
     r: &Request,
-    answer: Answer,
+    answer: ApiAnswer,
     (source, target): (PeerId, PeerId),
     written: Option<Written>,
 ) -> ApiResult {
@@ -226,7 +226,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
         delete_of_departed(&r, if_match, service).await?;
     }
     let left = Left { service: id, version: None, source, target };
-    let answer = settled(&r, Answer::no_content(), left).await?;
+    let answer = settled(&r, ApiAnswer::no_content(), left).await?;
     forward::name_written(&r, answer, kind::SERVICE, &id.to_string())
 }
 

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     api::{
         Api, admission,
-        answer::Answer,
+        answer::ApiAnswer,
         endpoint::Endpoint,
         endpoints::endpoints,
         request::{Connected, Handler},
@@ -105,7 +105,7 @@ async fn a_request_is_answered_at_its_deadline_and_carried_through() {
         Box::pin(async {
             GO_ON.notified().await;
             HAS_ENDED.store(true, Ordering::SeqCst);
-            Ok(Answer::no_content())
+            Ok(ApiAnswer::no_content())
         })
     });
     assert_eq!(answered.await, 500);

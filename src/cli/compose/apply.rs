@@ -5,18 +5,18 @@ use super::{
     lease::Lease,
     load::{self, Loaded, load, load_text, read_license, read_text},
     offline::cannot_write,
-    run::{Interrupts, Job, Outcome, Run},
+    run::{Interrupts, Job, Run, RunSummary},
     show::{plan_object, plan_text},
     survey::{self, Survey, survey},
 };
 use crate::{
     cli::{
         args::{ApplyArgs, DiffArgs, EnvArg, Globals, ReachArgs},
-        client::Call,
+        client::ApiCall,
         errors::{CliError, Exit},
         files, output,
         prompt::{confirm, must_ask},
-        session::{Session, print},
+        session::{CliSession, print},
     },
     compose::{self, Plan, Rules, SavedPlan, Symbol, Work, steps},
 };
@@ -50,7 +50,7 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
 }
 
 /// Prints a plan, or that there is none.
-fn show(session: &Session, plan: &Plan, object: Value) -> Result<(), CliError> {
+fn show(session: &CliSession, plan: &Plan, object: Value) -> Result<(), CliError> {
     let text = plan_text(plan);
     let text = if plan.is_empty() { text_of_none(&text) } else { text };
     session.print_result(&text, object)
@@ -211,7 +211,9 @@ async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete:
     let known = match &live.cluster_id {
         Some(id) => Ok(id.clone()),
         // Of a cluster that began with this run.
-        None => session.call(Call::get("/v1/cluster/identity").public()).await.map(|i| output::plain(&i["cluster_id"])),
+        None => {
+            session.call(ApiCall::get("/v1/cluster/identity").public()).await.map(|i| output::plain(&i["cluster_id"]))
+        }
     };
     let remembered = known
         .map_err(|e| e.text)
@@ -229,7 +231,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     if !job.only_services {
         refuse_unconfirmed(&survey.session).await?;
     }
-    survey.session.call(Call::sync()).await?;
+    survey.session.call(ApiCall::sync()).await?;
     survey.live = survey::of_session(&survey.session).await?;
     if !job.only_services {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;
@@ -253,9 +255,9 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
 }
 
 /// At its deadline an earlier change that nobody confirmed would undo this one too.
-async fn refuse_unconfirmed(session: &Session) -> Result<(), CliError> {
+async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // An agent that does not know of it, or does not tell this caller, has never stood in the way.
-    let answer = session.call(Call::get(PENDING_CONFIRM)).await.unwrap_or_default();
+    let answer = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = answer["pending"].as_array().and_then(|all| all.first()) else { return Ok(()) };
     let text = "an earlier change waits for its confirmation";
     let error = CliError::new(Exit::General, "CONFLICT", text);
@@ -274,13 +276,13 @@ fn what_goes(plan: &Plan) -> Vec<String> {
 }
 
 /// How many more services the license allows.
-async fn spare_services(session: &Session) -> Result<Option<u64>, CliError> {
-    let license = session.call(Call::get("/v1/license")).await?;
+async fn spare_services(session: &CliSession) -> Result<Option<u64>, CliError> {
+    let license = session.call(ApiCall::get("/v1/license")).await?;
     let number = |key: &str| license["services"][key].as_u64();
     Ok(number("max").zip(number("used")).map(|(max, used)| max.saturating_sub(used)))
 }
 
-fn report(session: &Session, job: &Job, outcome: &Outcome) -> Result<(), CliError> {
+fn report(session: &CliSession, job: &Job, outcome: &RunSummary) -> Result<(), CliError> {
     let named = |(title, reason): &(String, String)| json!({ "step": title, "reason": reason });
     let mut object = plan_object(&job.plan);
     object["done"] = json!(outcome.done);
@@ -300,8 +302,8 @@ fn report(session: &Session, job: &Job, outcome: &Outcome) -> Result<(), CliErro
     Ok(())
 }
 
-fn verdict(outcome: Outcome, away: &[(String, String)]) -> Result<(), CliError> {
-    let Outcome { done, failed, skipped, interrupted, not_applied } = outcome;
+fn verdict(outcome: RunSummary, away: &[(String, String)]) -> Result<(), CliError> {
+    let RunSummary { done, failed, skipped, interrupted, not_applied } = outcome;
     if let Some(exit) = interrupted {
         let text = format!("interrupted after {} steps; the next apply does the rest", done.len());
         return Err(CliError::new(exit, "INTERRUPTED", text));

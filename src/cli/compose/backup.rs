@@ -7,7 +7,7 @@ use crate::{
         errors::{CliError, Exit},
         files,
         output::{Column, Noun, cell_plain, cell_time},
-        session::{self, Session, print_list},
+        session::{self, CliSession, print_list},
     },
     compose::{self, ClusterFile, Live, Rules, SCHEMA_LINE},
     env::{Clock, SystemClock},
@@ -33,7 +33,7 @@ const BACKUP: Noun = Noun {
 };
 
 pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
+    let session = CliSession::open(globals).await?;
     let mut live = survey::of_session(&session).await?;
     survey::all_views(&session, &mut live).await;
     let export = compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
@@ -53,7 +53,7 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
 const BEFORE: &str = "# Before: ";
 
 /// Keeps the live state before a change, and the newest backups only.
-pub fn save(session: &Session, cluster_id: &str, live: &Live, change: &str) -> Result<PathBuf, CliError> {
+pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -> Result<PathBuf, CliError> {
     let dir = directory(cluster_id)?;
     let now = SystemClock::new().unix().to_string();
     let comment = format!("# State of {cluster_id} at {now}, before a change.");
@@ -89,7 +89,7 @@ fn backups(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn current_directory(globals: &Globals) -> Result<PathBuf, CliError> {
-    let session = Session::without_agent(globals)?;
+    let session = CliSession::without_agent(globals)?;
     let key = session.config.choose_cluster(session::given(&globals.cluster))?;
     let entry = &session.config.clusters[key];
     directory(if entry.cluster_id.is_empty() { key } else { &entry.cluster_id })

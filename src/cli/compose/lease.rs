@@ -3,11 +3,11 @@
 
 use crate::{
     cli::{
-        client::Call,
+        client::ApiCall,
         errors::CliError,
         files::{self, FileLock},
         output,
-        session::Session,
+        session::CliSession,
     },
     env::{Clock, SystemClock},
     model::{Mono, Secret},
@@ -42,7 +42,7 @@ struct Note {
 }
 
 impl Lease {
-    pub async fn take(session: &Session, cluster_id: &str, purpose: &str) -> Result<Lease, CliError> {
+    pub async fn take(session: &CliSession, cluster_id: &str, purpose: &str) -> Result<Lease, CliError> {
         let note = note_of(cluster_id);
         // Only a run from here that is over leaves its note without its file lock.
         let mut earlier = note.as_ref().and_then(|n| fs::read_to_string(&n.path).ok());
@@ -72,20 +72,20 @@ impl Lease {
     }
 
     /// Keeps it from expiring during the next step. Of steps that begin at one time only the first sees to it.
-    pub async fn renew(&self, session: &Session) -> Result<(), CliError> {
+    pub async fn renew(&self, session: &CliSession) -> Result<(), CliError> {
         let now = self.clock.mono();
         if now - self.renewed.get() < RENEW_AFTER {
             return Ok(());
         }
         self.renewed.set(now);
         session
-            .call(Call::post("/v1/cluster/lock", &json!({ "token": self.token, "ttl_s": self.ttl_s })))
+            .call(ApiCall::post("/v1/cluster/lock", &json!({ "token": self.token, "ttl_s": self.ttl_s })))
             .await
             .map(drop)
     }
 
-    pub async fn give_back(self, session: &Session) -> Result<(), CliError> {
-        let released = session.call(Call::delete("/v1/cluster/lock")).await;
+    pub async fn give_back(self, session: &CliSession) -> Result<(), CliError> {
+        let released = session.call(ApiCall::delete("/v1/cluster/lock")).await;
         session.client.lock.take();
         if let (Ok(_), Some(note)) = (&released, &self.note) {
             let _ = fs::remove_file(&note.path);
@@ -95,15 +95,15 @@ impl Lease {
 }
 
 /// Asks for the lock. Where the called agent knows of no holder, other members have only not heard of its release yet.
-async fn claim(session: &Session, body: &Value) -> Result<Value, CliError> {
+async fn claim(session: &CliSession, body: &Value) -> Result<Value, CliError> {
     let clock = SystemClock::new();
     let started = clock.mono();
     loop {
-        let refused = match session.call(Call::post("/v1/cluster/lock", body)).await {
+        let refused = match session.call(ApiCall::post("/v1/cluster/lock", body)).await {
             Err(e) if e.code == LOCKED => e,
             other => return other,
         };
-        let Ok(held) = session.call(Call::get("/v1/cluster/lock")).await else { return Err(refused) };
+        let Ok(held) = session.call(ApiCall::get("/v1/cluster/lock")).await else { return Err(refused) };
         if !held["lock"].is_null() || clock.mono() - started > RELEASED_WITHIN {
             return Err(refused);
         }
@@ -112,7 +112,7 @@ async fn claim(session: &Session, body: &Value) -> Result<Value, CliError> {
 }
 
 /// What the next run from here may have to know, or nothing any more.
-fn keep(session: &Session, note: Option<&Note>, text: Option<&str>) {
+fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     let Some(note) = note else { return };
     let kept = match text {
         Some(text) => files::write_private(&note.path, text),
@@ -125,16 +125,16 @@ fn keep(session: &Session, note: Option<&Note>, text: Option<&str>) {
 
 /// Ends the lock that the note of an earlier run is about; whether that was so. A run that was killed before it heard of
 /// its token is known by its purpose, and to the agent by its credential.
-async fn end(session: &Session, note: &str) -> bool {
+async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
-    let held = session.call(Call::get("/v1/cluster/lock")).await;
+    let held = session.call(ApiCall::get("/v1/cluster/lock")).await;
     let is_its = held.is_ok_and(|held| held["lock"]["purpose"] == purpose);
-    is_its && session.call(Call::delete("/v1/cluster/lock")).await.is_ok()
+    is_its && session.call(ApiCall::delete("/v1/cluster/lock")).await.is_ok()
 }
 
-async fn release(session: &Session, token: &str) -> Result<(), CliError> {
+async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
     *session.client.lock.borrow_mut() = Some(Secret::from_input(token));
-    let released = session.call(Call::delete("/v1/cluster/lock")).await;
+    let released = session.call(ApiCall::delete("/v1/cluster/lock")).await;
     session.client.lock.take();
     released.map(drop)
 }

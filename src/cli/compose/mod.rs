@@ -24,10 +24,10 @@ mod survey;
 
 use super::{
     args::{ComposeCommand, Globals},
-    client::Call,
+    client::ApiCall,
     errors::CliError,
     output,
-    session::{Session, given},
+    session::{CliSession, given},
 };
 use serde_json::Value;
 
@@ -59,8 +59,8 @@ fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
 }
 
 async fn confirm(globals: &Globals) -> Result<(), CliError> {
-    let session = Session::open(globals).await?;
-    let answer = session.write(Call::delete(PENDING_CONFIRM)).await?;
+    let session = CliSession::open(globals).await?;
+    let answer = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
     let names = |key: &str| answer[key].as_array().map_or(0, Vec::len);
     for peer in answer["unreached"].as_array().into_iter().flatten() {
         session.log.warn(&format!("peer {} was not reached: it reverts its changes", output::plain(peer)));

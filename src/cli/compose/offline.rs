@@ -9,7 +9,7 @@ use crate::{
         args::{EnvArg, Format, Globals},
         errors::{CliError, Exit},
         files, output,
-        session::{self, Session, print},
+        session::{self, CliSession, print},
     },
     compose::{self, Rules, SCHEMA_LINE},
     model::shell_word,
@@ -65,7 +65,7 @@ pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), Cli
 }
 
 async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
-    let Ok(session) = Session::open(globals).await else { return Ok(None) };
+    let Ok(session) = CliSession::open(globals).await else { return Ok(None) };
     if session.cluster.is_none() && globals.url.is_none() {
         return Ok(None);
     }

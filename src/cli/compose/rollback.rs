@@ -11,7 +11,7 @@ use crate::{
     cli::{
         args::{EnvArg, Globals, ReachArgs},
         errors::CliError,
-        session::Session,
+        session::CliSession,
     },
     compose::{self, ClusterFile, Contact, Live, LivePeer, Rules},
     model::{PeerId, same_name},
@@ -23,7 +23,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
     let Loaded { mut file, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
-    let mut session = Session::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     let live = survey::of_session(&session).await?;
     // The lock and what is written under it belong to one agent.
     session.client.settle();

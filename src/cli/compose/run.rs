@@ -11,12 +11,12 @@ use crate::{
         access::tell_all,
         args::{Globals, ReachArgs},
         bootstrap::{BootstrapRequest, entry_of, with_exact_text},
-        client::{Auth, Call},
+        client::{ApiCall, Auth},
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
         output,
         peers::{ADD_PATIENCE, fold_newcomer},
-        session::Session,
+        session::CliSession,
         together::together,
     },
     compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
@@ -73,7 +73,7 @@ pub fn services_of(plan: Plan) -> Plan {
 
 /// What came of a run.
 #[derive(Default)]
-pub struct Outcome {
+pub struct RunSummary {
     pub done: Vec<String>,
     pub failed: Vec<(String, CliError)>,
     /// With the reason.
@@ -128,7 +128,7 @@ impl Interrupts {
 
 pub struct Run<'a> {
     globals: &'a Globals,
-    session: &'a mut Session,
+    session: &'a mut CliSession,
     job: &'a Job,
     /// Ids of listed peers, by name in the file.
     peers: BTreeMap<String, PeerId>,
@@ -148,7 +148,7 @@ pub struct Run<'a> {
     reached: Cell<usize>,
     unmet: BTreeSet<Need>,
     not_applied: RefCell<Option<CliError>>,
-    outcome: Outcome,
+    outcome: RunSummary,
 }
 
 impl<'a> Run<'a> {
@@ -192,12 +192,12 @@ impl<'a> Run<'a> {
             reached: Cell::new(0),
             unmet,
             not_applied: RefCell::default(),
-            outcome: Outcome::default(),
+            outcome: RunSummary::default(),
         }
     }
 
     /// Carries the steps out: on peers one after the other, then on services, stage by stage.
-    pub async fn all(&mut self, steps: Vec<Step>) -> Result<Outcome, CliError> {
+    pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
         for step in &on_peers {
@@ -237,7 +237,7 @@ impl<'a> Run<'a> {
                 .hint(&format!("Unless confirmed within {seconds} s the changes are undone: arctic compose confirm"));
         }
         let (interrupted, not_applied) = (self.interrupted.get(), self.not_applied.take());
-        Ok(Outcome { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
+        Ok(RunSummary { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
     }
 
     /// Says that the turn of a step has come, or why it is skipped.
@@ -320,16 +320,16 @@ impl<'a> Run<'a> {
                 body.insert("source_peer_id".to_owned(), json!(self.peer_id(source)?));
                 body.insert("target_peer_id".to_owned(), json!(self.peer_id(target)?));
                 let body = Value::Object(body);
-                let made = self.write_once_free(|| Call::post("/v1/services", &body)).await?;
+                let made = self.write_once_free(|| ApiCall::post("/v1/services", &body)).await?;
                 self.services.borrow_mut().insert(name.clone(), id_of(&made["id"])?);
                 Ok(())
             }
             Work::Update { id, route, version, body } => {
                 let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
-                self.write_once_free(|| Call::put(path.clone(), &body).if_match(*version)).await.map(drop)
+                self.write_once_free(|| ApiCall::put(path.clone(), &body).if_match(*version)).await.map(drop)
             }
             Work::Delete { id, route, version } => {
-                self.gone(Call::delete(path_of(*id, *route)).if_match(*version)).await?;
+                self.gone(ApiCall::delete(path_of(*id, *route)).if_match(*version)).await?;
                 self.deleted_any.set(self.deleted_any.get() || route.is_none());
                 Ok(())
             }
@@ -338,7 +338,7 @@ impl<'a> Run<'a> {
                 let id = id.or_else(|| self.services.borrow().get(service).copied());
                 let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not made")))?;
                 let (path, body) = (format!("/v1/services/{id}/routes"), json!({ "routes": routes }));
-                let add = || Call::post(path.clone(), &body);
+                let add = || ApiCall::post(path.clone(), &body);
                 // An owner reads only so many long bodies at one time.
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
                 self.write_once_heard(add, is_early).await.map(drop)
@@ -350,7 +350,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn write(&self, call: Call) -> Result<Value, CliError> {
+    async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
         let answer = self.session.call(self.session.writing.call(call.applied())).await?;
         if let Err(e) = self.session.writing.check(&answer) {
             self.not_applied.borrow_mut().get_or_insert(e);
@@ -359,7 +359,7 @@ impl<'a> Run<'a> {
     }
 
     /// As `write`, for what may need a name or a place that this run made free.
-    async fn write_once_free(&self, call: impl Fn() -> Call) -> Result<Value, CliError> {
+    async fn write_once_free(&self, call: impl Fn() -> ApiCall) -> Result<Value, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_heard(call, |code| self.deleted_any.get() && is_taken(code)).await
     }
@@ -368,7 +368,7 @@ impl<'a> Run<'a> {
     /// later. `is_early` knows the refusals until then.
     async fn write_once_heard(
         &self,
-        call: impl Fn() -> Call,
+        call: impl Fn() -> ApiCall,
         is_early: impl Fn(&str) -> bool,
     ) -> Result<Value, CliError> {
         let clock = SystemClock::new();
@@ -384,7 +384,7 @@ impl<'a> Run<'a> {
     }
 
     /// What somebody else has deleted meanwhile is as gone as it should be.
-    async fn gone(&self, call: Call) -> Result<(), CliError> {
+    async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
         match self.write(call).await {
             Err(e) if e.code != "NOT_FOUND" => Err(e),
             _ => Ok(()),
@@ -452,7 +452,7 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let body = json!({ "endpoints": peer.endpoints, "name": name });
-        match self.session.call(Call::post("/v1/peers", &body).patience(ADD_PATIENCE)).await {
+        match self.session.call(ApiCall::post("/v1/peers", &body).patience(ADD_PATIENCE)).await {
             Ok(added) => {
                 let id: PeerId = id_of(&added["id"])?;
                 self.peers.insert(name.to_owned(), id);
@@ -490,7 +490,7 @@ impl<'a> Run<'a> {
                 qos_enabled: (id != viewer && seen.qos_enabled != peer.qos_enabled).then_some(peer.qos_enabled),
             };
             if settings != PeerSettings::default() {
-                let call = Call::put(format!("/v1/peers/{id}"), &json!(settings));
+                let call = ApiCall::put(format!("/v1/peers/{id}"), &json!(settings));
                 self.session.call(self.at(call, viewer)).await?;
             }
         }
@@ -498,7 +498,7 @@ impl<'a> Run<'a> {
     }
 
     /// The called agent handles its own calls.
-    fn at(&self, call: Call, peer: PeerId) -> Call {
+    fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
         if Some(peer) == self.seat { call } else { call.at(peer) }
     }
 
@@ -549,7 +549,7 @@ impl<'a> Run<'a> {
             if let Some(way_back) = &way_back {
                 body["id"] = json!(way_back.id);
             }
-            let call = Call::post(PENDING_CONFIRM, &body);
+            let call = ApiCall::post(PENDING_CONFIRM, &body);
             match self.session.call(self.at(call, owner)).await {
                 Ok(armed) => {
                     let new = || WayBack { id: output::plain(&armed["pending"]["id"]), owners: Vec::new() };
@@ -570,7 +570,7 @@ impl<'a> Run<'a> {
 
     /// Where nothing was changed there is nothing to undo but what others do until the deadline.
     async fn disarm(&self, way_back: &WayBack) {
-        let ended = self.session.call(Call::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
+        let ended = self.session.call(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
         let is_kept_at = |answer: &Value, owner: &PeerId| {
             answer["unreached"].as_array().is_some_and(|silent| silent.contains(&json!(owner)))
         };
@@ -617,7 +617,7 @@ impl<'a> Run<'a> {
         let mut entry = match (&self.session.cluster, &self.session.client.auth) {
             (Some(key), _) => ClusterEntry { cluster_id: key.clone(), ..ClusterEntry::default() },
             (None, Auth::Credential { client_id, client_secret }) => {
-                let identity = self.session.call(Call::get("/v1/cluster/identity").public()).await.ok()?;
+                let identity = self.session.call(ApiCall::get("/v1/cluster/identity").public()).await.ok()?;
                 let (client_id, client_secret) = (client_id.clone(), client_secret.reveal().to_owned());
                 let cluster_id = output::plain(&identity["cluster_id"]);
                 ClusterEntry { cluster_id, client_id, client_secret, ..ClusterEntry::default() }

@@ -4,11 +4,11 @@ use super::{applied, id_of};
 use crate::{
     cli::{
         args::{Globals, ReachArgs},
-        client::{Auth, Call, Client},
+        client::{ApiCall, Auth, Client},
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
         files, output,
-        session::{Session, agent_address, given, list_of},
+        session::{CliSession, agent_address, given, list_of},
         together::together,
         tokens::TokenCache,
     },
@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, path::Path};
 pub const TAKES_NO_OPERATORS: &str = "API_ACCESS_INTERNAL";
 
 pub struct Survey {
-    pub session: Session,
+    pub session: CliSession,
     pub live: Live,
     /// One for each peer of the file, in its order.
     pub contacts: Vec<Contact>,
@@ -37,7 +37,7 @@ pub struct Survey {
 
 /// Asks every listed peer who it is, then the cluster what it is.
 pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
-    let session = Session::without_agent(globals)?;
+    let session = CliSession::without_agent(globals)?;
     let answers = ask_all(&session, &file.peers).await;
     let mut survey = Survey { session, live: Live::default(), contacts: Vec::new(), away: Vec::new(), seat: None };
     let mut clusters = Vec::new();
@@ -100,7 +100,7 @@ impl Survey {
 /// Calls the agent of `seat` from now on; what it knows.
 async fn sit(
     globals: &Globals,
-    session: &mut Session,
+    session: &mut CliSession,
     seat: &Seat<'_>,
     credentials: &BTreeMap<String, GivenCredential>,
 ) -> Result<Live, CliError> {
@@ -129,7 +129,7 @@ pub fn called(live: &Live) -> Option<PeerId> {
 /// license yet, that one will be the seat; else the first member, which then says who may call it.
 fn seats<'f>(
     globals: &Globals,
-    session: &Session,
+    session: &CliSession,
     file: &'f ClusterFile,
     contacts: &[Contact],
     clusters: &[String],
@@ -184,7 +184,7 @@ impl Seat<'_> {
 }
 
 /// The agent of `seat` is called from now on, or that of `--url`.
-pub fn use_agent_of(globals: &Globals, session: &mut Session, seat: &Seat<'_>) -> Result<(), CliError> {
+pub fn use_agent_of(globals: &Globals, session: &mut CliSession, seat: &Seat<'_>) -> Result<(), CliError> {
     let agents = match given(&globals.url) {
         Some(url) => vec![agent_address(url)?],
         None => seat.peer.endpoints.clone(),
@@ -198,7 +198,7 @@ pub fn use_agent_of(globals: &Globals, session: &mut Session, seat: &Seat<'_>) -
 }
 
 /// The entry that lists the agent of `--url`, which may be in another cluster than the seat.
-fn entry_at_url(globals: &Globals, session: &Session, agents: &[Endpoint]) -> Option<String> {
+fn entry_at_url(globals: &Globals, session: &CliSession, agents: &[Endpoint]) -> Option<String> {
     given(&globals.url)?;
     let key = session.config.cluster_at(agents.first()?)?;
     (!session.config.clusters[key].client_secret.is_empty()).then(|| key.to_owned())
@@ -230,7 +230,7 @@ fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliE
 type Answered = (Contact, String);
 
 /// One identity question to each peer, all at once.
-async fn ask_all(session: &Session, peers: &[Peer]) -> Vec<Result<Answered, CliError>> {
+async fn ask_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Answered, CliError>> {
     let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone())).collect();
     let mut answers = together(clients.iter().map(who), clients.len()).await;
     // Behind its first endpoint a peer may list what is another's now, which answers where it does not.
@@ -255,7 +255,7 @@ async fn ask_all(session: &Session, peers: &[Peer]) -> Vec<Result<Answered, CliE
 }
 
 /// A client that calls these agents without any credential.
-pub fn public_client(session: &Session, agents: Vec<Endpoint>) -> Client {
+pub fn public_client(session: &CliSession, agents: Vec<Endpoint>) -> Client {
     let log = session.log;
     let mut client = Client::new(agents, Auth::Nobody, TokenCache::new(None, log), log);
     client.timeout = session.client.timeout;
@@ -264,7 +264,7 @@ pub fn public_client(session: &Session, agents: Vec<Endpoint>) -> Client {
 }
 
 async fn who(client: &Client) -> Result<Answered, CliError> {
-    let identity = client.json(Call::get("/v1/cluster/identity").public()).await?;
+    let identity = client.json(ApiCall::get("/v1/cluster/identity").public()).await?;
     match identity["cluster_id"].as_str() {
         None | Some("") => Ok((Contact::Unbootstrapped, String::new())),
         Some(cluster) => Ok((Contact::Bootstrapped(id_of(&identity["peer_id"])?), cluster.to_owned())),
@@ -272,18 +272,18 @@ async fn who(client: &Client) -> Result<Answered, CliError> {
 }
 
 /// The peers as another member sees them.
-pub async fn peers_at(session: &Session, viewer: PeerId) -> Result<Vec<Value>, CliError> {
-    let answer = session.call_as_newcomer(|| Call::get("/v1/peers").at(viewer)).await?;
+pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<Value>, CliError> {
+    let answer = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
     Ok(list_of(answer, "peers"))
 }
 
 /// Asks every member that can be reached how it sees the others; what differs is worth a warning.
-pub async fn all_views(session: &Session, live: &mut Live) {
+pub async fn all_views(session: &CliSession, live: &mut Live) {
     for id in live.peers.iter().map(|p| p.id).collect::<Vec<_>>() {
         if live.peers.iter().any(|p| p.views.contains_key(&id)) {
             continue;
         }
-        let seen = session.call(Call::get("/v1/peers").at(id)).await;
+        let seen = session.call(ApiCall::get("/v1/peers").at(id)).await;
         if let Err(e) = seen.and_then(|answer| add_view(live, id, &list_of(answer, "peers"))) {
             session.log.debug(&format!("peer {id} was not asked: {}", e.text));
         }
@@ -310,8 +310,8 @@ pub fn view_of(row: &Value) -> View {
 }
 
 /// What the called agent knows: members as it sees them, services with their routes.
-pub async fn of_session(session: &Session) -> Result<Live, CliError> {
-    let identity = session.call(Call::get("/v1/cluster/identity").public()).await?;
+pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let mut live = Live { cluster_id: Some(output::plain(&identity["cluster_id"])), ..Live::default() };
     let rows = session.peers().await?;
     let own = rows.iter().find(|row| row["is_local"] == true);
@@ -330,7 +330,7 @@ pub async fn of_session(session: &Session) -> Result<Live, CliError> {
     Ok(live)
 }
 
-fn peer_of(session: &Session, row: &Value) -> Result<LivePeer, CliError> {
+fn peer_of(session: &CliSession, row: &Value) -> Result<LivePeer, CliError> {
     let listed = row["endpoints"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let mut endpoints: Vec<Endpoint> = listed.filter_map(|e| e.parse().ok()).collect();
     let id: PeerId = id_of(&row["id"])?;
@@ -343,7 +343,7 @@ fn peer_of(session: &Session, row: &Value) -> Result<LivePeer, CliError> {
 }
 
 /// An agent may not know the addresses that others reach it at: those of the config file count, then the called one.
-fn endpoints_in_config(session: &Session, row: &Value, id: PeerId) -> Vec<Endpoint> {
+fn endpoints_in_config(session: &CliSession, row: &Value, id: PeerId) -> Vec<Endpoint> {
     let id = id.to_string();
     let entry = session.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id));
     let listed = entry.map(|p| p.addresses()).unwrap_or_default();

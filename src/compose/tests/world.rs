@@ -51,7 +51,7 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
     routes
 }
 
-type WishedService = (u64, u64, bool, bool, bool, u32, Vec<(Option<u8>, Option<u8>, u16)>);
+type DrawnService = (u64, u64, bool, bool, bool, u32, Vec<(Option<u8>, Option<u8>, u16)>);
 
 /// Live states that a cluster can be in: unique names, valid combinations, members that agree on names.
 pub fn live_state() -> impl Strategy<Value = Live> {
@@ -68,7 +68,7 @@ pub fn live_state() -> impl Strategy<Value = Live> {
     )
 }
 
-fn service_of(n: usize, wished: WishedService, count: u64, word: &str) -> LiveService {
+fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveService {
     let (source, offset, interface, transparent, kcp, limit, wished_routes) = wished;
     let source = source % count;
     let target = (source + 1 + offset % (count - 1)) % count;

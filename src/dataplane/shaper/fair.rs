@@ -1,9 +1,9 @@
 //! Who may send next, and when: a token bucket, and behind it fair queueing by start time (Goyal, Vin, Cheng, "Start-time
 //! fair queueing", SIGCOMM 1996). Sans-IO.
 //!
-//! What a flow asks for starts, in virtual time, where its previous wish ended, or one turn ago if it asked for nothing
+//! What a flow asks for starts, in virtual time, where its previous demand ended, or one turn ago if it asked for nothing
 //! meanwhile; the earliest start is served. So flows that ask without pause get equal shares, whatever the sizes of their
-//! wishes, and a flow that asks seldom is served next.
+//! demands, and a flow that asks seldom is served next.
 
 use crate::model::Mono;
 use std::{collections::BTreeMap, time::Duration};
@@ -23,15 +23,15 @@ const FLOWS_KEPT: usize = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlowId(pub u64);
 
-/// Names a wish that waits.
+/// Names a demand that waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct QueuePosition {
     start: u64,
     /// First come, first served where starts are equal.
     number: u64,
 }
 
-struct Wish<T> {
+struct Demand<T> {
     flow: FlowId,
     bytes: u64,
     /// Counts among what waits, and may be dropped.
@@ -41,7 +41,7 @@ struct Wish<T> {
 
 #[derive(Default)]
 struct Account {
-    /// Virtual time at which its last wish ends.
+    /// Virtual time at which its last demand ends.
     end: u64,
     queued_bytes: u64,
 }
@@ -53,7 +53,7 @@ pub struct Fair<T> {
     filled_at: Mono,
     /// The latest start of what was served.
     time: u64,
-    waiting: BTreeMap<Place, Wish<T>>,
+    waiting: BTreeMap<QueuePosition, Demand<T>>,
     flows: BTreeMap<FlowId, Account>,
     queued_bytes: u64,
     number: u64,
@@ -93,48 +93,48 @@ impl<T> Fair<T> {
         self.queued_bytes
     }
 
-    /// A wish that is kept until it is fulfilled or withdrawn. A flow has one at a time.
-    pub fn ask(&mut self, flow: FlowId, bytes: u64, what: T) -> Place {
-        self.wish(Wish { flow, bytes, is_queued: false, what })
+    /// A demand that is kept until it is fulfilled or withdrawn. A flow has one at a time.
+    pub fn ask(&mut self, flow: FlowId, bytes: u64, what: T) -> QueuePosition {
+        self.insert(Demand { flow, bytes, is_queued: false, what })
     }
 
-    /// A wish of many, which may be dropped.
+    /// A demand of many, which may be dropped.
     pub fn queue(&mut self, flow: FlowId, bytes: u64, what: T) {
-        self.wish(Wish { flow, bytes, is_queued: true, what });
+        self.insert(Demand { flow, bytes, is_queued: true, what });
     }
 
-    fn wish(&mut self, wish: Wish<T>) -> Place {
+    fn insert(&mut self, demand: Demand<T>) -> QueuePosition {
         if self.flows.len() >= FLOWS_KEPT {
             let time = self.time;
             self.flows.retain(|_, account| account.end > time || account.queued_bytes > 0);
         }
         let earliest = self.time.saturating_sub(self.turn_bytes());
-        let account = self.flows.entry(wish.flow).or_default();
-        let place = Place { start: account.end.max(earliest), number: self.number };
-        account.end = place.start + wish.bytes;
-        if wish.is_queued {
-            account.queued_bytes += wish.bytes;
-            self.queued_bytes += wish.bytes;
+        let account = self.flows.entry(demand.flow).or_default();
+        let place = QueuePosition { start: account.end.max(earliest), number: self.number };
+        account.end = place.start + demand.bytes;
+        if demand.is_queued {
+            account.queued_bytes += demand.bytes;
+            self.queued_bytes += demand.bytes;
         }
         self.number += 1;
-        self.waiting.insert(place, wish);
+        self.waiting.insert(place, demand);
         place
     }
 
-    /// The next wish that is fulfilled now.
+    /// The next demand that is fulfilled now.
     pub fn serve(&mut self, now: Mono) -> Option<T> {
         self.fill(now);
         if self.credit <= 0 {
             return None;
         }
         let place = *self.waiting.first_key_value()?.0;
-        let wish = self.remove(place)?;
+        let demand = self.remove(place)?;
         self.time = self.time.max(place.start);
-        self.credit -= i128::from(wish.bytes) * NS_PER_S as i128;
-        Some(wish.what)
+        self.credit -= i128::from(demand.bytes) * NS_PER_S as i128;
+        Some(demand.what)
     }
 
-    /// How long until the next wish can be fulfilled; none waits, none.
+    /// How long until the next demand can be fulfilled; none waits, none.
     pub fn wait(&self) -> Option<Duration> {
         self.waiting.first_key_value()?;
         // More than nothing is needed.
@@ -143,20 +143,20 @@ impl<T> Fair<T> {
         Some(Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX)))
     }
 
-    /// A wish that is not kept up: its flow is gone.
-    pub fn withdraw(&mut self, place: Place) -> Option<T> {
-        self.remove(place).map(|wish| wish.what)
+    /// A demand that is not kept up: its flow is gone.
+    pub fn withdraw(&mut self, place: QueuePosition) -> Option<T> {
+        self.remove(place).map(|demand| demand.what)
     }
 
     /// Takes out the last of the flow that has queued most: what is dropped where too much waits.
     pub fn drop_of_greediest(&mut self) -> Option<T> {
         let greediest = *self.flows.iter().max_by_key(|(_, account)| account.queued_bytes)?.0;
-        let place = *self.waiting.iter().rev().find(|(_, wish)| wish.is_queued && wish.flow == greediest)?.0;
-        let wish = self.remove(place)?;
+        let place = *self.waiting.iter().rev().find(|(_, demand)| demand.is_queued && demand.flow == greediest)?.0;
+        let demand = self.remove(place)?;
         if let Some(account) = self.flows.get_mut(&greediest) {
-            account.end = account.end.saturating_sub(wish.bytes);
+            account.end = account.end.saturating_sub(demand.bytes);
         }
-        Some(wish.what)
+        Some(demand.what)
     }
 
     /// Bytes that went without asking; the flow, and then all, wait for them afterwards.
@@ -175,22 +175,22 @@ impl<T> Fair<T> {
     pub fn drain(&mut self) -> Vec<T> {
         self.flows.clear();
         self.queued_bytes = 0;
-        std::mem::take(&mut self.waiting).into_values().map(|wish| wish.what).collect()
+        std::mem::take(&mut self.waiting).into_values().map(|demand| demand.what).collect()
     }
 
     pub fn forget(&mut self, flow: FlowId) {
         self.flows.remove(&flow);
     }
 
-    fn remove(&mut self, place: Place) -> Option<Wish<T>> {
-        let wish = self.waiting.remove(&place)?;
-        if wish.is_queued {
-            self.queued_bytes -= wish.bytes;
-            if let Some(account) = self.flows.get_mut(&wish.flow) {
-                account.queued_bytes -= wish.bytes;
+    fn remove(&mut self, place: QueuePosition) -> Option<Demand<T>> {
+        let demand = self.waiting.remove(&place)?;
+        if demand.is_queued {
+            self.queued_bytes -= demand.bytes;
+            if let Some(account) = self.flows.get_mut(&demand.flow) {
+                account.queued_bytes -= demand.bytes;
             }
         }
-        Some(wish)
+        Some(demand)
     }
 
     fn fill(&mut self, now: Mono) {

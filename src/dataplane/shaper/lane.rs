@@ -1,6 +1,6 @@
 //! One direction of one service: flows ask for turns, packets wait for theirs.
 
-use super::fair::{Fair, FlowId, Place};
+use super::fair::{Fair, FlowId, QueuePosition};
 use crate::model::{Mono, lock};
 use std::{
     sync::{
@@ -167,7 +167,7 @@ pub(in crate::dataplane) struct Turns {
     flow: FlowId,
     /// Bytes that may go.
     room: u64,
-    asked: Option<(Place, Arc<Seat>)>,
+    asked: Option<(QueuePosition, Arc<Seat>)>,
     /// Somebody gives turns meanwhile.
     _driven: Option<Arc<DropGuard>>,
 }

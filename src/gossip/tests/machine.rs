@@ -2,7 +2,7 @@
 
 use super::network::{Faults, Network, Node, Snapshot};
 use crate::{
-    gossip::{HEARTBEAT_INTERVAL, Revocations, Standing},
+    gossip::{HEARTBEAT_INTERVAL, RevocationStatus, Revocations},
     model::PeerId,
     wire::record::{RecordHead, RecordKey, kind},
 };
@@ -211,7 +211,7 @@ impl World {
             assert_eq!(Revocations::of(node.store.values()), node.gossip.revocations, "R4: who is revoked");
             for other in self.network.nodes.iter().filter(|other| other.who.id != node.who.id) {
                 let (id, key) = (other.who.id, other.who.key.public());
-                if node.gossip.revocations.standing(id, Some(&key)) == Standing::Revoked {
+                if node.gossip.revocations.standing(id, Some(&key)) == RevocationStatus::Revoked {
                     assert!(!node.trusted.contains_key(&id) && node.gossip.peer_view(id).is_none(), "R4");
                     let is_void = |k: &RecordKey| k.owner == id && k.kind != kind::REVOCATION;
                     assert!(!node.store.keys().any(is_void), "R4: records of a removed owner");
@@ -225,7 +225,7 @@ impl World {
         let nodes = &self.network.nodes;
         let is_core = |of: &&Node| {
             let (id, key) = (of.who.id, of.who.key.public());
-            nodes.iter().all(|n| n.gossip.revocations.standing(id, Some(&key)) == Standing::Clear)
+            nodes.iter().all(|n| n.gossip.revocations.standing(id, Some(&key)) == RevocationStatus::Clear)
         };
         nodes.iter().filter(is_core).collect()
     }
@@ -236,7 +236,7 @@ impl World {
         let is_hermit = |n: &&Node| {
             let (id, key) = (n.who.id, n.who.key.public());
             let standing = |at: &Node| at.gossip.revocations.standing(id, Some(&key));
-            standing(n) != Standing::Clear && core.iter().all(|of| standing(of) == Standing::Clear)
+            standing(n) != RevocationStatus::Clear && core.iter().all(|of| standing(of) == RevocationStatus::Clear)
         };
         self.network.nodes.iter().filter(is_hermit).map(|n| n.who.id).collect()
     }

@@ -1,7 +1,7 @@
 //! Machines, a store each, a lossy network between them, and one event queue in virtual time.
 
 use crate::{
-    gossip::{CallFailed, Event, Facts, Gossip, Local, Revocations, Standing, Transmit},
+    gossip::{CallFailed, Event, Facts, Gossip, Local, RevocationStatus, Revocations, Transmit},
     model::{ApiAccess, DataPorts, Endpoint, LicenseId, Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime},
     wire::{
         gossip::{Digests, Op, Reply, Request},
@@ -237,8 +237,8 @@ impl Network {
             let of = &n.nodes[of].who;
             let revocations = &n.nodes[at].gossip.revocations;
             let local = n.nodes[at].who.local();
-            revocations.standing(of.id, Some(&of.key.public())) == Standing::Clear
-                && revocations.standing(local.peer_id, Some(&local.public_key)) == Standing::Clear
+            revocations.standing(of.id, Some(&of.key.public())) == RevocationStatus::Clear
+                && revocations.standing(local.peer_id, Some(&local.public_key)) == RevocationStatus::Clear
         };
         if is_clear(self, a, b) && is_clear(self, b, a) {
             self.trust(a, b);

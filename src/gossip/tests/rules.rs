@@ -9,7 +9,7 @@ use crate::{
             ASKED_MAX_BRANCHES, ASKED_MAX_PARTS, Digest, Op, PushReply, PushRequest, ReconcileReply, ReconcileRequest,
             Records, Registry, Reply, Request, VERSION_MAX,
             life::{LIVES_MAX, Life, Lives, Tail},
-            range::{FANOUT, LEAF_MAX_RECORDS, Part, Path, Prefix, Salt, Short, ShortHead},
+            range::{FANOUT, LEAF_MAX_RECORDS, Part, Prefix, Salt, Short, ShortHead, TriePath},
         },
         record::{AnsweredRevocation, RECORD_MAX_BYTES, ReadmissionBody, Record, RevocationReason, Voucher, kind},
     },
@@ -495,7 +495,7 @@ fn an_answer_about_other_ranges_is_refused_and_changes_nothing() {
         assert!(matches!(gossip.handle_reply(c.a.id, Ok(reply), T), Err(Reject::Malformed(_))));
         assert_eq!(format!("{gossip:?}"), before);
     }
-    let digit = Path::of(&service.key).digit(0);
+    let digit = TriePath::of(&service.key).digit(0);
     let fair = answer(vec![Part::Open(range(&[digit]))], vec![service.clone()]);
     gossip.handle_reply(c.a.id, Ok(&fair), Mono::from_ms(1002)).unwrap();
     assert!(gossip.record(&service.key).is_some());

@@ -113,7 +113,7 @@ fn a_voucher_is_void_when_it_says_more_than_its_issuer_may() {
     let held = world.agents[0].held.clone();
     assert_eq!(accept_voucher(&good, &held, customer, WALL), Ok((subject.peer_id, subject.key.public())));
 
-    let void = |edit: &dyn Fn(&mut Voucher), held: &Held, now: UnixTime| {
+    let void = |edit: &dyn Fn(&mut Voucher), held: &KnownPeers, now: UnixTime| {
         let mut voucher = good.clone();
         edit(&mut voucher);
         voucher.signature = voucher.transcript().sign(&issuer.key);

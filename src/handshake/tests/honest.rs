@@ -108,7 +108,7 @@ fn trust_can_be_renewed_and_a_peer_that_lost_its_database_comes_back() {
     done(world.add(0, 1));
     let target = world.target(1);
     done(world.run(0, target));
-    world.agents[1].held = Held::default();
+    world.agents[1].held = KnownPeers::default();
     world.agents[1].stored.clear();
     world.sites.insert(endpoint("outer"), Site::Dead(Reason::ConnectionRefused));
     let target = Target { endpoints: ["outer", "n1"].map(endpoint).to_vec(), ..world.target(1) };

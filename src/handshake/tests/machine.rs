@@ -104,7 +104,7 @@ struct Dial {
     request: Option<Request>,
 }
 
-/// What an agent knows, in the terms of the operator; the machines see it as [`Held`].
+/// What an agent knows, in the terms of the operator; the machines see it as [`KnownPeers`].
 #[derive(Debug, Clone, Default)]
 struct Book {
     keys: BTreeMap<PeerId, PublicKey>,
@@ -113,8 +113,8 @@ struct Book {
 }
 
 impl Book {
-    fn held(&self) -> Held {
-        let mut held = Held::default();
+    fn held(&self) -> KnownPeers {
+        let mut held = KnownPeers::default();
         for (peer, key) in &self.keys {
             held.hold(*peer, *key);
         }

@@ -71,7 +71,7 @@ impl LicenseCheck for Vendor {
 
 struct Agent {
     local: Local,
-    held: Held,
+    held: KnownPeers,
     vendor: Vendor,
     responder: Responder,
     rng: Rng,
@@ -269,7 +269,7 @@ impl World {
         None
     }
 
-    fn deliver(&mut self, from: usize, call: &Call) -> Result<Reply, Reason> {
+    fn deliver(&mut self, from: usize, call: &HandshakeCall) -> Result<Reply, Reason> {
         self.calls.push((self.now, call.endpoint.clone(), call.request.path()));
         let loss = if self.losses.is_empty() { None } else { self.losses.remove(0) };
         if let Some(Loss::Request(failure)) = loss {
@@ -381,7 +381,7 @@ fn agent(n: usize, name: Endpoint, license: LicenseId, customer: CustomerId, rng
     };
     let mut agent = Agent {
         local,
-        held: Held::default(),
+        held: KnownPeers::default(),
         vendor,
         responder: Responder::default(),
         rng: Rng::from_seed(rng.bytes()),

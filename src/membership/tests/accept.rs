@@ -83,7 +83,7 @@ fn words_are_given_anew_when_half_over_while_trust_lasts() {
     assert_eq!(live.len(), 1);
     let word: Voucher = live[0].body_as().unwrap();
     assert_eq!((word.subject_peer_id, word.expires_at), (two.id(), late.plus(crate::handshake::VOUCHER_LIFETIME)));
-    let held = one.side().held;
+    let held = one.handshake_context().held;
     assert!(handshake::accept_voucher(&word, &held, word.customer_id, late).is_ok(), "and it is a good one");
 }
 
@@ -129,7 +129,8 @@ fn a_member_that_removed_another_takes_it_back_only_by_its_operator() {
 
 #[test]
 fn the_list_of_peers_add_comes_before_the_host_of_the_bootstrap_and_never_before_what_is_configured() {
-    let hosts = |agent: &Agent| agent.side().local.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>();
+    let hosts =
+        |agent: &Agent| agent.handshake_context().local.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>();
     let mut world = World::of(2);
     for (endpoints_are_set, expected) in [(true, vec!["n1:8080"]), (false, vec!["wan-1:8080", "n1:8080", "wan-2:8080"])]
     {
@@ -161,7 +162,13 @@ fn a_candidate_lives_as_long_as_a_trusted_peer_vouches_for_it_and_others_count_o
     world.add(2, 3).unwrap();
     let [zero, liar, honest, subject] = &world.agents[..] else { unreachable!() };
     let wrong = SigningKey::from_seed([77; 32]).public();
-    let lie = handshake::issue_voucher(&liar.side().local, subject.id(), wrong, vec!["nowhere".parse().unwrap()], NOW);
+    let lie = handshake::issue_voucher(
+        &liar.handshake_context().local,
+        subject.id(),
+        wrong,
+        vec!["nowhere".parse().unwrap()],
+        NOW,
+    );
     liar.ledger.put_own(&liar.author, kind::VOUCHER, &subject.id().to_string(), &lie).unwrap();
     world.take(zero, liar);
     world.take(zero, honest);

@@ -1,6 +1,6 @@
 use super::*;
 use crate::{
-    gossip::Standing,
+    gossip::RevocationStatus,
     model::{ServiceBody, ServiceId},
     wire::record::DepartureBody,
 };
@@ -35,7 +35,7 @@ fn left() -> Left {
 /// What the gossip machine calls void of a peer that has left.
 fn void(here: &Agent, of: &Agent) -> Vec<crate::wire::record::RecordKey> {
     let records = here.ledger.all_records().unwrap().into_iter().map(|r| r.key);
-    records.filter(|key| key.owner == of.id() && !Standing::Left.keeps(&key.kind)).collect()
+    records.filter(|key| key.owner == of.id() && !RevocationStatus::Left.keeps(&key.kind)).collect()
 }
 
 // accepts: 000-61
@@ -95,11 +95,11 @@ fn a_departed_peer_returns_only_by_an_operator_and_writes_above_all_it_wrote_bef
     zero.accept(answered, true).unwrap();
     one.accept(initiated, false).unwrap();
     assert!(one.trusts(zero) && zero.trusts(one));
-    assert_eq!(one.ledger.revocations().unwrap().standing(zero.id(), None), Standing::Clear);
+    assert_eq!(one.ledger.revocations().unwrap().standing(zero.id(), None), RevocationStatus::Clear);
     let again = leave(&zero.ledger, &zero.author, NOW).unwrap().unwrap();
     assert!(again.revocation.version > departure.revocation.version);
     merge_records(&one.ledger, &one.author, &[again.revocation]).unwrap();
-    assert_eq!(one.ledger.revocations().unwrap().standing(zero.id(), None), Standing::Left);
+    assert_eq!(one.ledger.revocations().unwrap().standing(zero.id(), None), RevocationStatus::Left);
 }
 
 #[test]

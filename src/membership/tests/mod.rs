@@ -57,8 +57,8 @@ impl Agent {
         self.author.peer_id
     }
 
-    fn side(&self) -> Side {
-        side(&self.ledger, self.own()).unwrap().unwrap()
+    fn handshake_context(&self) -> HandshakeContext {
+        handshake_context(&self.ledger, self.own()).unwrap().unwrap()
     }
 
     fn cluster(&self) -> ClusterFacts {
@@ -70,7 +70,7 @@ impl Agent {
     }
 
     fn identity(&self) -> Identity {
-        let local = self.side().local;
+        let local = self.handshake_context().local;
         Identity {
             peer_id: Some(local.peer_id),
             public_key: Some(local.key.public()),
@@ -178,7 +178,12 @@ impl World {
                 Ok(reply) => reply,
                 Err(refusal) => Reply::Refused(refusal.to_body()),
             };
-            machine.handle_reply(agent.side().here(agent.own()), Ok(reply), MONO, &mut agent.rng.borrow_mut());
+            machine.handle_reply(
+                agent.handshake_context().here(agent.own()),
+                Ok(reply),
+                MONO,
+                &mut agent.rng.borrow_mut(),
+            );
         }
     }
 
@@ -189,8 +194,8 @@ impl World {
         answered: &mut Option<crate::handshake::Accepted>,
     ) -> Result<Reply, Refusal> {
         let agent = self.at(at);
-        let side = agent.side();
-        let (here, mut rng) = (side.here(agent.own()), agent.rng.borrow_mut());
+        let context = agent.handshake_context();
+        let (here, mut rng) = (context.here(agent.own()), agent.rng.borrow_mut());
         let mut responder = agent.responder.borrow_mut();
         match request {
             Request::Identity => Ok(Reply::Identity(agent.identity())),

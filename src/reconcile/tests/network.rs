@@ -25,9 +25,9 @@ fn with_interface(seed: u8, ipv4: Option<&str>) -> Service {
     service
 }
 
-fn wish(seed: u8, addresses: &[&str]) -> InterfaceWish {
+fn spec(seed: u8, addresses: &[&str]) -> InterfaceSpec {
     let addresses: BTreeSet<IpNet> = addresses.iter().map(|net| net.parse().unwrap()).collect();
-    InterfaceWish { service: service_id(seed), up: true, leases: addresses.is_empty(), addresses }
+    InterfaceSpec { service: service_id(seed), up: true, leases: addresses.is_empty(), addresses }
 }
 
 fn made(interface: &Interface) -> Link {
@@ -62,7 +62,7 @@ fn the_parent_is_the_named_one_else_that_with_the_network_else_that_of_the_defau
         (4, ethernet("lan1", &["10.5.7.1/24"])),
         (5, Link { name: "tun0".into(), ..Link::default() }),
     ]);
-    let plan = |addresses: &[&str], default, named| plan_interfaces(&[wish(1, addresses)], &host, default, named);
+    let plan = |addresses: &[&str], default, named| plan_interfaces(&[spec(1, addresses)], &host, default, named);
     assert_eq!(parent_of(&plan(&["10.5.9.9/16"], Some(2), None)), Some(3));
     assert_eq!(parent_of(&plan(&["10.5.7.9/24"], Some(2), None)), Some(4), "the longest network");
     assert_eq!(parent_of(&plan(&["fd05::9/64"], Some(2), None)), Some(3));
@@ -83,15 +83,15 @@ fn a_macvlan_on_a_macvlan_is_on_the_link_below_and_none_is_on_a_station_of_a_wif
     let eth0 = Link { kind: Some(MACVLAN.into()), parent: None, ..ethernet("eth0", &["192.0.2.2/24"]) };
     let below = Link { parent: Some(9), ..eth0.clone() };
     for parent in [eth0, below] {
-        let wishes = [wish(1, &["192.0.2.9/24"])];
-        let wanted = plan_interfaces(&wishes, &host(&[(2, parent.clone())]), None, None).wanted[&service_id(1)].clone();
+        let specs = [spec(1, &["192.0.2.9/24"])];
+        let wanted = plan_interfaces(&specs, &host(&[(2, parent.clone())]), None, None).wanted[&service_id(1)].clone();
         assert_eq!((wanted.parent, wanted.carrier), (2, parent.parent));
         let there = host(&[(2, parent), (7, made(&wanted))]);
-        assert_eq!(plan_interfaces(&wishes, &there, None, None).steps, [], "it stays as it is");
+        assert_eq!(plan_interfaces(&specs, &there, None, None).steps, [], "it stays as it is");
     }
     let wlan0 = host(&[(2, Link { wireless: true, ..ethernet("wlan0", &["192.0.2.2/24"]) })]);
     for named in [None, Some("wlan0")] {
-        let plan = plan_interfaces(&[wish(1, &["192.0.2.9/24"])], &wlan0, Some(2), named);
+        let plan = plan_interfaces(&[spec(1, &["192.0.2.9/24"])], &wlan0, Some(2), named);
         assert_eq!(reasons(&plan), ["NO_PARENT"]);
         assert!(plan.skipped[&service_id(1)].message.contains("Wi-Fi"), "{:?}", plan.skipped);
     }
@@ -102,11 +102,11 @@ fn foreign_devices_and_addresses_are_left_alone() {
     let name = crate::model::interface_name(service_id(1));
     let eth0 = (2, ethernet("eth0", &["192.0.2.2/24"]));
     let taken = host(&[eth0.clone(), (3, Link { kind: Some("dummy".into()), ..ethernet(&name, &[]) })]);
-    let plan = plan_interfaces(&[wish(1, &[]), wish(2, &["192.0.2.9/24"])], &taken, Some(2), None);
+    let plan = plan_interfaces(&[spec(1, &[]), spec(2, &["192.0.2.9/24"])], &taken, Some(2), None);
     assert_eq!(reasons(&plan), ["NAME_TAKEN"]);
     assert_eq!(plan.steps.len(), 1, "one that cannot be made does not hold up the other");
 
-    let twice = [wish(1, &["192.0.2.9/24"]), wish(2, &["192.0.2.9/16"]), wish(3, &["192.0.2.2/24"])];
+    let twice = [spec(1, &["192.0.2.9/24"]), spec(2, &["192.0.2.9/16"]), spec(3, &["192.0.2.2/24"])];
     let plan = plan_interfaces(&twice, &host(&[eth0]), None, None);
     assert_eq!(plan.skipped.keys().copied().collect::<Vec<_>>(), [service_id(2), service_id(3)]);
     assert_eq!(reasons(&plan), ["ADDRESS_IN_USE"; 2]);
@@ -115,11 +115,10 @@ fn foreign_devices_and_addresses_are_left_alone() {
 #[test]
 fn what_is_there_is_left_and_what_nobody_wants_goes() {
     let eth0 = (2, ethernet("eth0", &["192.0.2.2/24"]));
-    let wishes = [wish(1, &["192.0.2.9/24"])];
-    let wanted =
-        plan_interfaces(&wishes, &host(std::slice::from_ref(&eth0)), None, None).wanted[&service_id(1)].clone();
+    let specs = [spec(1, &["192.0.2.9/24"])];
+    let wanted = plan_interfaces(&specs, &host(std::slice::from_ref(&eth0)), None, None).wanted[&service_id(1)].clone();
     let here = made(&wanted);
-    let steps = |link: Link| plan_interfaces(&wishes, &host(&[eth0.clone(), (7, link)]), None, None).steps;
+    let steps = |link: Link| plan_interfaces(&specs, &host(&[eth0.clone(), (7, link)]), None, None).steps;
     let link_local = "fe80::1/64".parse().unwrap();
     assert_eq!(steps(Link { addresses: &here.addresses | &BTreeSet::from([link_local]), ..here.clone() }), []);
     let set = [InterfaceStep::Set(wanted.clone())];
@@ -143,13 +142,13 @@ fn only_the_source_peer_of_a_licensed_service_with_an_interface_makes_one() {
     let mut incoming = with_interface(3, None);
     std::mem::swap(&mut incoming.body.source_peer_id, &mut incoming.body.target_peer_id);
     let input = desired(vec![with_interface(1, Some("192.0.2.9/24")), outgoing(2, "10.0.0.0/8"), incoming]);
-    let (wishes, skipped) = interface_wishes(&input);
-    assert_eq!(wishes, [wish(1, &["192.0.2.9/24"])]);
+    let (specs, skipped) = interface_specs(&input);
+    assert_eq!(specs, [spec(1, &["192.0.2.9/24"])]);
     assert!(skipped.is_empty());
     let suspended = Desired { data_plane_runs: false, features: Features::default(), ..input.clone() };
-    assert_eq!(interface_wishes(&suspended).0, [InterfaceWish { up: false, ..wish(1, &["192.0.2.9/24"]) }]);
-    let (wishes, skipped) = interface_wishes(&Desired { features: Features::default(), ..input });
-    assert!(wishes.is_empty());
+    assert_eq!(interface_specs(&suspended).0, [InterfaceSpec { up: false, ..spec(1, &["192.0.2.9/24"]) }]);
+    let (specs, skipped) = interface_specs(&Desired { features: Features::default(), ..input });
+    assert!(specs.is_empty());
     assert_eq!(skipped[&service_id(1)].reason, "LICENSE_FEATURE_DISABLED");
 }
 
@@ -353,7 +352,7 @@ proptest! {
                     || routes.iter().any(|r| covers(&r.source_cidr, source) && covers(&r.dest_cidr, dest));
                 prop_assert!(!own || chosen.is_some_and(|r| r.service == service.id));
             }
-            let explained = explain(&services, &explained_status(&compiled), &HostFacts::default(), &Flow {
+            let explained = explain(&services, &explained_status(&compiled), &HostFacts::default(), &FirstPacket {
                 source,
                 dest,
                 protocol: TCP,

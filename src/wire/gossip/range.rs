@@ -23,9 +23,9 @@ const HEAD_BYTES: usize = SHORT_BYTES + VERSION_BYTES + TAG_BYTES;
 /// Where a record stands: the first 128 bits of SHA-256 over kind, id and owner, each behind its length (8 bytes,
 /// big-endian).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Path(pub [u8; PATH_BYTES]);
+pub struct TriePath(pub [u8; PATH_BYTES]);
 
-impl Path {
+impl TriePath {
     pub fn of(key: &RecordKey) -> Self {
         let mut hasher = Sha256::new();
         for text in [key.kind.as_bytes(), key.id.as_bytes(), key.owner.to_string().as_bytes()] {
@@ -46,19 +46,19 @@ impl Path {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix {
     /// Zero behind the digits.
-    path: Path,
+    path: TriePath,
     digits: u8,
 }
 
 impl Prefix {
     /// A whole registry.
-    pub const ROOT: Prefix = Prefix { path: Path([0; PATH_BYTES]), digits: 0 };
+    pub const ROOT: Prefix = Prefix { path: TriePath([0; PATH_BYTES]), digits: 0 };
 
     pub fn digits(&self) -> usize {
         usize::from(self.digits)
     }
 
-    pub fn path(&self) -> &Path {
+    pub fn path(&self) -> &TriePath {
         &self.path
     }
 
@@ -72,7 +72,7 @@ impl Prefix {
         Some(child)
     }
 
-    pub fn holds(&self, path: &Path) -> bool {
+    pub fn holds(&self, path: &TriePath) -> bool {
         (0..self.digits()).all(|at| path.digit(at) == self.path.digit(at))
     }
 
@@ -117,13 +117,13 @@ impl Salt {
     }
 
     /// What names a record.
-    pub fn id(&self, path: &Path) -> Short {
+    pub fn id(&self, path: &TriePath) -> Short {
         let mut hasher = Sha256::new_with_prefix(self.0);
         hasher.update(path.0);
         Short(clipped(hasher))
     }
 
-    pub fn head(&self, path: &Path, head: &RecordHead) -> ShortHead {
+    pub fn head(&self, path: &TriePath, head: &RecordHead) -> ShortHead {
         let mut hasher = Sha256::new_with_prefix(self.0);
         hasher.update(head.hash);
         ShortHead { id: self.id(path), version: head.version, tag: clipped(hasher) }

@@ -1,7 +1,7 @@
 //! What orders records: versions and hashes, whatever clocks say and in whatever order records come.
 
 use super::super::{
-    ledger::{Change, Disk, Held},
+    ledger::{Change, Disk, StoredRecord},
     member::own,
     world::{World, derive},
 };
@@ -119,7 +119,7 @@ impl World {
     }
 
     /// G8: versions count the writes of their owner, so no clock has a part in them.
-    fn check_given(&mut self, n: usize, after: &Held) {
+    fn check_given(&mut self, n: usize, after: &StoredRecord) {
         let (version, owner) = (after.head.version, after.record.key.owner);
         let before = self.witness.order.given.insert(n, version);
         let highest = self.witness.order.highest.get(&owner).copied().unwrap_or_default();
@@ -136,7 +136,14 @@ impl World {
     }
 
     /// G5: of two contents of one version the larger hash stays, and the conflict is counted.
-    fn check_equal_versions(&mut self, n: usize, change: &Change, before: &Held, after: &Held, is_first_look: bool) {
+    fn check_equal_versions(
+        &mut self,
+        n: usize,
+        change: &Change,
+        before: &StoredRecord,
+        after: &StoredRecord,
+        is_first_look: bool,
+    ) {
         let (key, version) = (&change.key, after.head.version);
         if after.head.hash == before.head.hash {
             return;
@@ -189,7 +196,7 @@ impl World {
         None
     }
 
-    fn note_update(&mut self, n: usize, key: &RecordKey, after: &Held) {
+    fn note_update(&mut self, n: usize, key: &RecordKey, after: &StoredRecord) {
         if !self.witness.order.updates.contains_key(&n) {
             let held = self.nodes[n].disk.read(|s| s.records.clone());
             let all = held.into_iter().map(|(key, held)| (key, vec![held.record])).collect();

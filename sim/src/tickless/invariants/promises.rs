@@ -2,11 +2,11 @@
 //! members. Only its owner's disk, where nobody else had it, takes such a promise along (cluster.md §7).
 
 use super::super::{
-    ledger::{Change, Held},
+    ledger::{Change, StoredRecord},
     world::World,
 };
 use arctic::{
-    gossip::Standing,
+    gossip::RevocationStatus,
     membership::LedgerView,
     model::PeerId,
     wire::record::{RecordHead, RecordKey, kind},
@@ -59,7 +59,7 @@ impl World {
     /// G3: whether a live record may only go, where its owner is trusted, when the owner deletes it.
     pub(super) fn ought_to_live(&self, key: &RecordKey, head: RecordHead) -> bool {
         let Some(owner) = self.node_of_peer(key.owner) else { return true };
-        let stands = |held: &Held| !held.record.deleted && held.head >= head;
+        let stands = |held: &StoredRecord| !held.record.deleted && held.head >= head;
         let is_held = self.nodes[owner].disk.read(|s| s.records.get(key).is_some_and(stands));
         let was_deleted = self.witness.tombstones.get(key).is_some_and(|version| *version > head.version);
         let may_be_lost = self.witness.wiped.contains(&owner)
@@ -99,7 +99,7 @@ impl World {
             (Some(before), None) if is_service && before.record.deleted => {
                 // With its owner's removal all knowledge of it goes; a readmission begins anew.
                 let disk = &self.nodes[n].disk;
-                let is_clear = disk.revocations().is_ok_and(|r| r.standing(key.owner, None) == Standing::Clear);
+                let is_clear = disk.revocations().is_ok_and(|r| r.standing(key.owner, None) == RevocationStatus::Clear);
                 if !is_clear || disk.trusted_key(key.owner).is_none() {
                     self.witness.knew_deleted.remove(&(n, key.clone()));
                 }
@@ -191,7 +191,7 @@ impl World {
         for (a, b) in pairs.flat_map(|(a, b)| [(*a, *b), (*b, *a)]) {
             let (id, key) = (self.nodes[b].id(), self.nodes[b].author.key.public());
             let clear = |n: usize| {
-                self.nodes[n].disk.revocations().is_ok_and(|r| r.standing(id, Some(&key)) == Standing::Clear)
+                self.nodes[n].disk.revocations().is_ok_and(|r| r.standing(id, Some(&key)) == RevocationStatus::Clear)
             };
             // A removal that either of them knows of, though it came to one of them only.
             let other = (self.nodes[a].id(), self.nodes[a].author.key.public());

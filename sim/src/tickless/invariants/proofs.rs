@@ -2,7 +2,7 @@
 
 use super::super::{
     book::{self, domain},
-    message::{Answer, Message, Path},
+    message::{Message, PeerOp, PeerReply},
     node::{Purpose, ReplyTo},
     world::World,
 };
@@ -189,11 +189,11 @@ impl World {
     }
 
     /// H4: what a responder tells before the initiator has signed and was called back is about the two, and its size (H6).
-    pub(in super::super) fn witness_answer(&mut self, from: usize, to: ReplyTo, answer: &Answer) {
+    pub(in super::super) fn witness_answer(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
         match answer {
-            Answer::Finish(_) => self.check_told_under_seal(from, to),
-            Answer::Refused { body, .. } if self.is_handshake(to) => self.check_refusal(from, to, body),
-            Answer::Identity(Identity { peer_id: Some(told), .. }) if *told != self.nodes[from].id() => {
+            PeerReply::Finish(_) => self.check_told_under_seal(from, to),
+            PeerReply::Refused { body, .. } if self.is_handshake(to) => self.check_refusal(from, to, body),
+            PeerReply::Identity(Identity { peer_id: Some(told), .. }) if *told != self.nodes[from].id() => {
                 self.violate("H4", format!("n{} tells who others are", from + 1));
             }
             _ => {}
@@ -244,14 +244,14 @@ impl World {
     /// A request leaves node `n`.
     pub(in super::super) fn witness_request(&mut self, n: usize, call: u64, purpose: Purpose, message: &Message) {
         match message.path {
-            Path::Identity | Path::Finish => {}
-            Path::Init => {
+            PeerOp::Identity | PeerOp::Finish => {}
+            PeerOp::Init => {
                 self.check_served(n, EndpointGroup::HandshakeKnownPeer, "begins a handshake");
                 if let Ok(init) = message.as_init() {
                     self.witness.offers.insert(init.challenge.0, (n, init));
                 }
             }
-            Path::Gossip(op) => {
+            PeerOp::Gossip(op) => {
                 let Purpose::Gossip { to, .. } = purpose else { return };
                 self.check_served(n, EndpointGroup::Gossip, "gossips");
                 if self.options.authenticates && call.is_multiple_of(CALLS_LOOKED_AT_ONE_IN) {

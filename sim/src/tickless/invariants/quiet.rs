@@ -2,7 +2,7 @@
 
 use super::super::world::World;
 use arctic::{
-    gossip::{HEARTBEAT_INTERVAL, SILENCE_LIMIT, Standing},
+    gossip::{HEARTBEAT_INTERVAL, RevocationStatus, SILENCE_LIMIT},
     license::State,
     membership::{LedgerView, RENEWAL_PAUSE_MAX},
     model::{Mono, PeerId, PeerStatus},
@@ -180,7 +180,7 @@ impl World {
             if member.gossip.peer_view(*peer).is_some() {
                 return Some(("R3", format!("n{} still talks with {}", n + 1, self.peer_name(*peer))));
             }
-            if revocations.standing(*peer, Some(key)) != Standing::Revoked {
+            if revocations.standing(*peer, Some(key)) != RevocationStatus::Revoked {
                 // What a peer that left by itself had stays listed.
                 continue;
             }

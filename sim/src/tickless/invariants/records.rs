@@ -2,7 +2,7 @@
 
 use super::super::{ledger::Change, world::World};
 use arctic::{
-    gossip::Standing,
+    gossip::RevocationStatus,
     license::State,
     membership::LedgerView,
     model::{PeerId, PublicKey},
@@ -87,7 +87,7 @@ impl World {
     fn check_tombstone_gone(&mut self, n: usize, change: &Change) {
         let owner = change.key.owner;
         let standing = self.nodes[n].disk.revocations().map(|r| r.standing(owner, None));
-        if self.nodes[n].disk.trusted_key(owner).is_some() && standing.is_ok_and(|s| s == Standing::Clear) {
+        if self.nodes[n].disk.trusted_key(owner).is_some() && standing.is_ok_and(|s| s == RevocationStatus::Clear) {
             let what = format!("n{} forgot the tombstone of a {} of {}", n + 1, change.key.kind, self.peer_name(owner));
             self.violate("R2", what);
         }
@@ -105,7 +105,7 @@ impl World {
         let mut wrong: Vec<(PeerId, &'static str)> = Vec::new();
         let mut standing = Vec::new();
         for (peer, key) in revocations.subjects() {
-            if revocations.standing(peer, Some(&key)) == Standing::Clear {
+            if revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {
                 self.witness.knew.remove(&(n, peer));
                 continue;
             }

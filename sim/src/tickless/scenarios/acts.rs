@@ -46,9 +46,9 @@ impl World {
             let Some(process) = node.process.as_mut() else { continue };
             let Some(member) = process.member.as_ref() else { continue };
             let own = own(&node.author, &member.entitlement, &self.roots);
-            let Ok(Some(side)) = membership::side(&node.disk, own) else { continue };
+            let Ok(Some(context)) = membership::handshake_context(&node.disk, own) else { continue };
             let before = verifications();
-            let response = process.responder.handle_init(here(&side, &self.roots), source, &init, mono, &mut rng);
+            let response = process.responder.handle_init(here(&context, &self.roots), source, &init, mono, &mut rng);
             self.witness_session(n, &init, response.as_ref().ok(), verifications() - before);
         }
         self.nodes[n].process.as_ref().map_or(0, |p| p.responder.open_sessions())

@@ -11,7 +11,7 @@ use super::{
 };
 use arctic::{
     handshake::{
-        Held, Here, Initiator, LicenseCheck, Local, PeerLicense, Purpose, Reply, Request, Responder, Target,
+        Here, Initiator, KnownPeers, LicenseCheck, Local, PeerLicense, Purpose, Reply, Request, Responder, Target,
         accept_voucher,
     },
     license::{Features, LicenseDocument, State, Terms, TrustRoots, key_id},
@@ -176,7 +176,7 @@ impl Bench {
             expires_at: expires,
             signature: self.sign(case, signed),
         };
-        let mut held = Held::default();
+        let mut held = KnownPeers::default();
         held.trust(issuer, key);
         accept_voucher(&voucher, &held, customer, NOW).is_ok()
     }
@@ -238,7 +238,7 @@ impl Bench {
     fn as_initiator(&mut self, case: &Case, key: PublicKey) -> bool {
         let peer = self.id();
         let local = self.local.clone();
-        let (held, licenses) = (Held::default(), Genuine(self.document.clone()));
+        let (held, licenses) = (KnownPeers::default(), Genuine(self.document.clone()));
         let here = Here { local: &local, held: &held, licenses: &licenses };
         let endpoints = vec![endpoint("there")];
         let target = Target { endpoints, pinned_key: Some(key), expected_peer: Some(peer), purpose: Purpose::Join };
@@ -275,7 +275,7 @@ impl Bench {
     fn as_responder(&mut self, case: &Case, key: PublicKey) -> bool {
         let peer = self.id();
         let local = self.local.clone();
-        let (held, licenses) = (Held::default(), Genuine(self.document.clone()));
+        let (held, licenses) = (KnownPeers::default(), Genuine(self.document.clone()));
         let here = Here { local: &local, held: &held, licenses: &licenses };
         let now = Mono::from_ms(1);
         let secret = StaticSecret::from(self.rng.bytes::<32>());

@@ -4,8 +4,8 @@
 use super::stage::Stage;
 use arctic::{
     handshake::{
-        Call, Event, Held, Here, Initiator, Local, Purpose, Reason, Reply, Request, Responder, ReverseAnswer,
-        SESSIONS_MAX, Target,
+        Event, HandshakeCall, Here, Initiator, KnownPeers, Local, Purpose, Reason, Reply, Request, Responder,
+        ReverseAnswer, SESSIONS_MAX, Target,
     },
     license::{LicenseDocument, State, TrustRoots},
     model::{ApiAccess, ClusterId, DataPorts, Endpoint, Mono, PeerId, Rng, SigningKey, UnixTime, X25519Public},
@@ -44,13 +44,13 @@ struct Guest {
     local: Local,
     source: IpAddr,
     machine: Option<Initiator>,
-    call: Option<Call>,
+    call: Option<HandshakeCall>,
     joined: bool,
 }
 
 struct Host {
     local: Local,
-    held: Held,
+    held: KnownPeers,
     responder: Responder,
 }
 
@@ -59,7 +59,8 @@ pub fn thousand_join_one(stage: &mut Stage) {
     let license = stage.world.license(0, WALL, Duration::from_secs(365 * 24 * 3600));
     let roots = stage.world.roots.clone();
     let rng = &mut stage.rng.fork();
-    let mut host = Host { local: local(0, &license, rng), held: Held::default(), responder: Responder::default() };
+    let mut host =
+        Host { local: local(0, &license, rng), held: KnownPeers::default(), responder: Responder::default() };
     let mut guests: Vec<Guest> = (1..=GUESTS).map(|n| guest(n, &license, rng)).collect();
     let mut queue = BinaryHeap::new();
     guests.iter().enumerate().for_each(|(n, _)| queue.push(Reverse((Mono::from_ms(rng.below(2000)), Due::Begin(n)))));
@@ -95,7 +96,7 @@ pub fn thousand_join_one(stage: &mut Stage) {
                 let Some(call) = guests[n].call.take() else { continue };
                 let reply = host.serve(&guests[n], &call.request, &roots, now, rng);
                 let guest = &mut guests[n];
-                let held = Held::default();
+                let held = KnownPeers::default();
                 let here = Here { local: &guest.local, held: &held, licenses: &roots };
                 let Some(machine) = guest.machine.as_mut() else { continue };
                 machine.handle_reply(here, reply, now, rng);

@@ -2,14 +2,14 @@
 //! step tells digests or heads of some, the answer goes one digit further, and so two levels a round trip. The side that
 //! answers keeps nothing.
 
-use super::{Gossip, Reject, Transmit, index::Entry, link::Call};
+use super::{Gossip, Reject, Transmit, index::Entry, link::PendingCall};
 use crate::{
     model::{Mono, PeerId},
     wire::{
         gossip::{
             ASKED_MAX_BRANCHES, ASKED_MAX_PARTS, Digests, Malformed, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT,
             ReconcileReply, ReconcileRequest, Records, Registry, Request,
-            range::{FANOUT, LEAF_MAX_RECORDS, Part, Path, Prefix, Salt, Short, ShortHead},
+            range::{FANOUT, LEAF_MAX_RECORDS, Part, Prefix, Salt, Short, ShortHead, TriePath},
         },
         record::{Record, RecordHead, RecordKey},
     },
@@ -87,7 +87,7 @@ impl Step {
     }
 
     fn allows_record(&self, record: &Record) -> bool {
-        let path = Path::of(&record.key);
+        let path = TriePath::of(&record.key);
         let after = self.asked.partition_point(|(prefix, _)| *prefix.path() <= path);
         let within = self.asked[..after].last().filter(|(prefix, what)| prefix.holds(&path) && *what != Asked::Branch);
         Registry::of(&record.key.kind) == self.registry && within.is_some()
@@ -103,7 +103,7 @@ pub(super) struct Walks {
     /// Started by the peer; when it last asked.
     served: BTreeMap<PeerId, Mono>,
     /// Records that were refused because of who owns them: asking again would bring them again.
-    declined: BTreeMap<(Registry, Path), RecordHead>,
+    declined: BTreeMap<(Registry, TriePath), RecordHead>,
 }
 
 impl Walks {
@@ -119,7 +119,7 @@ impl Walks {
 
     pub fn decline(&mut self, key: &RecordKey, head: RecordHead) {
         if self.declined.len() < DECLINED_MAX_RECORDS {
-            self.declined.insert((Registry::of(&key.kind), Path::of(key)), head);
+            self.declined.insert((Registry::of(&key.kind), TriePath::of(key)), head);
         }
     }
 
@@ -132,7 +132,7 @@ impl Walks {
         self.declined(registry, prefix).any(|(path, declined)| salt.head(path, declined) == *head)
     }
 
-    fn declined(&self, registry: Registry, prefix: &Prefix) -> impl Iterator<Item = (&Path, &RecordHead)> {
+    fn declined(&self, registry: Registry, prefix: &Prefix) -> impl Iterator<Item = (&TriePath, &RecordHead)> {
         let from = self.declined.range((registry, *prefix.path())..);
         let prefix = *prefix;
         let within = from.take_while(move |((r, path), _)| *r == registry && prefix.holds(path));
@@ -254,7 +254,7 @@ impl Gossip {
         walk.moved |= !room.records.is_empty();
         walk.idle_steps = if room.records.is_empty() { walk.idle_steps + 1 } else { 0 };
         let asked = parts.iter().map(|part| (*part.prefix(), asked(part))).collect();
-        work.step = Some(Call { sent_at: now, what: Box::new(Step { registry, asked }) });
+        work.step = Some(PendingCall { sent_at: now, what: Box::new(Step { registry, asked }) });
         let salt = walk.salt;
         let request = ReconcileRequest { registry, salt, parts, records: Records::shared(room.records) };
         Some(Transmit { to: peer, request: Request::Reconcile(request) })
@@ -359,7 +359,7 @@ impl Gossip {
     /// An answer is about the ranges that were asked about, no other.
     pub(super) fn check_step(&self, from: PeerId, reply: &ReconcileReply) -> Result<(), Reject> {
         let step = self.links.get(&from).and_then(|link| link.work()?.step.as_ref());
-        let Some(Call { what: step, .. }) = step else { return Err(Reject::Unexpected) };
+        let Some(PendingCall { what: step, .. }) = step else { return Err(Reject::Unexpected) };
         let is_sound = reply.parts.iter().all(|part| step.allows(part))
             && reply.records.list.iter().all(|record| step.allows_record(record));
         if is_sound { Ok(()) } else { Err(Reject::Malformed(Malformed("the answer is about other ranges"))) }

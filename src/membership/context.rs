@@ -2,7 +2,7 @@
 
 use super::{Author, LedgerView, PeerRow};
 use crate::{
-    handshake::{Held, Here, LicenseCheck, Local, PeerLicense},
+    handshake::{Here, KnownPeers, LicenseCheck, Local, PeerLicense},
     license::{Entitlement, LicenseDocument, TrustRoots},
     model::PeerId,
     wire::record::{RecordKey, kind},
@@ -23,12 +23,12 @@ pub struct Own<'a> {
 }
 
 /// This side of a handshake.
-pub struct Side {
+pub struct HandshakeContext {
     pub local: Local,
-    pub held: Held,
+    pub held: KnownPeers,
 }
 
-impl Side {
+impl HandshakeContext {
     pub fn here<'a>(&'a self, own: Own<'a>) -> Here<'a> {
         Here { local: &self.local, held: &self.held, licenses: own.licenses }
     }
@@ -47,7 +47,7 @@ impl LicenseCheck for TrustRoots {
 }
 
 /// None before bootstrap.
-pub fn side<L: LedgerView>(ledger: &L, own: Own<'_>) -> Result<Option<Side>, L::Error> {
+pub fn handshake_context<L: LedgerView>(ledger: &L, own: Own<'_>) -> Result<Option<HandshakeContext>, L::Error> {
     let Own { author, entitlement, api_port, .. } = own;
     let key = RecordKey { kind: kind::PEER.into(), id: author.peer_id.to_string(), owner: author.peer_id };
     let Some((cluster, record)) = ledger.cluster()?.zip(ledger.record(&key)?) else { return Ok(None) };
@@ -68,11 +68,11 @@ pub fn side<L: LedgerView>(ledger: &L, own: Own<'_>) -> Result<Option<Side>, L::
         members: peers.iter().filter(|p| p.trusted).map(|p| p.peer_id).collect(),
         license_state: entitlement.state,
     };
-    Ok(Some(Side { held: held(ledger, &peers, author.peer_id)?, local }))
+    Ok(Some(HandshakeContext { held: held(ledger, &peers, author.peer_id)?, local }))
 }
 
-fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Held, L::Error> {
-    let mut held = Held::default();
+fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<KnownPeers, L::Error> {
+    let mut held = KnownPeers::default();
     for peer in peers.iter().filter(|p| p.peer_id != own) {
         if peer.trusted {
             held.trust(peer.peer_id, peer.public_key);

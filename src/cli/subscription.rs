@@ -1,10 +1,10 @@
 //! What an agent tells as server-sent events (api.md §8): all that it keeps, or what comes from now on.
 
 use super::{
-    client::Call,
+    client::ApiCall,
     errors::{CliError, Exit},
     output::Noun,
-    session::Session,
+    session::CliSession,
 };
 use crate::model::UnixTime;
 use http_body_util::BodyExt;
@@ -22,8 +22,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// One of them is far smaller.
 const LINE_MAX_BYTES: usize = 1 << 20;
 
-/// Things that are told.
-pub struct Told {
+/// Which events or log lines are asked for.
+pub struct Subscription {
     pub path: &'static str,
     pub query: Vec<(&'static str, String)>,
     /// In errors.
@@ -35,9 +35,9 @@ pub struct Told {
     pub since: Option<UnixTime>,
 }
 
-impl Told {
+impl Subscription {
     /// All that are kept, oldest first.
-    pub async fn kept(&self, session: &Session) -> Result<Vec<Value>, CliError> {
+    pub async fn kept(&self, session: &CliSession) -> Result<Vec<Value>, CliError> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
         loop {
@@ -53,7 +53,7 @@ impl Told {
 
     /// Prints what comes until the operator has enough: a stream that ends or falls silent is taken up again where it was,
     /// if the agent is still there.
-    pub async fn follow(&self, session: &Session) -> Result<(), CliError> {
+    pub async fn follow(&self, session: &CliSession) -> Result<(), CliError> {
         let mut last = self.since.map(|_| ALL.to_owned());
         loop {
             let mut stream = self.open(session, last.as_deref()).await?;
@@ -88,8 +88,8 @@ impl Told {
         CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", text)
     }
 
-    async fn open(&self, session: &Session, last_id: Option<&str>) -> Result<Stream, CliError> {
-        let call = Call::get(self.path).with_query(&self.query);
+    async fn open(&self, session: &CliSession, last_id: Option<&str>) -> Result<Stream, CliError> {
+        let call = ApiCall::get(self.path).with_query(&self.query);
         let body = session.client.stream(call, last_id).await.map_err(|e| session.explain_guess(e))?;
         Ok(Stream { body, buffer: Vec::new(), end: BacklogEnd::Unknown, last_id: None, signs: 0 })
     }
