@@ -21,6 +21,34 @@
 //! its service), `routing::CompiledRoute` (the total order), `kernel::Capture`, `os/nft`. The interface of a service is
 //! `reconcile/network.rs` (which, where, what stands in its way), `kernel::Interface`, `os/interface.rs`.
 //!
+//! # Where to look
+//!
+//! | question | answer |
+//! |---|---|
+//! | Where is a route validated? | `check_route` in `model/service.rs`, for the API and for compose |
+//! | Where does it become an nft rule? | `reconcile/desired.rs` makes a capture of it, `kernel/captures.rs` the rule |
+//! | What happens when a record arrives? | `gossip/admit.rs` judges it; `Member::commit` in `membership/member.rs` stores it |
+//! | How is a lost packet found? | `dataplane/kcp/loss.rs` |
+//!
+//! # Glossary
+//!
+//! | word | means |
+//! |---|---|
+//! | room | a top-level module of this crate |
+//! | service | traffic that one peer carries to another: its routes, transport and limit |
+//! | route | which packets belong to a service: a source CIDR, a destination CIDR, or both |
+//! | capture | a route as the kernel of its source applies it: what matches is marked and led to the agent |
+//! | source, exit | the ends of a flow: the peer that captures it, and the service's target, which dials the destination |
+//! | kcp | our transport over UDP for paths with loss; built like QUIC, not the KCP protocol |
+//! | record | the unit of cluster state: versioned, signed by the peer that owns it; a tombstone once deleted |
+//! | registry | one of five groups of records that gossip compares by a digest of its own |
+//! | floor | the version up to which an owner has let its tombstones go; itself a record |
+//! | voucher | a trusted peer's signed statement of a third one's key and endpoints: grounds for a handshake |
+//! | ledger | what `membership` reads and writes in one transaction: the store, or memory in a simulation |
+//! | revision | how many commits have changed the store since it was opened; reconcilers wake on it |
+//! | entitlement | what the license allows right now |
+//! | finding | something that stands in the agent's way, with its cause and a fix; `arctic doctor` shows it |
+//!
 //! # Rooms
 //!
 //! Imports point down only; `tidy.rs` checks it, with the other rules that a compiler does not know.
