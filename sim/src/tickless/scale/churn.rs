@@ -1,4 +1,7 @@
 //! N7 of simulation.md §7: a cluster of which a tenth of the members goes and as many come every minute.
+//!
+//! Only the gossip machines are the product's. Joining and removal are a script that loads them, and prove nothing of
+//! `membership::Member`, whose vouchers are too many at this size ([`VOUCHED_BY`]).
 
 use super::fleet::{Fleet, facts};
 use arctic::{
@@ -58,7 +61,7 @@ enum State {
 }
 
 /// What of a member is on disk besides records.
-struct Member {
+struct ScriptedPeer {
     state: State,
     starts: u64,
     trusted: BTreeMap<PeerId, PublicKey>,
@@ -96,7 +99,7 @@ impl Views {
 
 pub struct Churn {
     pub fleet: Fleet,
-    members: Vec<Member>,
+    members: Vec<ScriptedPeer>,
     /// All that was ever written, oldest first.
     written: BTreeMap<RecordKey, Vec<Arc<Record>>>,
     /// Live services and where they are from.
@@ -116,7 +119,7 @@ impl Churn {
         fleet.sample = u64::MAX;
         fleet.said = Some(Vec::new());
         let trusted: BTreeMap<_, _> = fleet.ids.iter().zip(&fleet.keys).map(|(id, key)| (*id, key.public())).collect();
-        let member = |_| Member {
+        let member = |_| ScriptedPeer {
             state: State::Up(Mono::default()),
             starts: 1,
             trusted: trusted.clone(),
@@ -143,7 +146,7 @@ impl Churn {
         for place in 0..MEMBERS {
             drop(self.new_service(place));
             for subject in (1..=VOUCHED_BY).map(|n| (place + n) % MEMBERS) {
-                drop(self.word(place, subject));
+                drop(self.vouch(place, subject));
             }
         }
         let records: Vec<_> = self.written.values().flatten().cloned().collect();
@@ -281,7 +284,7 @@ impl Churn {
         let host = self.some_member();
         let trusted = BTreeMap::from([(id, key.public())]);
         let now = self.fleet.now;
-        self.members.push(Member { state: State::Up(now), starts: 1, trusted, vouched_by: 0 });
+        self.members.push(ScriptedPeer { state: State::Up(now), starts: 1, trusted, vouched_by: 0 });
         let machine = self.machine(self.members.len() - 1, id, &key, Vec::new(), rng);
         let place = self.fleet.start(id, key, machine);
         self.make_service(place);
@@ -444,14 +447,14 @@ impl Churn {
             self.members[place].trusted = trusted;
             if self.members[other].vouched_by < VOUCHED_BY {
                 self.members[other].vouched_by += 1;
-                let record = self.word(place, other);
+                let record = self.vouch(place, other);
                 self.fleet.tell(place, &[record]);
             }
         }
     }
 
     /// The voucher of one for another.
-    fn word(&mut self, issuer: usize, subject: usize) -> Record {
+    fn vouch(&mut self, issuer: usize, subject: usize) -> Record {
         let issued_at = UnixTime::from_secs(1_790_000_000);
         let mut voucher = Voucher {
             subject_peer_id: self.fleet.ids[subject],
