@@ -160,7 +160,7 @@ pub fn stream(
         }
         let data = vec![7; usize::from(size) * usize::from(train)];
         let (before, began) = (sink.asked(), Instant::now());
-        let (mut sent, mut heard, mut word) = (0, 0, [0; 8]);
+        let (mut sent, mut heard, mut lost, mut word) = (0, 0, 0, [0; 8]);
         while began.elapsed() < lasts {
             if sent - heard < UNACKNOWLEDGED_MAX {
                 socket.send(&data).context("sending")?;
@@ -168,9 +168,11 @@ pub fn stream(
                 continue;
             }
             match socket.recv(&mut word) {
-                Ok(_) => heard = (u64::from_be_bytes(word) - before).clamp(heard, sent),
+                Ok(_) => heard = (u64::from_be_bytes(word) - before + lost).clamp(heard, sent),
                 // What is lost is never heard of; the count goes on from what came.
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => heard = sent,
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                    (heard, lost) = (sent, sent.saturating_sub(sink.asked() - before))
+                }
                 Err(e) => return Err(e).context("receiving"),
             }
         }
