@@ -3,6 +3,7 @@
 //! A packet meets, in this order: the cut, the largest size, the finite queue in front of the bottleneck, the bottleneck's rate, loss on
 //! the wire (so a lost packet has used the link), the delay and its jitter.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// What a direction does to packets. The default does nothing: no delay, no loss, no limit.
@@ -21,6 +22,8 @@ pub struct Conditions {
     /// Bytes that may wait for the bottleneck, the packet on it included; `None` is one bandwidth-delay product of a
     /// symmetric link, at least [`MIN_QUEUE_BYTES`].
     pub queue_bytes: Option<u64>,
+    /// Packets that may wait there, however small.
+    pub queue_packets: Option<usize>,
     /// With jitter, whether a packet may overtake another.
     pub reorder: bool,
     /// Probability that a packet arrives once more, as late again as jitter says.
@@ -106,6 +109,8 @@ pub struct Path {
     /// When the bottleneck will have sent all it holds, and the part of a nanosecond (in 1/rate) left over.
     free_at_ns: u64,
     free_at_fraction: u64,
+    /// When each waiting packet will have left, where packets are counted.
+    leaving_ns: VecDeque<u64>,
     latest_delivery_ns: u64,
     counters: Counters,
 }
@@ -119,6 +124,7 @@ impl Path {
             in_burst: false,
             free_at_ns: 0,
             free_at_fraction: 0,
+            leaving_ns: VecDeque::new(),
             latest_delivery_ns: 0,
             counters: Counters::default(),
         }
@@ -185,7 +191,16 @@ impl Path {
         if self.conditions.queue_limit_bytes().is_some_and(|limit| self.waiting_bytes(now_ns) + len > limit) {
             return Verdict::Drop(DropReason::QueueFull);
         }
+        while self.leaving_ns.front().is_some_and(|at_ns| *at_ns <= now_ns) {
+            self.leaving_ns.pop_front();
+        }
+        if self.conditions.queue_packets.is_some_and(|limit| self.leaving_ns.len() >= limit) {
+            return Verdict::Drop(DropReason::QueueFull);
+        }
         let sent_ns = self.serialise(now_ns, len);
+        if self.conditions.queue_packets.is_some() {
+            self.leaving_ns.push_back(sent_ns);
+        }
         if lost_alone {
             return Verdict::Drop(DropReason::Random);
         }
@@ -275,6 +290,15 @@ mod tests {
         assert_eq!(path.counters().dropped_queue_full, 10);
         assert_eq!(path.waiting_bytes(0), 15_000);
         assert_eq!(path.waiting_bytes(4_000_000), 9_000);
+    }
+
+    #[test]
+    fn queue_of_packets_is_filled_by_small_ones_too() {
+        let conditions = Conditions { rate_bps: Some(800_000), queue_packets: Some(2), ..Conditions::default() };
+        let mut path = Path::new(conditions, 1);
+        let full = [0, 0, 0, 1_000_000, 1_000_000]
+            .map(|now_ns| path.offer(now_ns, 100) == Verdict::Drop(DropReason::QueueFull));
+        assert_eq!(full, [false, false, true, false, true]);
     }
 
     #[test]
