@@ -9,30 +9,21 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
-use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use netns_tests::agent::Cli;
 use netns_tests::api::Client;
 use netns_tests::cluster::{Cluster, wait_for_route};
-use netns_tests::lab::{Lab, processor_time};
-use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, TOKYO_WAN, TwoSites, at};
+use netns_tests::idle::{self, IdleFlows};
+use netns_tests::lab::{Lab, processor_time, resident_kib};
+use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, TOKYO_WAN, TwoSites};
 use netns_tests::vendor::Grant;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 
 const SERVICES: usize = 1_000;
-const FLOWS: usize = 10_000;
-/// That open them side by side.
-const CLIENTS: usize = 20;
-const PORT: u16 = 7001;
 /// Each has one of the agent's passes over all services, which come once a minute whoever watches.
 const WATCHED: Duration = Duration::from_secs(60);
-/// Until a connection is idle.
-const IDLE: Duration = Duration::from_secs(10);
 /// Of each question, one after the other, for what it costs alone.
 const IN_A_ROW: u32 = 40;
 
@@ -77,33 +68,8 @@ impl Watcher {
     }
 }
 
-/// The word for the process that has the server's end of the connections: no process may have all files.
-const SERVE: &str = "serve";
-
-fn serve() -> Result<()> {
-    let listener = TcpListener::bind(at(SERVER, PORT))?;
-    println!("ready");
-    let mut open = vec![];
-    loop {
-        let (mut stream, _) = listener.accept()?;
-        stream.write_all(b"!")?;
-        open.push(stream);
-    }
-}
-
-/// Of a process, as its part of `/proc` names it, in KiB.
-fn memory_kib(process: u32) -> Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
-    kib.context("the memory of a process")
-}
-
 fn main() -> Result<()> {
-    let most = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
-    if std::env::args().any(|word| word == SERVE) {
-        return serve();
-    }
+    idle::prepare()?;
     let sites = TwoSites::build(Lab::new("many")?, Profile::CLEAN, 1)?;
     let grant = Grant { max_services: 2 * SERVICES as u32, ..Grant::default() };
     let mut cluster = Cluster::form(&sites, &grant)?;
@@ -125,34 +91,14 @@ fn main() -> Result<()> {
     wait_for_route(&sites.london, &SERVER.to_string())?;
     println!("{SERVICES} services applied in {:.1?}", began.elapsed());
 
-    let mut command = sites.server.command(std::env::current_exe()?);
-    command.arg(SERVE).stdout(Stdio::piped());
-    let mut server = sites.server.spawn(command)?;
-    let ready = server.child().stdout.as_mut().context("what the server says")?.read(&mut [0])?;
-    ensure!(ready == 1, "the server does not begin");
-    let agents = [("source", cluster.london.process().pid()), ("target", cluster.tokyo.process().pid())];
-    let memory = || agents.iter().map(|(_, agent)| memory_kib(*agent)).collect::<Result<Vec<_>>>();
-    let (before, began) = (memory()?, Instant::now());
-    let open = || -> io::Result<TcpStream> {
-        let mut stream = TcpStream::connect(at(SERVER, PORT))?;
-        // Who says nothing is taken for a check of the server's health, and waits for it.
-        stream.write_all(b"?")?;
-        stream.read_exact(&mut [0])?;
-        Ok(stream)
-    };
-    let open_some = || sites.client.run(|| (0..FLOWS / CLIENTS).map(|_| open()).collect::<io::Result<Vec<_>>>());
-    let flows = std::thread::scope(|scope| {
-        let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(open_some)).collect();
-        clients.into_iter().map(|client| client.join().expect("a client connects")).collect::<io::Result<Vec<_>>>()
-    })?;
-    println!("{FLOWS} connections opened in {:.1?}", began.elapsed());
-    std::thread::sleep(IDLE);
-    for (((end, _), before), after) in agents.iter().zip(before).zip(memory()?) {
-        let each = (after - before) as f64 / FLOWS as f64;
-        println!("{end}: {each:.1} KiB for each idle connection, {} MiB without", before / 1024);
+    let agents = [&mut cluster.london, &mut cluster.tokyo].map(|agent| agent.process().pid());
+    let flows = IdleFlows::open(&sites, &agents)?;
+    println!("{} of {} connections are open", flows.open.len(), idle::FLOWS);
+    for (end, each) in ["source", "target"].iter().zip(&flows.each_kib) {
+        println!("{end}: {each:.1} KiB for each idle connection");
     }
 
-    let agent = agents[0].1;
+    let agent = agents[0];
     let mut watcher = Watcher::new(&sites, &cluster.operator)?;
     println!("{:<36} {:>14}", "question", "processor");
     let questions: BTreeSet<&str> = TOP.iter().chain(DASHBOARD).map(|(_, question)| *question).collect();
@@ -177,7 +123,7 @@ fn main() -> Result<()> {
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }
         let part = (processor_time(&[agent])? - before).as_secs_f64() / began.elapsed().as_secs_f64() * 100.0;
-        println!("{who:<12} {part:>8.1} % {longest:>14.1?} {:>6} MiB", memory_kib(agent)? / 1024);
+        println!("{who:<12} {part:>8.1} % {longest:>14.1?} {:>6} MiB", resident_kib(&[agent])? / 1024);
     }
     drop(flows);
     Ok(())

@@ -10,6 +10,7 @@
 //! | `datagram` | services of the far end that are not TCP, and clients that ask them                             |
 //! | `dns`      | a name server that tells each asker its address, and askers                                   |
 //! | `bulk`     | bulk TCP with a chosen congestion control, measured where the bytes arrive                    |
+//! | `idle`     | 10,000 connections that say nothing, and the memory that they take                            |
 //! | `agent`    | a real `arctic agent run`, and the real CLI, inside a host                                    |
 //! | `api`      | one connection to an agent's API                                                            |
 //! | `disk`     | a disk under SQLite: records, fails on demand, plays power cuts                             |
@@ -39,6 +40,7 @@ pub mod content;
 pub mod datagram;
 pub mod disk;
 pub mod dns;
+pub mod idle;
 pub mod interfaces;
 pub mod lab;
 pub mod lines;

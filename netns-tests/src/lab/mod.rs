@@ -17,7 +17,7 @@ use tempfile::TempDir;
 pub use capture::{Capture, contains, ipv4_packets};
 pub use host::Host;
 pub use netns::NetNs;
-pub use process::{Process, processor_time};
+pub use process::{Process, processor_time, resident_kib};
 
 /// Longest host name: interfaces are named `to-<host>` and `wan-<host>`, and Linux allows 15 bytes.
 pub const MAX_HOST_NAME_BYTES: usize = 11;

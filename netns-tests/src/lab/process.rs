@@ -135,3 +135,13 @@ pub fn processor_time(processes: &[u32]) -> Result<Duration> {
     }
     Ok(spent)
 }
+
+/// The resident memory of these processes together.
+pub fn resident_kib(processes: &[u32]) -> Result<u64> {
+    let of = |process| -> Result<u64> {
+        let status = fs::read_to_string(format!("/proc/{process}/status"))?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+        Ok(kib.context("the memory of a process")?.parse()?)
+    };
+    processes.iter().map(of).sum()
+}
