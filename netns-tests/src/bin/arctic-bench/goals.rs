@@ -1,132 +1,130 @@
-//! What is promised, met or missed, as ratios within the run.
+//! What is promised of flows over one link, as ratios within the run.
 
-use std::time::Duration;
-
-use netns_tests::topology::Profile;
-
-use crate::measure::{Figures, Latency};
+use crate::figures::{Figure, Figures, Load};
+use crate::links::Link;
+use crate::measure::ONE_FLOW_WINDOW;
 use crate::rivals::Rival;
-use crate::ways::Way;
+use crate::verdicts::Verdicts;
+use crate::ways::{TRANSPORTS, Way};
 
-/// A full packet's part that is payload.
-const PAYLOAD: f64 = 1448.0 / 1500.0;
+const TCP: Way = Way::Arctic("tcp");
+const KCP: Way = Way::Arctic("kcp");
+const AUTO: Way = Way::Arctic("auto");
+/// Over the best rival that tunes itself.
+const LEAD: f64 = 1.15;
 
-struct Goal {
-    text: String,
-    found: f64,
-    bound: f64,
-    at_least: bool,
-}
-
-impl Goal {
-    fn at_least(text: impl Into<String>, found: f64, bound: f64) -> Goal {
-        Goal { text: text.into(), found, bound, at_least: true }
+pub fn judge(link: &Link, found: &[(Way, Figures)], verdicts: &mut Verdicts) {
+    let run = Run { link, found };
+    run.lead(verdicts);
+    for transport in TRANSPORTS {
+        run.use_of_link(transport, verdicts);
+        run.answers(transport, verdicts);
     }
-    fn at_most(text: impl Into<String>, found: f64, bound: f64) -> Goal {
-        Goal { text: text.into(), found, bound, at_least: false }
-    }
-    fn is_met(&self) -> bool {
-        if self.at_least { self.found >= self.bound } else { self.found <= self.bound }
-    }
-    fn print(&self) {
-        let (word, sign) = (if self.is_met() { "met" } else { "missed" }, if self.at_least { ">=" } else { "<=" });
-        println!("- {word}: {} {:.2} ({sign} {:.2})", self.text, self.found, self.bound);
-    }
+    run.cost(verdicts);
+    run.choice(verdicts);
 }
 
-/// Prints each goal that this run can tell of.
-pub fn print(profile: &Profile, found: &[(Way, Figures)]) {
-    println!();
-    goals(profile, found).iter().for_each(Goal::print);
+struct Run<'a> {
+    link: &'a Link,
+    found: &'a [(Way, Figures)],
 }
 
-pub fn print_without_udp(answered: Duration) {
-    Goal::at_most("F12 auto, answer once UDP is blocked, s", answered.as_secs_f64(), 2.0).print();
-}
+impl Run<'_> {
+    fn lead(&self, verdicts: &mut Verdicts) {
+        let has_auto = self.found.iter().any(|(way, _)| *way == AUTO);
+        let judged = if has_auto { vec![AUTO] } else { vec![TCP, KCP] };
+        let Some((Way::Arctic(name), own)) = self.fastest(judged) else { return };
+        let brutal = self.of(Way::Rival(Rival::HysteriaBrutal), Figure::One);
+        verdicts.at_least(format!("F1 {name} / hysteria2-brutal"), ratio(Some(own), brutal), 1.0);
 
-pub fn print_crowd(way: &Way, answered: Latency) {
-    let text = format!("F11 {}, unanswered of 2,000 new connections/s for 30 s", way.name());
-    Goal::at_most(text, answered.failed as f64, 0.0).print();
-    println!("  answered within {:.1} ms (median), {:.1} ms (99th)", answered.p50, answered.p99);
-}
-
-pub fn print_file(way: &Way, loss: f64, took: Duration) {
-    let text = format!("F4 {}, 100 MB at {} % loss, s", way.name(), loss * 100.0);
-    Goal::at_most(text, took.as_secs_f64(), if loss == 0.0 { 3.9 } else { 4.5 }).print();
-}
-
-/// What a flow and the direct one beside it get, and whether both have at least half of an equal part.
-pub fn print_shares(way: &Way, found: &[(f64, f64)]) {
-    for (queue, (own, direct)) in crate::measure::QUEUES.into_iter().zip(found) {
-        let least = own.min(*direct) / ((own + direct) / 2.0);
-        let word = match way {
-            Way::Arctic(_) if least >= 0.5 => "met: ",
-            Way::Arctic(_) => "missed: ",
-            _ => "",
-        };
-        println!("- {word}F6 {}, queue {queue} BDP: {own:.0} beside {direct:.0} Mbit/s of a cubic flow", way.name());
-    }
-}
-
-fn goals(profile: &Profile, found: &[(Way, Figures)]) -> Vec<Goal> {
-    let of = |rival| found.iter().find(|(way, _)| *way == Way::Rival(rival)).map(|(_, figures)| figures);
-    let ours: Vec<(&str, &Figures)> = found
-        .iter()
-        .filter_map(|(way, figures)| match way {
-            Way::Arctic(transport) => Some((*transport, figures)),
-            _ => None,
-        })
-        .collect();
-    let by = |transport| ours.iter().find(|(name, _)| *name == transport).map(|(_, figures)| *figures);
-    let Some(best) = ours.iter().map(|(_, figures)| figures.one().mbps).max_by(f64::total_cmp) else { return vec![] };
-    let rtt = profile.rtt.as_secs_f64() * 1e3;
-    let mut goals = vec![];
-    let Some(rate) = profile.rate_mbps.map(|rate| rate as f64) else {
-        if let (Some(tcp), Some(haproxy)) = (by("tcp"), of(Rival::Haproxy)) {
-            let factor = tcp.one().mbps / haproxy.one().mbps;
-            goals.push(Goal::at_least("F9 tcp / haproxy-tls", factor, 1.5));
-            goals.push(Goal::at_most(
-                "F8 tcp / haproxy-tls, processor",
-                tcp.seconds_per_gb / haproxy.seconds_per_gb,
-                1.0,
-            ));
+        let tuned = Rival::ALL.into_iter().filter(|rival| rival.tunes_itself()).map(Way::Rival);
+        let Some((rival, best)) = self.fastest(tuned) else { return };
+        verdicts.at_least(format!("F1 {name} / best that tunes itself, {}", rival.name()), Some(own / best), LEAD);
+        // Nothing can arrive in the first round trip.
+        let usable = 1.0 - self.link.rtt().div_duration_f64(ONE_FLOW_WINDOW);
+        if let Some(most) = self.link.carries_mbps().map(|mbps| mbps * usable).filter(|most| *most < LEAD * best) {
+            verdicts.remark(format!("the link allows {:.3}, {most:.2} Mbit/s from connect()", most / best));
         }
-        if let (Some(kcp), Some(hysteria)) = (by("kcp"), of(Rival::Hysteria)) {
-            goals.push(Goal::at_least("F9 kcp / hysteria2", kcp.one().mbps / hysteria.one().mbps, 3.0));
-            let cost = kcp.seconds_per_gb / hysteria.seconds_per_gb;
-            goals.push(Goal::at_most("F8 kcp / hysteria2, processor", cost, 0.6));
+    }
+
+    fn use_of_link(&self, name: &'static str, verdicts: &mut Verdicts) {
+        let own = |figure| self.of(Way::Arctic(name), figure);
+        let resumed = if self.link.rtt().as_millis() < 600 { 0.85 } else { 0.6 };
+        for (goal, what, figure, bound) in [
+            ("F2", "second half of one flow", Figure::OneSecondHalf, 0.95),
+            ("F2", "second half of four flows", Figure::FourSecondHalf, 0.95),
+            ("F3", "first second", Figure::FirstSecond, 0.9),
+            ("F3", "first second after a restart", Figure::AfterRestart, resumed),
+            ("F3", "first second after 10 idle minutes", Figure::AfterPause, resumed),
+        ] {
+            verdicts.at_least(
+                format!("{goal} {name}, {what} / link"),
+                ratio(own(figure), self.link.carries_mbps()),
+                bound,
+            );
         }
-        return goals;
-    };
-    if let Some(brutal) = of(Rival::HysteriaBrutal) {
-        goals.push(Goal::at_least("F1 best / hysteria2-brutal", best / brutal.one().mbps, 1.0));
+        let room = if self.link.loss() == 0.0 { 1.05 } else { 1.08 + self.link.loss() };
+        verdicts.at_most(format!("F10 {name}, wire bytes a byte"), own(Figure::Wire), room);
     }
-    let tuned = Rival::ALL.into_iter().filter(|rival| rival.tunes_itself()).filter_map(of);
-    if let Some(tuned) = tuned.map(|figures| figures.one().mbps).max_by(f64::total_cmp) {
-        goals.push(Goal::at_least("F1 best / best that tunes itself", best / tuned, 1.15));
+
+    fn answers(&self, name: &'static str, verdicts: &mut Verdicts) {
+        let own = |figure| self.of(Way::Arctic(name), figure);
+        let rtt = (!self.link.is_clean()).then(|| self.link.rtt().as_secs_f64() * 1e3);
+        let new: Vec<Load> = self.link.arrivals().into_iter().map(Load::New).collect();
+        for &load in &new {
+            let goal = format!("F5 {name}, {}", load.name());
+            if let Some(rtt) = rtt {
+                verdicts.at_most(format!("{goal} p50, ms"), own(Figure::P50(load)), 1.02 * rtt + 1.0);
+            }
+            let late = if name == "tcp" { 1.3 } else { 1.1 };
+            verdicts.at_most(format!("{goal} p99 / RTT"), ratio(own(Figure::P99(load)), rtt), late);
+            verdicts.none(format!("{goal}, refused or unanswered"), own(Figure::Unanswered(load)));
+        }
+
+        let (goal, load) = (format!("F7 {name}, kept open beside bulk"), Load::BesideBulk);
+        verdicts.at_most(format!("{goal} p50 / RTT"), ratio(own(Figure::P50(load)), rtt), 1.05);
+        verdicts.at_most(format!("{goal} p99 / RTT"), ratio(own(Figure::P99(load)), rtt), 1.3);
+        verdicts.none(format!("{goal}, unanswered"), own(Figure::Unanswered(load)).filter(|count| *count > 0.0));
+
+        for load in [new[0], Load::Kept] {
+            if let Some(plain) = self.of(Way::Rival(Rival::PlainHaproxy), Figure::P50(load)) {
+                let goal = format!("F9 {name}, {} p50 against haproxy without TLS + 0.2, ms", load.name());
+                verdicts.at_most(goal, own(Figure::P50(load)), plain + 0.2);
+            }
+        }
     }
-    if let (Some(auto), Some(tcp), Some(kcp)) = (by("auto"), by("tcp"), by("kcp")) {
-        let better = tcp.one().mbps.max(kcp.one().mbps);
-        goals.push(Goal::at_least("F12 auto / better of tcp and kcp", auto.one().mbps / better, 0.95));
+
+    fn cost(&self, verdicts: &mut Verdicts) {
+        for (name, rival, cost, speed) in [("tcp", Rival::Haproxy, 1.0, 1.5), ("kcp", Rival::Hysteria, 0.6, 3.0)] {
+            let against = |figure| ratio(self.of(Way::Arctic(name), figure), self.of(Way::Rival(rival), figure));
+            verdicts.at_most(format!("F8 {name} / {}, processor", rival.name()), against(Figure::SecondsPerGb), cost);
+            if self.link.is_clean() {
+                verdicts.at_least(format!("F9 {name} / {}", rival.name()), against(Figure::One), speed);
+            }
+        }
     }
-    let carries = rate * PAYLOAD * (1.0 - profile.loss);
-    for (name, figures) in &ours {
-        let half = figures.one().second_half_mbps / carries;
-        goals.push(Goal::at_least(format!("F2 {name}, second half of one flow / link"), half, 0.95));
-        let half = figures.four_second_half_mbps / carries;
-        goals.push(Goal::at_least(format!("F2 {name}, second half of four flows / link"), half, 0.95));
-        goals.push(Goal::at_least(format!("F3 {name}, first second / link"), figures.first_second_mbps / carries, 0.9));
-        let late = if *name == "tcp" { 1.3 } else { 1.1 };
-        goals.push(Goal::at_most(format!("F5 {name}, new connection p50, ms"), figures.new.p50, 1.02 * rtt + 1.0));
-        goals.push(Goal::at_most(format!("F5 {name}, new connection p99 / RTT"), figures.new.p99 / rtt, late));
-        goals.push(Goal::at_most(
-            format!("F7 {name}, kept open beside bulk p50 / RTT"),
-            figures.loaded.p50 / rtt,
-            1.05,
-        ));
-        goals.push(Goal::at_most(format!("F7 {name}, kept open beside bulk p99 / RTT"), figures.loaded.p99 / rtt, 1.3));
-        let room = if profile.loss == 0.0 { 1.05 } else { 1.08 + profile.loss };
-        goals.push(Goal::at_most(format!("F10 {name}, wire bytes a byte"), figures.wire, room));
+
+    fn choice(&self, verdicts: &mut Verdicts) {
+        for (what, figure) in [("one flow", Figure::One), ("four flows", Figure::Four)] {
+            let better = self.of(TCP, figure).zip(self.of(KCP, figure)).map(|(tcp, kcp)| tcp.max(kcp));
+            verdicts.at_least(
+                format!("F12 auto / better of tcp and kcp, {what}"),
+                ratio(self.of(AUTO, figure), better),
+                0.95,
+            );
+        }
+        verdicts.at_most("F12 auto, answer once UDP is blocked, s", self.of(AUTO, Figure::WithoutUdpSeconds), 2.0);
     }
-    goals
+
+    fn fastest(&self, ways: impl IntoIterator<Item = Way>) -> Option<(Way, f64)> {
+        ways.into_iter().filter_map(|way| Some((way, self.of(way, Figure::One)?))).max_by(|a, b| a.1.total_cmp(&b.1))
+    }
+
+    fn of(&self, way: Way, figure: Figure) -> Option<f64> {
+        self.found.iter().find(|(other, _)| *other == way)?.1.median(figure)
+    }
+}
+
+fn ratio(own: Option<f64>, other: Option<f64>) -> Option<f64> {
+    Some(own? / other?)
 }

@@ -1,4 +1,4 @@
-//! `scripts/bench`: how fast TCP gets through Arctic, direct, and through what others use, side by side on one machine.
+//! `scripts/bench`: how fast traffic gets through Arctic, direct, and through what others use, side by side on one machine.
 //!
 //! client - entry - WAN - exit - server, in network namespaces. Client and server are stock hosts that send by cubic; that
 //! nothing changes there is the point of all but the direct ways. Only ratios within one run mean anything.
@@ -6,50 +6,42 @@
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
 
+mod fairness;
+mod figures;
+mod file;
+mod flows;
 mod goals;
+mod laboratory;
+mod latency;
+mod links;
+mod many;
 mod measure;
+mod plan;
+mod repair;
 mod rivals;
 mod table;
+mod tunnel;
+mod verdicts;
 mod ways;
+mod wireguard;
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Parser;
-use netns_tests::topology::Profile;
 
-use measure::{Figures, Plan};
-use rivals::Rival;
-use ways::{Laboratory, Way};
+use links::Subject;
+use plan::Plan;
+use verdicts::Verdicts;
 
-#[derive(Parser)]
-#[command(about = "Arctic beside what else carries TCP over long, lossy paths; in network namespaces of this machine")]
-struct Arguments {
-    /// Kinds of WAN, all by default: continent, ocean, lossy, satellite, bursty, clean; shared, beside a
-    /// direct flow; and uneven, where a file is fetched by Arctic
-    #[arg(value_parser = profile)]
-    profiles: Vec<Profile>,
-    /// Which rivals run too, all by default: haproxy-tls, kcptun, hysteria2, hysteria2-brutal; none
-    #[arg(long, value_delimiter = ',', num_args = 1..)]
-    with: Vec<String>,
-    /// Transports of Arctic, all by default
-    #[arg(long, value_delimiter = ',', num_args = 1..)]
-    transports: Vec<String>,
-    /// One short run of ocean and lossy without the rivals that need most time: 3 minutes
-    #[arg(long)]
-    quick: bool,
-    /// Times that each figure is measured; the median is shown, and the spread
-    #[arg(long, default_value_t = 3)]
-    runs: usize,
-}
-
-fn profile(name: &str) -> Result<Profile, String> {
-    let names = || measure::PROFILES.map(|profile| profile.name).join(", ");
-    measure::PROFILES.into_iter().find(|profile| profile.name == name).ok_or_else(|| format!("not one of {}", names()))
-}
+const LEGEND: &str = "\
+Throughput is in Mbit/s from connect(), that of a first second from its first byte: the median of the runs, in brackets
+the least and the most. p50 and p99 are milliseconds until an answer. s/GB is the processor time of both gateways'
+programs, MiB their most resident memory after a measurement, wire what the exit sends for each byte of a download.
+A ratio to the best rival is better above 1 for throughput, and below 1 for all else.";
 
 fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
+    match netns_tests::idle::prepare().and_then(|()| run(&Plan::parse())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("Error: {error:#}");
@@ -58,55 +50,29 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(arguments: &Arguments) -> Result<()> {
-    let profiles = match (&arguments.profiles[..], arguments.quick) {
-        ([], false) => measure::PROFILES.to_vec(),
-        ([], true) => vec![Profile::OCEAN, Profile::LOSSY],
-        (named, _) => named.to_vec(),
-    };
-    let plan = if arguments.quick { Plan::quick() } else { Plan::whole(arguments.runs) };
-    let rivals = Rival::chosen(&arguments.with, arguments.quick)?;
-    let transports = ways::transports(&arguments.transports)?;
-    println!("{}", table::machine()?);
-    for profile in profiles {
-        let mut laboratory = Laboratory::build(profile, &rivals)?;
-        let ways = [Way::direct(), rivals.iter().copied().map(Way::Rival).collect(), transports.clone()].concat();
-        println!("\n## {}: {profile}\n", profile.name);
-        if profile == measure::SHARED {
-            for way in ways.iter().filter(|way| **way != Way::Direct("cubic")) {
-                laboratory.choose(way)?;
-                goals::print_shares(way, &measure::beside_cubic(&laboratory, way)?);
-            }
-            continue;
-        }
-        if profile == measure::UNEVEN {
-            for way in &transports {
-                laboratory.choose(way)?;
-                for loss in [0.0, 0.01] {
-                    goals::print_file(way, loss, measure::file(&laboratory, way, loss)?);
+fn run(plan: &Plan) -> Result<()> {
+    println!("{}; runs: {}\n\n{LEGEND}", table::machine()?, plan.runs);
+    let mut failures = 0;
+    for link in plan.links() {
+        println!("\n## {}: {}", link.name, link.description);
+        let mut verdicts = Verdicts::default();
+        match link.subject {
+            Subject::Flows => {
+                flows::run(&link, plan, &mut verdicts);
+                if link.is_clean() {
+                    many::run(&link, plan, &mut verdicts);
                 }
             }
-            continue;
-        }
-        table::print_head(&plan);
-        let mut found: Vec<(Way, Figures)> = vec![];
-        for way in ways {
-            laboratory.choose(&way)?;
-            let figures = measure::all(&mut laboratory, &way, &plan)?;
-            table::print_row(&way, &figures);
-            found.push((way, figures));
-        }
-        goals::print(&profile, &found);
-        if let Some((auto @ Way::Arctic("auto"), _)) = found.last() {
-            goals::print_without_udp(measure::without_udp(&laboratory, auto)?);
-        }
-        // Last, for it leaves much behind.
-        if profile == Profile::CLEAN {
-            for way in &transports {
-                laboratory.choose(way)?;
-                goals::print_crowd(way, measure::crowd(&laboratory, way)?);
+            Subject::Fairness => fairness::run(&link, plan, &mut verdicts),
+            Subject::File => file::run(&link, plan, &mut verdicts),
+            Subject::Tunnel => {
+                tunnel::run(&link, plan, &mut verdicts);
+                repair::run(plan, &mut verdicts);
             }
         }
+        verdicts.print();
+        failures += verdicts.failures;
     }
+    ensure!(failures == 0, "{failures} of the measurements failed");
     Ok(())
 }

@@ -12,6 +12,8 @@ use netns_tests::lab::{Host, Process};
 use netns_tests::topology::{LONDON_LAN, SERVER_DIRECT, TOKYO_WAN, TwoSites, at};
 use netns_tests::world::{BULK_PORT, ECHO_PORT};
 
+use crate::links::Link;
+
 const STARTED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -24,10 +26,13 @@ pub enum Rival {
     Hysteria,
     /// Told the rate of the link, at which it sends whatever happens.
     HysteriaBrutal,
+    /// Without TLS: the least time that two proxies add to an answer.
+    PlainHaproxy,
 }
 
 impl Rival {
-    pub const ALL: [Rival; 4] = [Rival::Haproxy, Rival::Kcptun, Rival::Hysteria, Rival::HysteriaBrutal];
+    pub const ALL: [Rival; 5] =
+        [Rival::PlainHaproxy, Rival::Haproxy, Rival::Kcptun, Rival::Hysteria, Rival::HysteriaBrutal];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -35,29 +40,13 @@ impl Rival {
             Rival::Kcptun => "kcptun",
             Rival::Hysteria => "hysteria2",
             Rival::HysteriaBrutal => "hysteria2-brutal",
+            Rival::PlainHaproxy => "haproxy",
         }
     }
 
     /// Whether it finds out by itself what the path carries.
     pub fn tunes_itself(self) -> bool {
         matches!(self, Rival::Haproxy | Rival::Hysteria)
-    }
-
-    pub fn chosen(names: &[String], quick: bool) -> Result<Vec<Rival>> {
-        match names {
-            [] if quick => Ok(vec![Rival::Haproxy, Rival::Hysteria]),
-            [] => Ok(Rival::ALL.to_vec()),
-            [none] if none == "none" => Ok(vec![]),
-            names => names.iter().map(|name| Rival::named(name)).collect(),
-        }
-    }
-
-    fn named(name: &str) -> Result<Rival> {
-        let all = || Rival::ALL.map(Rival::name).join(", ");
-        Rival::ALL
-            .into_iter()
-            .find(|rival| rival.name() == name)
-            .with_context(|| format!("{name} is not one of {}", all()))
     }
 
     fn first_port(self) -> u16 {
@@ -70,11 +59,11 @@ impl Rival {
     }
 
     /// Starts both ends.
-    pub fn start(self, sites: &TwoSites) -> Result<Vec<Process>> {
+    pub fn start(self, sites: &TwoSites, link: &Link) -> Result<Vec<Process>> {
         let scratch = sites.lab.scratch().join(self.name());
         fs::create_dir_all(&scratch)?;
         let mut processes = vec![];
-        for (host, command) in self.commands(sites, &scratch)? {
+        for (host, command) in self.commands(sites, link, &scratch)? {
             let [program, arguments @ ..] = &command[..] else { bail!("no program") };
             let mut command = host.command(program);
             let log = fs::File::create(scratch.join(format!("{host}-{}.log", processes.len())))?;
@@ -91,7 +80,7 @@ impl Rival {
         Ok(processes)
     }
 
-    fn commands<'a>(self, sites: &'a TwoSites, scratch: &Path) -> Result<Vec<(&'a Host, Vec<String>)>> {
+    fn commands<'a>(self, sites: &'a TwoSites, link: &Link, scratch: &Path) -> Result<Vec<(&'a Host, Vec<String>)>> {
         let (london, tokyo) = (&sites.london, &sites.tokyo);
         let words = |text: String| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let ports = [BULK_PORT, ECHO_PORT]
@@ -102,8 +91,11 @@ impl Rival {
             Ok(path.display().to_string())
         };
         match self {
-            Rival::Haproxy => {
-                let pem = certificate(scratch)?;
+            Rival::Haproxy | Rival::PlainHaproxy => {
+                let (dials, listens) = match self {
+                    Rival::Haproxy => (" ssl verify none", format!(" ssl crt {}", certificate(scratch)?.display())),
+                    _ => ("", String::new()),
+                };
                 let section = |bind: String, server: String| {
                     format!(
                         "listen {}\n  bind {bind}\n  server far {server}\n",
@@ -111,11 +103,10 @@ impl Rival {
                     )
                 };
                 let head = "defaults\n  mode tcp\n  maxconn 20000\n  timeout connect 10s\n  timeout client 1h\n  timeout server 1h\n";
-                let near = ports
-                    .map(|(_, entry, far)| section(format!(":{entry}"), format!("{TOKYO_WAN}:{far} ssl verify none")));
-                let far = ports.map(|(port, _, far)| {
-                    section(format!(":{far} ssl crt {}", pem.display()), format!("{SERVER_DIRECT}:{port}"))
-                });
+                let near =
+                    ports.map(|(_, entry, far)| section(format!(":{entry}"), format!("{TOKYO_WAN}:{far}{dials}")));
+                let far =
+                    ports.map(|(port, _, far)| section(format!(":{far}{listens}"), format!("{SERVER_DIRECT}:{port}")));
                 let near = file("near.cfg", format!("{head}{}", near.concat()))?;
                 let far = file("far.cfg", format!("{head}{}", far.concat()))?;
                 Ok(vec![
@@ -125,9 +116,10 @@ impl Rival {
             }
             Rival::Kcptun => {
                 // Packets of twice what the link carries in a round trip.
-                let rate = sites.profile.rate_mbps.unwrap_or(1_000) as f64 * 125_000.0;
-                let rtt = sites.profile.rtt.as_secs_f64().max(0.002);
-                let window = ((2.0 * rate * rtt / 1350.0) as u64).max(1024);
+                let rate = link.rate_mbps().unwrap_or(1_000.0) * 125_000.0;
+                let rtt = link.rtt().as_secs_f64().max(0.002);
+                let least = if link.down.queue_packets.is_some() { 32 } else { 1024 };
+                let window = ((2.0 * rate * rtt / 1350.0) as u64).max(least);
                 let tuned = format!(
                     "--key bench --crypt aes-128 --mode fast2 --nocomp --quiet --sndwnd {window} --rcvwnd {window} \
                      --smuxver 2 --smuxbuf 67108864 --streambuf 33554432 --sockbuf 16777216"
@@ -144,9 +136,10 @@ impl Rival {
                 let program = sing_box()?;
                 let pem = certificate(scratch)?;
                 let pem = pem.display();
-                let rate = match (self, sites.profile.rate_mbps) {
+                let rate = match (self, link.rate_mbps()) {
                     (Rival::HysteriaBrutal, rate) => {
-                        let rate = rate.unwrap_or(10_000);
+                        // It takes whole numbers only.
+                        let rate = rate.unwrap_or(10_000.0).round();
                         format!(r#""up_mbps":{rate},"down_mbps":{rate},"#)
                     }
                     _ => String::new(),
@@ -205,7 +198,7 @@ fn certificate(scratch: &Path) -> Result<PathBuf> {
     Ok(pem)
 }
 
-fn sing_box() -> Result<PathBuf> {
+pub fn sing_box() -> Result<PathBuf> {
     let path = std::env::var_os("SING_BOX").context("SING_BOX names no program: start this by scripts/bench")?;
     Ok(PathBuf::from(path))
 }

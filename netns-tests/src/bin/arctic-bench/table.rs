@@ -1,9 +1,22 @@
-//! The tables.
+//! The tables, in Markdown.
 
 use anyhow::Result;
 
-use crate::measure::{Figures, Latency, Plan};
-use crate::ways::Way;
+use crate::figures::{Figure, Figures, Runs};
+
+pub struct Row<'a> {
+    pub name: String,
+    pub side: Side,
+    pub figures: &'a Figures,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Side {
+    Arctic,
+    Rival,
+    /// Shown, but not compared with.
+    Ceiling,
+}
 
 /// One line on where the figures come from.
 pub fn machine() -> Result<String> {
@@ -17,43 +30,70 @@ pub fn machine() -> Result<String> {
     Ok(format!("arctic {release}; {cores} cores ({}), Linux {kernel}", named("model name").unwrap_or("unknown")))
 }
 
-pub fn print_head(plan: &Plan) {
-    println!("Mbit/s counted from connect(); milliseconds as p50/p99. Runs: {}.\n", plan.runs);
-    println!(
-        "| {:<17} | {:>17} | {:>11} | {:>8} | {:>11} | {:>11} | {:>11} | {:>11} | {:>6} | {:>5} |",
-        "way",
-        "one flow (2nd half)",
-        "spread",
-        "1st s",
-        "four flows",
-        "new",
-        "kept open",
-        "beside bulk",
-        "s/GB",
-        "wire"
-    );
-    println!("|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
+/// The columns that have figures, and below them Arctic's ratios to the best rival of each.
+pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
+    let has = |row: &Row, figure| row.figures.runs(figure).is_some();
+    let (titles, columns): (Vec<&str>, Vec<Figure>) =
+        columns.iter().copied().filter(|(_, figure)| rows.iter().any(|row| has(row, *figure))).unzip();
+    if columns.is_empty() {
+        return;
+    }
+    print_head(&titles);
+    let line = |name: &str, cell: &dyn Fn(Figure) -> Option<String>| {
+        let cells: Vec<_> = columns.iter().map(|figure| cell(*figure)).collect();
+        if cells.iter().any(Option::is_some) {
+            print_row(name, cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        }
+    };
+    for row in rows {
+        line(&row.name, &|figure| cell(row.figures, figure));
+    }
+    line("*best rival*", &|figure| Some(best_rival(rows, figure)?.0.to_owned()));
+    for row in rows.iter().filter(|row| row.side == Side::Arctic) {
+        line(&format!("*{} / best*", row.name), &|figure| {
+            let ratio = row.figures.median(figure)? / best_rival(rows, figure)?.1;
+            ratio.is_finite().then(|| format!("{ratio:.2}"))
+        });
+    }
 }
 
-pub fn print_row(way: &Way, found: &Figures) {
-    let (one, all) = (found.one(), &found.one);
-    let spread = format!("{:.0}-{:.0}", all[0].mbps, all[all.len() - 1].mbps);
-    let cost = if found.seconds_per_gb == 0.0 { "-".to_owned() } else { format!("{:.1}", found.seconds_per_gb) };
-    println!(
-        "| {:<17} | {:>19} | {spread:>11} | {:>8.0} | {:>11} | {:>11} | {:>11} | {:>11} | {cost:>6} | {:>5.2} |",
-        way.name(),
-        format!("{:.0} ({:.0})", one.mbps, one.second_half_mbps),
-        found.first_second_mbps,
-        format!("{:.0} ({:.0})", found.four_mbps, found.four_second_half_mbps),
-        times(&found.new),
-        times(&found.kept),
-        times(&found.loaded),
-        found.wire,
-    );
+pub fn print_head(titles: &[&str]) {
+    println!("\n| way | {} |\n|---|{}", titles.join(" | "), "--:|".repeat(titles.len()));
 }
 
-fn times(found: &Latency) -> String {
-    let failed = if found.failed > 0 { format!(", {} failed", found.failed) } else { String::new() };
-    let digits = usize::from(found.p50 < 20.0);
-    format!("{:.digits$}/{:.digits$}{failed}", found.p50, found.p99)
+pub fn print_row(name: &str, cells: impl IntoIterator<Item = String>) {
+    println!("| {name} | {} |", Vec::from_iter(cells).join(" | "));
+}
+
+pub fn best_rival<'a>(rows: &'a [Row], figure: Figure) -> Option<(&'a str, f64)> {
+    let rivals = rows.iter().filter(|row| row.side == Side::Rival);
+    let found = rivals.filter_map(|row| Some((row.name.as_str(), row.figures.median(figure)?)));
+    if figure.is_throughput() {
+        found.max_by(|a, b| a.1.total_cmp(&b.1))
+    } else {
+        found.min_by(|a, b| a.1.total_cmp(&b.1))
+    }
+}
+
+fn cell(figures: &Figures, figure: Figure) -> Option<String> {
+    let runs = figures.runs(figure)?;
+    let shown = if figure.is_throughput() { with_spread(runs) } else { number(runs.median()) };
+    let failed = match figure {
+        Figure::P99(load) => figures.median(Figure::Unanswered(load))?,
+        _ => 0.0,
+    };
+    Some(if failed > 0.0 { format!("{shown}, {failed} unanswered") } else { shown })
+}
+
+pub fn with_spread(runs: &Runs) -> String {
+    let median = number(runs.median());
+    match runs.spread() {
+        Some((least, most)) => format!("{median} ({}-{})", number(least), number(most)),
+        None => median,
+    }
+}
+
+pub fn number(value: f64) -> String {
+    let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
+    format!("{value:.decimals$}")
 }

@@ -1,0 +1,49 @@
+//! F4: how long a file takes after another one, where little room is for what the client's side says.
+
+use std::time::Instant;
+
+use anyhow::Result;
+
+use crate::figures::Runs;
+use crate::laboratory::Laboratory;
+use crate::links::Link;
+use crate::plan::{Measure, Plan};
+use crate::table;
+use crate::verdicts::Verdicts;
+
+const FILE_BYTES: u64 = 100_000_000;
+/// The loss each way, and the seconds that the file may take.
+const CASES: [(&str, f64, f64); 2] = [("100 MB without loss, s", 0.0, 3.9), ("100 MB at 1 % loss, s", 0.01, 4.5)];
+
+pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+    if !plan.has(Measure::File) {
+        return;
+    }
+    table::print_head(&CASES.map(|(title, ..)| title));
+    for way in plan.transports() {
+        verdicts.attempt(way.name(), |verdicts| {
+            let laboratory = Laboratory::build(link, way)?;
+            let mut cells = vec![];
+            for (title, loss, bound) in CASES {
+                laboratory.wan()?.change(|conditions| conditions.loss = loss);
+                let took = seconds(&laboratory, plan)?;
+                verdicts.at_most(format!("F4 {}, {title}", way.name()), Some(took.median()), bound);
+                cells.push(table::with_spread(&took));
+            }
+            table::print_row(&way.name(), cells);
+            Ok(())
+        });
+    }
+}
+
+fn seconds(laboratory: &Laboratory, plan: &Plan) -> Result<Runs> {
+    laboratory.download_whole(FILE_BYTES)?;
+    let mut took = Runs::default();
+    for _ in 0..plan.runs {
+        laboratory.wait_for_quiet()?;
+        let begun = Instant::now();
+        laboratory.download_whole(FILE_BYTES)?;
+        took.add(begun.elapsed().as_secs_f64());
+    }
+    Ok(took)
+}

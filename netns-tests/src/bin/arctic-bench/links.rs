@@ -1,0 +1,115 @@
+//! The WANs that can be named.
+
+use std::time::Duration;
+
+use netns_tests::topology::Profile;
+use netns_tests::wan::path::Conditions;
+
+const PACKET_BYTES: u64 = 1500;
+/// A full packet's part that is payload.
+const PAYLOAD: f64 = 1448.0 / PACKET_BYTES as f64;
+/// Calibrated to real paths (Yan et al., Pantheon, 2018): kbit/s, one-way ms, loss, packets in the queue.
+const PANTHEON: [(&str, u64, u64, f64, usize); 6] = [
+    ("nepal-india", 570, 28, 0.0477, 14),
+    ("mexico-california", 2_640, 88, 0.0, 130),
+    ("brazil-colombia", 3_040, 130, 0.0, 426),
+    ("india", 100_420, 27, 0.0, 173),
+    ("korea-china", 77_720, 51, 0.0006, 94),
+    ("california-mexico", 114_680, 45, 0.0, 450),
+];
+/// With a handshake of TLS, which some ways need for each.
+const NEW_CONNECTION_MBIT: f64 = 0.016;
+/// Ten words a second, with their headers.
+const KEPT_CONNECTION_MBPS: f64 = 0.016;
+
+#[derive(Clone)]
+pub struct Link {
+    pub name: &'static str,
+    pub description: String,
+    pub subject: Subject,
+    /// From the server to the client, as the data goes.
+    pub down: Conditions,
+    pub up: Conditions,
+}
+
+/// What is measured over a link.
+#[derive(Clone, Copy)]
+pub enum Subject {
+    Flows,
+    Fairness,
+    File,
+    Tunnel,
+}
+
+impl Link {
+    pub fn usual() -> Vec<Link> {
+        let flows =
+            [Profile::CONTINENT, Profile::OCEAN, Profile::LOSSY, Profile::SATELLITE, Profile::BURSTY, Profile::CLEAN];
+        let shared =
+            Link::new(Profile { name: "shared", rate_mbps: Some(100), ..Profile::CONTINENT }, Subject::Fairness);
+        let mut uneven =
+            Link::new(Profile { name: "uneven", rate_mbps: Some(250), loss: 0.0, ..Profile::SATELLITE }, Subject::File);
+        uneven.up.rate_bps = Some(3_000_000);
+        uneven.description.push_str(" down and 3 up");
+        let tunnel = Link::new(Profile { name: "tunnel", ..Profile::CLEAN }, Subject::Tunnel);
+        flows.into_iter().map(|profile| Link::new(profile, Subject::Flows)).chain([shared, uneven, tunnel]).collect()
+    }
+
+    pub fn pantheon() -> Vec<Link> {
+        let links = PANTHEON.map(|(name, kbps, delay_ms, loss, packets)| {
+            let up = Conditions {
+                delay: Duration::from_millis(delay_ms),
+                rate_bps: Some(kbps * 1000),
+                queue_bytes: Some(packets as u64 * PACKET_BYTES),
+                queue_packets: Some(packets),
+                ..Conditions::default()
+            };
+            let (rtt, percent, mbps) = (2 * delay_ms, loss * 100.0, kbps as f64 / 1e3);
+            let description = format!("{rtt} ms RTT, {percent:.2} % loss down, {mbps} Mbit/s, queue {packets} packets");
+            Link { name, description, subject: Subject::Flows, down: Conditions { loss, ..up }, up }
+        });
+        links.into()
+    }
+
+    pub fn new(profile: Profile, subject: Subject) -> Link {
+        let both = profile.conditions();
+        Link { name: profile.name, description: profile.to_string(), subject, down: both, up: both }
+    }
+
+    /// A veth pair, without the emulator.
+    pub fn is_clean(&self) -> bool {
+        self.down.rate_bps.is_none()
+    }
+
+    pub fn rtt(&self) -> Duration {
+        self.down.delay + self.up.delay
+    }
+
+    pub fn loss(&self) -> f64 {
+        self.down.burst.map_or(self.down.loss, |burst| burst.mean_loss())
+    }
+
+    pub fn rate_mbps(&self) -> Option<f64> {
+        self.down.rate_bps.map(|bps| bps as f64 / 1e6)
+    }
+
+    /// The most payload that can arrive.
+    pub fn carries_mbps(&self) -> Option<f64> {
+        Some(self.rate_mbps()? * PAYLOAD * (1.0 - self.loss()))
+    }
+
+    pub fn bytes_within(&self, time: Duration) -> Option<u64> {
+        Some((self.down.rate_bps? as f64 / 8.0 * time.as_secs_f64()) as u64)
+    }
+
+    /// New connections a second: 40 and 200, as far as they fit into a quarter of the link.
+    pub fn arrivals(&self) -> Vec<u32> {
+        let fit = self.rate_mbps().map_or(u32::MAX, |rate| (rate / 4.0 / NEW_CONNECTION_MBIT) as u32);
+        if fit >= 200 { vec![40, 200] } else { vec![fit.min(40)] }
+    }
+
+    /// 20, as far as they fit into a tenth of the link.
+    pub fn kept_connections(&self) -> u32 {
+        self.rate_mbps().map_or(u32::MAX, |rate| (rate / 10.0 / KEPT_CONNECTION_MBPS) as u32).min(20)
+    }
+}

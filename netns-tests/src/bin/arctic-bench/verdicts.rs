@@ -1,0 +1,59 @@
+//! The list below a profile's tables: goals met and missed, and measurements that failed.
+
+use std::fmt::Display;
+
+use anyhow::Result;
+
+const DECIMALS_MAX: usize = 6;
+
+#[derive(Default)]
+pub struct Verdicts {
+    lines: Vec<String>,
+    pub failures: usize,
+}
+
+impl Verdicts {
+    /// Here and below, a goal without a figure is left out.
+    pub fn at_least(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
+        self.lines.extend(found.map(|found| compared(found >= bound, goal, found, ">=", bound)));
+    }
+
+    pub fn at_most(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
+        self.lines.extend(found.map(|found| compared(found <= bound, goal, found, "<=", bound)));
+    }
+
+    pub fn none(&mut self, goal: impl Display, count: Option<f64>) {
+        self.lines.extend(count.map(|count| format!("{}: {goal}: {count} (none)", word(count == 0.0))));
+    }
+
+    /// Adds to the latest line.
+    pub fn remark(&mut self, text: impl Display) {
+        if let Some(line) = self.lines.last_mut() {
+            *line = format!("{line}; {text}");
+        }
+    }
+
+    /// A failure is listed and the run goes on, for it may have taken an hour so far.
+    pub fn attempt(&mut self, what: impl Display, measure: impl FnOnce(&mut Verdicts) -> Result<()>) {
+        if let Err(error) = measure(self) {
+            self.lines.push(format!("failed: {what}: {error:#}"));
+            self.failures += 1;
+        }
+    }
+
+    pub fn print(&self) {
+        if !self.lines.is_empty() {
+            println!("\n- {}", self.lines.join("\n- "));
+        }
+    }
+}
+
+fn compared(is_met: bool, goal: impl Display, found: f64, sign: &str, bound: f64) -> String {
+    let tells = |&decimals: &usize| is_met || format!("{found:.decimals$}") != format!("{bound:.decimals$}");
+    let decimals = (2..DECIMALS_MAX).find(tells).unwrap_or(DECIMALS_MAX);
+    format!("{}: {goal}: {found:.decimals$} ({sign} {bound:.decimals$})", word(is_met))
+}
+
+fn word(is_met: bool) -> &'static str {
+    if is_met { "met" } else { "missed" }
+}
