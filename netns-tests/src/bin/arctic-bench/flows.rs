@@ -26,7 +26,7 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     for way in plan.ways(link) {
         eprintln!("measuring {}", way.name());
         let mut figures = Figures::default();
-        verdicts.attempt(way.name(), |_| measure::all(link, way, plan, &mut figures));
+        verdicts.attempt(way.name(), |verdicts| measure::all(link, way, plan, &mut figures, verdicts));
         found.push((way, figures));
     }
     let side = |way: &Way| match way {

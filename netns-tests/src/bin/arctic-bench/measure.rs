@@ -16,6 +16,7 @@ use crate::latency;
 use crate::links::Link;
 use crate::plan::{Measure, Plan};
 use crate::rivals::Rival;
+use crate::verdicts::Verdicts;
 use crate::ways::Way;
 
 pub const ONE_FLOW_WINDOW: Duration = Duration::from_secs(8);
@@ -41,8 +42,7 @@ const STEPS: [(Measure, Step); 10] = [
     (Measure::Blocked, without_udp),
 ];
 
-/// After an error `found` has what was measured until then.
-pub fn all(link: &Link, way: Way, plan: &Plan, found: &mut Figures) -> Result<()> {
+pub fn all(link: &Link, way: Way, plan: &Plan, found: &mut Figures, verdicts: &mut Verdicts) -> Result<()> {
     let steps: Vec<_> =
         STEPS.iter().filter(|(measure, _)| plan.has(*measure) && applies(*measure, link, way)).collect();
     if steps.is_empty() {
@@ -50,7 +50,8 @@ pub fn all(link: &Link, way: Way, plan: &Plan, found: &mut Figures) -> Result<()
     }
     let mut laboratory = Laboratory::build(link, way)?;
     for (measure, step) in steps {
-        step(&mut laboratory, plan, found).with_context(|| format!("{measure:?}").to_lowercase())?;
+        let what = format!("{}, {measure:?}", way.name()).to_lowercase();
+        verdicts.attempt(what, |_| step(&mut laboratory, plan, found));
         if !matches!(way, Way::Direct(_) | Way::Rival(Rival::PlainHaproxy)) {
             found.keep_most(Figure::MemoryMib, resident_kib(&laboratory.processes())? as f64 / 1024.0);
         }
