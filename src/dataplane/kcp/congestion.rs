@@ -141,6 +141,8 @@ pub(super) struct CongestionController {
     train_rate: f64,
     /// It may be more: the train was over before the clock had moved.
     train_is_short: bool,
+    /// Bytes of the jump that have arrived.
+    validated: u64,
     full_rate: f64,
     full_rounds: u32,
     round_rtt: Option<Duration>,
@@ -185,6 +187,7 @@ impl CongestionController {
             train: None,
             train_rate: before.filter(|before| before.is_of(round_trip)).map_or(0.0, |before| before.rate),
             train_is_short: false,
+            validated: 0,
             full_rate: 0.0,
             full_rounds: 0,
             round_rtt: None,
@@ -276,6 +279,12 @@ impl CongestionController {
         (self.rate().unwrap_or(0.0) * time.as_secs_f64()) as u64
     }
 
+    /// The same before that is proven.
+    pub fn expected_within(&self, time: Duration) -> u64 {
+        let hoped = if self.phase == Phase::Startup { self.train_rate } else { 0.0 };
+        self.carried_within(time).max((hoped * time.as_secs_f64()) as u64)
+    }
+
     /// What the path carries as trains tell, if they do.
     fn carries(&self) -> Option<f64> {
         Some(self.train_rate).filter(|rate| *rate > 0.0 && !self.train_is_short)
@@ -301,8 +310,8 @@ impl CongestionController {
     fn congestion_window(&self) -> u64 {
         let bdp = match self.phase {
             Phase::Startup => {
-                let jump = Some((self.jump() * self.min_rtt().as_secs_f64()) as u64).filter(|bytes| *bytes > 0);
-                self.bdp(STARTUP_GAIN).max(jump)
+                let jump = (self.jump() * self.min_rtt().as_secs_f64()) as u64;
+                self.bdp(STARTUP_GAIN).max((jump > 0).then(|| jump + self.validated.min(jump)))
             }
             Phase::Look => return self.company.released.clamp(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES),
             Phase::Shared => return self.shared.bytes().clamp(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES),
@@ -332,7 +341,9 @@ impl CongestionController {
         let pace = match self.phase {
             Phase::Startup => {
                 let most = self.carries().map_or(f64::MAX, |carries| TRAIN_MOST * carries);
-                ((rate.max(assumed) * STARTUP_GAIN).max(self.jump()) * made_up).min(most)
+                // What arrives of the jump is followed by twice as much, as in slow start.
+                let jump = self.jump() * if self.validated > WINDOW_INITIAL_BYTES { 2.0 } else { 1.0 };
+                ((rate.max(assumed) * STARTUP_GAIN).max(jump) * made_up).min(most)
             }
             Phase::Drain => rate * DRAIN_GAIN * made_up,
             _ => rate * self.cycle.gain(self.loss, self.company.is_alone(self.round)),
@@ -412,6 +423,8 @@ impl CongestionController {
     pub fn on_acked(&mut self, now: Mono, arrived: Mono, bytes: u64, rebuilt: u64, newest: &SentPacket) {
         if self.phase == Phase::Startup {
             self.measure_train(arrived, bytes - rebuilt, newest.at);
+            let has_jumped = self.bytes_in_flight > 2 * WINDOW_INITIAL_BYTES;
+            self.validated = if has_jumped { self.validated + bytes - rebuilt } else { 0 };
         }
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(bytes);
         self.delivered += bytes - rebuilt;
@@ -550,7 +563,7 @@ impl CongestionController {
 
     fn turn(&mut self, now: Mono, is_busy: bool) {
         // What will get lost is on its way too.
-        let Some((rate, bdp)) = self.rate().zip(self.bdp(1.0 + self.loss)) else { return };
+        let Some((rate, bdp)) = self.rate().zip(self.bdp(1.0 + self.loss + self.cycle.trim())) else { return };
         match self.phase {
             Phase::Startup | Phase::Look | Phase::Shared => {}
             // A queue that others fill does not drain.

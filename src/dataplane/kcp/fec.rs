@@ -16,6 +16,7 @@ const LONG_PARITY_MAX: usize = 48;
 /// Until this many packets were acknowledged or lost the loss is unknown, and short groups have the 10+3 of the spec.
 const LOSS_KNOWN_AFTER: u64 = 256;
 const LOSS_WINDOW: u64 = 128;
+const LASTING_WINDOWS: u64 = 32;
 /// Below this loss packets go without parity.
 const CLEAN: f64 = 0.0005;
 /// Groups that lose more than parity makes up for, and long ones.
@@ -40,13 +41,15 @@ pub(super) struct LossRate {
     window: u64,
     lost: u64,
     part: f64,
+    /// The same of more packets: a lucky moment is no reason for less parity.
+    lasting: f64,
     /// How many packets are lost in a row, on average.
     burst: f64,
 }
 
 impl LossRate {
     pub fn new() -> Self {
-        Self { packets: 0, window: 0, lost: 0, part: 0.03, burst: 1.0 }
+        Self { packets: 0, window: 0, lost: 0, part: 0.03, lasting: 0.0, burst: 1.0 }
     }
 
     /// So many packets in a row got lost.
@@ -67,6 +70,7 @@ impl LossRate {
             let measured = self.lost as f64 / self.window as f64;
             let first = self.packets < 2 * LOSS_KNOWN_AFTER;
             self.part += (measured - self.part) * if first { 0.5 } else { 0.25 };
+            self.lasting += (measured - self.lasting) / (self.packets / LOSS_WINDOW).min(LASTING_WINDOWS) as f64;
             (self.window, self.lost) = (0, 0);
         }
     }
@@ -90,8 +94,8 @@ impl LossRate {
             return 0;
         }
         let (most, rest) = if is_long { (LONG_PARITY_MAX, LONG_NOT_REBUILT) } else { (PARITY_MAX, NOT_REBUILT) };
-        let most = most.min(packets);
-        (1..most).find(|parity| part_that_loses_more(*parity, packets + parity, self.part) < rest).unwrap_or(most)
+        let (most, part) = (most.min(packets), self.part.max(self.lasting));
+        (1..most).find(|parity| part_that_loses_more(*parity, packets + parity, part) < rest).unwrap_or(most)
     }
 }
 

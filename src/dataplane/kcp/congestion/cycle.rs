@@ -15,13 +15,17 @@ const MARGIN: f64 = 0.99;
 /// And lost packets are made up for by half, lest probing does not outweigh them; by all, a full queue would stay full.
 pub(super) const LOSS_MADE_UP: f64 = 0.5;
 /// How long packets are to wait for the link: a part of the round trip, and no less than a timer is late or one takes.
-const WAIT_PART: f64 = 0.015;
-const WAIT_MIN: Duration = Duration::from_micros(1500);
+const WAIT_PART: f64 = 0.012;
+const WAIT_MIN: Duration = Duration::from_millis(1);
 /// A link has a queue where they have waited so many times as long.
-const QUEUE_WAITS: u32 = 3;
+const QUEUE_WAITS: u32 = 4;
+/// Times in a round trip that the wait is looked at.
+const SPANS: u32 = 8;
 /// Another wait is mended within so many round trips, by at most this part of the rate.
 const STEER_ROUND_TRIPS: f64 = 2.0;
 const STEER_MAX: f64 = 0.1;
+/// The largest of noisy rates is too large: in each round trip this part of the steering becomes lasting.
+const TRIM_PART: f64 = 0.25;
 /// A probe that finds so much more is followed by the next at once; two in a row that find that much have met another path.
 const FOUND: f64 = 1.07;
 const GROWN: f64 = 1.15;
@@ -74,6 +78,9 @@ pub(super) struct Cycle {
     recent_since: Mono,
     empty: Least,
     wanted_wait: Duration,
+    /// The part of the rate by which the wait is mended now.
+    steering: f64,
+    trim: f64,
     /// Whether packets waited for the link in this cycle; and in this or the last one that could tell.
     has_waited: bool,
     has_queue: bool,
@@ -91,6 +98,8 @@ impl Cycle {
             recent_since: now,
             empty: Least([min_rtt; 2]),
             wanted_wait: WAIT_MIN,
+            steering: 0.0,
+            trim: 0.0,
             has_waited: false,
             has_queue: false,
             was_busy: false,
@@ -100,6 +109,11 @@ impl Cycle {
     /// Whether the link lets packets wait, where another one drops them.
     pub fn has_queue(&self) -> bool {
         self.has_queue
+    }
+
+    /// By which part the link carries less than the largest rate; not above zero.
+    pub fn trim(&self) -> f64 {
+        self.trim
     }
 
     fn wait(&self) -> Duration {
@@ -113,11 +127,7 @@ impl Cycle {
             Step::Probe if steers => SMALL_PROBE_GAIN,
             Step::Probe => PROBE_GAIN,
             Step::Drain => DRAIN_GAIN,
-            Step::Cruise if steers => {
-                let lacking = self.wanted_wait.as_secs_f64() - self.wait().as_secs_f64();
-                let within = STEER_ROUND_TRIPS * self.empty.get().max(WAIT_MIN).as_secs_f64();
-                1.0 + (lacking / within).clamp(-STEER_MAX, STEER_MAX)
-            }
+            Step::Cruise if steers => 1.0 + (self.steering + self.trim).clamp(-STEER_MAX, STEER_MAX),
             Step::Cruise => 1.0,
         };
         gain * if steers { 1.0 + loss } else { MARGIN * (1.0 + loss * LOSS_MADE_UP) }
@@ -126,7 +136,8 @@ impl Cycle {
     /// Whether the path carries much more than it did.
     pub fn on_acked(&mut self, now: Mono, measured: &Measured) -> bool {
         let Measured { rate, rtt, min_rtt, packet_time, is_drained, is_busy } = *measured;
-        if now - self.recent_since > min_rtt / 8 {
+        if now - self.recent_since > min_rtt / SPANS {
+            self.steer(now, measured);
             self.recent.next_span(rtt);
             self.recent_since = now;
         }
@@ -146,6 +157,16 @@ impl Cycle {
         };
         self.since = now;
         self.step == Step::Probe && self.begin(rate, rtt)
+    }
+
+    fn steer(&mut self, now: Mono, measured: &Measured) {
+        // For a round trip acknowledgements tell of the queue that is drained already.
+        let tells = self.step == Step::Cruise && now - self.since > measured.rtt && measured.is_busy;
+        let lacking = if tells { self.wanted_wait.as_secs_f64() - self.wait().as_secs_f64() } else { 0.0 };
+        self.steering = lacking / (STEER_ROUND_TRIPS * measured.min_rtt.max(WAIT_MIN).as_secs_f64());
+        // An empty queue does not tell how much is lacking.
+        let regained = if tells && self.wait() < self.wanted_wait / 2 { -self.trim } else { 0.0 };
+        self.trim = (self.trim + (self.steering * TRIM_PART + regained) / f64::from(SPANS)).clamp(-STEER_MAX, 0.0);
     }
 
     fn begin(&mut self, rate: f64, rtt: Duration) -> bool {

@@ -3,7 +3,7 @@
 use super::{GOODBYES, Lifetime, Session, Stream};
 use crate::{
     dataplane::kcp::{
-        ACK_RANGES_SENT, GROUP_DELAY, MTU_BYTES, datagram_bytes,
+        ACK_RANGES_SENT, datagram_bytes,
         fec::Parity,
         frame::{Ack, Frame, STREAM_OVERHEAD_BYTES},
         loss::{SentFrame, SentFrames},
@@ -15,8 +15,8 @@ use std::time::Duration;
 
 /// How long somebody is taken to wait for the beginning of a transfer.
 const FIRST_TIME: Duration = Duration::from_millis(1500);
-/// Where groups are smaller, their parity takes longer than what it spares.
-const GROUP_MIN_BYTES: u64 = 4 * MTU_BYTES as u64;
+/// A path that carries less in that time has groups so small that their parity takes longer than what it spares.
+const FIRST_MIN_BYTES: u64 = 1 << 20;
 /// With more than this on its way, a stream is in the middle of a long transfer.
 const LONG_BYTES: u64 = 64 << 10;
 /// Over such a path what gets lost is not to get lost again: all behind it waits for as long.
@@ -157,9 +157,8 @@ impl Session {
             self.close_group(now);
         }
         let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
-        let is_slow =
-            self.congestion.carried().is_some() && self.congestion.carried_within(GROUP_DELAY) < GROUP_MIN_BYTES;
-        let first_bytes = if is_slow { 0 } else { self.congestion.carried_within(FIRST_TIME) / sending };
+        let expected = self.congestion.expected_within(FIRST_TIME);
+        let first_bytes = if expected < FIRST_MIN_BYTES { 0 } else { expected / sending };
         let held_from = if now < self.repeats_at { first_bytes } else { u64::MAX };
         // The middle of a long transfer alone goes without parity, and needs no room for its head.
         let is_middle = |stream: &Stream| {
@@ -266,15 +265,17 @@ impl Session {
     }
 
     fn copy(&mut self, now: Mono, packets: u64, parity: &[Parity]) {
-        let bytes = |parity: &Parity| parity.shard.len() as u64 * u64::from(COPIES);
         let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
-        let waiting = self.copies.iter().map(|copies| bytes(&copies.parity)).sum::<u64>();
+        let waiting =
+            self.copies.iter().map(|copies| copies.parity.shard.len() as u64 * u64::from(copies.left)).sum::<u64>();
         let most = match self.congestion.carried() {
             Some(_) => self.congestion.carried_within(COPY_PAUSE * COPIES) / COPIES_PART,
             None => COPIES_FIRST_BYTES,
         };
-        if self.loss.comes_in_bursts() && waiting + bytes(first) <= most {
-            self.copies.push_back(Copies { next: now + COPY_PAUSE, left: COPIES, parity: first.clone() });
+        // Of many messages each has fewer.
+        let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
+        if self.loss.comes_in_bursts() && left > 0 {
+            self.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
         }
     }
 

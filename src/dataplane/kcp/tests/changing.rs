@@ -1,6 +1,7 @@
 //! Paths that change under a flow.
 
 use super::*;
+use crate::dataplane::{carrier::Role, kcp::congestion::Carried};
 
 /// Mbit/s that arrive in the next two seconds.
 fn rate(world: &mut World) -> f64 {
@@ -67,6 +68,20 @@ fn a_later_session_begins_where_the_one_before_was() {
     world.run_until(Duration::from_secs(10), |w| w.ends[0].is_established(handle) && !w.established[1].is_empty());
     let warm = first_seconds(&mut world, handle);
     assert!(warm > 1.1 * cold, "{cold:.1} Mbit/s at first, {warm:.1} later");
+}
+
+// Half of the rate for a round trip and then all of it, with parity from the first byte on.
+#[test]
+fn the_first_second_after_a_restart_has_most_of_a_satellite() {
+    let mut world = World::new(Link { rate_mbps: Some(50.0), ..Link::lossy(300, 0.01) }, 2);
+    world.restart_b([((world.keys[0], Role::Exit), Carried::new(6.25e6, Duration::from_millis(600)))].into());
+    let handle = world.connect();
+    world.run_for(Duration::from_secs(4));
+    let stream = (handle, world.open(handle, vec![1], vec![7; 12_000_000]));
+    world.run_until(Duration::from_secs(2), |w| !w.work[0][&stream].got.is_empty());
+    world.run_for(Duration::from_secs(1));
+    let got = world.work[0][&stream].got.len();
+    assert!(got > 3_600_000, "{got} of 6 MB");
 }
 
 #[test]
