@@ -22,6 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const COMPANY: Duration = Duration::from_millis(500);
 const BLOCK_BYTES: usize = 256 * 1024;
+const PAGE_BYTES: usize = 4096;
 const MAX_LINE_BYTES: u64 = 200;
 
 /// What arrived in a window of time.
@@ -200,7 +201,10 @@ fn open(server: SocketAddr, congestion: &str) -> Result<TcpStream> {
 
 /// Counts bytes until `window` after `start`, and those of its second half.
 fn count(mut stream: &TcpStream, start: Instant, window: Duration) -> io::Result<Counted> {
-    let mut buffer = vec![0; BLOCK_BYTES];
+    // Large memory begins 16 bytes into a page, and AMD's processors copy whole pages to such a place many times as slowly:
+    // the reader would take the processor from what is measured.
+    let mut buffer = vec![0; BLOCK_BYTES + PAGE_BYTES];
+    let page = buffer.as_ptr().align_offset(PAGE_BYTES);
     let (mut bytes, mut first_half_bytes, mut first_half) = (0, 0, window / 2);
     loop {
         let time = start.elapsed();
@@ -209,7 +213,7 @@ fn count(mut stream: &TcpStream, start: Instant, window: Duration) -> io::Result
             return Ok(Counted { bytes, time, second_half_bytes, second_half: time - first_half });
         }
         stream.set_read_timeout(Some(window - time))?;
-        match stream.read(&mut buffer) {
+        match stream.read(&mut buffer[page..][..BLOCK_BYTES]) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => bytes += read as u64,
             Err(error) if is_timeout(&error) => {}
