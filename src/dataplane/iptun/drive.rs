@@ -50,12 +50,13 @@ const TRAIN_MAX_BYTES: usize = 65_000;
 const PACKET_MAX_BYTES: usize = 65_535;
 
 /// What the tunnel knows, beyond the life of one device.
-pub(super) struct Carrier {
+pub(super) struct TunnelDriver {
     start: Instant,
     gate: Gate,
     sessions: Sessions,
     out: Vec<Outgoing>,
-    buffers: Buffers,
+    /// Datagrams that leave in one call.
+    train: Vec<u8>,
     frame: Box<[u8]>,
     packet: Box<[u8]>,
     /// What the device gets at the end of this turn.
@@ -81,7 +82,7 @@ struct Waited {
     passed: Passed,
 }
 
-impl Carrier {
+impl TunnelDriver {
     pub fn new(core: &Arc<Core>, key: &SigningKey, rng: Rng, questions: mpsc::Receiver<TunnelQuestion>) -> Self {
         let weak = Arc::downgrade(core);
         let (release, released) = mpsc::unbounded_channel();
@@ -91,7 +92,7 @@ impl Carrier {
             gate: Gate::new(core.local, Box::new(forbids)),
             sessions: Sessions::new(key, INNER_MTU, rng),
             out: vec![],
-            buffers: Buffers::default(),
+            train: vec![],
             frame: vec![0; FRAME_MAX_BYTES].into(),
             packet: vec![0; PACKET_MAX_BYTES].into(),
             trains: Trains::default(),
@@ -130,7 +131,7 @@ impl Carrier {
         let (mut resolve, mut resolving) = (interval(RESOLVE_INTERVAL), JoinSet::new());
         let mut look = interval(LOOK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut changes = true;
+        let (mut changes, mut buffers) = (true, Buffers::default());
         // Of a device that is gone.
         self.trains.drain(|_| {});
         loop {
@@ -167,7 +168,7 @@ impl Carrier {
                 ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
             }
             // Whichever woke us, both have their turn, so that neither starves the other.
-            self.read_socket(core, socket, device)?;
+            self.read_socket(core, socket, device, &mut buffers)?;
             self.tell_answers();
             self.read_device(core, device)?;
             self.sessions.repair(self.now(), &mut self.out);
@@ -268,7 +269,7 @@ impl Carrier {
                 let packet = self.packet[..passed.len].to_vec();
                 self.wait(core, Waited { packet, passed });
             }
-            Ok(passed) => self.hand_to_peer(core, device, &passed),
+            Ok(passed) => self.hand_to_peer(core, device, &passed, now),
             Err(stop) => stopped(core, stop),
         }
     }
@@ -282,13 +283,12 @@ impl Carrier {
         });
     }
 
-    fn hand_to_peer(&mut self, core: &Core, device: &Tun, passed: &Passed) {
+    fn hand_to_peer(&mut self, core: &Core, device: &Tun, passed: &Passed, now: Mono) {
         if let Some(error) = self.error_about(passed) {
             // Its sender will send smaller ones; the kernel knows the way back to it.
             self.trains.push(&error, device.joins_datagrams());
             return refuse(core, TunnelRefusal::TooBig, Some((passed.service, passed.peer)));
         }
-        let now = self.now();
         if self.sessions.send(passed.peer, &self.packet[..passed.len], now, &mut self.out) {
             self.sent_last = Some(passed.service);
             self.exchanges.count(&core.counters.flows, passed);
@@ -308,39 +308,53 @@ impl Carrier {
         too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
     }
 
-    fn read_socket(&mut self, core: &Core, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
-        let mut packets: Vec<(PeerId, BytesMut)> = vec![];
-        let now = self.now();
-        let (sessions, out) = (&mut self.sessions, &mut self.out);
-        let received =
-            socket.try_receive(&mut self.buffers, |way, datagram| match sessions.receive(way, datagram, now, out) {
+    fn read_socket(
+        &mut self,
+        core: &Core,
+        socket: &Datagrams,
+        device: &Tun,
+        buffers: &mut Buffers,
+    ) -> Result<(), TunnelError> {
+        let (now, mut packets) = (self.now(), 0);
+        let received = socket.try_receive(buffers, |way, datagram| {
+            match self.sessions.receive(way, datagram, now, &mut self.out) {
                 Received::Handled => {}
-                Received::Packet(peer, packet) => packets.push((peer, packet)),
+                Received::Packet(peer, packet) => _ = self.take_from_peer(core, device, peer, packet, now),
                 Received::Refused => refuse(core, TunnelRefusal::NotAuthentic, None),
-            });
+            }
+            packets += 1;
+            // While the processor has them at hand.
+            if packets % DEVICE_BATCH_PACKETS == 0 {
+                self.write_device(device);
+            }
+        });
+        for (peer, packet) in self.sessions.take_repaired() {
+            if let Some(service) = self.take_from_peer(core, device, peer, packet, now) {
+                self.counters(core, service).tunnel_repaired.fetch_add(1, Relaxed);
+            }
+        }
         match received {
-            Err(e) if e.kind() != io::ErrorKind::WouldBlock && !is_passing(&e) => return Err(TunnelError::Socket(e)),
-            _ => {}
+            Err(e) if e.kind() != io::ErrorKind::WouldBlock && !is_passing(&e) => Err(TunnelError::Socket(e)),
+            _ => Ok(()),
         }
-        let arrived = packets.len();
-        packets.append(&mut self.sessions.take_repaired());
-        for (at, (peer, mut packet)) in packets.into_iter().enumerate() {
-            let taken = self.gate.take_from_peer(peer, &mut packet, now);
-            if let Ok(passed) = &taken
-                && at >= arrived
-            {
-                self.counters(core, passed.service).tunnel_repaired.fetch_add(1, Relaxed);
-            }
-            match taken {
-                Ok(passed) if self.must_wait(&passed, !passed.to_target) => {
-                    let packet = packet[..passed.len].to_vec();
-                    self.wait(core, Waited { packet, passed });
-                }
-                Ok(passed) => self.hand_to_device(core, device, &packet[..passed.len], &passed),
-                Err(stop) => stopped(core, stop),
-            }
+    }
+
+    /// The service of the packet, if it may pass.
+    fn take_from_peer(
+        &mut self,
+        core: &Core,
+        device: &Tun,
+        peer: PeerId,
+        mut packet: BytesMut,
+        now: Mono,
+    ) -> Option<ServiceId> {
+        let passed = self.gate.take_from_peer(peer, &mut packet, now).map_err(|stop| stopped(core, stop)).ok()?;
+        if self.must_wait(&passed, !passed.to_target) {
+            self.wait(core, Waited { packet: packet[..passed.len].to_vec(), passed });
+        } else {
+            self.hand_to_device(core, device, &packet[..passed.len], &passed);
         }
-        Ok(())
+        Some(passed.service)
     }
 
     fn hand_to_device(&mut self, core: &Core, device: &Tun, packet: &[u8], passed: &Passed) {
@@ -375,7 +389,7 @@ impl Carrier {
     fn hand_on(&mut self, core: &Core, device: &Tun, Waited { packet, passed }: &Waited) {
         if passed.to_target {
             self.packet[..passed.len].copy_from_slice(packet);
-            self.hand_to_peer(core, device, passed);
+            self.hand_to_peer(core, device, passed, self.now());
         } else {
             self.hand_to_device(core, device, packet, passed);
         }
@@ -407,7 +421,7 @@ impl Carrier {
     async fn send(&mut self, core: &Core, socket: &Datagrams) {
         let mut out = std::mem::take(&mut self.out);
         let mut rest = out.as_slice();
-        let mut train = vec![];
+        let train = &mut self.train;
         while let Some(first) = rest.first() {
             let size = first.datagram.len();
             let room = if first.alone { 1 } else { socket.train_max() };
@@ -420,9 +434,9 @@ impl Carrier {
             }
             train.clear();
             rest[..count].iter().for_each(|o| train.extend_from_slice(&o.datagram));
-            let mut sent = socket.send(first.way, &train, size).await;
+            let mut sent = socket.send(first.way, train, size).await;
             if first.way.local.is_some() && sent.as_ref().is_err_and(is_from_elsewhere) {
-                sent = socket.send(self.sessions.leave(first.way), &train, size).await;
+                sent = socket.send(self.sessions.leave(first.way), train, size).await;
             }
             if let Err(e) = sent {
                 refuse(core, TunnelRefusal::Unreachable, None);

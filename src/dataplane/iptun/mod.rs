@@ -61,11 +61,11 @@ pub(super) async fn serve(
     state: watch::Sender<TunnelState>,
     questions: mpsc::Receiver<TunnelQuestion>,
 ) {
-    let mut carrier = drive::Carrier::new(&core, &key, rng, questions);
+    let mut driver = drive::TunnelDriver::new(&core, &key, rng, questions);
     let mut socket = None;
     let mut pause = TUNNEL_RETRY_FIRST;
     loop {
-        let running = run(&core, &mut carrier, &mut socket, port, &state);
+        let running = run(&core, &mut driver, &mut socket, port, &state);
         let Some(Err(failed)) = core.retired.run_until_cancelled(running).await else { break };
         if matches!(*state.borrow(), TunnelState::Ready { .. }) {
             pause = TUNNEL_RETRY_FIRST;
@@ -88,7 +88,7 @@ pub(super) async fn serve(
 
 async fn run(
     core: &Arc<Core>,
-    carrier: &mut drive::Carrier,
+    driver: &mut drive::TunnelDriver,
     socket: &mut Option<Datagrams>,
     port: u16,
     state: &watch::Sender<TunnelState>,
@@ -100,6 +100,6 @@ async fn run(
     };
     let device = Tun::create(INNER_MTU).map_err(TunnelError::Device)?;
     let (name, index) = (device.name().to_owned(), device.index());
-    state.send_replace(TunnelState::Ready { device: name, index, silent: carrier.silent() });
-    carrier.carry(core, socket, &device, state).await
+    state.send_replace(TunnelState::Ready { device: name, index, silent: driver.silent() });
+    driver.carry(core, socket, &device, state).await
 }

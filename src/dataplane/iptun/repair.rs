@@ -46,7 +46,7 @@ const SOLVED_SESSIONS: usize = 2;
 
 /// What a message is to its session: the receiver's number of it, and the message's own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct MessageId {
     pub session: u32,
     pub number: u64,
 }
@@ -125,20 +125,20 @@ struct Arrivals {
 /// The sender's side.
 #[derive(Default)]
 struct Sender {
-    latest: Option<Place>,
+    latest: Option<MessageId>,
     /// Bytes of sums for each byte, as the peer's words ask for, and until when they count.
     sums: f64,
     until: Mono,
     /// When it was told last, and packets since.
     told_at: Mono,
     packets: u64,
-    flows: [Flow; 2],
+    flows: [SizeClass; 2],
     row: u8,
 }
 
 /// Packets of about one size.
 #[derive(Default)]
-struct Flow {
+struct SizeClass {
     window: Window,
     /// Bytes of sums that the packets have asked for.
     owed: f64,
@@ -146,14 +146,14 @@ struct Flow {
     since: Option<Mono>,
 }
 
-impl Flow {
+impl SizeClass {
     fn next_bytes(&self) -> f64 {
         (self.window.longest() + SUM_HEADERS_BYTES) as f64
     }
 }
 
 impl Sender {
-    fn told(&mut self, now: Mono, loss: f64) {
+    fn on_report(&mut self, now: Mono, loss: f64) {
         let is_fast = self.packets as f64 > RATE_MAX * (now - self.told_at).as_secs_f64();
         self.sums = if is_fast { 0.0 } else { (2.0 * loss + SPARE * loss.sqrt()).min(SUMS_MAX) };
         (self.until, self.told_at, self.packets) = (now + TOLD_FOR, now, 0);
@@ -183,7 +183,7 @@ pub(super) struct Repair {
     loss: LossRate,
     reported_at: Option<Mono>,
     /// Packets that were solved: the lost ones may only be late.
-    repaired: Recent<Place>,
+    repaired: Recent<MessageId>,
 }
 
 impl Default for Repair {
@@ -201,7 +201,7 @@ impl Default for Repair {
 
 impl Repair {
     /// A packet was sent as this message. The sum that is to follow it.
-    pub fn sent(&mut self, now: Mono, place: Place, packet: &[u8]) -> Option<Vec<u8>> {
+    pub fn sent(&mut self, now: Mono, place: MessageId, packet: &[u8]) -> Option<Vec<u8>> {
         let sender = &mut self.sender;
         sender.packets += 1;
         if !self.peer_knows || now >= sender.until || sender.sums == 0.0 {
@@ -220,7 +220,7 @@ impl Repair {
     }
 
     /// Whether a sum is of use in the message that has this place.
-    pub fn goes_with(&mut self, place: Place) -> bool {
+    pub fn goes_with(&mut self, place: MessageId) -> bool {
         let is_same = self.sender.latest.is_some_and(|latest| latest.session == place.session);
         if is_same {
             self.sender.latest = Some(place);
@@ -235,14 +235,14 @@ impl Repair {
 
     /// Sums whose time has come.
     pub fn due(&mut self, now: Mono) -> Vec<Vec<u8>> {
-        let is_due = |flow: &Flow| flow.since.is_some_and(|since| since + SUM_DELAY <= now);
+        let is_due = |flow: &SizeClass| flow.since.is_some_and(|since| since + SUM_DELAY <= now);
         let due: Vec<usize> = (0..self.sender.flows.len()).filter(|at| is_due(&self.sender.flows[*at])).collect();
         due.into_iter().filter_map(|at| self.sender.sum(at, now)).collect()
     }
 
     /// Takes a message. Whether it is a packet that is to be delivered; `solved` gets lost ones, with zeros behind them.
-    pub fn arrived(&mut self, now: Mono, place: Place, message: &[u8], solved: &mut Vec<Vec<u8>>) -> bool {
-        let Place { session, number } = place;
+    pub fn arrived(&mut self, now: Mono, place: MessageId, message: &[u8], solved: &mut Vec<Vec<u8>>) -> bool {
+        let MessageId { session, number } = place;
         let at = self.arrivals.iter().position(|a| a.session == session).unwrap_or_else(|| {
             let seen = Seen { newest: number, bits: u64::MAX };
             self.arrivals.insert(0, Arrivals { session, seen, solver: Solver::default() });
@@ -263,7 +263,7 @@ impl Repair {
                 parity.map(|parity| solver.parity(&parity, |n| seen.is_missing(n))).unwrap_or_default()
             }
             Some((&LOSS, &[high, low])) if self.peer_knows => {
-                self.sender.told(now, f64::from(u16::from_be_bytes([high, low])) / LOSS_UNIT);
+                self.sender.on_report(now, f64::from(u16::from_be_bytes([high, low])) / LOSS_UNIT);
                 return false;
             }
             // Sums come only after the peer was told of a loss.
@@ -274,7 +274,7 @@ impl Repair {
             Some(_) => return true,
         };
         for (number, packet) in found {
-            let place = Place { session, number };
+            let place = MessageId { session, number };
             if seen.is_missing(number) && !self.repaired.contains(&place) {
                 self.repaired.insert(place);
                 solved.push(packet);

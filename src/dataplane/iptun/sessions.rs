@@ -1,7 +1,7 @@
 //! One WireGuard session with each peer: keys, addresses, handshakes. The protocol is `gotatun`'s state machine, which
 //! reads the clock itself (a virtual one with the feature `simulation`); everything around it is here and does no I/O.
 
-use super::repair::{Place, Repair};
+use super::repair::{MessageId, Repair};
 use crate::{
     model::{Mono, PeerId, Rng, SigningKey},
     os::datagram::Way,
@@ -283,7 +283,7 @@ impl Sessions {
         if let (Some(repair), WgKind::Data(data)) = (&mut session.repair, &message)
             && !packet.is_empty()
         {
-            parity = repair.sent(now, place_of(data), packet);
+            parity = repair.sent(now, id_of(data), packet);
             self.parity_due = earlier(self.parity_due, repair.deadline());
         }
         self.emit(peer, message, None, out);
@@ -316,7 +316,7 @@ impl Sessions {
             return;
         };
         // Under new keys nobody knows the numbers of the old ones.
-        if repair.goes_with(place_of(&message)) {
+        if repair.goes_with(id_of(&message)) {
             self.parity_bytes += parity.len() as u64;
             self.emit(peer, message.into(), None, out);
         }
@@ -369,7 +369,7 @@ impl Sessions {
         let Some(peer) = self.sender(&message) else { return Received::Refused };
         let Some(session) = self.peers.get_mut(&peer) else { return Received::Refused };
         let had_session = session.tunn.has_active_session();
-        let place = if let WgKind::Data(data) = &message { Some(place_of(data)) } else { None };
+        let place = if let WgKind::Data(data) = &message { Some(id_of(data)) } else { None };
         match session.tunn.handle_incoming_packet(message) {
             TunnResult::Done => Received::Handled,
             TunnResult::Err(_) => Received::Refused,
@@ -407,7 +407,7 @@ impl Sessions {
     fn is_delivered(
         &mut self,
         peer: PeerId,
-        place: Option<Place>,
+        place: Option<MessageId>,
         message: &[u8],
         now: Mono,
         out: &mut Vec<Outgoing>,
@@ -488,8 +488,8 @@ fn earlier(a: Option<Mono>, b: Option<Mono>) -> Option<Mono> {
     a.into_iter().chain(b).min()
 }
 
-fn place_of(data: &WgData) -> Place {
-    Place { session: data.header.receiver_idx.get(), number: data.header.counter.get() }
+fn id_of(data: &WgData) -> MessageId {
+    MessageId { session: data.header.receiver_idx.get(), number: data.header.counter.get() }
 }
 
 /// A message of our own, which is no IP packet and is not padded.

@@ -123,11 +123,11 @@ fn not_zero(sum: u16) -> u16 {
 }
 
 /// What datagrams that may be joined have in common: their headers, without lengths, flags, numbers and checksums.
-type Flow = [u8; V6_HEADER_BYTES + 4];
+type SharedHeaders = [u8; V6_HEADER_BYTES + 4];
 
 /// A whole UDP datagram with right checksums, which may be computed again.
 struct Datagram {
-    flow: Flow,
+    flow: SharedHeaders,
     /// Tells its fragments from others, where it may be cut on its way (RFC 6864).
     number: Option<u16>,
     /// Where the UDP header is.

@@ -56,7 +56,7 @@ const FOUND_STEPS: u32 = 8;
 /// An older rate says nothing about the path.
 pub const KNOWN_FOR: Duration = Duration::from_secs(600);
 
-struct Flow {
+struct PacedFlow {
     since: Instant,
     at: Instant,
     before: Sending,
@@ -81,7 +81,7 @@ struct Queue {
 /// A path to a peer, and the flows that fill it.
 #[derive(Default)]
 pub struct Path {
-    flows: BTreeMap<u64, Flow>,
+    flows: BTreeMap<u64, PacedFlow>,
     next_flow: u64,
     /// Bytes a second that the link carries, as far as a queue has shown it.
     link: Option<f64>,
@@ -148,7 +148,7 @@ impl Path {
         let since = before.filter(|_| !is_new).map_or(now, |flow| flow.since);
         self.flows.insert(
             id,
-            Flow { since, at: now, before: sending, rate, sent, sent_again, round_trip: sending.round_trip },
+            PacedFlow { since, at: now, before: sending, rate, sent, sent_again, round_trip: sending.round_trip },
         );
         match self.next_step {
             Some(at) if now < at => {}
@@ -176,18 +176,18 @@ impl Path {
 
     /// A path that got shorter shows it in more than one packet; after losses the kernel has told a third less than it takes.
     fn measure_path(&mut self) {
-        let least = |of: fn(&Flow) -> Duration| self.flows.values().map(of).min().unwrap_or_default();
+        let least = |of: fn(&PacedFlow) -> Duration| self.flows.values().map(of).min().unwrap_or_default();
         let shortest = least(|flow| flow.before.shortest);
         if shortest > self.shortest || least(|flow| flow.round_trip) < self.shortest || self.shortest.is_zero() {
             self.shortest = shortest;
         }
     }
 
-    fn is_live(&self, flow: &Flow, now: Instant) -> bool {
+    fn is_live(&self, flow: &PacedFlow, now: Instant) -> bool {
         now - flow.at <= LIVE_STEPS * self.shortest.max(STEP_MIN)
     }
 
-    fn live(&self, now: Instant) -> impl Iterator<Item = &Flow> {
+    fn live(&self, now: Instant) -> impl Iterator<Item = &PacedFlow> {
         self.flows.values().filter(move |flow| self.is_live(flow, now))
     }
 
@@ -196,7 +196,7 @@ impl Path {
         let Some(mut left) = self.allowed else { return self.part = None };
         let began = FOUND_STEPS * self.shortest.max(STEP_MIN);
         // A new flow takes more with each round trip.
-        let wanted = |flow: &Flow| if now - flow.since < began { f64::INFINITY } else { flow.rate };
+        let wanted = |flow: &PacedFlow| if now - flow.since < began { f64::INFINITY } else { flow.rate };
         let mut rates: Vec<f64> = self.live(now).map(wanted).collect();
         rates.sort_by(f64::total_cmp);
         let mut sharing = rates.len() as f64;
@@ -256,7 +256,7 @@ impl Path {
     }
 
     fn count_losses(&mut self, now: Instant) {
-        let sum = |of: fn(&Flow) -> f64| self.live(now).map(of).sum::<f64>();
+        let sum = |of: fn(&PacedFlow) -> f64| self.live(now).map(of).sum::<f64>();
         (self.sent, self.sent_again) = (self.sent + sum(|f| f.sent), self.sent_again + sum(|f| f.sent_again));
         if self.sent > COUNTED_MAX {
             (self.sent, self.sent_again) = (self.sent / 2.0, self.sent_again / 2.0);
