@@ -145,6 +145,8 @@ fn sites(link: &Link) -> Result<TwoSites> {
     }
     for gateway in [&sites.london, &sites.tokyo] {
         gateway.sysctl("net/ipv4/tcp_congestion_control", "bbr").context("proxies are to send by BBR")?;
+        // The kernel says so up to a second late, and sing-box then ends its connections.
+        until_ready(|| gateway.sh("! ip -o link show up type veth | grep -v 'state UP'"))?;
     }
     Ok(sites)
 }
