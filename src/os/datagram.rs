@@ -129,11 +129,18 @@ impl Datagrams {
         // Where `ip_nonlocal_bind` is set, it binds to any address.
         let is_lost = std::net::UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
             || sockets::local_addresses().is_ok_and(|addresses| !addresses.contains(&local));
-        if is_lost && let Ok(anew) = prepare(&self.socket) {
+        if is_lost {
+            self.try_trains_again();
+        }
+        is_lost
+    }
+
+    /// After a train was refused for a cause that passes.
+    pub fn try_trains_again(&self) {
+        if let Ok(anew) = prepare(&self.socket) {
             *self.state.write().unwrap_or_else(PoisonError::into_inner) = anew;
             self.allows_fragments.store(true, Relaxed);
         }
-        is_lost
     }
 }
 

@@ -73,6 +73,8 @@ enum Phase {
 pub(super) struct SentPacket {
     pub at: Mono,
     pub bytes: u64,
+    /// Larger than the path is known to carry: its loss says nothing else of that (RFC 9000 §14.4).
+    pub is_mtu_probe: bool,
     delivered: u64,
     delivered_at: Mono,
     first_sent: Mono,
@@ -261,6 +263,10 @@ impl CongestionController {
 
     /// What the link takes for a full packet. The shortest round trip is of a small one, which matters where that is long.
     fn packet_time(&self) -> Duration {
+        if self.phase == Phase::Startup {
+            // The rate may be that of a few messages.
+            return Duration::ZERO;
+        }
         let time = Duration::from_secs_f64(MTU_BYTES as f64 / self.highest_rate.max(self.train_rate).max(1.0));
         time.min(self.min_rtt())
     }
@@ -392,6 +398,7 @@ impl CongestionController {
         SentPacket {
             at: now,
             bytes,
+            is_mtu_probe: false,
             delivered: self.delivered,
             delivered_at: self.delivered_at,
             first_sent: self.first_sent,
@@ -409,6 +416,9 @@ impl CongestionController {
 
     pub fn on_lost(&mut self, now: Mono, packet: &SentPacket) {
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(packet.bytes);
+        if packet.is_mtu_probe {
+            return self.update_limits();
+        }
         self.company.on_lost(packet.bytes);
         // What gets lost while the queue is empty says nothing of the others.
         if self.phase == Phase::Shared && self.latest_rtt > empty_below(self.min_rtt()) {
@@ -606,6 +616,31 @@ mod tests {
         assert!(congestion.company.loses_at_random(), "the path is the same");
         congestion.update_rtt(Mono::from_ms(9000), Duration::from_millis(60));
         assert!(!congestion.company.loses_at_random());
+    }
+
+    /// Of a quiet session: a small packet a second, and a large probe that gets lost.
+    fn after_a_quiet_minute(first_ms: u64, later_ms: u64) -> CongestionController {
+        let mut congestion = CongestionController::new(Mono::from_ms(0), Duration::from_millis(first_ms), None);
+        for second in 1..60 {
+            let (left, now) = (Mono::from_ms(second * 1000), Mono::from_ms(second * 1000 + later_ms));
+            congestion.on_app_limited();
+            let probe = SentPacket { is_mtu_probe: true, ..congestion.on_sent(left, 1500) };
+            let packet = congestion.on_sent(left, 100);
+            congestion.update_rtt(now, now - left);
+            congestion.on_acked(now, now, 100, 0, &packet);
+            congestion.on_lost(now, &probe);
+        }
+        congestion
+    }
+
+    #[test]
+    fn probes_that_are_too_large_are_no_random_loss() {
+        assert!(!after_a_quiet_minute(40, 40).company.loses_at_random());
+    }
+
+    #[test]
+    fn a_quiet_session_learns_of_a_longer_path() {
+        assert_eq!(after_a_quiet_minute(40, 70).min_rtt(), Duration::from_millis(70));
     }
 
     #[test]

@@ -551,6 +551,10 @@ impl Socket {
             for datagram in contents.chunks(size) {
                 sent = sent.and(port.send(way, datagram, size).await);
             }
+            if sent.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EMSGSIZE)) {
+                // It has become narrower, and takes bundles of the size that is found next.
+                port.try_trains_again();
+            }
         }
         if let Err(e) = sent {
             tracing::trace!("not all datagrams to {} were sent: {e}", path.remote);

@@ -57,7 +57,7 @@ pub(super) struct AckReport {
     pub acked: Vec<SentFrame>,
     pub lost: Vec<SentFrame>,
     pub acked_packets: u64,
-    /// Bytes of the largest of them, and of each lost one.
+    /// Bytes of the largest of them, and of each lost one but probes.
     pub acked_largest: u64,
     pub lost_packets: SmallVec<[u64; 8]>,
     /// How many packets got lost in a row, of each such burst that is over.
@@ -184,14 +184,16 @@ impl SentPackets {
                         break;
                     }
                     packet.lost = true;
-                    let number = self.cursor.max(self.base);
-                    if self.burst.0 != number {
-                        report.bursts.extend(Some(self.burst.1).filter(|packets| *packets > 0));
-                        self.burst.1 = 0;
+                    if !packet.sent.is_mtu_probe {
+                        let number = self.cursor.max(self.base);
+                        if self.burst.0 != number {
+                            report.bursts.extend(Some(self.burst.1).filter(|packets| *packets > 0));
+                            self.burst.1 = 0;
+                        }
+                        self.burst = (number + 1, self.burst.1 + 1);
+                        report.lost_packets.push(packet.sent.bytes);
                     }
-                    self.burst = (number + 1, self.burst.1 + 1);
                     self.outstanding -= 1;
-                    report.lost_packets.push(packet.sent.bytes);
                     // A copy stays, so that a late acknowledgement still spares the repetition.
                     report.lost.extend(packet.frames.iter().copied());
                     congestion.on_lost(now, &packet.sent);

@@ -50,7 +50,7 @@ impl MtuDiscovery {
         self.payload_max() - PARITY_OVERHEAD_BYTES
     }
 
-    /// Whether a datagram (as `datagram_bytes` counts) is of a size that arrives: only then its loss is one of the path.
+    /// Whether a datagram (as `datagram_bytes` counts) is of a size that is known to arrive.
     pub fn fits(&self, bytes: u64) -> bool {
         bytes <= datagram_bytes(self.payload_max())
     }

@@ -73,6 +73,8 @@ enum Lifetime {
 
 /// Nobody acknowledges a goodbye, so it is said this often; once by a process that ends itself.
 const GOODBYES: u32 = 3;
+/// The newest gaps may be of packets that are only late.
+const GAPS_UNSETTLED: usize = 8;
 
 pub(super) struct Session {
     role: Role,
@@ -478,9 +480,8 @@ impl Session {
             self.received.pop_first();
         }
         let in_order = self.largest_received.is_none_or(|(newest, _)| number == newest + 1);
-        if let Some(gap @ 1..) = self.largest_received.and_then(|(newest, _)| number.checked_sub(newest + 1)) {
-            // Who only downloads sends too little to learn it, and the way there is mostly like the way back.
-            self.loss.record_burst(gap);
+        if self.largest_received.is_some_and(|(newest, _)| number > newest + 1) {
+            self.on_gap();
         }
         if self.largest_received.is_none_or(|(newest, _)| number > newest) {
             self.largest_received = Some((number, now));
@@ -499,6 +500,14 @@ impl Session {
         }
         for frame in frames {
             self.apply(now, frame);
+        }
+    }
+
+    /// Who only downloads sends too little to learn how long bursts are, and the way there is mostly like the way back.
+    fn on_gap(&mut self) {
+        let mut settled = self.received.descending().skip(GAPS_UNSETTLED);
+        if let Some(((end, _), (_, start))) = settled.next().zip(settled.next()) {
+            self.loss.record_burst(end - start);
         }
     }
 
@@ -567,8 +576,7 @@ impl Session {
     }
 
     fn on_report(&mut self, now: Mono, report: &AckReport) {
-        let lost = report.lost_packets.iter().filter(|bytes| self.mtu.fits(**bytes)).count();
-        self.loss.record(report.acked_packets, lost as u64);
+        self.loss.record(report.acked_packets, report.lost_packets.len() as u64);
         self.mtu.on_report(now, &report.lost_packets, report.acked_largest);
         report.bursts.iter().for_each(|packets| self.loss.record_burst(*packets));
         self.congestion.loss = self.loss.rate();

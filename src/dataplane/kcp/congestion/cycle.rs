@@ -6,13 +6,14 @@ use std::time::Duration;
 
 const PROBE_GAIN: f64 = 1.25;
 const SMALL_PROBE_GAIN: f64 = 1.1;
+const ARRIVES_MIN: f64 = 0.6;
 const DRAIN_GAIN: f64 = 0.75;
 /// What a queue of the own making needs at most to drain.
 pub(super) const DRAIN_ROUND_TRIPS: u32 = 3;
 const CRUISE_ROUND_TRIPS: u32 = 6;
 /// Without a queue to steer by: a little less than was measured, so that a standing one drains.
 const MARGIN: f64 = 0.99;
-/// And lost packets are made up for by half, lest probing does not outweigh them; by all, a full queue would stay full.
+/// And lost packets are made up for by half; by all, a full queue would stay full.
 pub(super) const LOSS_MADE_UP: f64 = 0.5;
 /// How long packets are to wait for the link: a part of the round trip, and no less than a timer is late or one takes.
 const WAIT_PART: f64 = 0.012;
@@ -24,6 +25,9 @@ const SPANS: u32 = 8;
 /// Another wait is mended within so many round trips, by at most this part of the rate.
 const STEER_ROUND_TRIPS: f64 = 2.0;
 const STEER_MAX: f64 = 0.1;
+/// Upwards by less, and no more loss than this is made up for whole: jitter behind a policer looks like a queue.
+const STEER_UP_MAX: f64 = 0.01;
+const LOSS_WHOLE_MAX: f64 = 0.02;
 /// The largest of noisy rates is too large: in each round trip this part of the steering becomes lasting.
 const TRIM_PART: f64 = 0.25;
 /// A probe that finds so much more is followed by the next at once; two in a row that find that much have met another path.
@@ -70,9 +74,9 @@ pub(super) struct Measured {
 pub(super) struct Cycle {
     step: Step,
     since: Mono,
-    /// The rate before the probe, and whether the last one had found much more.
+    /// The rate before the probe, and how many times as much the last one had found.
     rate: f64,
-    has_grown: bool,
+    growth: f64,
     /// Round trips of the last moments, without their jitter; and of the last cycles, in which the queue was empty once.
     recent: Least,
     recent_since: Mono,
@@ -93,7 +97,7 @@ impl Cycle {
             step: Step::Drain,
             since: now,
             rate: f64::MAX,
-            has_grown: false,
+            growth: 1.0,
             recent: Least([min_rtt; 2]),
             recent_since: now,
             empty: Least([min_rtt; 2]),
@@ -123,14 +127,17 @@ impl Cycle {
     /// The pace as a multiple of the rate that arrives. `is_alone`: what waits for the link is of this sender.
     pub fn gain(&self, loss: f64, is_alone: bool) -> f64 {
         let steers = is_alone && self.has_queue;
-        let gain = match self.step {
-            Step::Probe if steers => SMALL_PROBE_GAIN,
-            Step::Probe => PROBE_GAIN,
-            Step::Drain => DRAIN_GAIN,
-            Step::Cruise if steers => 1.0 + (self.steering + self.trim).clamp(-STEER_MAX, STEER_MAX),
-            Step::Cruise => 1.0,
-        };
-        gain * if steers { 1.0 + loss } else { MARGIN * (1.0 + loss * LOSS_MADE_UP) }
+        let (margin, whole) = if steers { (1.0, loss.min(LOSS_WHOLE_MAX)) } else { (MARGIN, 0.0) };
+        let cruise = margin * (1.0 + whole + (loss - whole) * LOSS_MADE_UP);
+        // More is to arrive of a probe however much gets lost, or the rate would fall with each cycle.
+        let arrives = (1.0 - loss).max(ARRIVES_MIN);
+        match self.step {
+            Step::Probe if steers && self.growth < FOUND => SMALL_PROBE_GAIN / arrives,
+            Step::Probe => PROBE_GAIN / arrives,
+            Step::Drain => DRAIN_GAIN * cruise,
+            Step::Cruise if steers => cruise * (1.0 + (self.steering + self.trim).clamp(-STEER_MAX, STEER_UP_MAX)),
+            Step::Cruise => cruise,
+        }
     }
 
     /// Whether the path carries much more than it did.
@@ -173,7 +180,7 @@ impl Cycle {
         self.empty.next_span(rtt);
         self.has_queue &= self.has_waited || !self.was_busy;
         (self.has_waited, self.was_busy) = (false, true);
-        let has_grown = rate >= std::mem::replace(&mut self.rate, rate) * GROWN;
-        std::mem::replace(&mut self.has_grown, has_grown) && has_grown
+        let growth = rate / std::mem::replace(&mut self.rate, rate);
+        std::mem::replace(&mut self.growth, growth) >= GROWN && growth >= GROWN
     }
 }

@@ -236,7 +236,9 @@ impl Session {
         let packet = frames.map(|frames| {
             self.probes = self.probes.saturating_sub(1);
             self.unanswered_since.get_or_insert(now);
-            (self.congestion.on_sent(now, datagram_bytes(payload.len())), frames, grouped)
+            let mut sent = self.congestion.on_sent(now, datagram_bytes(payload.len()));
+            sent.is_mtu_probe = !self.mtu.fits(sent.bytes);
+            (sent, frames, grouped)
         });
         self.sent_packets.push(now, self.next_number, packet);
         self.next_number += 1;

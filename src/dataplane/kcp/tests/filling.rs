@@ -48,6 +48,12 @@ fn a_very_slow_link_has_no_long_queue_either() {
 }
 
 #[test]
+fn a_path_that_loses_a_third_keeps_its_rate() {
+    let Filled { part, .. } = filled(Link { rate_mbps: Some(5.0), ..Link::lossy(30, 0.33) }, 20);
+    assert!(part >= 0.7, "{part:.3}");
+}
+
+#[test]
 fn a_link_without_a_queue_is_not_overrun() {
     let Filled { part, offered, .. } =
         filled(Link { rate_mbps: Some(20.0), queue_packets: Some(6), ..Link::new(50) }, 6);
