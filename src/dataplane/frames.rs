@@ -3,7 +3,7 @@
 //! frame has.
 
 pub(super) const HEAD_BYTES: usize = 2;
-/// With its head three full records of TLS.
+/// With its head three full records of TLS, which is what rustls takes at once.
 pub(super) const FRAME_MAX_BYTES: usize = 3 * (16 << 10) - HEAD_BYTES;
 pub(super) const END: [u8; HEAD_BYTES] = [0; HEAD_BYTES];
 /// Behind the end: all that came was handed on.

@@ -92,9 +92,7 @@ enum Closing {
 }
 
 impl TlsStream {
-    pub fn new(tcp: TcpStream, mut tls: rustls::Connection) -> Self {
-        // `poll_send` has the bound.
-        tls.set_buffer_limit(None);
+    pub fn new(tcp: TcpStream, tls: rustls::Connection) -> Self {
         Self {
             tcp: Arc::new(tcp),
             frames: match tls.alpn_protocol() {
@@ -250,16 +248,19 @@ impl Carrier for TlsStream {
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_flush(cx))?;
-        // All of one read leaves in one write, and wakes the other end once.
-        let taken = data.len().min(READ_BYTES);
-        for frame in data[..taken].chunks(FRAME_MAX_BYTES) {
-            let head = Frames::head(frame.len());
-            let head = if self.frames.is_some() { &head[..] } else { &[] };
-            if self.tls.writer().write_vectored(&[IoSlice::new(head), IoSlice::new(frame)])? != head.len() + frame.len()
-            {
-                return Poll::Ready(Err(io::Error::other("TLS took a part of a frame")));
+        let taken = match &self.frames {
+            None => self.tls.writer().write(data)?,
+            Some(_) if data.is_empty() => 0,
+            Some(_) => {
+                let data = &data[..data.len().min(FRAME_MAX_BYTES)];
+                let head = Frames::head(data.len());
+                let taken = self.tls.writer().write_vectored(&[IoSlice::new(&head), IoSlice::new(data)])?;
+                if taken != head.len() + data.len() {
+                    return Poll::Ready(Err(io::Error::other("TLS took a part of a frame")));
+                }
+                data.len()
             }
-        }
+        };
         self.sent += taken as u64;
         self.sent_under_key += taken as u64;
         if self.sent_under_key >= self.rekey_bytes {
