@@ -13,6 +13,7 @@
 //!
 //! Every socket resets when dropped, unless its stream ended in order: whatever goes wrong, no cut stream looks complete.
 
+mod addresses;
 #[cfg(test)]
 mod allocations;
 mod call;

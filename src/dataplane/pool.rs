@@ -3,28 +3,28 @@
 
 use super::{
     Core,
+    addresses::{distinct, resolve},
     carrier::Carrier,
     counters::Refusal,
     limits::{
-        BACKOFF_MAX, BACKOFF_MIN, DIAL_EVERY, DIALS_MIN, HEAD_START, MAX_DIAL_ADDRESSES, MAX_DIALS_PER_TARGET,
-        READY_MAX, REPLACED_LOOK, REPLACED_WITHIN, TURN_WITHIN, Timing, UNANSWERED_TIMEOUT, WARM_FOR, WARM_FOR_ARRIVAL,
-        WARM_FOR_MAX, WARM_MAX, WARM_MIN, WARM_PROVEN,
+        BACKOFF_MAX, BACKOFF_MIN, DIAL_EVERY, DIALS_MIN, HEAD_START, MAX_DIALS_PER_TARGET, READY_MAX, REPLACED_LOOK,
+        REPLACED_WITHIN, TURN_WITHIN, Timing, UNANSWERED_TIMEOUT, WARM_FOR, WARM_FOR_ARRIVAL, WARM_FOR_MAX, WARM_MAX,
+        WARM_MIN, WARM_PROVEN,
     },
     repeats::Repeats,
     tls_stream::TlsStream,
 };
 use crate::{
     env::Detours,
-    model::{Endpoint, PeerId, PublicKey, Rng, Transport, lock},
-    os::{names::look_up, net, ports, race::first, sockets},
+    model::{PeerId, PublicKey, Rng, Transport, lock},
+    os::{net, ports, race::first, sockets},
     routing::{Forwarding, PeerPath},
 };
 use rustls::pki_types::ServerName;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
-    net::{IpAddr, SocketAddr},
-    pin::pin,
+    net::SocketAddr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -503,52 +503,6 @@ fn warm_over(round_trip: Duration) -> usize {
 fn dials_at_once(round_trip: Duration) -> u32 {
     let on_their_way = round_trip.as_micros() / DIAL_EVERY.as_micros();
     DIALS_MIN.saturating_add(u32::try_from(on_their_way).unwrap_or(u32::MAX)).min(MAX_DIALS_PER_TARGET)
-}
-
-/// An address of an endpoint, with its port of the API.
-pub(super) type Found = (IpAddr, u16);
-
-/// The addresses of endpoints, in order. A name that does not resolve is an address that does not answer: the others are
-/// tried before a silent name server has answered. What it says later is known the next time.
-pub(super) async fn resolve(endpoints: &[Endpoint]) -> Vec<Found> {
-    let asked = endpoints.iter().cloned().enumerate().map(|(at, endpoint)| async move {
-        let addresses = look_up(endpoint.host()).await.unwrap_or_default();
-        addresses.into_iter().map(|ip| (at, (ip, endpoint.port()))).collect::<Vec<_>>()
-    });
-    let (mut asked, mut found) = (asked.collect::<JoinSet<_>>(), vec![]);
-    let mut head_start = pin!(sleep(HEAD_START));
-    loop {
-        tokio::select! {
-            biased;
-            answer = asked.join_next() => match answer {
-                Some(answer) => found.extend(answer.into_iter().flatten()),
-                None => break,
-            },
-            () = &mut head_start, if !found.is_empty() => break,
-        }
-    }
-    found.sort_by_key(|(at, _)| *at);
-    found.into_iter().map(|(_, found)| found).collect()
-}
-
-/// The same for many peers, each as soon as it is there.
-pub(super) fn resolve_each<'a>(
-    paths: impl IntoIterator<Item = (&'a PeerId, &'a PeerPath)>,
-) -> JoinSet<(PeerId, PeerPath, Vec<Found>)> {
-    let resolved = |(peer, path): (&PeerId, &PeerPath)| {
-        let (peer, path) = (*peer, path.clone());
-        async move {
-            let found = resolve(&path.endpoints).await;
-            (peer, path, found)
-        }
-    };
-    paths.into_iter().map(resolved).collect()
-}
-
-/// Each address once, as many as are tried.
-pub(super) fn distinct(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
-    let mut seen = BTreeSet::new();
-    addresses.filter(|addr| seen.insert(*addr)).take(MAX_DIAL_ADDRESSES).collect()
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {

@@ -9,7 +9,7 @@ use super::{
     train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
 use crate::{
-    dataplane::{Core, Refusal, ServiceCounters, echo::TunnelQuestion, pool, shaper::FlowId},
+    dataplane::{Core, Refusal, ServiceCounters, addresses, echo::TunnelQuestion, shaper::FlowId},
     env::{Echo, TunnelState},
     model::{Mono, PeerId, Rng, ServiceId, SigningKey},
     os::{
@@ -145,7 +145,7 @@ impl TunnelDriver {
                     }
                     Err(_) => changes = false,
                 },
-                _ = resolve.tick() => resolving = pool::resolve_each(&forwarding.borrow().peers),
+                _ = resolve.tick() => resolving = addresses::resolve_each(&forwarding.borrow().peers),
                 Some(first) = resolving.join_next() => {
                     let resolved = iter::successors(Some(first), |_| resolving.try_join_next());
                     self.locate(core, resolved.flatten().map(|(peer, _, found)| (peer, found)));
@@ -188,7 +188,7 @@ impl TunnelDriver {
     }
 
     /// Goes by addresses of peers, in the order of their endpoints, but for those of this host.
-    fn locate(&mut self, core: &Core, found: impl Iterator<Item = (PeerId, Vec<pool::Found>)>) {
+    fn locate(&mut self, core: &Core, found: impl Iterator<Item = (PeerId, Vec<addresses::Found>)>) {
         let local = sockets::local_addresses().unwrap_or_default();
         let mut located = BTreeSet::new();
         for (peer, found) in found {

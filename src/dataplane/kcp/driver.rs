@@ -12,7 +12,7 @@ use super::{
     session::StreamEvent,
 };
 use crate::{
-    dataplane::{Core, Refusal, choice::UdpPath, each_snapshot, exit, pool, tls},
+    dataplane::{Core, Refusal, addresses, choice::UdpPath, each_snapshot, exit, tls},
     model::{Mono, PeerId, Rng, SigningKey, Transport, lock},
     os::datagram::{Buffers, Datagrams, Way},
     routing::{Forwarding, PeerPath},
@@ -214,7 +214,7 @@ impl Kcp {
     /// Begins a session to a peer that may be no target; it ends soon unless a service needs it.
     pub async fn connect(&self, core: &Core, peer: PeerId, path: &PeerPath) {
         if self.path(&path.x25519_key.0).is_none() {
-            let found = pool::resolve(&path.endpoints).await;
+            let found = addresses::resolve(&path.endpoints).await;
             connect(core, &self.shared, peer, path, &found);
         }
     }
@@ -292,7 +292,7 @@ async fn connect_all(core: &Core, shared: &Shared, snapshot: &Forwarding) {
     let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
     let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
     shared.run(|state| state.endpoint.keep(shared.now(), &wanted));
-    let (mut resolving, mut beside_tunnel) = (pool::resolve_each(paths()), BTreeSet::new());
+    let (mut resolving, mut beside_tunnel) = (addresses::resolve_each(paths()), BTreeSet::new());
     while let Some(resolved) = resolving.join_next().await {
         if let Ok((peer, path, found)) = resolved {
             beside_tunnel.extend(connect(core, shared, peer, &path, &found));
@@ -302,9 +302,9 @@ async fn connect_all(core: &Core, shared: &Shared, snapshot: &Forwarding) {
 }
 
 /// Begins a session to a peer, or tells that which stands where the peer is; the addresses beside the IP tunnel.
-fn connect(core: &Core, shared: &Shared, peer: PeerId, path: &PeerPath, found: &[pool::Found]) -> Vec<SocketAddr> {
+fn connect(core: &Core, shared: &Shared, peer: PeerId, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
     let led_by = core.detours.datagrams_to(peer, DatagramPort::Kcp);
-    let at = |port| pool::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));
+    let at = |port| addresses::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));
     let (addresses, mut beside_tunnel) = (at(path.data_ports.kcp), at(path.data_ports.iptun));
     beside_tunnel.retain(|addr| !addresses.contains(addr));
     let now = shared.now();
