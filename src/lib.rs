@@ -118,7 +118,6 @@ pub mod wire;
 mod dataplane;
 #[cfg(feature = "simulation")]
 mod os;
-#[cfg(feature = "simulation")]
 pub mod iptun {
     pub use crate::{dataplane::iptun::*, os::datagram::Way};
 }

@@ -72,7 +72,9 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
         london.send(from("fd71:0::77"), &[7; 5000], 5000).await.unwrap();
         tokio::time::timeout(Duration::from_secs(10), tokyo.readable()).await.expect("it arrives").unwrap();
         let mut lengths = vec![];
-        tokyo.try_receive(&mut Buffers::default(), |_, datagram| lengths.push(datagram.len())).unwrap();
+        let mut buffers = Buffers::default();
+        tokyo.receive(&mut buffers).unwrap();
+        lengths.extend(buffers.datagrams().map(|(_, datagram)| datagram.len()));
         lengths
     });
     assert_eq!(arrived, [5000]);

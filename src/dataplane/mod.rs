@@ -29,12 +29,14 @@ pub mod iptun;
 mod kcp;
 mod limits;
 mod meter;
+mod noise;
 mod opening;
 mod pace;
 mod pool;
 mod recent;
 mod relay;
 mod repeats;
+mod replay;
 mod shaper;
 mod source;
 #[cfg(test)]

@@ -15,6 +15,12 @@ impl Rng {
     pub fn fork(&mut self) -> Self {
         Self::from_seed(self.bytes())
     }
+    /// For a key: who gets hold of this stream later cannot make it again.
+    pub fn secret(&mut self) -> [u8; 32] {
+        let secret = self.bytes();
+        *self = self.fork();
+        secret
+    }
     pub fn u64(&mut self) -> u64 {
         self.0.next_u64()
     }

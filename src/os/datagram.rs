@@ -75,13 +75,6 @@ impl Datagrams {
         Ok(())
     }
 
-    /// The same, and gives each datagram to `take`.
-    pub fn try_receive(&self, buffers: &mut Buffers, mut take: impl FnMut(Way, &[u8])) -> io::Result<()> {
-        self.receive(buffers)?;
-        buffers.datagrams().for_each(|(way, datagram)| take(way, datagram));
-        Ok(())
-    }
-
     /// For what is sent from now on. At first they are allowed.
     pub fn allow_fragments(&self, allowed: bool) -> io::Result<()> {
         if self.allows_fragments.load(Relaxed) != allowed {

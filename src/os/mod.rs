@@ -40,6 +40,7 @@ use route::Found;
 use rustix::{
     fs::{Access, AtFlags, CWD, accessat, statvfs},
     process::{Resource, Rlimit, getrlimit, setrlimit},
+    time::{ClockId, clock_gettime},
 };
 use std::{
     collections::BTreeSet,
@@ -47,6 +48,7 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 use sysctl::NeededBy;
 use tokio::sync::watch;
@@ -254,6 +256,11 @@ pub fn raise_open_files() {
 /// How many files this process may have open.
 pub fn open_files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// With the time that the host has slept, which `Instant` leaves out.
+pub fn since_boot() -> Duration {
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 /// Whether this process may make files in a directory.

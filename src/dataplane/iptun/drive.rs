@@ -4,23 +4,23 @@ use super::{
     INNER_MTU, TunnelError, TunnelRefusal,
     exchanges::Exchanges,
     gate::{Gate, Passed, Stop},
+    outbox::Outbox,
     packet::{End, Header, Role, too_big},
-    sessions::{Outgoing, Received, Sessions},
+    sessions::{Received, Sessions},
     train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
 use crate::{
     dataplane::{Core, Refusal, ServiceCounters, addresses, echo::TunnelQuestion, shaper::FlowId},
-    env::{Echo, TunnelState},
+    env::{Clock, Echo, SystemClock, TunnelState},
     model::{Mono, PeerId, Rng, ServiceId, SigningKey},
     os::{
         datagram::{Buffers, Datagrams, path_mtu},
-        sockets,
+        since_boot, sockets,
         tun::Tun,
     },
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
-use bytes::BytesMut;
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -33,7 +33,7 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep_until},
+    time::{Instant, MissedTickBehavior, interval, sleep},
 };
 
 const TICK: Duration = Duration::from_millis(250);
@@ -42,27 +42,23 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Host names in endpoints are looked up again so often.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_ADDRESSES_PER_PEER: usize = 16;
-/// Packets read from the device before the socket has its turn; the last frame may hold more.
-const DEVICE_BATCH_PACKETS: usize = 128;
-/// Bytes of one train of datagrams.
-const TRAIN_MAX_BYTES: usize = 65_000;
+/// Packets of one direction before all that is ready leaves and the other one has its turn; the last frame may hold more.
+const TURN_PACKETS: usize = 64;
 /// The largest packet that the device gives.
 const PACKET_MAX_BYTES: usize = 65_535;
 
 /// What the tunnel knows, beyond the life of one device.
 pub(super) struct TunnelDriver {
-    start: Instant,
+    wall: SystemClock,
     gate: Gate,
     sessions: Sessions,
-    out: Vec<Outgoing>,
-    /// Datagrams that leave in one call.
-    train: Vec<u8>,
+    /// What the socket gets at the end of this turn, and what the device does.
+    out: Outbox,
+    trains: Trains,
     frame: Box<[u8]>,
     packet: Box<[u8]>,
-    /// What the device gets at the end of this turn.
-    trains: Trains,
-    /// Packets and bytes since they were last counted, to the target and to the source.
-    counted: BTreeMap<(ServiceId, bool), (u64, u64)>,
+    /// The last packets, which are of one flow and not counted yet: how many, and their bytes as the length of one.
+    uncounted: Option<(u64, Passed)>,
     services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
     /// The one of which the last packet went to a peer.
     sent_last: Option<ServiceId>,
@@ -87,16 +83,16 @@ impl TunnelDriver {
         let weak = Arc::downgrade(core);
         let (release, released) = mpsc::unbounded_channel();
         let forbids = move |dest| weak.upgrade().is_none_or(|core| core.forbids(dest));
+        let wall = SystemClock::new();
         Self {
-            start: Instant::now(),
             gate: Gate::new(core.local, Box::new(forbids)),
-            sessions: Sessions::new(key, INNER_MTU, rng),
-            out: vec![],
-            train: vec![],
+            sessions: Sessions::new(key, INNER_MTU, rng, now(), wall.unix()),
+            wall,
+            out: Outbox::default(),
             frame: vec![0; FRAME_MAX_BYTES].into(),
             packet: vec![0; PACKET_MAX_BYTES].into(),
             trains: Trains::default(),
-            counted: BTreeMap::new(),
+            uncounted: None,
             services: BTreeMap::new(),
             sent_last: None,
             exchanges: Exchanges::default(),
@@ -105,10 +101,6 @@ impl TunnelDriver {
             questions,
             asked: vec![],
         }
-    }
-
-    fn now(&self) -> Mono {
-        Mono::from_duration(self.start.elapsed())
     }
 
     /// Peers that do not answer, and where they were asked.
@@ -150,7 +142,7 @@ impl TunnelDriver {
                     let resolved = iter::successors(Some(first), |_| resolving.try_join_next());
                     self.locate(core, resolved.flatten().map(|(peer, _, found)| (peer, found)));
                 }
-                _ = tick.tick() => self.sessions.tick(&mut self.out),
+                _ = tick.tick() => self.sessions.tick(now(), self.wall.unix(), &mut self.out),
                 _ = look.tick() => {
                     device.check().map_err(TunnelError::DeviceGone)?;
                     self.exchanges.look();
@@ -163,19 +155,27 @@ impl TunnelDriver {
                 }
                 waited = self.released.recv() => self.take_turns(core, device, waited),
                 Some(question) = self.questions.recv() => self.ask(question),
-                () = sleep_until(self.start + parity_due.unwrap_or_default().since_start()), if parity_due.is_some() => {}
+                () = async { sleep(parity_due.unwrap_or_default() - now()).await }, if parity_due.is_some() => {}
                 ready = socket.readable() => ready.map_err(TunnelError::Socket)?,
                 ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
             }
             // Whichever woke us, both have their turn, so that neither starves the other.
-            self.read_socket(core, socket, device, &mut buffers)?;
+            self.read_socket(core, socket, device, &mut buffers).await?;
             self.tell_answers();
-            self.read_device(core, device)?;
-            self.sessions.repair(self.now(), &mut self.out);
-            self.write_device(device);
-            self.count(core);
-            self.send(core, socket).await;
+            self.end_turn(core, socket, device).await?;
         }
+    }
+
+    /// Gives the device what came for it, and the socket what the device has.
+    async fn end_turn(&mut self, core: &Core, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
+        self.write_device(device);
+        self.read_device(core, device)?;
+        self.sessions.repair(now(), &mut self.out);
+        // Errors about what was read.
+        self.write_device(device);
+        self.count(core);
+        self.send(core, socket).await;
+        Ok(())
     }
 
     fn follow(&mut self, snapshot: &Arc<Forwarding>) {
@@ -195,7 +195,7 @@ impl TunnelDriver {
             let mut seen = BTreeSet::new();
             let is_there = |ip: &IpAddr| !local.contains(ip) && !ip.is_loopback() && !ip.is_unspecified();
             let addresses = found.into_iter().map(|(ip, _)| ip).filter(|ip| is_there(ip) && seen.insert(*ip));
-            self.sessions.set_addresses(peer, addresses.take(MAX_ADDRESSES_PER_PEER).collect(), &mut self.out);
+            self.sessions.set_addresses(peer, addresses.take(MAX_ADDRESSES_PER_PEER).collect(), now(), &mut self.out);
             located.insert(peer);
         }
         self.greet(core, &located);
@@ -211,16 +211,16 @@ impl TunnelDriver {
             self.sessions.lead(*peer, core.detours.datagrams_to(*peer, DatagramPort::Iptun));
             if core.detours.keeps_open(*peer) {
                 // An empty packet: a firewall on the way here remembers that answers are welcome.
-                self.sessions.send(*peer, &[], self.now(), &mut self.out);
+                self.sessions.send(*peer, &[], now(), &mut self.out);
             }
         }
-        self.sessions.greet(others.into_iter(), &mut self.out);
+        self.sessions.greet(others.into_iter(), now(), &mut self.out);
     }
 
     /// A handshake is a question that every peer answers; without an address the question is dropped.
     fn ask(&mut self, question: TunnelQuestion) {
         self.asked.retain(|((_, answer), _)| !answer.is_closed());
-        if self.sessions.rekey(question.0, &mut self.out) {
+        if self.sessions.rekey(question.0, now(), &mut self.out) {
             self.asked.push((question, Instant::now()));
         }
     }
@@ -235,11 +235,11 @@ impl TunnelDriver {
     }
 
     fn read_device(&mut self, core: &Core, device: &Tun) -> Result<(), TunnelError> {
-        let now = self.now();
+        let now = now();
         let mut frame = std::mem::take(&mut self.frame);
         let mut packets = 0;
         let mut end = Ok(());
-        while packets < DEVICE_BATCH_PACKETS {
+        while packets < TURN_PACKETS {
             let len = match device.try_read(&mut frame) {
                 Ok(len) => len,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
@@ -291,8 +291,7 @@ impl TunnelDriver {
         }
         if self.sessions.send(passed.peer, &self.packet[..passed.len], now, &mut self.out) {
             self.sent_last = Some(passed.service);
-            self.exchanges.count(&core.counters.flows, passed);
-            self.note(passed);
+            self.note(core, passed);
         } else {
             refuse(core, TunnelRefusal::Unreachable, Some((passed.service, passed.peer)));
         }
@@ -308,35 +307,37 @@ impl TunnelDriver {
         too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
     }
 
-    fn read_socket(
+    async fn read_socket(
         &mut self,
         core: &Core,
         socket: &Datagrams,
         device: &Tun,
         buffers: &mut Buffers,
     ) -> Result<(), TunnelError> {
-        let (now, mut packets) = (self.now(), 0);
-        let received = socket.try_receive(buffers, |way, datagram| {
+        match socket.receive(buffers) {
+            Ok(()) => {}
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock || is_passing(&e) => return Ok(()),
+            Err(e) => return Err(TunnelError::Socket(e)),
+        }
+        let (now, mut packets) = (now(), 0);
+        for (way, datagram) in buffers.datagrams() {
             match self.sessions.receive(way, datagram, now, &mut self.out) {
                 Received::Handled => {}
                 Received::Packet(peer, packet) => _ = self.take_from_peer(core, device, peer, packet, now),
                 Received::Refused => refuse(core, TunnelRefusal::NotAuthentic, None),
             }
             packets += 1;
-            // While the processor has them at hand.
-            if packets % DEVICE_BATCH_PACKETS == 0 {
-                self.write_device(device);
+            // A sender that waits for answers is not to wait for a whole batch.
+            if packets % TURN_PACKETS == 0 {
+                self.end_turn(core, socket, device).await?;
             }
-        });
-        for (peer, packet) in self.sessions.take_repaired() {
-            if let Some(service) = self.take_from_peer(core, device, peer, packet, now) {
+        }
+        for (peer, mut packet) in self.sessions.take_repaired() {
+            if let Some(service) = self.take_from_peer(core, device, peer, &mut packet, now) {
                 self.counters(core, service).tunnel_repaired.fetch_add(1, Relaxed);
             }
         }
-        match received {
-            Err(e) if e.kind() != io::ErrorKind::WouldBlock && !is_passing(&e) => Err(TunnelError::Socket(e)),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// The service of the packet, if it may pass.
@@ -345,10 +346,10 @@ impl TunnelDriver {
         core: &Core,
         device: &Tun,
         peer: PeerId,
-        mut packet: BytesMut,
+        packet: &mut [u8],
         now: Mono,
     ) -> Option<ServiceId> {
-        let passed = self.gate.take_from_peer(peer, &mut packet, now).map_err(|stop| stopped(core, stop)).ok()?;
+        let passed = self.gate.take_from_peer(peer, packet, now).map_err(|stop| stopped(core, stop)).ok()?;
         if self.must_wait(&passed, !passed.to_target) {
             self.wait(core, Waited { packet: packet[..passed.len].to_vec(), passed });
         } else {
@@ -358,9 +359,8 @@ impl TunnelDriver {
     }
 
     fn hand_to_device(&mut self, core: &Core, device: &Tun, packet: &[u8], passed: &Passed) {
-        self.exchanges.count(&core.counters.flows, passed);
         self.trains.push(packet, device.joins_datagrams());
-        self.note(passed);
+        self.note(core, passed);
     }
 
     /// Whether the packet is of a service with a limit. Only its source peer shapes.
@@ -380,7 +380,7 @@ impl TunnelDriver {
 
     fn take_turns(&mut self, core: &Core, device: &Tun, first: Option<Waited>) {
         first.into_iter().for_each(|waited| self.hand_on(core, device, &waited));
-        for _ in 1..DEVICE_BATCH_PACKETS {
+        for _ in 1..TURN_PACKETS {
             let Ok(waited) = self.released.try_recv() else { return };
             self.hand_on(core, device, &waited);
         }
@@ -389,22 +389,30 @@ impl TunnelDriver {
     fn hand_on(&mut self, core: &Core, device: &Tun, Waited { packet, passed }: &Waited) {
         if passed.to_target {
             self.packet[..passed.len].copy_from_slice(packet);
-            self.hand_to_peer(core, device, passed, self.now());
+            self.hand_to_peer(core, device, passed, now());
         } else {
             self.hand_to_device(core, device, packet, passed);
         }
     }
 
-    fn note(&mut self, passed: &Passed) {
-        let (packets, bytes) = self.counted.entry((passed.service, passed.to_target)).or_default();
-        *packets += 1;
-        *bytes += passed.len as u64;
+    fn note(&mut self, core: &Core, passed: &Passed) {
+        match &mut self.uncounted {
+            Some((packets, sum)) if *sum == (Passed { len: sum.len, ..*passed }) => {
+                *packets += 1;
+                sum.len += passed.len;
+            }
+            _ => {
+                self.count(core);
+                self.uncounted = Some((1, *passed));
+            }
+        }
     }
 
     fn count(&mut self, core: &Core) {
-        while let Some(((service, to_target), (packets, bytes))) = self.counted.pop_first() {
-            let counters = self.counters(core, service);
-            counters.meter.count(to_target, bytes);
+        if let Some((packets, sum)) = self.uncounted.take() {
+            self.exchanges.count(&core.counters.flows, &sum);
+            let counters = self.counters(core, sum.service);
+            counters.meter.count(sum.to_target, sum.len as u64);
             counters.tunnel_packets.fetch_add(packets, Relaxed);
         }
         let parity = self.sessions.take_parity_bytes();
@@ -417,36 +425,24 @@ impl TunnelDriver {
         self.services.entry(service).or_insert_with(|| core.counters.service(service))
     }
 
-    /// Sends everything, datagrams of one size and way together.
     async fn send(&mut self, core: &Core, socket: &Datagrams) {
-        let mut out = std::mem::take(&mut self.out);
-        let mut rest = out.as_slice();
-        let train = &mut self.train;
-        while let Some(first) = rest.first() {
-            let size = first.datagram.len();
-            let room = if first.alone { 1 } else { socket.train_max() };
-            let fits = (TRAIN_MAX_BYTES / size.max(1)).min(room).max(1);
-            let mut count =
-                rest.iter().take(fits).take_while(|o| o.way == first.way && o.datagram.len() == size).count();
-            // The last one may be shorter.
-            if count < fits && rest.get(count).is_some_and(|o| o.way == first.way && o.datagram.len() < size) {
-                count += 1;
-            }
-            train.clear();
-            rest[..count].iter().for_each(|o| train.extend_from_slice(&o.datagram));
-            let mut sent = socket.send(first.way, train, size).await;
-            if first.way.local.is_some() && sent.as_ref().is_err_and(is_from_elsewhere) {
-                sent = socket.send(self.sessions.leave(first.way), train, size).await;
+        for (way, train, size) in self.out.trains(socket.train_max()) {
+            let mut sent = socket.send(way, train, size).await;
+            if way.local.is_some() && sent.as_ref().is_err_and(is_from_elsewhere) {
+                sent = socket.send(self.sessions.leave(way), train, size).await;
             }
             if let Err(e) = sent {
                 refuse(core, TunnelRefusal::Unreachable, None);
-                tracing::debug!("cannot send to {}: {e}", first.way.remote);
+                tracing::debug!("cannot send to {}: {e}", way.remote);
             }
-            rest = &rest[count..];
         }
-        out.clear();
-        self.out = out;
+        self.out.clear();
     }
+}
+
+/// Keys grow old while the host sleeps, too.
+fn now() -> Mono {
+    Mono::from_duration(since_boot())
 }
 
 /// Packets of one flow have one number. Pieces behind the first have no ports, and a flow of their own.

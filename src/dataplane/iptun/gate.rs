@@ -90,6 +90,25 @@ pub struct Gate {
     /// Of clients of each peer of which this is the exit: none takes another's room.
     taken: BTreeMap<PeerId, Flows>,
     aliases: Aliases,
+    last: Option<Judged>,
+}
+
+/// All that the gate looks at, of a packet that is no ICMP error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Case {
+    role: Role,
+    header: Header,
+    /// None: from the device.
+    from: Option<PeerId>,
+    now: Mono,
+}
+
+/// The last packet, if it passed: those of a train are judged once.
+struct Judged {
+    case: Case,
+    passed: Passed,
+    /// The address that it got.
+    changed: Option<(End, IpAddr)>,
 }
 
 impl Gate {
@@ -102,6 +121,7 @@ impl Gate {
             sent: Flows::default(),
             taken: BTreeMap::new(),
             aliases: Aliases::default(),
+            last: None,
         }
     }
 
@@ -114,6 +134,7 @@ impl Gate {
         }
         self.forwarding = forwarding;
         self.snapshots += 1;
+        self.last = None;
     }
 
     pub fn snapshot(&self) -> &Arc<Forwarding> {
@@ -122,7 +143,35 @@ impl Gate {
 
     /// A packet that the kernel gave to the device.
     pub fn take_from_device(&mut self, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
+        self.take(None, packet, now)
+    }
+
+    /// A packet that a peer sent.
+    pub fn take_from_peer(&mut self, peer: PeerId, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
+        self.take(Some(peer), packet, now)
+    }
+
+    fn take(&mut self, from: Option<PeerId>, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
         let header = Header::parse(packet)?;
+        let role = header.role(packet).ok().flatten().filter(|role| matches!(role, Role::Data { .. }));
+        let case = role.map(|role| Case { role, header: Header { len: 0, ..header }, from, now });
+        if let Some(Judged { passed, changed, .. }) = self.last.as_ref().filter(|last| case == Some(last.case)) {
+            changed.iter().for_each(|(end, address)| header.set_address(packet, *end, *address));
+            return Ok(Passed { len: header.len, ..*passed });
+        }
+        self.last = None;
+        let passed = match from {
+            None => self.judge_of_device(packet, header, now),
+            Some(peer) => self.judge_of_peer(peer, packet, header, now),
+        }?;
+        let after = Header::parse(packet)?;
+        let ends = [(End::Source, header.source, after.source), (End::Dest, header.dest, after.dest)];
+        let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
+        self.last = case.map(|case| Judged { case, passed, changed });
+        Ok(passed)
+    }
+
+    fn judge_of_device(&mut self, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
         if header.dest.is_multicast() || header.source.is_unspecified() || is_link_local(header.source) {
             return Err(Stop::Ignored);
         }
@@ -181,9 +230,7 @@ impl Gate {
         Ok(Passed { peer, service: flow.service, flow: None, to_target: false, len: header.len, was_for: header.dest })
     }
 
-    /// A packet that a peer sent.
-    pub fn take_from_peer(&mut self, peer: PeerId, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
-        let header = Header::parse(packet)?;
+    fn judge_of_peer(&mut self, peer: PeerId, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
         if header.protocol == TCP {
             return Err(TunnelRefusal::Tcp.into());
         }

@@ -1,14 +1,15 @@
 //! The IP tunnel: whatever is not TCP, between two peers, by WireGuard's wire protocol (dataplane.md §3).
 //!
-//! `sessions` is the protocol, `gate` says which packets pass and under which addresses (`flows`, `packet`), `drive` moves
-//! them between the device and the socket, `train` cuts and joins what crosses the device together, `exchanges` lists what
-//! passed, `repair` brings back what the path lost (`parity`). [`Gate`] and [`Sessions`] do no I/O; the
-//! simulator drives them as `drive` does.
+//! `wireguard` is the protocol, `sessions` has it for each peer, `gate` says which packets pass and under which addresses
+//! (`flows`, `packet`), `drive` moves them between the device and the socket, `train` cuts and joins what crosses the device
+//! together and `outbox` what crosses the socket, `exchanges` lists what passed, `repair` brings back what the path lost
+//! (`parity`). [`Gate`] and [`Sessions`] do no I/O; the simulator drives them as `drive` does.
 
 mod drive;
 mod exchanges;
 mod flows;
 mod gate;
+mod outbox;
 mod packet;
 mod parity;
 mod repair;
@@ -16,9 +17,11 @@ mod sessions;
 #[cfg(test)]
 mod tests;
 mod train;
+mod wireguard;
 
 pub use gate::{Gate, Passed, Stop, TunnelRefusal};
-pub use sessions::{Outgoing, Received, Sessions};
+pub use outbox::Outbox;
+pub use sessions::{Received, Sessions};
 
 use super::{
     Core,

@@ -21,7 +21,13 @@ type Chunk = [u8; 64];
 type Chunks = Vec<Chunk>;
 
 fn chunks_of(bytes: &[u8]) -> Chunks {
-    let mut chunks = vec![[0; 64]; bytes.len().div_ceil(64)];
+    chunks_in(vec![], bytes)
+}
+
+/// The same in the memory of others.
+fn chunks_in(mut chunks: Chunks, bytes: &[u8]) -> Chunks {
+    chunks.clear();
+    chunks.resize(bytes.len().div_ceil(64), [0; 64]);
     for (chunk, bytes) in chunks.iter_mut().zip(bytes.chunks(64)) {
         let (first, second) = chunk.split_at_mut(32);
         for ((first, second), pair) in first.iter_mut().zip(second).zip(bytes.chunks(2)) {
@@ -128,14 +134,17 @@ struct Sent {
 #[derive(Default)]
 pub(super) struct Window {
     packets: VecDeque<Sent>,
+    /// The memory of those that it has let go.
+    spare: Vec<Chunks>,
 }
 
 impl Window {
     pub fn push(&mut self, now: Mono, number: u64, packet: &[u8]) {
-        self.packets.push_back(Sent { number, at: now, len: packet.len(), chunks: chunks_of(packet) });
-        while self.packets.front().is_some_and(|p| p.number + REACH <= number || now - p.at > REACH_TIME) {
-            self.packets.pop_front();
+        while let Some(old) = self.packets.pop_front_if(|p| p.number + REACH <= number || now - p.at > REACH_TIME) {
+            self.spare.push(old.chunks);
         }
+        let chunks = chunks_in(self.spare.pop().unwrap_or_default(), packet);
+        self.packets.push_back(Sent { number, at: now, len: packet.len(), chunks });
     }
 
     /// Bytes of the longest packet.
@@ -189,25 +198,44 @@ impl Equation {
     }
 }
 
+/// The last packets that arrived, each in the place of its number.
+#[derive(Default)]
+struct Arrived(Vec<(Option<u64>, Chunks)>);
+
+impl Arrived {
+    /// A sum that is late by its whole reach finds what it covers.
+    const PLACES: u64 = 2 * REACH + 1;
+
+    fn get(&self, number: u64) -> Option<&Chunks> {
+        let (held, chunks) = self.0.get((number % Self::PLACES) as usize)?;
+        (*held == Some(number)).then_some(chunks)
+    }
+
+    fn insert(&mut self, number: u64, packet: &[u8]) {
+        self.0.resize_with(Self::PLACES as usize, Default::default);
+        let (held, chunks) = &mut self.0[(number % Self::PLACES) as usize];
+        if *held <= Some(number) {
+            (*held, *chunks) = (Some(number), chunks_in(std::mem::take(chunks), packet));
+        }
+    }
+}
+
 /// What arrived lately, and sums of what did not. The first number of each is in no other one.
 #[derive(Default)]
 pub(super) struct Solver {
-    arrived: BTreeMap<u64, Chunks>,
+    arrived: Arrived,
     equations: Vec<Equation>,
 }
 
 impl Solver {
     /// Gives up what is too old. `newest`: of all messages that arrived.
     pub fn forget(&mut self, newest: u64) {
-        while self.arrived.first_key_value().is_some_and(|(first, _)| first + 2 * REACH < newest) {
-            self.arrived.pop_first();
-        }
         self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + REACH >= newest));
     }
 
     /// Packets that this one completes a sum with: their numbers, and their bytes with zeros behind.
     pub fn arrived(&mut self, number: u64, packet: &[u8]) -> Vec<(u64, Vec<u8>)> {
-        self.arrived.insert(number, chunks_of(packet));
+        self.arrived.insert(number, packet);
         if !self.equations.iter().any(|e| e.factors.contains_key(&number)) {
             return vec![];
         }
@@ -217,7 +245,7 @@ impl Solver {
 
     /// As above. `is_missing`: whether a packet has not arrived and is still looked for.
     pub fn parity(&mut self, parity: &Parity, is_missing: impl Fn(u64) -> bool) -> Vec<(u64, Vec<u8>)> {
-        let missing: Vec<u64> = parity.numbers().filter(|number| !self.arrived.contains_key(number)).collect();
+        let missing: Vec<u64> = parity.numbers().filter(|number| self.arrived.get(*number).is_none()).collect();
         // Nothing to solve, or what it holds is not known any more.
         if missing.is_empty() || missing.into_iter().any(|number| !is_missing(number)) {
             return vec![];
@@ -228,9 +256,9 @@ impl Solver {
 
     fn add(&mut self, mut equation: Equation) -> Vec<(u64, Vec<u8>)> {
         let mut adder = Adder::new();
-        let known = equation.factors.extract_if(.., |number, _| self.arrived.contains_key(number));
-        let known: Vec<_> = known.collect();
-        known.iter().for_each(|(number, factor)| adder.add(&mut equation.sum, &self.arrived[number], *factor));
+        equation.factors.retain(|number, factor| {
+            self.arrived.get(*number).map(|known| adder.add(&mut equation.sum, known, *factor)).is_none()
+        });
         for held in &self.equations {
             if let Some((first, _)) = held.factors.first_key_value() {
                 equation.take_out(*first, held, &mut adder);
@@ -241,10 +269,9 @@ impl Solver {
         self.equations.iter_mut().for_each(|held| held.take_out(first, &equation, &mut adder));
         self.equations.push(equation);
         let solved = self.equations.extract_if(.., |e| e.factors.len() == 1);
-        let solved: Vec<(u64, Chunks)> =
-            solved.filter_map(|e| Some((*e.factors.first_key_value()?.0, e.sum))).collect();
-        let packets = solved.iter().map(|(number, chunks)| (*number, bytes_of(chunks))).collect();
-        self.arrived.extend(solved);
+        let packets: Vec<_> =
+            solved.filter_map(|e| Some((*e.factors.first_key_value()?.0, bytes_of(&e.sum)))).collect();
+        packets.iter().for_each(|(number, packet)| self.arrived.insert(*number, packet));
         packets
     }
 }

@@ -4,7 +4,10 @@
 //! lost; the sender then sends sums of its last packets between them, as many as that loss asks for. Both are messages of
 //! their own inside the tunnel, which begin like no IP packet, and go only to peers that know them.
 
-use super::parity::{Parity, REACH, Solver, Window};
+use super::{
+    parity::{Parity, REACH, Solver, Window},
+    wireguard::{KEYPAIRS_MAX, MessageId},
+};
 use crate::{dataplane::recent::Recent, model::Mono};
 use std::time::Duration;
 
@@ -38,18 +41,11 @@ const LOSS_WINDOW: f64 = 128.0;
 const LOSS_MEMORY: f64 = 2048.0;
 /// A path that lost no more than this lately is a clean one.
 const CLEAN_MAX_LOST: f64 = 2.0;
-/// The protocol takes messages of 8 sessions, late ones among the last 8,192 of each. Twice that, since only half is certain.
-const SESSIONS_MAX: usize = 2 * 8;
+/// The protocol takes late messages among the last 8,192 of each of its keys. Twice that, since only half is certain.
+const SESSIONS_MAX: usize = 2 * KEYPAIRS_MAX;
 const REPAIRED_MAX: usize = SESSIONS_MAX * 8192;
 /// Sessions whose packets are kept: the one in use, and the one before.
 const SOLVED_SESSIONS: usize = 2;
-
-/// What a message is to its session: the receiver's number of it, and the message's own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct MessageId {
-    pub session: u32,
-    pub number: u64,
-}
 
 /// How many of the last messages got lost.
 #[derive(Debug, Default)]
@@ -207,7 +203,7 @@ impl Repair {
         if !self.peer_knows || now >= sender.until || sender.sums == 0.0 {
             return None;
         }
-        if sender.latest.is_none_or(|latest| latest.session != place.session) {
+        if sender.latest.is_none_or(|latest| latest.index != place.index) {
             sender.flows = Default::default();
         }
         sender.latest = Some(place);
@@ -221,7 +217,7 @@ impl Repair {
 
     /// Whether a sum is of use in the message that has this place.
     pub fn goes_with(&mut self, place: MessageId) -> bool {
-        let is_same = self.sender.latest.is_some_and(|latest| latest.session == place.session);
+        let is_same = self.sender.latest.is_some_and(|latest| latest.index == place.index);
         if is_same {
             self.sender.latest = Some(place);
         }
@@ -242,7 +238,7 @@ impl Repair {
 
     /// Takes a message. Whether it is a packet that is to be delivered; `solved` gets lost ones, with zeros behind them.
     pub fn arrived(&mut self, now: Mono, place: MessageId, message: &[u8], solved: &mut Vec<Vec<u8>>) -> bool {
-        let MessageId { session, number } = place;
+        let MessageId { index: session, number } = place;
         let at = self.arrivals.iter().position(|a| a.session == session).unwrap_or_else(|| {
             let seen = Seen { newest: number, bits: u64::MAX };
             self.arrivals.insert(0, Arrivals { session, seen, solver: Solver::default() });
@@ -274,7 +270,7 @@ impl Repair {
             Some(_) => return true,
         };
         for (number, packet) in found {
-            let place = MessageId { session, number };
+            let place = MessageId { index: session, number };
             if seen.is_missing(number) && !self.repaired.contains(&place) {
                 self.repaired.insert(place);
                 solved.push(packet);

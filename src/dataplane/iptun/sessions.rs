@@ -1,68 +1,54 @@
-//! One WireGuard session with each peer: keys, addresses, handshakes. The protocol is `gotatun`'s state machine, which
-//! reads the clock itself (a virtual one with the feature `simulation`); everything around it is here and does no I/O.
+//! One WireGuard session with each peer: its addresses, what waits for its keys, and repair. Does no I/O.
 
-use super::repair::{MessageId, Repair};
+use super::{
+    outbox::Outbox,
+    repair::Repair,
+    wireguard::{Checked, CookieChecker, DATA_OVERHEAD_BYTES, Due, Identity, MAC_BYTES, Message, MessageId, Peer},
+};
 use crate::{
-    model::{Mono, PeerId, Rng, SigningKey},
+    dataplane::noise::StaticKey,
+    model::{Mono, PeerId, Rng, SigningKey, UnixTime},
     os::datagram::Way,
     routing::PeerPath,
 };
-use bytes::BytesMut;
-use gotatun::{
-    noise::{Tunn, TunnResult, handshake::parse_handshake_anon, index_table::IndexTable, rate_limiter::RateLimiter},
-    packet::{Packet, WgData, WgKind},
-    tun::MtuWatcher,
-    x25519::{PublicKey, StaticSecret},
-};
-use rand::{SeedableRng, rngs::StdRng};
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    time::Duration,
 };
 
-/// Handshake messages of one address a second before it has to prove that it is there (whitepaper §5.3).
-const HANDSHAKES_PER_SECOND: u64 = 100;
 /// Initiations of all addresses between two ticks: each costs two key agreements before its sender is known.
 pub(super) const MAX_INITIATIONS_PER_TICK: u32 = 200;
-/// Session numbers of a peer under which it may still send: its eight sessions, and handshakes on their way.
-const MAX_NUMBERS_PER_PEER: usize = 16;
-/// Header and tag of a data message.
-const DATA_OVERHEAD_BYTES: usize = 16 + 16;
-/// The same with the headers of IP and UDP.
+/// Packets that wait for the keys of one peer; further ones are dropped.
+const WAITING_MAX: usize = 256;
+/// Packets are filled up to a multiple of this (whitepaper §5.4.6).
+const PADDED_TO: usize = 16;
+/// Around a packet: IP, UDP, and header and tag of a data message.
 const V4_OVERHEAD_BYTES: u32 = 20 + 8 + 16 + 16;
 const V6_OVERHEAD_BYTES: u32 = 40 + 8 + 16 + 16;
 /// IPv6 asks this of every link.
 const INNER_MTU_MIN: u16 = 1280;
 /// Ticks after which a peer that was asked and not heard counts as silent: 10 s.
 pub(super) const SILENT_TICKS: u32 = 40;
-/// The end of each handshake message. Receivers read it only where they have asked for a cookie (whitepaper §5.4.4); those
-/// that repair lost datagrams say so in it.
-const COOKIE_BYTES: usize = 16;
-const NO_COOKIE: [u8; COOKIE_BYTES] = [0; COOKIE_BYTES];
-const REPAIRS: [u8; COOKIE_BYTES] = *b"arctic repairs 1";
-
-/// A datagram to be sent.
-pub struct Outgoing {
-    pub way: Way,
-    pub datagram: Vec<u8>,
-    /// The kernel takes no train of datagrams that it has to cut.
-    pub alone: bool,
-}
+/// In place of the second mac, which ends each handshake message. Receivers read it only where they have asked for a cookie
+/// (whitepaper §5.4.4); those that repair lost datagrams say so in it.
+const NO_COOKIE: [u8; MAC_BYTES] = [0; MAC_BYTES];
+const REPAIRS: [u8; MAC_BYTES] = *b"arctic repairs 1";
 
 /// What came of a datagram.
 #[derive(Debug)]
-pub enum Received {
+pub enum Received<'a> {
     /// Part of the protocol's own talk.
     Handled,
-    Packet(PeerId, BytesMut),
+    /// With zeros behind it.
+    Packet(PeerId, &'a mut [u8]),
     /// Not of a peer, not authentic, or seen before.
     Refused,
 }
 
 struct Session {
-    tunn: Tunn,
-    key: [u8; 32],
+    peer: Peer,
+    waiting: Vec<Vec<u8>>,
     /// The peer's addresses in the order in which they are tried.
     addresses: Vec<IpAddr>,
     port: u16,
@@ -77,7 +63,6 @@ struct Session {
     waited: u32,
     /// Whence authentic datagrams came last.
     heard: Option<Way>,
-    numbers: VecDeque<u32>,
     mtu: u16,
     /// None: the peer never said that it knows this.
     repair: Option<Box<Repair>>,
@@ -112,66 +97,84 @@ impl Session {
         }
         self.unanswered = self.unanswered.saturating_add(1);
     }
+
+    /// Nothing without keys. `padded`: with zeros up to so many bytes.
+    fn seal(&mut self, now: Mono, payload: &[u8], padded: usize, out: &mut Outbox) -> Option<MessageId> {
+        let uncut_max = usize::from(self.mtu) + DATA_OVERHEAD_BYTES;
+        out.push(self.way()?, uncut_max, |bytes| self.peer.seal(now, payload, padded, bytes))
+    }
+
+    fn seal_packet(&mut self, now: Mono, packet: &[u8], out: &mut Outbox) -> Option<MessageId> {
+        self.seal(now, packet, packet.len().next_multiple_of(PADDED_TO).min(self.mtu.into()), out)
+    }
+
+    /// Bytes that left: under new keys nobody knows the numbers of the old ones.
+    fn send_parity(&mut self, now: Mono, parity: &[u8], out: &mut Outbox) -> u64 {
+        let next = self.peer.next_message(now).zip(self.repair.as_mut());
+        let leaves = next.is_some_and(|(id, repair)| repair.goes_with(id)) && self.seal(now, parity, 0, out).is_some();
+        if leaves { parity.len() as u64 } else { 0 }
+    }
+
+    fn send_waiting(&mut self, now: Mono, out: &mut Outbox) {
+        for packet in std::mem::take(&mut self.waiting) {
+            self.seal_packet(now, &packet, out);
+        }
+    }
 }
 
 pub struct Sessions {
-    secret: StaticSecret,
-    public: PublicKey,
+    identity: Identity,
+    cookies: CookieChecker,
     rng: Rng,
-    limiter: Arc<RateLimiter>,
-    index: IndexTable,
-    mtu: MtuWatcher,
+    /// The wall clock at zero of the other one.
+    since_1970: Duration,
+    mtu: u16,
     initiations: u32,
     peers: BTreeMap<PeerId, Session>,
-    by_key: BTreeMap<[u8; 32], PeerId>,
-    by_number: BTreeMap<u32, PeerId>,
+    by_key: BTreeMap<StaticKey, PeerId>,
+    /// Whose handshakes and keys our indices name, or did at the last tick.
+    by_index: BTreeMap<u32, PeerId>,
     answered: BTreeSet<PeerId>,
     /// Lost packets that came back.
-    repaired: Vec<(PeerId, BytesMut)>,
+    repaired: Vec<(PeerId, Vec<u8>)>,
     parity_bytes: u64,
     /// When parity is to be sent at the earliest, if no packet is.
     parity_due: Option<Mono>,
 }
 
 impl Sessions {
-    /// `rng` numbers the sessions and spreads the retries; keys come from the system.
-    pub fn new(key: &SigningKey, mtu: u16, mut rng: Rng) -> Self {
-        let secret = StaticSecret::from(key.x25519_secret().to_bytes());
-        let public = PublicKey::from(&secret);
+    /// `rng` has to be from a good source: keys come of it.
+    pub fn new(key: &SigningKey, mtu: u16, rng: Rng, now: Mono, wall: UnixTime) -> Self {
         Self {
-            limiter: Arc::new(RateLimiter::new(&public, HANDSHAKES_PER_SECOND)),
-            index: IndexTable::from_rng(StdRng::from_seed(rng.bytes())),
-            mtu: MtuWatcher::new(mtu),
+            identity: Identity::new(key.x25519_secret()),
+            cookies: CookieChecker::new(&key.x25519_public().0),
+            rng,
+            since_1970: wall_at_zero(now, wall),
+            mtu,
             initiations: 0,
             peers: BTreeMap::new(),
             by_key: BTreeMap::new(),
-            by_number: BTreeMap::new(),
+            by_index: BTreeMap::new(),
             answered: BTreeSet::new(),
             repaired: vec![],
             parity_bytes: 0,
             parity_due: None,
-            secret,
-            public,
-            rng,
         }
     }
 
     /// Goes by a new list of peers; sessions of peers that are gone, or have another key, end at once.
     pub fn follow(&mut self, peers: &BTreeMap<PeerId, PeerPath>) {
-        let is_same = |id: &PeerId, s: &Session| peers.get(id).is_some_and(|path| path.x25519_key.0 == s.key);
+        let is_same = |id: &PeerId, s: &Session| peers.get(id).is_some_and(|path| path.x25519_key.0 == s.peer.key);
         self.peers.retain(|id, session| is_same(id, session));
         let known = &self.peers;
-        self.by_key.retain(|key, id| known.get(id).is_some_and(|s| s.key == *key));
-        self.by_number.retain(|_, id| known.contains_key(id));
+        self.by_key.retain(|key, id| known.get(id).is_some_and(|s| s.peer.key == *key));
         for (id, path) in peers {
             let session = self.peers.entry(*id).or_insert_with(|| {
                 let key = path.x25519_key.0;
                 self.by_key.insert(key, *id);
-                let (secret, theirs) = (self.secret.clone(), PublicKey::from(key));
-                let (index, limiter, rng) = (self.index.clone(), self.limiter.clone(), self.rng.bytes());
                 Session {
-                    tunn: Tunn::new_with_rng(secret, theirs, None, None, index, limiter, StdRng::from_seed(rng)),
-                    key,
+                    peer: Peer::new(key),
+                    waiting: vec![],
                     addresses: vec![],
                     port: path.data_ports.iptun,
                     trying: 0,
@@ -179,8 +182,7 @@ impl Sessions {
                     led_by: None,
                     waited: 0,
                     heard: None,
-                    numbers: VecDeque::new(),
-                    mtu: self.mtu.get(),
+                    mtu: self.mtu,
                     repair: None,
                 }
             });
@@ -190,18 +192,15 @@ impl Sessions {
 
     /// The addresses of a peer, in the order in which they are tried. One that seems to have moved is asked at its new one,
     /// and its answer moves the session.
-    pub fn set_addresses(&mut self, peer: PeerId, addresses: Vec<IpAddr>, out: &mut Vec<Outgoing>) {
+    pub fn set_addresses(&mut self, peer: PeerId, addresses: Vec<IpAddr>, now: Mono, out: &mut Outbox) {
         if let Some(session) = self.peers.get_mut(&peer)
             && session.addresses != addresses
         {
             let is_new = addresses.first().is_some_and(|first| !session.addresses.contains(first));
             let way = addresses.first().map(|ip| Way::to(SocketAddr::new(*ip, session.port)));
             (session.addresses, session.trying) = (addresses, 0);
-            if is_new
-                && session.heard.is_some()
-                && let Some(initiation) = session.tunn.format_handshake_initiation(true)
-            {
-                self.emit(peer, initiation.into(), way, out);
+            if is_new && session.heard.is_some() {
+                self.initiate(peer, way, now, out);
             }
         }
     }
@@ -227,26 +226,43 @@ impl Sessions {
         silent.filter_map(|(peer, s)| Some((*peer, SocketAddr::new(*s.addresses.first()?, s.port))))
     }
 
-    /// Begins a session with each peer that has none, so that the first packet finds one. One that did not answer is asked
-    /// again.
-    pub fn greet(&mut self, peers: impl Iterator<Item = PeerId>, out: &mut Vec<Outgoing>) {
+    /// Begins a handshake with each peer that has no keys or old ones, so that the first packet finds some. One that did not
+    /// answer is asked again. So a peer whose initiations look old, as its clock is behind, gets keys too.
+    pub fn greet(&mut self, peers: impl Iterator<Item = PeerId>, now: Mono, out: &mut Outbox) {
         for peer in peers {
-            let Some(session) = self.peers.get_mut(&peer).filter(|s| s.way().is_some()) else { continue };
-            if session.heard.is_none()
-                && let Some(initiation) = session.tunn.format_handshake_initiation(false)
-            {
-                self.emit(peer, initiation.into(), None, out);
+            let Some(session) = self.peers.get(&peer).filter(|s| !s.peer.is_initiating()) else { continue };
+            if session.heard.is_none() || !session.peer.has_young_keys(now) {
+                self.initiate(peer, None, now, out);
             }
         }
     }
 
     /// Begins a new handshake, whatever the state of the old one. Whether the peer has an address.
-    pub fn rekey(&mut self, peer: PeerId, out: &mut Vec<Outgoing>) -> bool {
-        let Some(session) = self.peers.get_mut(&peer).filter(|s| s.way().is_some()) else { return false };
-        if let Some(initiation) = session.tunn.format_handshake_initiation(true) {
-            self.emit(peer, initiation.into(), None, out);
+    pub fn rekey(&mut self, peer: PeerId, now: Mono, out: &mut Outbox) -> bool {
+        self.initiate(peer, None, now, out).is_some()
+    }
+
+    /// `to`: instead of where its datagrams go now.
+    fn initiate(&mut self, peer: PeerId, to: Option<Way>, now: Mono, out: &mut Outbox) -> Option<()> {
+        self.peers.get(&peer)?.way()?;
+        let index = self.new_index(peer);
+        let session = self.peers.get_mut(&peer)?;
+        let since_1970 = self.since_1970 + now.since_start();
+        let mut initiation = session.peer.initiate(now, since_1970, &self.identity, index, &mut self.rng)?;
+        session.initiating();
+        tell_of_repair(&mut initiation);
+        out.push_alone(to.or(session.way())?, &initiation);
+        Some(())
+    }
+
+    fn new_index(&mut self, peer: PeerId) -> u32 {
+        loop {
+            let index = self.rng.u64() as u32;
+            if let Entry::Vacant(free) = self.by_index.entry(index) {
+                free.insert(peer);
+                return index;
+            }
         }
-        true
     }
 
     /// Peers that have answered a handshake since this was asked last, and where they are.
@@ -265,7 +281,7 @@ impl Sessions {
             let headers = if way.remote.is_ipv4() { V4_OVERHEAD_BYTES } else { V6_OVERHEAD_BYTES };
             let Some(outer) = path_mtu(way.remote) else { continue };
             let inner = u16::try_from(outer.saturating_sub(headers)).unwrap_or(u16::MAX);
-            session.mtu = inner.clamp(INNER_MTU_MIN, self.mtu.get());
+            session.mtu = inner.clamp(INNER_MTU_MIN, self.mtu);
         }
     }
 
@@ -275,19 +291,19 @@ impl Sessions {
     }
 
     /// Sends a packet to a peer; it waits for the handshake if there is no session. Whether the peer has an address.
-    pub fn send(&mut self, peer: PeerId, packet: &[u8], now: Mono, out: &mut Vec<Outgoing>) -> bool {
+    pub fn send(&mut self, peer: PeerId, packet: &[u8], now: Mono, out: &mut Outbox) -> bool {
         let Some(session) = self.peers.get_mut(&peer).filter(|s| s.way().is_some()) else { return false };
-        let plain = Packet::from_bytes(BytesMut::from(packet));
-        let Some(message) = session.tunn.handle_outgoing_packet(plain, Some(&mut self.mtu)) else { return true };
-        let mut parity = None;
-        if let (Some(repair), WgKind::Data(data)) = (&mut session.repair, &message)
-            && !packet.is_empty()
-        {
-            parity = repair.sent(now, id_of(data), packet);
+        let Some(id) = session.seal_packet(now, packet, out) else {
+            if session.waiting.len() < WAITING_MAX {
+                session.waiting.push(packet.to_vec());
+            }
+            return session.peer.is_initiating() || self.rekey(peer, now, out);
+        };
+        if let Some(repair) = session.repair.as_mut().filter(|_| !packet.is_empty()) {
+            let parity = repair.sent(now, id, packet);
             self.parity_due = earlier(self.parity_due, repair.deadline());
+            self.parity_bytes += parity.map_or(0, |parity| session.send_parity(now, &parity, out));
         }
-        self.emit(peer, message, None, out);
-        parity.into_iter().for_each(|parity| self.send_parity(peer, parity, out));
         true
     }
 
@@ -297,33 +313,20 @@ impl Sessions {
     }
 
     /// Sends the parity of packets after which no others came.
-    pub fn repair(&mut self, now: Mono, out: &mut Vec<Outgoing>) {
+    pub fn repair(&mut self, now: Mono, out: &mut Outbox) {
         if self.parity_due.is_none_or(|due| due > now) {
             return;
         }
-        let due = self.peers.iter_mut().filter_map(|(id, s)| Some((*id, s.repair.as_mut()?.due(now))));
-        let due: Vec<_> = due.filter(|(_, parity)| !parity.is_empty()).collect();
-        for (peer, parity) in due {
-            parity.into_iter().for_each(|parity| self.send_parity(peer, parity, out));
+        for session in self.peers.values_mut() {
+            for parity in session.repair.as_mut().map(|repair| repair.due(now)).unwrap_or_default() {
+                self.parity_bytes += session.send_parity(now, &parity, out);
+            }
         }
         self.parity_due = self.peers.values().filter_map(|s| s.repair.as_ref()?.deadline()).min();
     }
 
-    fn send_parity(&mut self, peer: PeerId, parity: Vec<u8>, out: &mut Vec<Outgoing>) {
-        let Some(session) = self.peers.get_mut(&peer) else { return };
-        let (Some(repair), Ok(message)) = (&mut session.repair, session.tunn.encapsulate_with_session(own(&parity)))
-        else {
-            return;
-        };
-        // Under new keys nobody knows the numbers of the old ones.
-        if repair.goes_with(id_of(&message)) {
-            self.parity_bytes += parity.len() as u64;
-            self.emit(peer, message.into(), None, out);
-        }
-    }
-
     /// Packets that were lost and have come back.
-    pub fn take_repaired(&mut self) -> Vec<(PeerId, BytesMut)> {
+    pub fn take_repaired(&mut self) -> Vec<(PeerId, Vec<u8>)> {
         std::mem::take(&mut self.repaired)
     }
 
@@ -333,154 +336,114 @@ impl Sessions {
     }
 
     /// What time asks for: retries, new keys, keepalives. To be called several times a second.
-    pub fn tick(&mut self, out: &mut Vec<Outgoing>) {
-        self.initiations = 0;
-        self.limiter.try_reset_count();
-        let ids: Vec<_> = self.peers.keys().copied().collect();
-        for id in ids {
-            let Some(session) = self.peers.get_mut(&id) else { continue };
+    pub fn tick(&mut self, now: Mono, wall: UnixTime, out: &mut Outbox) {
+        (self.initiations, self.since_1970) = (0, wall_at_zero(now, wall));
+        let mut initiating = vec![];
+        for (id, session) in &mut self.peers {
             if session.unanswered > 0 && session.heard.is_none() {
                 session.waited = session.waited.saturating_add(1);
             }
-            let due = session.tunn.update_timers();
-            // An error says that there is no session any more; the next packet begins one.
-            if let Ok(Some(message)) = due {
-                self.emit(id, message, None, out);
+            match session.peer.tick(now) {
+                Some(Due::Initiation) => initiating.push(*id),
+                Some(Due::Keepalive) => _ = session.seal(now, &[], 0, out),
+                None => {}
+            }
+            if !session.peer.is_initiating() {
+                session.waiting = vec![];
             }
         }
+        self.by_index.retain(|index, id| self.peers.get(id).is_some_and(|session| session.peer.has_index(*index)));
+        initiating.into_iter().for_each(|peer| _ = self.initiate(peer, None, now, out));
     }
 
-    /// Lost packets that come back with it are for [`Self::take_repaired`].
-    pub fn receive(&mut self, way: Way, datagram: &[u8], now: Mono, out: &mut Vec<Outgoing>) -> Received {
-        let message = match self.limiter.verify_packet(way.remote, Packet::from_bytes(BytesMut::from(datagram))) {
-            Ok(message) => message,
-            Err(TunnResult::WriteToNetwork(cookie)) => {
-                out.push(Outgoing { way, datagram: bytes_of(cookie), alone: true });
-                return Received::Handled;
+    /// Opens it in its place. Lost packets that come back with it are for [`Self::take_repaired`].
+    pub fn receive<'a>(&mut self, way: Way, datagram: &'a mut [u8], now: Mono, out: &mut Outbox) -> Received<'a> {
+        let Some(message) = Message::read(datagram) else { return Received::Refused };
+        if let Message::Initiation { sender } | Message::Response { sender, .. } = message {
+            match self.cookies.check(now, way.remote, sender, datagram, &mut self.rng) {
+                Some(Checked::Passes) => {}
+                Some(Checked::Unproven(cookie)) => {
+                    out.push_alone(way, &cookie);
+                    return Received::Handled;
+                }
+                None => return Received::Refused,
             }
-            Err(_) => return Received::Refused,
+        }
+        let handled = match message {
+            Message::Data(id) => return self.on_data(way, id, datagram, now, out).unwrap_or(Received::Refused),
+            Message::Initiation { sender } => self.on_initiation(way, sender, datagram, now, out),
+            Message::Response { sender, receiver } => self.on_response(way, (receiver, sender), datagram, now, out),
+            Message::Cookie { receiver } => self.on_cookie(receiver, datagram, now),
         };
-        let initiation = matches!(message, WgKind::HandshakeInit(_));
-        let response = matches!(message, WgKind::HandshakeResp(_));
-        self.initiations += u32::from(initiation);
-        if initiation && self.initiations > MAX_INITIATIONS_PER_TICK {
-            return Received::Refused;
-        }
-        let Some(peer) = self.sender(&message) else { return Received::Refused };
-        let Some(session) = self.peers.get_mut(&peer) else { return Received::Refused };
-        let had_session = session.tunn.has_active_session();
-        let place = if let WgKind::Data(data) = &message { Some(id_of(data)) } else { None };
-        match session.tunn.handle_incoming_packet(message) {
-            TunnResult::Done => Received::Handled,
-            TunnResult::Err(_) => Received::Refused,
-            TunnResult::WriteToNetwork(answer) => {
-                // An initiation may be an old one to an agent that was restarted: it is answered, and moves nothing.
-                if !initiation {
-                    session.heard_from(way);
-                }
-                session.heed(datagram);
-                if response {
-                    self.answered.insert(peer);
-                }
-                self.emit(peer, answer, Some(way), out);
-                if !initiation {
-                    self.flush(peer, out);
-                }
-                Received::Handled
-            }
-            TunnResult::WriteToTunnel(packet) => {
-                session.heard_from(way);
-                if !had_session {
-                    self.flush(peer, out);
-                }
-                let packet: BytesMut = Packet::into_bytes(packet).buf_mut().split();
-                if self.is_delivered(peer, place, &packet, now, out) {
-                    Received::Packet(peer, packet)
-                } else {
-                    Received::Handled
-                }
-            }
-        }
+        handled.map_or(Received::Refused, |()| Received::Handled)
     }
 
-    /// Whether a message is a packet, and comes for the first time.
-    fn is_delivered(
+    /// It may be an old one to an agent that was restarted: it is answered where it came from, and moves nothing.
+    fn on_initiation(&mut self, way: Way, sender: u32, datagram: &[u8], now: Mono, out: &mut Outbox) -> Option<()> {
+        if self.initiations >= MAX_INITIATIONS_PER_TICK {
+            return None;
+        }
+        self.initiations += 1;
+        let initiation = self.identity.read_initiation(datagram, &mut self.rng)?;
+        let peer = *self.by_key.get(&initiation.peer)?;
+        let index = self.new_index(peer);
+        let session = self.peers.get_mut(&peer)?;
+        let mut response = session.peer.respond(now, initiation, index, sender)?;
+        session.heed(datagram);
+        // Who did not say it is answered as ever.
+        if session.repair.as_ref().is_some_and(|repair| repair.peer_knows) {
+            tell_of_repair(&mut response);
+        }
+        out.push_alone(way, &response);
+        Some(())
+    }
+
+    fn on_response(
         &mut self,
-        peer: PeerId,
-        place: Option<MessageId>,
-        message: &[u8],
+        way: Way,
+        (index, sender): (u32, u32),
+        datagram: &[u8],
         now: Mono,
-        out: &mut Vec<Outgoing>,
-    ) -> bool {
-        let Some(session) = self.peers.get_mut(&peer) else { return false };
-        let (Some(repair), Some(place)) = (&mut session.repair, place) else { return !message.is_empty() };
-        let mut solved = vec![];
-        let is_packet = repair.arrived(now, place, message, &mut solved);
-        self.repaired.extend(solved.iter().map(|packet| (peer, BytesMut::from(&packet[..]))));
-        if is_packet
-            && let Some(report) = repair.report(now)
-            && let Ok(message) = session.tunn.encapsulate_with_session(own(&report))
-        {
-            self.emit(peer, message.into(), None, out);
-        }
-        is_packet
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let peer = *self.by_index.get(&index)?;
+        let session = self.peers.get_mut(&peer)?;
+        session.peer.take_response(now, index, sender, datagram)?;
+        session.heard_from(way);
+        session.heed(datagram);
+        self.answered.insert(peer);
+        session.seal(now, &[], 0, out);
+        session.send_waiting(now, out);
+        Some(())
     }
 
-    fn sender(&self, message: &WgKind) -> Option<PeerId> {
-        let number = match message {
-            WgKind::HandshakeInit(initiation) => {
-                let half = parse_handshake_anon(&self.secret, &self.public, initiation).ok()?;
-                return self.by_key.get(&half.peer_static_public).copied();
-            }
-            WgKind::HandshakeResp(response) => response.receiver_idx.get(),
-            WgKind::CookieReply(cookie) => cookie.receiver_idx.get(),
-            WgKind::Data(data) => data.header.receiver_idx.get(),
-        };
-        self.by_number.get(&number).copied()
+    fn on_cookie(&mut self, index: u32, datagram: &[u8], now: Mono) -> Option<()> {
+        self.peers.get_mut(self.by_index.get(&index)?)?.peer.take_cookie(now, datagram)
     }
 
-    /// Packets that waited for the handshake.
-    fn flush(&mut self, peer: PeerId, out: &mut Vec<Outgoing>) {
-        let Some(session) = self.peers.get_mut(&peer).filter(|s| s.tunn.has_active_session()) else { return };
-        let waiting: Vec<_> = session.tunn.get_queued_packets(&mut self.mtu).collect();
-        for message in waiting {
-            self.emit(peer, message, None, out);
-        }
-    }
-
-    /// `answer_to`: a handshake is answered where it came from.
-    fn emit(&mut self, peer: PeerId, mut message: WgKind, answer_to: Option<Way>, out: &mut Vec<Outgoing>) {
-        let Some(session) = self.peers.get_mut(&peer) else { return };
-        let handshake = match &mut message {
-            WgKind::HandshakeInit(initiation) => {
-                session.initiating();
-                Some((initiation.sender_idx.get(), &mut initiation.mac2, true))
-            }
-            WgKind::HandshakeResp(response) => {
-                // Who did not say it is answered as ever.
-                let peer_knows = session.repair.as_ref().is_some_and(|repair| repair.peer_knows);
-                Some((response.sender_idx.get(), &mut response.mac2, peer_knows))
-            }
-            WgKind::CookieReply(_) | WgKind::Data(_) => None,
-        };
-        // The number under which this agent wants to be answered.
-        if let Some((number, cookie, tells)) = handshake {
-            if tells && *cookie == NO_COOKIE {
-                *cookie = REPAIRS;
-            }
-            self.by_number.insert(number, peer);
-            session.numbers.push_back(number);
-            if session.numbers.len() > MAX_NUMBERS_PER_PEER
-                && let Some(oldest) = session.numbers.pop_front()
-            {
-                self.by_number.remove(&oldest);
+    fn on_data<'a>(
+        &mut self,
+        way: Way,
+        id: MessageId,
+        datagram: &'a mut [u8],
+        now: Mono,
+        out: &mut Outbox,
+    ) -> Option<Received<'a>> {
+        let peer = *self.by_index.get(&id.index)?;
+        let session = self.peers.get_mut(&peer)?;
+        let payload = session.peer.open(now, id, datagram)?;
+        session.heard_from(way);
+        session.send_waiting(now, out);
+        let mut is_packet = !payload.is_empty();
+        if let Some(repair) = &mut session.repair {
+            let mut solved = vec![];
+            is_packet = repair.arrived(now, id, payload, &mut solved);
+            self.repaired.extend(solved.into_iter().map(|packet| (peer, packet)));
+            if is_packet && let Some(report) = repair.report(now) {
+                session.seal(now, &report, 0, out);
             }
         }
-        let datagram = bytes_of(message);
-        if let Some(way) = answer_to.or_else(|| session.way()) {
-            let alone = datagram.len() > usize::from(session.mtu) + DATA_OVERHEAD_BYTES;
-            out.push(Outgoing { way, datagram, alone });
-        }
+        Some(if is_packet { Received::Packet(peer, payload) } else { Received::Handled })
     }
 }
 
@@ -488,15 +451,12 @@ fn earlier(a: Option<Mono>, b: Option<Mono>) -> Option<Mono> {
     a.into_iter().chain(b).min()
 }
 
-fn id_of(data: &WgData) -> MessageId {
-    MessageId { session: data.header.receiver_idx.get(), number: data.header.counter.get() }
+fn wall_at_zero(now: Mono, wall: UnixTime) -> Duration {
+    Duration::from_millis(wall.as_ms()).saturating_sub(now.since_start())
 }
 
-/// A message of our own, which is no IP packet and is not padded.
-fn own(message: &[u8]) -> Packet {
-    Packet::from_bytes(BytesMut::from(message))
-}
-
-fn bytes_of(message: WgKind) -> Vec<u8> {
-    Packet::from(message).to_vec()
+fn tell_of_repair(handshake: &mut [u8]) {
+    if let Some(cookie @ &mut NO_COOKIE) = handshake.last_chunk_mut() {
+        *cookie = REPAIRS;
+    }
 }

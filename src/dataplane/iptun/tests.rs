@@ -1,14 +1,17 @@
 //! The machines of the tunnel against each other, without a kernel.
 
+mod costs;
 mod repair;
+mod timers;
 mod wire;
 
 use super::{
     INNER_MTU,
     flows::{Aliases, Flow, FlowKey, Flows, MAX_ALIASES_PER_PEER, MAX_FLOWS, is_alias},
     gate::{Gate, Stop, TunnelRefusal},
+    outbox::Outbox,
     packet::{End, Header, too_big},
-    sessions::{MAX_INITIATIONS_PER_TICK, Outgoing, Received, SILENT_TICKS, Sessions},
+    sessions::{MAX_INITIATIONS_PER_TICK, Received, SILENT_TICKS, Sessions},
 };
 use crate::{
     model::{
@@ -47,6 +50,52 @@ fn path(n: u8) -> PeerPath {
         endpoints: vec![Endpoint::new(&format!("192.0.2.{n}"), 8080).unwrap()],
         data_ports: DataPorts::default(),
     }
+}
+
+/// The wall clock.
+fn wall(now: Mono) -> UnixTime {
+    UnixTime::from_secs(1_800_000_000).plus(now.since_start())
+}
+
+/// Of a peer that knows one other, and where that is.
+fn sessions(own: u8, other: u8, now: Mono, wall: UnixTime) -> Sessions {
+    let mut seed = [own; 32];
+    seed[..8].copy_from_slice(&wall.as_ms().to_be_bytes());
+    let mut sessions = Sessions::new(&key(own), INNER_MTU, Rng::from_seed(seed), now, wall);
+    sessions.follow(&BTreeMap::from([(id(other), path(other))]));
+    sessions.set_addresses(id(other), vec![ip(&format!("192.0.2.{other}"))], now, &mut Outbox::default());
+    sessions
+}
+
+#[derive(Debug, Clone)]
+struct Outgoing {
+    way: Way,
+    datagram: Vec<u8>,
+}
+
+/// What leaves when something is done.
+fn sent<T>(work: impl FnOnce(&mut Outbox) -> T) -> Vec<Outgoing> {
+    let mut out = Outbox::default();
+    work(&mut out);
+    out.datagrams().map(|(way, datagram)| Outgoing { way, datagram: datagram.to_vec() }).collect()
+}
+
+/// What came of a datagram.
+#[derive(Debug)]
+struct Arrival {
+    is_refused: bool,
+    packet: Option<Vec<u8>>,
+    answers: Vec<Outgoing>,
+}
+
+fn arrive(at: &mut Sessions, from: Way, datagram: &[u8], now: Mono) -> Arrival {
+    let (mut is_refused, mut packet) = (false, None);
+    let answers = sent(|out| match at.receive(from, &mut datagram.to_vec(), now, out) {
+        Received::Packet(_, opened) => packet = Some(opened.to_vec()),
+        Received::Refused => is_refused = true,
+        Received::Handled => {}
+    });
+    Arrival { is_refused, packet, answers }
 }
 
 /// Snapshot of peer `local`: all of `peers` know each other, services go from each of `sources` to `target`.
@@ -495,4 +544,18 @@ fn datagrams_of_a_flow_follow_its_service_to_another_target() {
     assert_eq!(sent_to(&mut source), id(3));
     source.follow(Arc::new(snapshot(1, &[1, 2, 3], &[1], 2, &routes)));
     assert_eq!(sent_to(&mut source), id(2));
+}
+
+#[test]
+fn what_holds_for_a_packet_holds_for_the_next_one_only_if_nothing_differs_but_its_data() {
+    let mut three = Three::new(&[(Some("10.1.0.0/16"), Some("10.9.0.0/16"))]);
+    let ask = |port, data: &[u8]| udp("10.1.0.2", "10.9.0.1", 5000, port, data);
+    let alias = Header::parse(&three.there(&ask(53, b"one")).unwrap()).unwrap().source;
+    assert_eq!(three.there(&ask(53, b"another")), Ok(udp(&alias.to_string(), "10.9.0.1", 5000, 53, b"another")));
+    assert!(three.there(&ask(51840, b"one")).is_err(), "a port of the agent");
+    three.there(&ask(53, b"one")).unwrap();
+    assert!(three.exit.take_from_peer(id(4), &mut ask(53, b"one"), three.now).is_err(), "a peer without a service");
+    three.there(&ask(53, b"one")).unwrap();
+    three.exit.follow(Arc::new(snapshot(3, &[1, 2, 3], &[2], 3, &[])));
+    assert!(three.there(&ask(53, b"one")).is_err(), "its service is gone");
 }

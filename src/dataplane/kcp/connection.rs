@@ -2,11 +2,14 @@
 
 use super::{
     HANDSHAKE_RETRY, KEEPALIVE, REJECT_AFTER, REKEY_AFTER, UNANSWERED,
-    noise::{Initiated, Keys, SessionId, StaticKey},
+    handshake::{Initiated, SessionId},
     session::Session,
 };
 use crate::{
-    dataplane::carrier::Role,
+    dataplane::{
+        carrier::Role,
+        noise::{Keys, StaticKey},
+    },
     model::{Mono, PeerId},
 };
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};

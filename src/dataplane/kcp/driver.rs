@@ -8,11 +8,10 @@ use super::{
     handover::Others,
     io::{KcpStream, Wakers},
     known_paths,
-    noise::StaticKey,
     session::StreamEvent,
 };
 use crate::{
-    dataplane::{Core, Refusal, addresses, choice::UdpPath, each_snapshot, exit, tls},
+    dataplane::{Core, Refusal, addresses, choice::UdpPath, each_snapshot, exit, noise::StaticKey, tls},
     model::{Mono, PeerId, Rng, SigningKey, Transport, lock},
     os::datagram::{Buffers, Datagrams, Way},
     routing::{Forwarding, PeerPath},

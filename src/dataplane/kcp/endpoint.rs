@@ -6,13 +6,13 @@ use super::{
     EPHEMERALS_MAX, HANDSHAKE_BURST, HANDSHAKE_RETRY_MAX, HANDSHAKES_PER_SECOND, MTU_BYTES, PENDING_AGE, PENDING_MAX,
     PENDING_MAX_PER_PEER, REJECT_AFTER, UNNEEDED_AGE,
     connection::{ATTEMPTS_MAX, Attempt, Connection, Dialling, KeyPhase, KeyPhases, NetworkPath, Secured, State},
+    handshake::{self, Answered, Identity, SessionId},
     header::{self, Header},
     known_paths::KnownPaths,
-    noise::{self, Answered, Identity, SessionId, StaticKey},
     session::{Session, StreamEvent, Violation},
 };
 use crate::{
-    dataplane::{carrier::Role, recent::Recent},
+    dataplane::{carrier::Role, noise::StaticKey, recent::Recent},
     model::{Mono, PeerId, Rng},
 };
 use std::{
@@ -310,10 +310,10 @@ impl Endpoint {
     ) -> Result<(), Reject> {
         let path = NetworkPath { remote: from, local: to };
         match datagram.first_chunk::<4>().ok_or(Reject::Malformed)? {
-            [noise::INITIATION, 0, 0, 0] if datagram.len() == noise::INITIATION_BYTES => {
+            [handshake::INITIATION, 0, 0, 0] if datagram.len() == handshake::INITIATION_BYTES => {
                 self.on_initiation(now, path, datagram)
             }
-            [noise::RESPONSE, 0, 0, 0] if datagram.len() == noise::RESPONSE_BYTES => {
+            [handshake::RESPONSE, 0, 0, 0] if datagram.len() == handshake::RESPONSE_BYTES => {
                 self.on_response(now, from, datagram)
             }
             _ => self.on_data(now, path, datagram),

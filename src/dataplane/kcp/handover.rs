@@ -5,7 +5,7 @@
 use super::{
     connection::NetworkPath,
     driver::{Kcp, Shared},
-    noise::SessionId,
+    handshake::SessionId,
 };
 use crate::{dataplane::Core, env::BoxStream};
 use std::{

@@ -3,7 +3,7 @@
 //! `long: 4,0,0,0 index:u32 number:u64`, `short: 1:1 number:23 0:8 index:u32`. The short one is for payloads that do not fit a
 //! datagram of [`COMMON_MTU_BYTES`]. Earlier releases drop it, so probes never find such sizes with them.
 
-use super::{COMMON_MTU_BYTES, TAG_BYTES, frame::NUMBER_MAX, noise::DATA};
+use super::{COMMON_MTU_BYTES, TAG_BYTES, frame::NUMBER_MAX, handshake::DATA};
 
 pub(super) const LONG_BYTES: usize = 16;
 pub(super) const SHORT_BYTES: usize = 8;

@@ -1,7 +1,10 @@
 //! What paths carried, kept in a file, so that the first flows after a restart begin near the rate of their path (RFC 9959).
 
-use super::{congestion::Carried, noise::StaticKey};
-use crate::{dataplane::carrier::Role, model::X25519Public};
+use super::congestion::Carried;
+use crate::{
+    dataplane::{carrier::Role, noise::StaticKey},
+    model::X25519Public,
+};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, io, path::Path};
 

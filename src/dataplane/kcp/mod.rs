@@ -6,7 +6,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `driver`, `io` | socket, clock and tasks; a stream as one task holds it |
-//! | `endpoint`, `connection` | all connections of one socket: handshakes (`noise`), key phases, paths, trust |
+//! | `endpoint`, `connection` | all connections of one socket: handshakes (`handshake`), key phases, paths, trust |
 //! | `session` | the packets of one connection: what goes into each, what an arrived one means |
 //! | `stream`, `header`, `frame` | bytes in order, both ways; the wire format |
 //! | `loss`, `congestion`, `mtu`, `fec`, `repair` | which packets got lost, how fast to send, how large packets are, repair by parity |
@@ -39,15 +39,14 @@ mod endpoint;
 mod fec;
 mod frame;
 mod handover;
+mod handshake;
 mod header;
 mod io;
 mod known_paths;
 mod loss;
 mod mtu;
-mod noise;
 mod ranges;
 mod repair;
-mod replay;
 mod session;
 mod stream;
 #[cfg(test)]
@@ -57,6 +56,7 @@ pub(super) use driver::Kcp;
 pub(super) use handover::{Retired, greet};
 pub(super) use io::KcpStream;
 
+use super::noise::TAG_BYTES;
 use std::time::Duration;
 
 /// The largest UDP payload (dataplane.md §2): that of Ethernet with IPv4.
@@ -65,8 +65,6 @@ const MTU_BYTES: usize = 1500 - 28;
 const COMMON_MTU_BYTES: usize = 1350;
 /// What every path carries: IPv6 knows no narrower one than 1280 bytes (RFC 8200 §5), of which 48 are headers.
 const BASE_MTU_BYTES: usize = 1280 - 48;
-/// Behind the ciphertext.
-const TAG_BYTES: usize = 16;
 /// Frames of one packet, sealed.
 const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - header::SHORT_BYTES - TAG_BYTES;
 /// Frames of a packet that parity may cover: a parity frame carries as much, its length and 12 bytes more.
@@ -93,8 +91,6 @@ const PIECES_MAX: usize = 65_536;
 const UNSENT_ALL_BYTES: usize = 32 << 20;
 const UNSENT_MAX_BYTES: usize = 256 << 10;
 const UNSENT_MIN_BYTES: usize = 16 << 10;
-/// Numbers that the receiver tells apart from repeated ones.
-const REPLAY_WINDOW: u64 = 8192;
 /// Ranges of received numbers kept, and sent in one ACK frame.
 const ACK_RANGES_MAX: usize = 256;
 const ACK_RANGES_SENT: usize = 32;

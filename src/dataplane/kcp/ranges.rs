@@ -19,6 +19,11 @@ impl RangeSet {
         if start >= end {
             return;
         }
+        match self.0.back_mut() {
+            Some((_, last)) if *last == start => return *last = end,
+            Some((_, last)) if *last > start => {}
+            _ => return self.0.push_back((start, end)),
+        }
         let first = self.find(start.saturating_sub(1));
         match self.0.range(first..).take_while(|(other, _)| *other <= end).count() {
             0 => self.0.insert(first, (start, end)),

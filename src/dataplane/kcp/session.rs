@@ -14,10 +14,13 @@ use super::{
     loss::{AckReport, SentFrame, SentPackets},
     mtu::MtuDiscovery,
     ranges::RangeSet,
-    replay::Replay,
     stream::{Spare, Stream, StreamState},
 };
-use crate::{dataplane::carrier::Role, model::Mono};
+use crate::{
+    dataplane::{carrier::Role, replay::Replay},
+    model::Mono,
+};
+use bytes::BufMut;
 use outgoing::{Copies, LONG_ROUND_TRIP, REPEATS_PART, Urgency};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -260,7 +263,7 @@ impl Session {
     }
 
     /// Appends at most `max` bytes to `out`.
-    pub fn read(&mut self, now: Mono, id: StreamId, max: usize, out: &mut Vec<u8>) -> Progress {
+    pub fn read(&mut self, now: Mono, id: StreamId, max: usize, out: &mut impl BufMut) -> Progress {
         let rtt = self.congestion.srtt();
         let Some(stream) = self.streams.get_mut(&id) else { return Progress::Reset { untouched: false } };
         let read = stream.receiving.read(max, out, &mut self.spare);

@@ -6,6 +6,7 @@ use super::{
     ranges::RangeSet,
 };
 use crate::model::Mono;
+use bytes::BufMut;
 use std::{collections::VecDeque, time::Duration};
 
 /// Memory that streams have left to the next ones of their session: an idle stream holds none.
@@ -266,6 +267,12 @@ impl Receiving {
         if let Some(end) = end {
             self.end = Some((stop, end));
         }
+        if offset == self.next && self.pieces.is_empty() && !data.is_empty() {
+            spare.fill(&mut self.buffer);
+            self.buffer.extend(data);
+            self.next = stop;
+            return true;
+        }
         let mut from = offset.max(self.next);
         while let Some((start, until)) = self.pieces.next_gap(from, stop) {
             spare.fill(&mut self.buffer);
@@ -296,12 +303,12 @@ impl Receiving {
     }
 
     /// Appends at most `max` bytes to `out`.
-    pub fn read(&mut self, max: usize, out: &mut Vec<u8>, spare: &mut Spare) -> usize {
+    pub fn read(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
         let n = ((self.next - self.read) as usize).min(max);
         let (front, back) = self.buffer.as_slices();
         let from_front = n.min(front.len());
-        out.extend_from_slice(&front[..from_front]);
-        out.extend_from_slice(&back[..n - from_front]);
+        out.put_slice(&front[..from_front]);
+        out.put_slice(&back[..n - from_front]);
         self.buffer.drain(..n);
         if self.buffer.is_empty() {
             spare.take(&mut self.buffer);

@@ -11,8 +11,6 @@ mod removal;
 mod splits;
 mod stage;
 mod stampede;
-// WireGuard's machine has a clock of its own, which only that feature makes virtual.
-#[cfg(feature = "simulation")]
 mod tunnel;
 
 use super::{
@@ -68,7 +66,6 @@ scenarios![
     hosts::bad_disk_degrades,
     hosts::dual_stack_identity_is_one,
     hosts::cloned_disk_is_reported,
-    #[cfg(feature = "simulation")]
     tunnel::tunnel_replay_and_roaming,
     clusters::merge_in_any_order_with_crashes,
     clusters::poison_record_is_contained,

@@ -44,16 +44,6 @@ impl Outcome {
     }
 }
 
-fn ends() -> [Sessions; 2] {
-    let sessions = |own: u8, other: u8| {
-        let mut sessions = Sessions::new(&key(own), INNER_MTU, Rng::from_seed([own; 32]));
-        sessions.follow(&BTreeMap::from([(id(other), super::path(other))]));
-        sessions.set_addresses(id(other), vec![ip(&format!("192.0.2.{other}"))], &mut vec![]);
-        sessions
-    };
-    [sessions(1, 2), sessions(2, 1)]
-}
-
 struct Stream {
     ends: [Sessions; 2],
     path: Path,
@@ -69,7 +59,7 @@ struct Stream {
 impl Stream {
     fn new(path: Path) -> Self {
         let mut stream = Self {
-            ends: ends(),
+            ends: [(1, 2), (2, 1)].map(|(own, other)| sessions(own, other, Mono::default(), wall(Mono::default()))),
             path: Path { to_old: path.to_old, ..Path::default() },
             rng: Rng::from_seed([5; 32]),
             now: Mono::from_ms(1),
@@ -79,8 +69,7 @@ impl Stream {
             delivered: BTreeSet::new(),
             outcome: Outcome::default(),
         };
-        let mut out = vec![];
-        stream.ends[0].greet([id(2)].into_iter(), &mut out);
+        let out = sent(|out| stream.ends[0].greet([id(2)].into_iter(), stream.now, out));
         stream.post(0, out);
         stream.pass(stream.now + 4 * DELAY);
         stream.path = path;
@@ -125,8 +114,7 @@ impl Stream {
             let Some(next) = arrival.into_iter().chain(due).min().filter(|next| *next <= until) else { break };
             self.now = self.now.max(next);
             for from in 0..2 {
-                let mut out = vec![];
-                self.ends[from].repair(self.now, &mut out);
+                let out = sent(|out| self.ends[from].repair(self.now, out));
                 self.post(from, out);
             }
             if arrival.is_some_and(|at| at <= self.now) {
@@ -138,16 +126,16 @@ impl Stream {
     }
 
     fn arrive(&mut self, to: usize, datagram: &[u8]) {
-        let mut out = vec![];
         let from = Way::to(SocketAddr::new(ip(&format!("192.0.2.{}", 2 - to)), 51840));
-        if let Received::Packet(_, packet) = self.ends[to].receive(from, datagram, self.now, &mut out) {
+        let Arrival { packet, answers, .. } = arrive(&mut self.ends[to], from, datagram, self.now);
+        if let Some(packet) = packet {
             self.deliver(&packet, false);
         }
         for (peer, packet) in self.ends[to].take_repaired() {
             assert_eq!((to, peer), (1, id(1)));
             self.deliver(&packet, true);
         }
-        self.post(to, out);
+        self.post(to, answers);
     }
 
     fn deliver(&mut self, packet: &[u8], is_repaired: bool) {
@@ -164,9 +152,9 @@ impl Stream {
     /// Packets from the first end to the second one, all `every` so long.
     fn send(&mut self, count: usize, every: Duration) {
         for _ in 0..count {
-            let (mut out, number) = (vec![], self.sent_at.len());
+            let number = self.sent_at.len();
             self.sent_at.push(self.now);
-            self.ends[0].send(id(2), &content(number), self.now, &mut out);
+            let out = sent(|out| self.ends[0].send(id(2), &content(number), self.now, out));
             self.outcome.plain_bytes += out[0].datagram.len();
             self.post(0, out);
             self.pass(self.now + every);
@@ -263,8 +251,7 @@ fn new_keys_do_not_disturb_repair() {
     let delivered = stream.delivered.len();
     for _ in 0..20 {
         stream.send(500, GAME);
-        let mut out = vec![];
-        stream.ends[0].rekey(id(2), &mut out);
+        let out = sent(|out| stream.ends[0].rekey(id(2), stream.now, out));
         stream.post(0, out);
     }
     let lost = 10_000 - (stream.delivered.len() - delivered);

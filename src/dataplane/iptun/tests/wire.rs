@@ -2,64 +2,75 @@
 
 use super::*;
 
-/// Time plays no part here: what is asked of the clock, the protocol asks itself.
-const NOW: Mono = Mono::from_ms(1);
-
 /// Sessions of two peers, and what is on the way between them.
-struct Wire {
-    ends: [Sessions; 2],
-    ways: [Way; 2],
+pub(super) struct Wire {
+    pub ends: [Sessions; 2],
+    pub ways: [Way; 2],
+    pub now: Mono,
     /// Everything that was ever on the way: to whom, from where, what.
-    seen: Vec<(usize, Way, Vec<u8>)>,
+    pub seen: Vec<(usize, Way, Vec<u8>)>,
 }
 
 impl Wire {
-    fn new() -> Self {
-        let sessions = |own: u8, other: u8| {
-            let mut sessions = Sessions::new(&key(own), INNER_MTU, Rng::from_seed([own; 32]));
-            sessions.follow(&BTreeMap::from([(id(other), path(other))]));
-            sessions.set_addresses(id(other), vec![ip(&format!("192.0.2.{other}"))], &mut vec![]);
-            sessions
-        };
+    pub fn new() -> Self {
+        let now = Mono::from_ms(1);
         let way = |n: u8| Way::to(SocketAddr::new(ip(&format!("192.0.2.{n}")), 51840));
-        Self { ends: [sessions(1, 2), sessions(2, 1)], ways: [way(1), way(2)], seen: vec![] }
+        let ends = [(1, 2), (2, 1)].map(|(own, other)| sessions(own, other, now, wall(now)));
+        Self { ends, ways: [way(1), way(2)], now, seen: vec![] }
     }
 
-    fn peer_of(end: usize) -> PeerId {
+    pub fn peer_of(end: usize) -> PeerId {
         id([2, 1][end])
     }
 
     /// Delivers until nothing is on the way; the packets that came out, with their receiver.
-    fn settle(&mut self, from: usize, out: Vec<Outgoing>) -> Vec<(usize, Vec<u8>)> {
+    pub fn settle(&mut self, from: usize, out: Vec<Outgoing>) -> Vec<(usize, Vec<u8>)> {
         let mut packets = vec![];
         let mut going: Vec<_> = out.into_iter().map(|o| (1 - from, o)).collect();
         while let Some((to, sent)) = going.pop() {
             assert_eq!(sent.way.remote, self.ways[to].remote);
             let from = self.ways[1 - to];
-            self.seen.push((to, from, sent.datagram.clone()));
-            let mut out = vec![];
-            if let Received::Packet(_, packet) = self.ends[to].receive(from, &sent.datagram, NOW, &mut out) {
-                packets.push((to, packet.to_vec()));
-            }
-            going.extend(out.into_iter().map(|o| (1 - to, o)));
+            let Arrival { packet, answers, .. } = self.arrive(to, from, &sent.datagram);
+            self.seen.push((to, from, sent.datagram));
+            packets.extend(packet.map(|packet| (to, packet)));
+            going.extend(answers.into_iter().map(|o| (1 - to, o)));
         }
         packets
     }
 
-    fn send(&mut self, from: usize, packet: &[u8]) -> Vec<(usize, Vec<u8>)> {
-        let mut out = vec![];
-        assert!(self.ends[from].send(Self::peer_of(from), packet, NOW, &mut out));
+    pub fn arrive(&mut self, to: usize, from: Way, datagram: &[u8]) -> Arrival {
+        arrive(&mut self.ends[to], from, datagram, self.now)
+    }
+
+    /// What leaves for a packet, and is not delivered.
+    pub fn seal(&mut self, from: usize, packet: &[u8]) -> Vec<Outgoing> {
+        sent(|out| assert!(self.ends[from].send(Self::peer_of(from), packet, self.now, out)))
+    }
+
+    pub fn send(&mut self, from: usize, packet: &[u8]) -> Vec<(usize, Vec<u8>)> {
+        let out = self.seal(from, packet);
         self.settle(from, out)
     }
 
-    fn rekey(&mut self, from: usize) {
-        let mut out = vec![];
-        self.ends[from].rekey(Self::peer_of(from), &mut out);
-        self.settle(from, out);
+    pub fn initiate(&mut self, from: usize) -> Outgoing {
+        sent(|out| self.ends[from].rekey(Self::peer_of(from), self.now, out)).remove(0)
+    }
+
+    pub fn rekey(&mut self, from: usize) {
+        let initiation = self.initiate(from);
+        self.settle(from, vec![initiation]);
+    }
+
+    pub fn greet(&mut self, from: usize) -> Vec<Outgoing> {
+        sent(|out| self.ends[from].greet([Self::peer_of(from)].into_iter(), self.now, out))
+    }
+
+    pub fn tick(&mut self, end: usize) -> Vec<Outgoing> {
+        sent(|out| self.ends[end].tick(self.now, wall(self.now), out))
     }
 }
 
-fn numbered(n: u32) -> Vec<u8> {
+pub(super) fn numbered(n: u32) -> Vec<u8> {
     udp("10.1.0.2", "10.9.0.2", 5000, 53, &n.to_be_bytes())
 }
 
@@ -104,15 +115,14 @@ fn recorded_datagrams_are_never_delivered_twice_in_whatever_order_across_rekey_a
         }
         if order == 4 {
             // A restart forgets everything but the keys.
-            wire.ends = Wire::new().ends;
+            wire.now = Mono::from_ms(2);
+            wire.ends = [(1, 2), (2, 1)].map(|(own, other)| sessions(own, other, wire.now, wall(wire.now)));
         }
         for (to, from, datagram) in &again {
-            let received = wire.ends[*to].receive(*from, datagram, NOW, &mut vec![]);
-            assert!(!matches!(received, Received::Packet(..)), "order {order}");
+            assert_eq!(wire.arrive(*to, *from, datagram).packet, None, "order {order}");
         }
     }
-    let mut out = vec![];
-    wire.ends[0].greet([id(2)].into_iter(), &mut out);
+    let out = wire.greet(0);
     wire.settle(0, out);
     assert_eq!((wire.send(0, &numbered(1)).len(), wire.send(1, &numbered(2)).len()), (1, 1));
 }
@@ -120,11 +130,10 @@ fn recorded_datagrams_are_never_delivered_twice_in_whatever_order_across_rekey_a
 #[test]
 fn a_peer_that_answers_no_initiation_is_named_with_its_address_until_it_does() {
     let mut wire = Wire::new();
-    let mut out = vec![];
-    wire.ends[0].greet([id(2)].into_iter(), &mut out);
+    let out = wire.greet(0);
     for _ in 0..SILENT_TICKS {
         assert_eq!(wire.ends[0].silent().count(), 0);
-        wire.ends[0].tick(&mut out);
+        wire.tick(0);
     }
     assert_eq!(wire.ends[0].silent().collect::<Vec<_>>(), [(id(2), "192.0.2.2:51840".parse().unwrap())]);
     wire.settle(0, out);
@@ -135,11 +144,7 @@ fn a_peer_that_answers_no_initiation_is_named_with_its_address_until_it_does() {
 fn strangers_and_changed_datagrams_get_no_answer() {
     let mut wire = Wire::new();
     wire.send(0, &numbered(1));
-    let mut stranger = Sessions::new(&key(9), INNER_MTU, Rng::from_seed([9; 32]));
-    stranger.follow(&BTreeMap::from([(id(2), path(2))]));
-    stranger.set_addresses(id(2), vec![ip("192.0.2.2")], &mut vec![]);
-    let mut sent = vec![];
-    stranger.send(id(2), &numbered(1), NOW, &mut sent);
+    let foreign = sent(|out| sessions(9, 2, wire.now, wall(wire.now)).send(id(2), &numbered(1), wire.now, out));
     let from = Way::to("198.51.100.9:9".parse().unwrap());
     let recorded = wire.seen.iter().filter(|(to, ..)| *to == 1).map(|(.., d)| d.clone());
     let changed = recorded.map(|mut d| {
@@ -147,32 +152,73 @@ fn strangers_and_changed_datagrams_get_no_answer() {
         d
     });
     let noise = [vec![], vec![0; 4], vec![4; 32], vec![1; 148]];
-    for datagram in sent.into_iter().map(|o| o.datagram).chain(noise).chain(changed.collect::<Vec<_>>()) {
-        let mut out = vec![];
-        let received = wire.ends[1].receive(from, &datagram, NOW, &mut out);
-        assert!(matches!(received, Received::Refused) && out.is_empty(), "{received:?}");
+    for datagram in foreign.into_iter().map(|o| o.datagram).chain(noise).chain(changed.collect::<Vec<_>>()) {
+        let arrival = wire.arrive(1, from, &datagram);
+        assert!(arrival.is_refused && arrival.answers.is_empty(), "{arrival:?}");
     }
+}
+
+#[test]
+fn a_message_with_any_byte_changed_is_refused_and_harms_the_true_one_in_no_way() {
+    let mut wire = Wire::new();
+    let mut true_one = wire.seal(0, &numbered(1)).remove(0).datagram;
+    // Initiation, response, data. Nobody reads the second mac of the first two.
+    for (to, unread) in [(1, 16), (0, 16), (1, 0)] {
+        for at in 0..true_one.len() - unread {
+            let mut changed = true_one.clone();
+            changed[at] ^= 1;
+            assert!(wire.arrive(to, wire.ways[1 - to], &changed).is_refused, "byte {at} of {}", true_one[0]);
+        }
+        let mut arrival = wire.arrive(to, wire.ways[1 - to], &true_one);
+        assert_eq!((arrival.is_refused, arrival.packet.is_some()), (false, unread == 0));
+        true_one = arrival.answers.pop().map(|o| o.datagram).unwrap_or_default();
+    }
+}
+
+#[test]
+fn a_responder_sends_nothing_under_keys_that_the_initiator_has_not_used() {
+    let mut wire = Wire::new();
+    let initiation = wire.initiate(0);
+    wire.arrive(1, wire.ways[0], &initiation.datagram);
+    let kinds: Vec<_> = wire.seal(1, &numbered(1)).iter().map(|o| o.datagram[0]).collect();
+    assert_eq!(kinds, [1], "an initiation of its own");
+}
+
+#[test]
+fn handshakes_that_cross_lose_no_packet() {
+    let mut wire = Wire::new();
+    let initiations = [0, 1].map(|from| wire.seal(from, &numbered(from as u32)).remove(0));
+    let responses = [0, 1].map(|to| wire.arrive(to, wire.ways[1 - to], &initiations[1 - to].datagram).answers);
+    let waited: usize = (0..).zip(responses).map(|(from, out)| wire.settle(from, out).len()).sum();
+    assert_eq!((waited, wire.send(0, &numbered(2)).len(), wire.send(1, &numbered(3)).len()), (2, 1, 1));
 }
 
 #[test]
 fn a_flood_of_handshakes_costs_no_more_than_so_many_a_second() {
     let mut wire = Wire::new();
-    let mut initiations = vec![];
-    for _ in 0..40 {
-        wire.ends[0].rekey(id(2), &mut initiations);
-    }
+    let initiations: Vec<_> = (0..=MAX_INITIATIONS_PER_TICK).map(|_| wire.initiate(0).datagram).collect();
     let from = |n: u32| Way::to(SocketAddr::new(IpAddr::from((0xc633_0000 + n).to_be_bytes()), 1));
-    let mut answered = 0;
-    for n in 0..20 * MAX_INITIATIONS_PER_TICK {
-        let mut out = vec![];
-        let copy = &initiations[n as usize % initiations.len()].datagram;
-        wire.ends[1].receive(from(n), copy, NOW, &mut out);
-        answered += out.len();
-    }
-    assert!(answered <= MAX_INITIATIONS_PER_TICK as usize, "{answered}");
-    wire.ends[1].tick(&mut vec![]);
+    let answered: usize = (0..).zip(&initiations).map(|(n, one)| wire.arrive(1, from(n), one).answers.len()).sum();
+    assert_eq!(answered, 200);
+    wire.tick(1);
     wire.rekey(0);
     assert_eq!(wire.send(0, &numbered(1)).len(), 1, "the next tick serves again");
+}
+
+#[test]
+fn an_address_that_sends_over_100_handshakes_a_second_has_to_show_a_cookie() {
+    let mut wire = Wire::new();
+    let (here, elsewhere) = (wire.ways[0], Way::to("192.0.2.1:1".parse().unwrap()));
+    let answer = |wire: &mut Wire, from| {
+        let initiation = wire.initiate(0);
+        wire.arrive(1, from, &initiation.datagram).answers.remove(0).datagram
+    };
+    assert!((0..100).all(|_| answer(&mut wire, here)[0] == 2));
+    let cookie = answer(&mut wire, here);
+    assert_eq!((cookie[0], cookie.len()), (3, 64));
+    assert!(!wire.arrive(0, wire.ways[1], &cookie).is_refused);
+    assert!(wire.arrive(0, wire.ways[1], &cookie).is_refused, "it counts once");
+    assert_eq!([here, elsewhere].map(|from| answer(&mut wire, from)[0]), [2, 3]);
 }
 
 #[test]
@@ -180,24 +226,18 @@ fn a_peer_that_moved_is_answered_there_but_only_after_an_authentic_packet() {
     let mut wire = Wire::new();
     wire.send(0, &numbered(1));
     let moved = Way { remote: "203.0.113.5:1234".parse().unwrap(), local: Some(ip("192.0.2.2")) };
-    let next = |wire: &mut Wire| {
-        let mut out = vec![];
-        wire.ends[1].send(id(1), &numbered(9), NOW, &mut out);
-        out[0].way
-    };
-    let mut out = vec![];
-    wire.ends[0].send(id(2), &numbered(2), NOW, &mut out);
-    let authentic = out[0].datagram.clone();
+    let next = |wire: &mut Wire| wire.seal(1, &numbered(9))[0].way;
+    let authentic = wire.seal(0, &numbered(2)).remove(0).datagram;
     let mut changed = authentic.clone();
     changed[20] ^= 1;
-    assert!(matches!(wire.ends[1].receive(moved, &changed, NOW, &mut out), Received::Refused));
+    assert!(wire.arrive(1, moved, &changed).is_refused);
     assert_eq!(next(&mut wire), wire.ways[0]);
-    assert!(matches!(wire.ends[1].receive(moved, &authentic, NOW, &mut out), Received::Packet(..)));
+    assert!(wire.arrive(1, moved, &authentic).packet.is_some());
     assert_eq!(next(&mut wire), moved);
     // Neither a recorded packet nor a recorded initiation moves it back.
     let recorded = wire.seen.clone();
     for (_, _, datagram) in recorded.iter().filter(|(to, ..)| *to == 1) {
-        wire.ends[1].receive(wire.ways[0], datagram, NOW, &mut vec![]);
+        wire.arrive(1, wire.ways[0], datagram);
     }
     assert_eq!(next(&mut wire), moved);
 }
@@ -206,15 +246,10 @@ fn a_peer_that_moved_is_answered_there_but_only_after_an_authentic_packet() {
 fn an_address_that_this_host_lost_is_the_source_of_nothing_more() {
     let mut wire = Wire::new();
     let contacted = Way { local: Some(ip("192.0.2.2")), ..wire.ways[0] };
-    let mut out = vec![];
     wire.send(0, &numbered(1));
-    wire.ends[0].send(id(2), &numbered(2), NOW, &mut out);
-    wire.ends[1].receive(contacted, &out[0].datagram, NOW, &mut vec![]);
-    let next = |wire: &mut Wire| {
-        let mut out = vec![];
-        wire.ends[1].send(id(1), &numbered(9), NOW, &mut out);
-        out[0].way
-    };
+    let out = wire.seal(0, &numbered(2));
+    wire.arrive(1, contacted, &out[0].datagram);
+    let next = |wire: &mut Wire| wire.seal(1, &numbered(9))[0].way;
     assert_eq!(next(&mut wire), contacted);
     assert_eq!(wire.ends[1].leave(Way::to(contacted.remote)), wire.ways[0], "a way that is nobody's");
     assert_eq!(next(&mut wire), contacted);
@@ -226,22 +261,28 @@ fn an_address_that_this_host_lost_is_the_source_of_nothing_more() {
 fn a_peer_that_is_no_longer_trusted_is_heard_no_more() {
     let mut wire = Wire::new();
     wire.send(0, &numbered(1));
-    let mut out = vec![];
-    wire.ends[0].send(id(2), &numbered(2), NOW, &mut out);
+    let out = wire.seal(0, &numbered(2));
     wire.ends[1].follow(&BTreeMap::new());
-    assert!(matches!(wire.ends[1].receive(wire.ways[0], &out[0].datagram, NOW, &mut vec![]), Received::Refused));
-    assert!(!wire.ends[1].send(id(1), &numbered(3), NOW, &mut vec![]));
+    assert!(wire.arrive(1, wire.ways[0], &out[0].datagram).is_refused);
+    assert!(!wire.ends[1].send(id(1), &numbered(3), wire.now, &mut Outbox::default()));
 }
 
 #[test]
 fn an_initiation_without_an_answer_goes_to_the_next_address() {
-    let mut sessions = Sessions::new(&key(1), INNER_MTU, Rng::from_seed([1; 32]));
-    sessions.follow(&BTreeMap::from([(id(2), path(2))]));
-    sessions.set_addresses(id(2), vec![ip("192.0.2.2"), ip("192.0.2.3")], &mut vec![]);
-    let mut out = vec![];
-    for _ in 0..3 {
-        sessions.rekey(id(2), &mut out);
-    }
-    let tried: Vec<_> = out.iter().map(|o| o.way.remote.ip()).collect();
+    let mut wire = Wire::new();
+    wire.ends[0].set_addresses(id(2), vec![ip("192.0.2.2"), ip("192.0.2.3")], wire.now, &mut Outbox::default());
+    let tried = [(); 3].map(|()| wire.initiate(0).way.remote.ip());
     assert_eq!(tried, ["192.0.2.2", "192.0.2.3", "192.0.2.2"].map(ip));
+}
+
+#[test]
+fn the_same_seed_gives_the_same_datagrams() {
+    let story = || {
+        let mut wire = Wire::new();
+        wire.send(0, &numbered(1));
+        wire.rekey(1);
+        wire.send(1, &numbered(2));
+        wire.seen
+    };
+    assert_eq!(story(), story());
 }

@@ -7,8 +7,8 @@ use crate::{
             SOURCE_MAX_BYTES,
             fec::{LossRate, ParityDecoder, ParityEncoder},
             frame::{self, Ack, Frame},
-            replay::Replay,
         },
+        replay::Replay,
     },
     model::Mono,
 };

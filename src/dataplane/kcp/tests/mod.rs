@@ -14,10 +14,12 @@ use super::{
     endpoint::{Endpoint, Event, Handle, Reject},
     frame::{End, StreamId},
     known_paths::KnownPaths,
-    noise::StaticKey,
     session::{Progress, StreamEvent},
 };
-use crate::model::{Mono, PeerId, Rng, UnixTime};
+use crate::{
+    dataplane::noise::StaticKey,
+    model::{Mono, PeerId, Rng, UnixTime},
+};
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use x25519_dalek::StaticSecret;

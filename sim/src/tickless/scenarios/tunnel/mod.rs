@@ -8,11 +8,11 @@ mod witness;
 
 use super::{super::world::World, stage::Casting, stage::Stage};
 use arctic::{
-    iptun::{Outgoing, Way},
+    iptun::{Outbox, Way},
     model::Mono,
 };
 use packet::{ASKED, client, server};
-use peer::{EXIT, PEERS, PORT, Peer, STORY_MAX, Taken, home, peer_id, set_clock};
+use peer::{EXIT, PEERS, PORT, Peer, Taken, home, peer_id};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -36,7 +36,6 @@ const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
 const THIEF: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 66));
 /// Questions of one burst that goes beyond every window.
 const FLOOD: u64 = 3000;
-const _: () = assert!(END.since_start().as_millis() < STORY_MAX.as_millis());
 
 /// A datagram that was sent.
 struct Record {
@@ -179,7 +178,6 @@ impl Wire {
             let Some((_, event)) = self.queue.pop_first() else { return };
             self.stage.world.now = now;
             self.stage.world.steps += 1;
-            set_clock(now);
             self.handle(event, now);
         }
     }
@@ -195,7 +193,7 @@ impl Wire {
     }
 
     fn handle(&mut self, event: Event, now: Mono) {
-        let mut out = Vec::new();
+        let mut out = Outbox::default();
         match event {
             Event::Tick(n) => {
                 self.at(now + TICK, Event::Tick(n));
@@ -229,8 +227,8 @@ impl Wire {
                 let (id, addresses) = (peer_id(self.seed, n), self.addresses[n].clone());
                 self.line(format_args!("others learn that n{} is at {host}", n + 1));
                 for other in (0..PEERS).filter(|other| *other != n) {
-                    let mut asked = Vec::new();
-                    self.peers[other].learn(id, addresses.clone(), &mut asked);
+                    let mut asked = Outbox::default();
+                    self.peers[other].learn(id, addresses.clone(), now, &mut asked);
                     self.witness.told.insert((other, n), addresses.clone());
                     self.witness.news.insert((other, n));
                     if self.peers[other].up {
@@ -257,19 +255,18 @@ impl Wire {
     }
 
     /// Puts what a peer sends on its way. `answers`: whose datagram it is the answer to.
-    fn send(&mut self, n: usize, out: Vec<Outgoing>, answers: Option<SocketAddr>) {
-        for Outgoing { way, datagram, .. } in out {
+    fn send(&mut self, n: usize, out: Outbox, answers: Option<SocketAddr>) {
+        for (way, datagram) in out.datagrams() {
             let way = match way.local {
                 Some(local) if local != self.peers[n].host => self.peers[n].cannot_send(way),
                 _ => way,
             };
-            let kind = Kind::of(&datagram);
-            let verdict =
-                self.witness.sent(n, Sent { to: way.remote, kind, bytes: datagram.len() }, &datagram, answers);
+            let kind = Kind::of(datagram);
+            let verdict = self.witness.sent(n, Sent { to: way.remote, kind, bytes: datagram.len() }, datagram, answers);
             self.judge(verdict);
             let from = self.peers[n].address();
             let record = self.records.len();
-            self.records.push(Record { sender: n, from, to: way.remote, datagram });
+            self.records.push(Record { sender: n, from, to: way.remote, datagram: datagram.to_vec() });
             let copies = 1 + u64::from(self.happens(self.repeat_percent)) - u64::from(self.happens(self.loss_percent));
             for _ in 0..copies {
                 let base = 5 + self.stage.rng.below(40);
@@ -294,16 +291,16 @@ impl Wire {
             datagram[at] ^= bits;
         }
         let (now, way) = (self.stage.world.now, Way { remote: from, local: Some(to.ip()) });
-        let mut out = Vec::new();
-        let taken = self.peers[n].receive(way, &datagram, now, &mut out);
+        let mut out = Outbox::default();
+        let taken = self.peers[n].receive(way, &mut datagram, now, &mut out);
         let was_refused = matches!(taken, Taken::Refused);
         // What a changed datagram says of itself, it says of another.
         let kind = Kind::of(&self.records[record].datagram);
         let is_changed = change.is_some();
         let came = Came { at: n, from, record, sender, kind, bytes: datagram.len(), is_changed, was_refused };
         let sent: Vec<_> = out
-            .iter()
-            .map(|o| Sent { to: o.way.remote, kind: Kind::of(&o.datagram), bytes: o.datagram.len() })
+            .datagrams()
+            .map(|(way, datagram)| Sent { to: way.remote, kind: Kind::of(datagram), bytes: datagram.len() })
             .collect();
         let word = kind.word();
         let verdict = if was_refused { "refused" } else { "taken" };
@@ -340,7 +337,7 @@ impl Wire {
         }
         self.numbers += 1;
         let mut answer = packet::packet(dest, source, (ports.1, ports.0), self.numbers, 8);
-        let mut out = Vec::new();
+        let mut out = Outbox::default();
         let sent = self.peers[n].send(&mut answer, self.stage.world.now, &mut out);
         self.stage.demand("K8", sent.is_some(), || format!("the answer to packet {number} finds no way back"));
         self.send(n, out, None);
@@ -350,7 +347,7 @@ impl Wire {
         if !self.peers[n].up {
             return;
         }
-        let mut out = Vec::new();
+        let mut out = Outbox::default();
         for _ in 0..count {
             self.numbers += 1;
             let (v6, host) = (self.stage.rng.below(2) == 0, 2 + self.stage.rng.below(50) as u8);
@@ -380,7 +377,7 @@ impl Wire {
         };
         // The other source's clients are none of the exit's either.
         let packet = packet::packet(source, dest, (4000, 4001), self.numbers, 8);
-        let mut out = Vec::new();
+        let mut out = Outbox::default();
         self.peers[n].force(peer_id(self.seed, other), &packet, self.stage.world.now, &mut out);
         self.send(n, out, None);
     }
@@ -426,11 +423,7 @@ impl Wire {
             (_, None) => to,
         };
         let bits = 1 << self.stage.rng.below(8);
-        // But for the three bytes behind the kind, which say nothing and which nobody seals.
-        let at = match self.stage.rng.below(1500) as usize % datagram.len().max(1) {
-            1..4 => 0,
-            at => at,
-        };
+        let at = self.stage.rng.below(1500) as usize % datagram.len().max(1);
         let change = (self.stage.rng.below(16) == 0).then_some((at, bits));
         self.replayed += 1;
         self.arrive(record, from, to, change);

@@ -2,18 +2,16 @@
 
 use super::super::super::world::derive;
 use arctic::{
-    iptun::{Gate, INNER_MTU, Outgoing, Passed, Received, Sessions, Stop, Way},
+    iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, Way},
     model::{
         DataPorts, Endpoint, Mono, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
     },
     routing::{ForwardedService, Forwarding, PeerPath},
 };
-use mock_instant::thread_local::MockClock;
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
 pub const PEERS: usize = 3;
@@ -23,9 +21,9 @@ pub const PORT: u16 = 51840;
 /// Networks of clients and servers; a client's of peer 0 are `10.1`, `fd01`, of peer 2 `10.3`, `fd03`.
 const SERVERS: [&str; 2] = ["10.9.0.0/16", "fd09::/16"];
 
-/// The clock that WireGuard's machine reads.
-pub fn set_clock(now: Mono) {
-    MockClock::set_time(now.since_start());
+/// The wall clock of all hosts.
+fn wall(now: Mono) -> UnixTime {
+    UnixTime::from_secs(1_800_000_000).plus(now.since_start())
 }
 
 pub struct Peer {
@@ -55,7 +53,7 @@ impl Peer {
         let mut rng = Rng::from_seed(derive(seed, "tunnel", index as u64));
         let (id, key) = (peer_id(seed, index), key(seed, index));
         let gate = Gate::new(id, Box::new(|_| false));
-        let sessions = Sessions::new(&key, INNER_MTU, rng.fork());
+        let sessions = Sessions::new(&key, INNER_MTU, rng.fork(), Mono::default(), wall(Mono::default()));
         let host = home(index);
         Self { index, id, key, rng, gate, sessions, up: false, host, nat_port: PORT }
     }
@@ -66,52 +64,47 @@ impl Peer {
     }
 
     /// A process that knows nothing but its keys and what the store says.
-    ///
-    /// WireGuard's machine takes the wall time of its beginning from the system, where virtual time stands still; it is
-    /// made at zero of the clock, so that the handshakes of all processes of one host are in the order of their times.
-    pub fn start(&mut self, seed: u64, known: &[Vec<IpAddr>], now: Mono, out: &mut Vec<Outgoing>) {
+    pub fn start(&mut self, seed: u64, known: &[Vec<IpAddr>], now: Mono, out: &mut Outbox) {
         let snapshot = snapshot(seed, self.index);
-        set_clock(Mono::default());
-        self.sessions = Sessions::new(&self.key, INNER_MTU, self.rng.fork());
+        self.sessions = Sessions::new(&self.key, INNER_MTU, self.rng.fork(), now, wall(now));
         self.sessions.follow(&snapshot.peers);
-        set_clock(now);
         self.gate = Gate::new(self.id, Box::new(|_| false));
         let served = snapshot.services.values().map(|s| if s.source == self.id { s.target } else { s.source });
         let served: Vec<PeerId> = served.collect();
         self.gate.follow(Arc::new(snapshot));
         self.up = true;
         for (other, addresses) in known.iter().enumerate().filter(|(other, _)| *other != self.index) {
-            self.sessions.set_addresses(peer_id(seed, other), addresses.clone(), out);
+            self.sessions.set_addresses(peer_id(seed, other), addresses.clone(), now, out);
         }
-        self.sessions.greet(served.into_iter(), out);
+        self.sessions.greet(served.into_iter(), now, out);
     }
 
-    pub fn learn(&mut self, peer: PeerId, addresses: Vec<IpAddr>, out: &mut Vec<Outgoing>) {
-        self.sessions.set_addresses(peer, addresses, out);
+    pub fn learn(&mut self, peer: PeerId, addresses: Vec<IpAddr>, now: Mono, out: &mut Outbox) {
+        self.sessions.set_addresses(peer, addresses, now, out);
     }
 
-    pub fn tick(&mut self, now: Mono, out: &mut Vec<Outgoing>) {
-        self.sessions.tick(out);
+    pub fn tick(&mut self, now: Mono, out: &mut Outbox) {
+        self.sessions.tick(now, wall(now), out);
         self.sessions.repair(now, out);
     }
 
     /// A packet that the kernel of this host gives to the device; to whom it went.
-    pub fn send(&mut self, packet: &mut [u8], now: Mono, out: &mut Vec<Outgoing>) -> Option<PeerId> {
+    pub fn send(&mut self, packet: &mut [u8], now: Mono, out: &mut Outbox) -> Option<PeerId> {
         let passed = self.gate.take_from_device(packet, now).ok()?;
         self.sessions.send(passed.peer, &packet[..passed.len], now, out).then_some(passed.peer)
     }
 
     /// A packet that a peer sends although its own gate would not let it.
-    pub fn force(&mut self, to: PeerId, packet: &[u8], now: Mono, out: &mut Vec<Outgoing>) {
+    pub fn force(&mut self, to: PeerId, packet: &[u8], now: Mono, out: &mut Outbox) {
         self.sessions.send(to, packet, now, out);
     }
 
-    pub fn receive(&mut self, way: Way, datagram: &[u8], now: Mono, out: &mut Vec<Outgoing>) -> Taken {
+    pub fn receive(&mut self, way: Way, datagram: &mut [u8], now: Mono, out: &mut Outbox) -> Taken {
         match self.sessions.receive(way, datagram, now, out) {
             Received::Handled => Taken::Handled,
             Received::Refused => Taken::Refused,
-            Received::Packet(peer, mut packet) => {
-                let verdict = self.gate.take_from_peer(peer, &mut packet, now);
+            Received::Packet(peer, packet) => {
+                let verdict = self.gate.take_from_peer(peer, packet, now);
                 Taken::Packet(peer, packet.to_vec(), verdict)
             }
         }
@@ -122,7 +115,7 @@ impl Peer {
         let repaired = self.sessions.take_repaired().into_iter();
         let judged = repaired.map(|(peer, mut packet)| {
             let verdict = self.gate.take_from_peer(peer, &mut packet, now);
-            (peer, packet.to_vec(), verdict)
+            (peer, packet, verdict)
         });
         judged.collect()
     }
@@ -198,7 +191,3 @@ fn snapshot(seed: u64, local: usize) -> Forwarding {
     let others = (0..PEERS).filter(|n| *n != local).map(|n| (peer_id(seed, n), path(seed, n))).collect();
     Forwarding::new(1, others, services, &own)
 }
-
-/// How long a process lives before WireGuard's machine, which was made at zero of the clock, thinks that it was idle for
-/// too long (three times 180 s).
-pub const STORY_MAX: Duration = Duration::from_secs(540);

@@ -1,7 +1,7 @@
 //! Which packet numbers have been seen: a window behind the highest; older ones count as seen.
 
-use super::REPLAY_WINDOW;
-
+/// Numbers that a receiver tells apart from repeated ones.
+const REPLAY_WINDOW: u64 = 8192;
 const WORDS: usize = (REPLAY_WINDOW / 64) as usize;
 
 pub(super) struct Replay {

@@ -1,27 +1,19 @@
-//! Noise IK (revision 34) over X25519, ChaCha20-Poly1305 and SHA-256: handshakes and the keys they give.
+//! The handshake of a session: Noise IK over X25519, ChaCha20-Poly1305 and SHA-256.
 //!
 //! `initiation: kind:4 sender:u32 noise:113 mac:16`, `response: kind:4 sender:u32 receiver:u32 noise:49 mac:16`; the mac
 //! is keyed with the receiver's static key, so that who does not know it costs no Diffie-Hellman. The sealed parts say
 //! whether a processor has AES instructions: where both have, packets are under AES-256-GCM with the same keys.
 
-use super::TAG_BYTES;
-use crate::model::Rng;
-use aws_lc_rs::{
-    aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey},
-    hmac,
+use crate::{
+    dataplane::noise::{self, KEY_BYTES, Keys, StaticKey, TAG_BYTES, append},
+    model::Rng,
 };
+use aws_lc_rs::hmac;
 use sha2::{Digest, Sha256};
-use snow::{
-    Builder, Error, HandshakeState,
-    params::{CipherChoice, DHChoice, HashChoice},
-    resolvers::{CryptoResolver, DefaultResolver},
-    types::{Cipher, Dh, Hash, Random},
-};
+use snow::{Builder, HandshakeState};
 use subtle::ConstantTimeEq;
 use x25519_dalek::{PublicKey, StaticSecret};
 
-pub(super) const KEY_BYTES: usize = 32;
-pub(super) type StaticKey = [u8; KEY_BYTES];
 /// A session's name, chosen by its initiator; handshakes of one session renew its keys.
 pub(super) type SessionId = [u8; 16];
 
@@ -49,44 +41,6 @@ const KEEPS_BOTH: u8 = 4;
 const LONG_GROUPS: u8 = 16;
 /// Flag of an initiation: sessions with earlier processes of the host go on.
 const BESIDE: u8 = 8;
-
-/// Keys of one handshake.
-pub(super) struct Keys {
-    sealing: LessSafeKey,
-    opening: LessSafeKey,
-    nonce: fn(u64) -> Nonce,
-}
-
-impl Keys {
-    fn new(mut finished: HandshakeState, aes: bool) -> Option<Self> {
-        if !finished.is_handshake_finished() {
-            return None;
-        }
-        let is_initiator = finished.is_initiator();
-        let (first, second) = finished.dangerously_get_raw_split();
-        let (sealing, opening) = if is_initiator { (first, second) } else { (second, first) };
-        let (algorithm, nonce): (_, fn(u64) -> Nonce) =
-            if aes { (&AES_256_GCM, nonce_of_aes) } else { (&CHACHA20_POLY1305, nonce) };
-        let key = |bytes: [u8; KEY_BYTES]| UnboundKey::new(algorithm, &bytes).ok().map(LessSafeKey::new);
-        Some(Self { sealing: key(sealing)?, opening: key(opening)?, nonce })
-    }
-
-    /// Appends the sealed payload.
-    pub fn seal(&self, number: u64, payload: &[u8], out: &mut Vec<u8>) {
-        let start = out.len();
-        out.extend_from_slice(payload);
-        let nonce = (self.nonce)(number);
-        let tag = self.sealing.seal_in_place_separate_tag(nonce, Aad::empty(), &mut out[start..]);
-        out.extend_from_slice(tag.expect("a packet is far below the cipher's limit").as_ref());
-    }
-
-    /// The payload in `out`; `None` if it was not sealed with these keys and this number.
-    pub fn open(&self, number: u64, sealed: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        let (text, tag) = sealed.split_last_chunk::<TAG_BYTES>()?;
-        out.resize(text.len(), 0);
-        self.opening.open_separate_gather((self.nonce)(number), Aad::empty(), text, tag, out).ok()
-    }
-}
 
 /// A handshake that waits for its response.
 pub(super) struct Initiated {
@@ -137,11 +91,7 @@ impl Identity {
     }
 
     fn builder(&self, rng: &mut Rng) -> Builder<'_> {
-        let params = PATTERN.parse().expect("the name of a Noise pattern");
-        Builder::with_resolver(params, Box::new(Primitives(rng.bytes())))
-            .prologue(PROLOGUE)
-            .and_then(|builder| builder.local_private_key(self.secret.as_bytes()))
-            .expect("each is set once")
+        noise::builder(PATTERN, PROLOGUE, &self.secret, rng)
     }
 
     /// A handshake to the peer with this key, and its first datagram. `None` for a key that no honest peer has.
@@ -219,12 +169,6 @@ impl Initiated {
     }
 }
 
-fn append(out: &mut Vec<u8>, length: usize, write: impl FnOnce(&mut [u8]) -> Result<usize, Error>) -> Option<()> {
-    let start = out.len();
-    out.resize(start + length, 0);
-    (write(&mut out[start..]).ok()? == length).then_some(())
-}
-
 fn mac(receiver: &StaticKey, said: &[u8]) -> [u8; MAC_BYTES] {
     let key: [u8; 32] = Sha256::new().chain_update(MAC_LABEL).chain_update(receiver).finalize().into();
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), said);
@@ -234,98 +178,6 @@ fn mac(receiver: &StaticKey, said: &[u8]) -> [u8; MAC_BYTES] {
 fn seal_mac(receiver: &StaticKey, out: &mut Vec<u8>) {
     let tag = mac(receiver, out);
     out.extend_from_slice(&tag);
-}
-
-/// Those of `snow` for handshakes, but for X25519, and randomness from a seed that is used for one handshake.
-struct Primitives([u8; 32]);
-
-impl CryptoResolver for Primitives {
-    fn resolve_rng(&self) -> Option<Box<dyn Random>> {
-        Some(Box::new(Seeded(Rng::from_seed(self.0))))
-    }
-    fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
-        matches!(choice, DHChoice::Curve25519).then(|| Box::new(X25519::default()) as _)
-    }
-    fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
-        DefaultResolver.resolve_hash(choice)
-    }
-    fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
-        DefaultResolver.resolve_cipher(choice)
-    }
-}
-
-struct Seeded(Rng);
-
-impl Random for Seeded {
-    fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Error> {
-        dest.chunks_mut(32).for_each(|part| part.copy_from_slice(&self.0.bytes::<32>()[..part.len()]));
-        Ok(())
-    }
-}
-
-struct X25519 {
-    secret: StaticSecret,
-    public: StaticKey,
-}
-
-impl Default for X25519 {
-    fn default() -> Self {
-        Self { secret: StaticSecret::from([0; 32]), public: [0; 32] }
-    }
-}
-
-impl Dh for X25519 {
-    fn name(&self) -> &'static str {
-        "25519"
-    }
-    fn pub_len(&self) -> usize {
-        KEY_BYTES
-    }
-    fn priv_len(&self) -> usize {
-        KEY_BYTES
-    }
-    fn set(&mut self, secret: &[u8]) {
-        let mut bytes = [0; KEY_BYTES];
-        bytes.copy_from_slice(secret);
-        self.secret = StaticSecret::from(bytes);
-        self.public = PublicKey::from(&self.secret).to_bytes();
-    }
-    fn generate(&mut self, rng: &mut dyn Random) -> Result<(), Error> {
-        let mut bytes = [0; KEY_BYTES];
-        rng.try_fill_bytes(&mut bytes)?;
-        self.set(&bytes);
-        Ok(())
-    }
-    fn pubkey(&self) -> &[u8] {
-        &self.public
-    }
-    fn privkey(&self) -> &[u8] {
-        self.secret.as_bytes()
-    }
-    fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
-        let public = StaticKey::try_from(public.get(..KEY_BYTES).ok_or(Error::Dh)?).map_err(|_| Error::Dh)?;
-        let shared = self.secret.diffie_hellman(&PublicKey::from(public));
-        // A public key of small order would give a secret that everyone knows.
-        if !shared.was_contributory() {
-            return Err(Error::Dh);
-        }
-        out[..KEY_BYTES].copy_from_slice(shared.as_bytes());
-        Ok(())
-    }
-}
-
-/// Noise revision 34 §12.3: 32 zero bits, then the number, little-endian.
-fn nonce(number: u64) -> Nonce {
-    let mut bytes = [0; 12];
-    bytes[4..].copy_from_slice(&number.to_le_bytes());
-    Nonce::assume_unique_for_key(bytes)
-}
-
-/// Noise revision 34 §12.4: the same, big-endian.
-fn nonce_of_aes(number: u64) -> Nonce {
-    let mut bytes = [0; 12];
-    bytes[4..].copy_from_slice(&number.to_be_bytes());
-    Nonce::assume_unique_for_key(bytes)
 }
 
 #[cfg(test)]
@@ -362,8 +214,7 @@ mod tests {
         assert_eq!(initiated.finish(&forged), None, "a forged response changes nothing");
         assert_eq!(initiated.finish(&second), Some(Found { known: true, keeps_both: true, long_groups: true }));
         let keys = initiated.into_keys().unwrap();
-        let algorithm = if aes { &AES_256_GCM } else { &CHACHA20_POLY1305 };
-        assert_eq!([&keys.sealing, &keys.opening].map(LessSafeKey::algorithm), [algorithm; 2]);
+        assert_eq!([&keys, &answered.keys].map(Keys::is_aes), [aes; 2]);
         let (mut sealed, mut opened) = (vec![], vec![]);
         keys.seal(5, b"hello", &mut sealed);
         assert_eq!(answered.keys.open(6, &sealed, &mut opened), None);
@@ -376,7 +227,8 @@ mod tests {
     #[test]
     fn a_seeded_handshake_has_the_bytes_that_it_always_had() {
         let (a, b, mut rng) = pair();
-        let (mut initiated, first) = a.initiate(&b.public, 7, &[9; 16], true, &mut rng).unwrap();
+        let (mut initiated, first) = a.initiate(&b.public, 7, &[9; 16], true, &mut rng.clone()).unwrap();
+        rng.fork();
         let (_, second) = b.respond(&first, &mut rng, |_, _| Some((8, true))).unwrap();
         initiated.finish(&second).unwrap();
         let mut packet = vec![];

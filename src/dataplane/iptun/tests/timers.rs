@@ -1,0 +1,149 @@
+//! What time does to keys and handshakes.
+
+use super::{
+    wire::{Wire, numbered},
+    *,
+};
+
+const TICK: Duration = Duration::from_millis(250);
+const INITIATION: u8 = 1;
+const DATA: u8 = 4;
+
+fn connected() -> Wire {
+    let mut wire = Wire::new();
+    wire.rekey(0);
+    wire
+}
+
+/// Lets seconds go by, with `each` at the beginning of every one. The whole seconds at which an end's timers sent a message of
+/// which kind; it arrives if the path `carries`.
+fn pass(wire: &mut Wire, seconds: u64, carries: bool, mut each: impl FnMut(&mut Wire)) -> Vec<(u64, usize, u8)> {
+    let mut timed = vec![];
+    for _ in 0..seconds {
+        each(wire);
+        for _ in 0..4 {
+            wire.now = wire.now + TICK;
+            for end in 0..2 {
+                let out = wire.tick(end);
+                timed.extend(out.iter().map(|o| (wire.now.since_start().as_secs(), end, o.datagram[0])));
+                if carries {
+                    wire.settle(end, out);
+                }
+            }
+        }
+    }
+    timed
+}
+
+fn talk(wire: &mut Wire) {
+    assert_eq!([0, 1].map(|from| wire.send(from, &numbered(1)).len()), [1, 1]);
+}
+
+#[test]
+fn the_initiator_renews_keys_in_use_after_120_s() {
+    let timed = pass(&mut connected(), 300, true, talk);
+    assert_eq!(timed, [(120, 0, INITIATION), (241, 0, INITIATION)]);
+}
+
+#[test]
+fn keys_that_an_initiator_only_receives_under_are_renewed_in_time() {
+    let mut wire = connected();
+    let timed = pass(&mut wire, 400, true, |wire| assert_eq!(wire.send(1, &numbered(1)).len(), 1));
+    assert!(timed.iter().any(|(at, _, kind)| *kind == INITIATION && *at < 180), "{timed:?}");
+}
+
+#[test]
+fn after_handshakes_that_crossed_keys_are_renewed_at_165_s() {
+    let mut wire = Wire::new();
+    let initiations = [0, 1].map(|from| wire.initiate(from));
+    let responses = [0, 1].map(|to| wire.arrive(to, wire.ways[1 - to], &initiations[1 - to].datagram).answers);
+    let first = responses.map(|mut out| out.remove(0).datagram);
+    let keepalives = [0, 1].map(|to| wire.arrive(to, wire.ways[1 - to], &first[1 - to]).answers);
+    (0..).zip(keepalives).for_each(|(from, out)| drop(wire.settle(from, out)));
+    let renewed = pass(&mut wire, 179, true, talk);
+    assert!(matches!(renewed[..], [(120..=165, _, INITIATION)]), "{renewed:?}");
+}
+
+#[test]
+fn keys_of_180_s_open_and_seal_nothing() {
+    for (age_ms, serve) in [(179_999, true), (180_000, false)] {
+        let mut wire = connected();
+        let late = wire.seal(0, &numbered(1)).remove(0).datagram;
+        wire.now = wire.now + Duration::from_millis(age_ms);
+        assert_eq!(wire.arrive(1, wire.ways[0], &late).packet.is_some(), serve);
+        assert_eq!(wire.seal(0, &numbered(2))[0].datagram[0], if serve { DATA } else { INITIATION });
+    }
+}
+
+#[test]
+fn data_is_answered_by_a_keepalive_after_10_s_and_then_all_is_quiet() {
+    let mut wire = connected();
+    wire.send(0, &numbered(1));
+    assert_eq!(pass(&mut wire, 600, true, |_| {}), [(10, 1, DATA)]);
+}
+
+#[test]
+fn data_without_an_answer_leads_to_initiations_after_15_s_every_5_s_for_90_s() {
+    let mut wire = connected();
+    wire.seal(0, &numbered(1));
+    let timed = pass(&mut wire, 600, false, |_| {});
+    assert!(timed.iter().all(|(_, end, kind)| (*end, *kind) == (0, INITIATION)), "{timed:?}");
+    assert!(timed.windows(2).all(|two| (5..=6).contains(&(two[1].0 - two[0].0))), "{timed:?}");
+    assert!(matches!(timed[..], [(15, ..), .., (99..=105, ..)]), "{timed:?}");
+}
+
+#[test]
+fn at_most_256_packets_wait_for_keys_and_no_longer_than_those_are_asked_for() {
+    for (waited_s, delivered) in [(60, 256), (100, 0)] {
+        let mut wire = Wire::new();
+        (0..300).for_each(|n| drop(wire.seal(0, &numbered(n))));
+        pass(&mut wire, waited_s, false, |_| {});
+        let initiation = wire.initiate(0);
+        assert_eq!(wire.settle(0, vec![initiation]).len(), delivered);
+    }
+}
+
+#[test]
+fn a_response_that_takes_longer_than_the_next_initiation_counts() {
+    let mut wire = Wire::new();
+    let first = wire.seal(0, &numbered(1));
+    assert_eq!(pass(&mut wire, 7, false, |_| {}).len(), 1);
+    assert_eq!(wire.settle(0, first).len(), 1);
+}
+
+#[test]
+fn peers_that_are_greeted_always_have_keys() {
+    let mut wire = connected();
+    for _ in 0..30 {
+        pass(&mut wire, 20, true, |_| {});
+        assert_eq!(wire.seal(0, &[])[0].datagram[0], DATA);
+        let out = wire.greet(1);
+        wire.settle(1, out);
+    }
+    assert!(wire.seen.len() <= 30, "and say little for that: {}", wire.seen.len());
+}
+
+#[test]
+fn of_two_that_greet_the_last_initiator_is_first() {
+    let mut wire = connected();
+    wire.now = wire.now + Duration::from_secs(100);
+    assert_eq!([0, 1].map(|from| wire.greet(from).len()), [1, 0]);
+}
+
+#[test]
+fn a_host_that_boots_with_its_clock_behind_gets_keys_by_the_greeting_of_its_peer() {
+    let mut wire = connected();
+    wire.ends[0] = sessions(1, 2, wire.now, UnixTime::from_secs(5));
+    assert!(wire.send(0, &numbered(1)).is_empty(), "its initiations look like recorded ones");
+    wire.now = wire.now + Duration::from_secs(120);
+    let out = wire.greet(1);
+    assert_eq!(wire.settle(1, out).len(), 1);
+}
+
+#[test]
+fn a_clock_that_is_set_back_stops_no_handshake() {
+    let mut wire = connected();
+    sent(|out| wire.ends[0].tick(wire.now, UnixTime::from_secs(5), out));
+    let initiation = wire.initiate(0);
+    assert!(!wire.arrive(1, wire.ways[0], &initiation.datagram).is_refused);
+}
