@@ -4,7 +4,6 @@
 use super::{
     carrier::{Carrier, Received},
     exit::Permit,
-    tls_stream::with_scratch,
 };
 use crate::model::PeerId;
 use std::{
@@ -39,15 +38,14 @@ impl Called {
 impl AsyncRead for Called {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { carrier, arrived, taken, .. } = &mut *self;
-        // Answers of the TLS layer itself.
+        // What was written and has not left yet.
         if let Poll::Ready(Err(e)) = carrier.poll_flush(cx) {
             return Poll::Ready(Err(e));
         }
         if *taken == arrived.len() {
             arrived.clear();
             *taken = 0;
-            let received = with_scratch(|scratch| carrier.poll_receive(cx, scratch.raw, arrived));
-            if ready!(received)? == Received::Closed {
+            if ready!(carrier.poll_append(cx, arrived))? == Received::Closed {
                 return Poll::Ready(Ok(()));
             }
         }

@@ -1,12 +1,16 @@
 //! What a stream between two engines can do, whatever carries it.
 
-use super::flows::RoundTrip;
+use super::{
+    buffers::{READ_BYTES, with_plain},
+    flows::RoundTrip,
+    pace::Restart,
+};
 use crate::{model::Transport, os::sockets::DataSegments};
 use serde::{Deserialize, Serialize};
 use std::{
     io,
-    sync::Arc,
-    task::{Context, Poll},
+    sync::{Arc, Mutex},
+    task::{Context, Poll, ready},
 };
 use tokio::net::TcpStream;
 
@@ -29,8 +33,17 @@ pub(super) enum Received {
 /// One stream to another engine, driven by polls from one task. Dropped before its end, it is reset.
 pub(super) trait Carrier: Send + 'static {
     fn transport(&self) -> Transport;
-    /// Appends what arrived to `out`, reading by way of `raw`. Ready with `Bytes` only if some came.
-    fn poll_receive(&mut self, cx: &mut Context<'_>, raw: &mut [u8], out: &mut Vec<u8>) -> Poll<io::Result<Received>>;
+    /// Takes at most `wanted` bytes from the path, and writes what they bring to `out`, which is that of [`with_plain`]. How
+    /// many bytes that is: none once the peer has ended its direction in order.
+    fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>>;
+    /// The same for who keeps what has arrived.
+    fn poll_append(&mut self, cx: &mut Context<'_>, arrived: &mut Vec<u8>) -> Poll<io::Result<Received>> {
+        with_plain(|plain| {
+            let bytes = ready!(self.poll_receive(cx, READ_BYTES, plain))?;
+            arrived.extend_from_slice(&plain[..bytes]);
+            Poll::Ready(Ok(if bytes == 0 { Received::Closed } else { Received::Bytes }))
+        })
+    }
     /// Takes some of `data`; what does not leave at once leaves later.
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>>;
     /// Ready when more would be taken.
@@ -71,6 +84,10 @@ pub(super) trait Carrier: Send + 'static {
     fn round_trip(&self) -> RoundTrip;
     /// The connection that this stream has for itself.
     fn connection(&self) -> Option<&Arc<TcpStream>> {
+        None
+    }
+    /// Of that connection's congestion control.
+    fn restart(&self) -> Option<&Arc<Mutex<Restart>>> {
         None
     }
     /// What it carried since this was last asked.

@@ -7,8 +7,8 @@ use super::{
     counters::Refusal,
     limits::ACCEPT_RETRY,
     relay::{Relay, Shape, conclude},
-    tls::presented_key,
-    tls_stream::{TlsStream, with_scratch},
+    tls,
+    tls_stream::TlsStream,
 };
 use crate::{
     env::FlowEnds,
@@ -32,7 +32,6 @@ use tokio::{
     sync::{OwnedSemaphorePermit, mpsc},
     time::{sleep, timeout},
 };
-use tokio_rustls::TlsAcceptor;
 
 /// Counts under a key, each with a limit; a permit is given back when dropped.
 pub(super) struct Permits<K: Ord + Copy> {
@@ -152,15 +151,14 @@ async fn serve_streams(core: &Core, carrier: TlsStream, peer: PeerId, idle: Perm
     }
 }
 
-async fn handshake(core: &Core, tcp: TcpStream) -> io::Result<(TlsStream, PeerId, PublicKey)> {
-    let (tcp, tls) = TlsAcceptor::from(core.identity.server.clone()).accept(tcp).await?.into_inner();
+async fn handshake(core: &Core, mut tcp: TcpStream) -> io::Result<(TlsStream, PeerId, PublicKey)> {
+    let secured = tls::accept(core.identity.server.clone(), &mut tcp).await?;
     let unknown = || io::Error::new(io::ErrorKind::PermissionDenied, "the key belongs to no trusted peer");
-    let certificate = tls.peer_certificates().and_then(|c| c.first()).ok_or_else(unknown)?;
-    let key = presented_key(certificate).ok_or_else(unknown)?;
+    let key = secured.certificate.as_ref().and_then(tls::presented_key).ok_or_else(unknown)?;
     let forwarding = core.forwarding.borrow().clone();
     let (peer, _) = forwarding.peers.iter().find(|(_, path)| path.public_key == key).ok_or_else(unknown)?;
     sockets::set_reset_on_drop(&tcp, true)?;
-    Ok((TlsStream::new(tcp, tls.into()), *peer, key))
+    Ok((TlsStream::new(tcp, secured), *peer, key))
 }
 
 /// Serves a stream of a peer that proved its key; it keeps its permit until the header is there. Gives the carrier back
@@ -225,7 +223,7 @@ enum HeaderError {
 }
 
 pub(super) async fn receive<S: Carrier>(carrier: &mut S, into: &mut Vec<u8>) -> io::Result<Received> {
-    poll_fn(|cx| with_scratch(|scratch| carrier.poll_receive(cx, scratch.raw, into))).await
+    poll_fn(|cx| carrier.poll_append(cx, into)).await
 }
 
 /// Says no, and waits a little so that the answer is not lost to a reset by the client's bytes still arriving.
@@ -387,7 +385,6 @@ async fn dial(
             sockets::connect_edge(client.port(), dest, core.own_mark, begun).await?
         };
         sockets::tune_edge(&server)?;
-        sockets::set_reset_on_drop(&server, true)?;
         Ok((server, permit))
     };
     match timeout(core.timing.exit_connect, connect).await {

@@ -2,23 +2,16 @@
 //! each behind its length (two bytes, big-endian), and ends with an empty one. Its last word of a stream is a length that no
 //! frame has.
 
+use super::tls::CONTENT_MAX_BYTES;
+
 pub(super) const HEAD_BYTES: usize = 2;
-/// With its head three full records of TLS, which is what rustls takes at once.
-pub(super) const FRAME_MAX_BYTES: usize = 3 * (16 << 10) - HEAD_BYTES;
+/// As many full records of TLS as a head can tell.
+pub(super) const FRAME_MAX_BYTES: usize = 3 * CONTENT_MAX_BYTES;
 pub(super) const END: [u8; HEAD_BYTES] = [0; HEAD_BYTES];
 /// Behind the end: all that came was handed on.
 pub(super) const DONE: [u8; HEAD_BYTES] = [0xff, 0xfe];
 /// In place of the end or behind it: the stream was cut.
 pub(super) const CUT: [u8; HEAD_BYTES] = [0xff, 0xff];
-
-/// What the C library copies without `rep movsb`. On AMD's Zen 3 and 4 that takes up to thirty times as long where the copy
-/// begins 1 to 31 bytes further into its page than the original, as it does behind a head. The kernel copies with it, too.
-const PIECE_BYTES: usize = 2 << 10;
-
-pub(super) fn append(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.reserve(bytes.len());
-    bytes.chunks(PIECE_BYTES).for_each(|piece| out.extend_from_slice(piece));
-}
 
 /// What arrives, split into streams.
 #[derive(Default)]
@@ -72,37 +65,41 @@ impl Frames {
         (self.ended, self.had_last_word) = (false, false);
     }
 
-    /// Appends what `input` holds of the present stream to `out`.
-    pub fn read(&mut self, input: &[u8], out: &mut Vec<u8>) {
-        if !self.is_over() && !self.ahead.is_empty() {
-            let ahead = std::mem::take(&mut self.ahead);
-            self.split(&ahead, out);
+    /// Writes what came of the present stream before its time to `out`; how many bytes that is.
+    pub fn take_ahead(&mut self, out: &mut [u8]) -> usize {
+        if self.is_over() {
+            return 0;
         }
-        self.split(input, out);
+        let ahead = std::mem::take(&mut self.ahead);
+        out[..ahead.len()].copy_from_slice(&ahead);
+        self.strip(&mut out[..ahead.len()])
     }
 
-    fn split(&mut self, mut input: &[u8], out: &mut Vec<u8>) {
-        while !self.is_over() && !input.is_empty() {
+    /// Leaves the bytes of the present stream at the beginning of what has arrived; how many they are.
+    pub fn strip(&mut self, arrived: &mut [u8]) -> usize {
+        let (mut at, mut kept) = (0, 0);
+        while !self.is_over() && at < arrived.len() {
             if self.left > 0 {
-                let (bytes, rest) = input.split_at(self.left.min(input.len()));
-                append(out, bytes);
-                self.left -= bytes.len();
-                input = rest;
+                let bytes = self.left.min(arrived.len() - at);
+                if at != kept {
+                    arrived.copy_within(at..at + bytes, kept);
+                }
+                (at, kept, self.left) = (at + bytes, kept + bytes, self.left - bytes);
                 continue;
             }
-            let Some((byte, rest)) = input.split_first() else { return };
             match self.half_length.take() {
-                None => self.half_length = Some(*byte),
-                Some(high) => match [high, *byte] {
+                None => self.half_length = Some(arrived[at]),
+                Some(high) => match [high, arrived[at]] {
                     END => self.ended = true,
                     DONE | CUT if self.is_owed => self.is_owed = false,
                     DONE | CUT if self.has_last_words => self.had_last_word = true,
                     length => self.left = u16::from_be_bytes(length).into(),
                 },
             }
-            input = rest;
+            at += 1;
         }
-        self.ahead.extend_from_slice(input);
+        self.ahead.extend_from_slice(&arrived[at..]);
+        kept
     }
 }
 
@@ -134,11 +131,15 @@ mod tests {
             while !rest.is_empty() {
                 let (piece, later) = rest.split_at((*pieces.next().unwrap()).min(rest.len()));
                 rest = later;
-                frames.read(piece, &mut out);
+                let mut space = [0; 64];
+                space[..piece.len()].copy_from_slice(piece);
+                let bytes = frames.strip(&mut space[..piece.len()]);
+                out.extend(&space[..bytes]);
                 while frames.is_over() || (hurries && frames.is_ended()) {
                     read.push((std::mem::take(&mut out), frames.is_ended()));
                     frames.next_stream();
-                    frames.read(&[], &mut out);
+                    let bytes = frames.take_ahead(&mut space);
+                    out.extend(&space[..bytes]);
                 }
             }
             prop_assert!(out.is_empty() && !frames.is_ahead(), "nothing is left");

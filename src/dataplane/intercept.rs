@@ -71,7 +71,6 @@ async fn accept(core: Arc<Core>, listener: Listener) {
 fn intercepted(core: &Arc<Core>, listener: SocketAddr, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
     // Nothing for loopback is ever captured, so this one dialled the listener: carried, it would come back here.
     if dest == listener || dest.ip().to_canonical().is_loopback() {
-        let _ = sockets::set_reset_on_drop(&client, true);
         return core.counters.refuse(Refusal::NotCaptured, format_args!("{source} to {dest}"));
     }
     let canonical = |a: SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());

@@ -45,8 +45,6 @@ pub(super) const TURN_WITHIN: Duration = Duration::from_millis(250);
 /// Bytes of the client that are sent before the exit answers and kept in case the connection was dead. More than a
 /// fresh connection's window lets out in one round trip.
 pub(super) const HELD_MAX_BYTES: usize = 256 << 10;
-/// Bytes under one traffic key (dataplane.md §2).
-pub(super) const REKEY_BYTES: u64 = 1 << 36;
 /// A death sooner than this counts as a failed dial: in TLS 1.3 a client learns of its refusal only after its handshake.
 pub(super) const WARM_PROVEN: Duration = Duration::from_secs(10);
 /// Unacknowledged bytes before the exit's reply; it reads at once, so silence means a dead path.

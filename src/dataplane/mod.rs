@@ -3,11 +3,12 @@
 //! TProxy (dataplane.md §1-2): `welcome` decides when a client hears that its captured connection is open, `intercept`
 //! accepts it, `source` picks its service and opens a stream to the target on a connection of `pool`, `exit` checks the
 //! stream and dials, `relay` moves the bytes on both sides. `tls_stream` is TLS over one TCP connection, on which
-//! streams follow each other in `frames`; `tls` says who may speak, `repeats` what leaves twice, `pace` how fast. `kcp` is the other
-//! transport, `carrier` what both have in common, and `choice` says which of them where that is left to the agent.
+//! streams follow each other in `frames`; `tls` says who may speak and seals what is said, `repeats` what leaves twice, `pace`
+//! how fast. `kcp` is the other transport, `carrier` what both have in common, and `choice` says which of them where that is
+//! left to the agent. Bytes pass through `buffers`.
 //! `flows` lists what is carried and what was refused, `meter` counts bytes, `counters` the rest.
 //!
-//! IP tunnel (§3): `iptun` carries what is not TCP.
+//! IP tunnel (§3): `iptun` carries what is not TCP. It shares `noise` and `replay` with `kcp`.
 //!
 //! Limits (§9): `shaper` says when what goes by any of these paths may go.
 //!
@@ -16,6 +17,7 @@
 mod addresses;
 #[cfg(test)]
 mod allocations;
+mod buffers;
 mod call;
 mod carrier;
 mod choice;
@@ -406,7 +408,11 @@ impl Engine {
 
     /// Carries a connection as if it had been captured on its way from `source` to `dest`. Returns at once.
     pub fn carry_captured(&self, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
-        self.core.spawn(source::carry(self.core.clone(), client, source, dest));
+        match sockets::tune_edge(&client) {
+            Ok(()) => self.core.spawn(source::carry(self.core.clone(), client, source, dest)),
+            // The connection is gone already: nothing to refuse.
+            Err(e) => tracing::debug!("connection {source} to {dest} ended before it was carried: {e}"),
+        }
     }
 
     /// Whether as many connections to a target stand ready as are to.

@@ -1,11 +1,11 @@
 //! A stream until its reply: header and the client's bytes go out without waiting, and all of them are kept.
 
 use super::{
+    buffers::{READ_BYTES, with_plain},
     carrier::{Carrier, Received},
     counters::ServiceCounters,
     limits::HELD_MAX_BYTES,
     shaper::Turns,
-    tls_stream::with_scratch,
 };
 use crate::wire::stream::{REPLY_BYTES, StreamError, StreamHeader, StreamReply, decode_reply};
 use std::{
@@ -91,7 +91,7 @@ impl Opening {
         carrier: &mut S,
     ) -> Poll<Result<StreamReply, ReplyError>> {
         while self.arrived.len() < REPLY_BYTES {
-            let received = with_scratch(|scratch| carrier.poll_receive(cx, scratch.raw, &mut self.arrived));
+            let received = carrier.poll_append(cx, &mut self.arrived);
             if let Received::Closed = ready!(received).map_err(ReplyError::Carrier)? {
                 return Poll::Ready(Err(ReplyError::Carrier(io::ErrorKind::UnexpectedEof.into())));
             }
@@ -109,12 +109,12 @@ impl Opening {
                 Poll::Ready(ready) => ready?,
                 Poll::Pending => return Ok(()),
             }
-            let read = with_scratch(|scratch| {
-                let room = turn.min(scratch.raw.len()).min(HELD_MAX_BYTES - self.held.len());
-                let read = client.try_read(&mut scratch.raw[..room]);
+            let read = with_plain(|plain| {
+                let room = turn.min(READ_BYTES).min(HELD_MAX_BYTES - self.held.len());
+                let read = client.try_read(&mut plain[..room]);
                 if let Ok(n) = read {
                     self.turns.went(n);
-                    self.held.extend_from_slice(&scratch.raw[..n]);
+                    self.held.extend_from_slice(&plain[..n]);
                     self.counters.meter.count(true, n as u64);
                 }
                 read

@@ -12,6 +12,7 @@ use super::{
         WARM_MIN, WARM_PROVEN,
     },
     repeats::Repeats,
+    tls,
     tls_stream::TlsStream,
 };
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
     os::{net, ports, race::first, sockets},
     routing::{Forwarding, PeerPath},
 };
-use rustls::pki_types::ServerName;
+use rustls::ClientConfig;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
@@ -38,7 +39,6 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
-use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub(super) struct Target {
     pub public_key: PublicKey,
     /// Where it is; dials in progress follow it.
     path: watch::Sender<PeerPath>,
-    connector: TlsConnector,
+    tls: Arc<ClientConfig>,
     mark: u32,
     timing: Timing,
     ready: Mutex<Ready>,
@@ -217,7 +217,7 @@ impl Target {
             peer,
             public_key: path.public_key,
             path: watch::Sender::new(path.clone()),
-            connector: TlsConnector::from(Arc::new(core.identity.client(path.public_key)?)),
+            tls: Arc::new(core.identity.client(path.public_key)?),
             mark: core.own_mark,
             timing: core.timing.clone(),
             ready: Mutex::new(Ready::new(Instant::now())),
@@ -418,18 +418,17 @@ impl Target {
         distinct(self.last_good().into_iter().chain(own).chain(found.iter().copied().map(SocketAddr::from)))
     }
 
-    async fn secure(&self, addr: SocketAddr, tcp: TcpStream) -> Result<TlsStream, DialError> {
+    async fn secure(&self, addr: SocketAddr, mut tcp: TcpStream) -> Result<TlsStream, DialError> {
         let handshake = async {
             sockets::set_user_timeout(&tcp, Some(UNANSWERED_TIMEOUT))?;
             self.repeats.connected(self.peer, &tcp);
-            self.connector.connect(ServerName::IpAddress(addr.ip().into()), tcp).await
+            tls::connect(self.tls.clone(), &mut tcp).await
         };
         let secured = within(self.timing.handshake, handshake).await;
-        let stream = secured.map_err(|source| DialError::Handshake { addr, source })?;
-        let (tcp, tls) = stream.into_inner();
+        let secured = secured.map_err(|source| DialError::Handshake { addr, source })?;
         // From here a drop is a reset unless the stream ends in order.
         sockets::set_reset_on_drop(&tcp, true).map_err(|source| DialError::Connect { addr, source })?;
-        let stream = TlsStream::new(tcp, tls.into());
+        let stream = TlsStream::new(tcp, secured);
         self.knows_tickets.store(stream.knows_tickets(), Relaxed);
         if let Ok(Some(round_trip)) = sockets::shortest_round_trip(stream.tcp()) {
             lock(&self.ready).round_trip = Some(round_trip);

@@ -1,11 +1,11 @@
 //! Bytes both ways between a carrier and an edge socket: half-close kept, resets told from ends.
 
 use super::{
-    carrier::{Carrier, Received, Role},
+    buffers::{Buffered, READ_BYTES, with_plain},
+    carrier::{Carrier, Role},
     flows::OpenFlow,
     pace::Pace,
     shaper::Turns,
-    tls_stream::{READ_BYTES, with_scratch},
 };
 use crate::os::sockets;
 use std::{
@@ -46,29 +46,6 @@ enum HalfState {
     /// The reader is at its end; what is held still has to leave.
     Ending,
     Closed,
-}
-
-/// Bytes that were read and not yet taken by the other side.
-#[derive(Default)]
-struct Buffered {
-    bytes: Vec<u8>,
-    from: usize,
-}
-
-impl Buffered {
-    fn new(bytes: Vec<u8>) -> Self {
-        if bytes.is_empty() { Self::default() } else { Self { bytes, from: 0 } }
-    }
-    fn rest(&self) -> &[u8] {
-        &self.bytes[self.from..]
-    }
-    fn advance(&mut self, n: usize) {
-        self.from += n;
-        if self.rest().is_empty() {
-            // Gives the memory back: an idle stream holds none.
-            *self = Self::default();
-        }
-    }
 }
 
 /// A flow in the lanes of its service.
@@ -191,7 +168,7 @@ impl<'a, S: Carrier> Relay<'a, S> {
         if self.inward == HalfState::Closed && self.carrier.poll_gone(cx).is_ready() {
             return Poll::Ready(End::CarrierReset);
         }
-        // Answers of the TLS layer itself, and bytes it holds.
+        // What the carrier has taken and not sent yet.
         if let Poll::Ready(Err(e)) = self.carrier.poll_flush(cx) {
             return Poll::Ready(carrier_end(e));
         }
@@ -232,9 +209,9 @@ impl<'a, S: Carrier> Relay<'a, S> {
             None => usize::MAX,
         };
         ready!(self.edge.poll_read_ready(cx)).map_err(|_| End::EdgeReset)?;
-        with_scratch(|scratch| {
-            let room = room.min(scratch.raw.len());
-            let n = match self.edge.try_read(&mut scratch.raw[..room]) {
+        with_plain(|plain| {
+            let room = room.min(READ_BYTES);
+            let n = match self.edge.try_read(&mut plain[..room]) {
                 Ok(0) => {
                     self.outward = HalfState::Ending;
                     return Poll::Ready(Ok(()));
@@ -255,7 +232,7 @@ impl<'a, S: Carrier> Relay<'a, S> {
             if let Some(pace) = &mut self.pace {
                 pace.sends(self.last_byte, n);
             }
-            let mut rest = &scratch.raw[..n];
+            let mut rest = &plain[..n];
             while !rest.is_empty() {
                 match self.carrier.poll_send(cx, rest) {
                     Poll::Ready(Ok(sent)) => rest = &rest[sent..],
@@ -308,23 +285,18 @@ impl<'a, S: Carrier> Relay<'a, S> {
             Some(turns) => ready!(turns.poll_room(cx)),
             None => usize::MAX,
         };
-        with_scratch(|scratch| {
-            scratch.plain.clear();
-            let room = room.min(scratch.raw.len());
-            let received = self.carrier.poll_receive(cx, &mut scratch.raw[..room], scratch.plain);
-            match ready!(received).map_err(carrier_end)? {
-                Received::Closed => {
-                    self.inward = HalfState::Ending;
-                    return Poll::Ready(Ok(()));
-                }
-                Received::Bytes => {}
+        with_plain(|plain| {
+            let n = ready!(self.carrier.poll_receive(cx, room.min(READ_BYTES), plain)).map_err(carrier_end)?;
+            if n == 0 {
+                self.inward = HalfState::Ending;
+                return Poll::Ready(Ok(()));
             }
             self.last_byte = Instant::now();
-            self.flow.count(self.role == Role::Exit, scratch.plain.len());
+            self.flow.count(self.role == Role::Exit, n);
             if let Some(turns) = self.inward_turns() {
-                turns.went(scratch.plain.len());
+                turns.went(n);
             }
-            let mut rest = &scratch.plain[..];
+            let mut rest = &plain[..n];
             while !rest.is_empty() {
                 match poll_edge_write(self.edge, cx, rest) {
                     Poll::Ready(Ok(sent)) => rest = &rest[sent..],
@@ -335,7 +307,6 @@ impl<'a, S: Carrier> Relay<'a, S> {
                     }
                 }
             }
-            debug_assert!(scratch.plain.len() <= 2 * READ_BYTES);
             Poll::Ready(Ok(()))
         })
     }

@@ -60,12 +60,8 @@ fn refused(refusal: Refusal, detail: impl fmt::Display) -> NotOpened {
     NotOpened::Refused { refusal, detail: detail.to_string() }
 }
 
-/// Carries one captured connection to its end. The client is reset unless the stream ends in order.
+/// Carries one captured connection, which is tuned, to its end. The client is reset unless the stream ends in order.
 pub(super) async fn carry(core: Arc<Core>, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
-    if let Err(e) = sockets::set_reset_on_drop(&client, true).and_then(|()| sockets::tune_edge(&client)) {
-        // The connection is gone already: nothing to refuse.
-        return tracing::debug!("captured connection {source} to {dest} ended before it was carried: {e}");
-    }
     let opened = core.welcome.take(source, dest);
     let forwarding = core.forwarding.borrow().clone();
     let service = opened.as_ref().map(|opened| opened.service).or_else(|| {

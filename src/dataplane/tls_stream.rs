@@ -5,10 +5,12 @@
 //! the connection along unless both ends say last words. Holds no buffers of its own while nothing moves.
 
 use super::{
-    carrier::{Carrier, Received},
+    buffers::{Buffered, READ_BYTES, with_plain, with_sealed},
+    carrier::Carrier,
     flows::RoundTrip,
-    frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES, append},
-    limits::REKEY_BYTES,
+    frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES},
+    pace::Restart,
+    tls::{Records, Secured},
 };
 use crate::{
     model::Transport,
@@ -16,36 +18,15 @@ use crate::{
     wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL},
 };
 use std::{
-    cell::RefCell,
-    io::{self, BufRead, IoSlice, Write},
-    sync::Arc,
+    io,
+    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
     time::Duration,
 };
 use tokio::{io::Interest, net::TcpStream};
 
-/// What one read takes from a socket.
-pub(super) const READ_BYTES: usize = 128 << 10;
-const PAGE_BYTES: usize = 4096;
-
-/// Working space of a thread, used within one poll and never across.
-pub(super) struct Scratch<'a> {
-    /// Begins with a page: `frames::append` says why.
-    pub raw: &'a mut [u8],
-    pub plain: &'a mut Vec<u8>,
-}
-
-thread_local! {
-    static SCRATCH: RefCell<(Vec<u8>, Vec<u8>)> =
-        RefCell::new((vec![0; READ_BYTES + PAGE_BYTES], Vec::with_capacity(READ_BYTES)));
-}
-
-pub(super) fn with_scratch<T>(work: impl FnOnce(&mut Scratch<'_>) -> T) -> T {
-    SCRATCH.with_borrow_mut(|(raw, plain)| {
-        let page = raw.as_ptr().align_offset(PAGE_BYTES);
-        work(&mut Scratch { raw: &mut raw[page..][..READ_BYTES], plain })
-    })
-}
+/// A frame of up to so many bytes has one record with its head. A longer one has its own, and is copied at neither end.
+const JOINED_MAX_BYTES: usize = 2 << 10;
 
 /// Sent ahead of a reader that reads at a rate: two round trips of it, so that it never waits, and some turns.
 const AHEAD_ROUND_TRIPS: u32 = 2;
@@ -63,19 +44,22 @@ const HANDED_ON_BYTES: u64 = 16 << 10;
 
 pub(super) struct TlsStream {
     tcp: Arc<TcpStream>,
-    tls: Box<rustls::Connection>,
+    records: Box<Records>,
+    /// Sealed, and not taken by the socket.
+    unsent: Buffered,
     /// Where streams follow each other.
     frames: Option<Frames>,
-    closed: bool,
+    knows_tickets: bool,
+    /// So many bytes have to be there before the kernel tells of any.
+    wake_bytes: usize,
     closing: Closing,
     /// Of the present stream.
     sent: u64,
-    sent_under_key: u64,
-    rekey_bytes: u64,
     /// What the connection had carried when its present stream began, and most that one stream did.
     carried_before: u64,
     most_carried: u64,
     busy_before: SendingTime,
+    restart: Arc<Mutex<Restart>>,
     /// When they were last asked for.
     segments_before: DataSegments,
 }
@@ -92,23 +76,25 @@ enum Closing {
 }
 
 impl TlsStream {
-    pub fn new(tcp: TcpStream, tls: rustls::Connection) -> Self {
+    pub fn new(tcp: TcpStream, Secured { records, protocol, .. }: Secured) -> Self {
+        let frames = match protocol.as_deref() {
+            Some(LAST_WORDS_PROTOCOL) => Some(Frames::new(true)),
+            Some(STREAMS_PROTOCOL) => Some(Frames::new(false)),
+            _ => None,
+        };
         Self {
             tcp: Arc::new(tcp),
-            frames: match tls.alpn_protocol() {
-                Some(LAST_WORDS_PROTOCOL) => Some(Frames::new(true)),
-                Some(STREAMS_PROTOCOL) => Some(Frames::new(false)),
-                _ => None,
-            },
-            tls: Box::new(tls),
-            closed: false,
+            records: Box::new(records),
+            unsent: Buffered::default(),
+            knows_tickets: frames.is_some() || protocol.as_deref() == Some(TICKETS_PROTOCOL),
+            frames,
+            wake_bytes: 1,
             closing: Closing::Open,
             sent: 0,
-            sent_under_key: 0,
-            rekey_bytes: REKEY_BYTES,
             carried_before: 0,
             most_carried: 0,
             busy_before: SendingTime::default(),
+            restart: Arc::default(),
             segments_before: DataSegments::default(),
         }
     }
@@ -119,7 +105,7 @@ impl TlsStream {
 
     /// Whether the exit carries a stream with a ticket once, however often it comes.
     pub fn knows_tickets(&self) -> bool {
-        self.frames.is_some() || self.tls.alpn_protocol() == Some(TICKETS_PROTOCOL)
+        self.knows_tickets
     }
 
     fn has_last_words(&self) -> bool {
@@ -131,48 +117,56 @@ impl TlsStream {
         self.most_carried
     }
 
-    #[cfg(test)]
-    pub fn set_rekey_bytes(&mut self, bytes: u64) {
-        self.rekey_bytes = bytes;
+    /// Reads once, and writes what that brings of the present stream to `out`; how many bytes that is.
+    fn poll_read(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        with_sealed(|sealed| {
+            let read = ready!(self.poll_socket(cx, &mut sealed[..wanted]))?;
+            let (mut input, mut filled) = (&sealed[..read], 0);
+            while !input.is_empty() {
+                let opened = self.records.open(&mut input, &mut out[filled..])?;
+                filled += self.frames.as_mut().map_or(opened, |frames| frames.strip(&mut out[filled..][..opened]));
+            }
+            Poll::Ready(Ok(filled))
+        })
     }
 
-    fn decrypt(&mut self, mut raw: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        while !raw.is_empty() && !self.closed {
-            if self.tls.read_tls(&mut raw)? == 0 {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "TLS takes no more bytes"));
-            }
-            match self.tls.process_new_packets() {
-                Ok(state) => self.closed = state.peer_has_closed(),
-                Err(e) => {
-                    // The alert that says why; whether it leaves does not change the outcome.
-                    let _ = self.tls.write_tls(&mut SocketWriter(&self.tcp));
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, e));
-                }
-            }
-            self.take_plaintext(out)?;
-        }
-        Ok(())
-    }
-
-    fn take_plaintext(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        let mut reader = self.tls.reader();
+    fn poll_socket(&mut self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
-            let taken = match reader.fill_buf() {
-                Ok(chunk) => {
-                    match &mut self.frames {
-                        Some(frames) => frames.read(chunk, out),
-                        None => append(out, chunk),
-                    }
-                    chunk.len()
+            if self.tcp.poll_read_ready(cx)?.is_pending() {
+                self.records.shrink();
+                // A part of a record is of no use, and a wake-up costs more than this.
+                let missing = self.records.missing_bytes();
+                if std::mem::replace(&mut self.wake_bytes, missing) != missing {
+                    sockets::wake_at(&self.tcp, missing)?;
                 }
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => 0,
-                Err(e) => return Err(e),
-            };
-            if taken == 0 {
-                return Ok(());
+                return Poll::Pending;
             }
-            reader.consume(taken);
+            match self.tcp.try_read(into) {
+                Ok(0) => return Poll::Ready(Err(truncated())),
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+                read => return Poll::Ready(read),
+            }
         }
+    }
+
+    /// Sends the records that `seal` writes, behind all others. What the socket does not take now is left to a flush.
+    fn send(&mut self, seal: impl FnOnce(&mut Records, &mut &mut [u8]) -> io::Result<()>) -> io::Result<()> {
+        with_sealed(|sealed| {
+            let (room, mut rest) = (sealed.len(), &mut *sealed);
+            seal(&mut self.records, &mut rest)?;
+            let length = room - rest.len();
+            let written = match self.unsent.rest() {
+                [] => self.tcp.try_write(&sealed[..length]),
+                _ => Ok(0),
+            };
+            self.unsent.append(&sealed[*written.as_ref().unwrap_or(&0)..length]);
+            written.map(drop).or_else(|e| if e.kind() == io::ErrorKind::WouldBlock { Ok(()) } else { Err(e) })
+        })
+    }
+
+    fn say(&mut self, words: &[u8], closing: Closing) -> io::Result<()> {
+        self.closing = closing;
+        self.send(|records, out| records.seal(words, out))
     }
 
     fn finish(&mut self) -> Poll<io::Result<()>> {
@@ -184,7 +178,7 @@ impl TlsStream {
     }
 
     fn is_exit(&self) -> bool {
-        matches!(*self.tls, rustls::Connection::Server(_))
+        self.records.is_server()
     }
 
     /// Whether the next stream can begin: the exit is through with this one, or will be when that comes, and its last word is
@@ -197,8 +191,7 @@ impl TlsStream {
     fn poll_last_word(&mut self, cx: &mut Context<'_>, word: [u8; HEAD_BYTES]) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(cx))?;
         if matches!(self.closing, Closing::Open | Closing::Notified) {
-            self.tls.writer().write_all(&word)?;
-            self.closing = Closing::LastWord;
+            self.say(&word, Closing::LastWord)?;
         }
         self.poll_flush(cx)
     }
@@ -206,10 +199,7 @@ impl TlsStream {
     /// Whether the TLS and TCP layers are still as after the handshake: for a connection nobody uses yet. Registers for
     /// the next arrival.
     pub fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        with_scratch(|scratch| {
-            scratch.plain.clear();
-            self.poll_receive(cx, scratch.raw, scratch.plain).map(|_| ())
-        })
+        with_plain(|plain| self.poll_receive(cx, READ_BYTES, plain).map(drop))
     }
 }
 
@@ -218,68 +208,41 @@ impl Carrier for TlsStream {
         Transport::Tcp
     }
 
-    fn poll_receive(&mut self, cx: &mut Context<'_>, raw: &mut [u8], out: &mut Vec<u8>) -> Poll<io::Result<Received>> {
-        let before = out.len();
-        loop {
-            if let Some(frames) = &mut self.frames {
-                frames.read(&[], out);
-            }
-            self.take_plaintext(out)?;
-            if out.len() > before {
-                return Poll::Ready(Ok(Received::Bytes));
-            }
+    fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        let mut filled = self.frames.as_mut().map_or(0, |frames| frames.take_ahead(out));
+        while filled == 0 {
             match &self.frames {
                 // Of a cut behind it `poll_gone` tells.
-                Some(frames) if frames.is_ended() => return Poll::Ready(Ok(Received::Closed)),
+                Some(frames) if frames.is_ended() => break,
                 Some(frames) if frames.is_over() => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
-                Some(_) if self.closed => return Poll::Ready(Err(truncated())),
-                None if self.closed => return Poll::Ready(Ok(Received::Closed)),
-                _ => {}
-            }
-            ready!(self.tcp.poll_read_ready(cx))?;
-            match self.tcp.try_read(raw) {
-                Ok(0) => return Poll::Ready(Err(truncated())),
-                Ok(n) => self.decrypt(&raw[..n], out)?,
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
-                Err(e) => return Poll::Ready(Err(e)),
+                Some(_) if self.records.is_closed() => return Poll::Ready(Err(truncated())),
+                None if self.records.is_closed() => break,
+                _ => filled = ready!(self.poll_read(cx, wanted, out))?,
             }
         }
+        Poll::Ready(Ok(filled))
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_flush(cx))?;
-        let taken = match &self.frames {
-            None => self.tls.writer().write(data)?,
-            Some(_) if data.is_empty() => 0,
-            Some(_) => {
-                let data = &data[..data.len().min(FRAME_MAX_BYTES)];
-                let head = Frames::head(data.len());
-                let taken = self.tls.writer().write_vectored(&[IoSlice::new(&head), IoSlice::new(data)])?;
-                if taken != head.len() + data.len() {
-                    return Poll::Ready(Err(io::Error::other("TLS took a part of a frame")));
-                }
-                data.len()
-            }
-        };
-        self.sent += taken as u64;
-        self.sent_under_key += taken as u64;
-        if self.sent_under_key >= self.rekey_bytes {
-            self.sent_under_key = 0;
-            self.tls.refresh_traffic_keys().map_err(io::Error::other)?;
-        }
+        let (data, has_frames) = (&data[..data.len().min(READ_BYTES)], self.frames.is_some());
+        self.send(|records, out| match has_frames {
+            true => data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)),
+            false => records.seal(data, out),
+        })?;
+        self.sent += data.len() as u64;
         match self.poll_flush(cx) {
             Poll::Ready(Err(e)) => Poll::Ready(Err(e)),
-            _ => Poll::Ready(Ok(taken)),
+            _ => Poll::Ready(Ok(data.len())),
         }
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Behind the FIN only an answer to a key update could want to leave, and no key is used any more.
-        while self.tls.wants_write() && self.closing != Closing::Finished {
+        while !self.unsent.rest().is_empty() {
             ready!(self.tcp.poll_write_ready(cx))?;
-            match self.tls.write_tls(&mut SocketWriter(&self.tcp)) {
+            match self.tcp.try_write(self.unsent.rest()) {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Ok(_) => {}
+                Ok(written) => self.unsent.advance(written),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 Err(e) => return Poll::Ready(Err(e)),
             }
@@ -288,12 +251,13 @@ impl Carrier for TlsStream {
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.closing == Closing::Open {
-            match &self.frames {
-                Some(_) => self.tls.writer().write_all(&END)?,
-                None => self.tls.send_close_notify(),
+        match self.closing {
+            Closing::Open if self.frames.is_some() => self.say(&END, Closing::Notified)?,
+            Closing::Open => {
+                self.closing = Closing::Notified;
+                self.send(Records::close)?;
             }
-            self.closing = Closing::Notified;
+            _ => {}
         }
         ready!(self.poll_flush(cx))?;
         if self.frames.is_some() { Poll::Ready(Ok(())) } else { self.finish() }
@@ -301,8 +265,7 @@ impl Carrier for TlsStream {
 
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.closing == Closing::Open && self.has_last_words() {
-            self.tls.writer().write_all(&[END, DONE].concat())?;
-            self.closing = Closing::LastWord;
+            self.say([END, DONE].as_flattened(), Closing::LastWord)?;
         }
         self.poll_close(cx)
     }
@@ -325,17 +288,10 @@ impl Carrier for TlsStream {
         if self.has_last_words() {
             return self.poll_gone(cx);
         }
-        loop {
-            let read = ready!(self.tcp.poll_read_ready(cx)).and_then(|()| {
-                with_scratch(|scratch| match self.tcp.try_read(scratch.raw) {
-                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(1),
-                    other => other,
-                })
-            });
-            if !matches!(read, Ok(1..)) {
-                return Poll::Ready(());
-            }
-        }
+        with_sealed(|sealed| {
+            while ready!(self.poll_socket(cx, sealed)).is_ok() {}
+            Poll::Ready(())
+        })
     }
 
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -343,21 +299,13 @@ impl Carrier for TlsStream {
             // There the end of the connection is that of the direction.
             return Poll::Pending;
         }
-        with_scratch(|scratch| {
-            loop {
-                if self.is_over() || ready!(self.tcp.poll_read_ready(cx)).is_err() {
-                    return Poll::Ready(());
-                }
-                scratch.plain.clear();
-                match self.tcp.try_read(scratch.raw) {
-                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
-                    // TLS has words of its own; the next stream begins only where this one is over.
-                    Ok(n @ 1..)
-                        if self.decrypt(&scratch.raw[..n], scratch.plain).is_ok()
-                            && !self.frames.as_ref().is_some_and(Frames::is_ahead) => {}
-                    _ => return Poll::Ready(()),
-                }
-            }
+        with_plain(|plain| {
+            // TLS has words of its own; the next stream begins only where this one is over.
+            while !self.is_over()
+                && ready!(self.poll_read(cx, READ_BYTES, plain)).is_ok()
+                && !self.frames.as_ref().is_some_and(Frames::is_ahead)
+            {}
+            Poll::Ready(())
         })
     }
 
@@ -390,6 +338,9 @@ impl Carrier for TlsStream {
     fn connection(&self) -> Option<&Arc<TcpStream>> {
         Some(self.tcp())
     }
+    fn restart(&self) -> Option<&Arc<Mutex<Restart>>> {
+        Some(&self.restart)
+    }
     fn take_segments(&mut self) -> DataSegments {
         let now = DataSegments::of(&**self.tcp()).unwrap_or(self.segments_before);
         now.since(std::mem::replace(&mut self.segments_before, now))
@@ -400,7 +351,7 @@ impl Carrier for TlsStream {
     }
     fn next_stream(mut self) -> Option<Self> {
         let said = if self.has_last_words() { Closing::LastWord } else { Closing::Notified };
-        if self.closing != said || self.tls.wants_write() || !self.may_be_followed() {
+        if self.closing != said || !self.unsent.rest().is_empty() || !self.may_be_followed() {
             return None;
         }
         let carried = sockets::carried_bytes(&self.tcp).ok()?;
@@ -409,7 +360,9 @@ impl Carrier for TlsStream {
         }
         let busy = SendingTime::of(&*self.tcp).ok()?;
         if busy.since(std::mem::replace(&mut self.busy_before, busy)).waited_for_reader() {
+            // BBR takes the rate of a slow reader for the link's, and would be long in finding more.
             sockets::find_rate_anew(&*self.tcp).ok()?;
+            self.restart = Arc::default();
         }
         self.frames.as_mut()?.next_stream();
         (self.closing, self.sent) = (Closing::Open, 0);
@@ -434,17 +387,14 @@ fn truncated() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "connection ended without close_notify")
 }
 
-/// Writes of rustls straight to the socket.
-struct SocketWriter<'a>(&'a TcpStream);
-
-impl Write for SocketWriter<'_> {
-    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        self.0.try_write(buf)
+fn seal_frame(records: &mut Records, frame: &[u8], out: &mut &mut [u8]) -> io::Result<()> {
+    let head = Frames::head(frame.len());
+    if frame.len() > JOINED_MAX_BYTES {
+        records.seal(&head, out)?;
+        return records.seal(frame, out);
     }
-    fn write_vectored(&mut self, bufs: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(bufs)
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    let mut joined = [0; HEAD_BYTES + JOINED_MAX_BYTES];
+    joined[..HEAD_BYTES].copy_from_slice(&head);
+    joined[HEAD_BYTES..][..frame.len()].copy_from_slice(frame);
+    records.seal(&joined[..HEAD_BYTES + frame.len()], out)
 }

@@ -59,7 +59,7 @@ pub(super) fn listen(socket: Socket, addr: SocketAddr) -> io::Result<TcpListener
 }
 
 /// A listener that accepts captured connections: `local_addr()` of an accepted socket is the original destination.
-/// Needs CAP_NET_ADMIN. Accepted sockets inherit the mark.
+/// Needs CAP_NET_ADMIN. Accepted sockets inherit mark and tuning.
 pub fn transparent_listener(addr: SocketAddr, mark: u32) -> io::Result<TcpListener> {
     let socket = tcp_socket(addr, mark)?;
     match addr {
@@ -69,6 +69,7 @@ pub fn transparent_listener(addr: SocketAddr, mark: u32) -> io::Result<TcpListen
             socket.set_ip_transparent_v6(true)?;
         }
     }
+    tune_edge(&socket)?;
     listen(socket, addr)
 }
 
@@ -214,10 +215,11 @@ fn transparently_bound(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
-/// No delay, probes that find a dead neighbour, and urgent bytes in their place in the stream.
-pub fn tune_edge(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
+/// No delay, probes that find a dead neighbour, urgent bytes in their place in the stream, and a reset when it is dropped.
+pub fn tune_edge(socket: &impl AsFd) -> io::Result<()> {
+    let socket = SockRef::from(socket);
     socket.set_out_of_band_inline(true)?;
+    socket.set_linger(Some(Duration::ZERO))?;
     tune_common(&socket)
 }
 
@@ -261,6 +263,11 @@ pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
 pub fn bound_arrivals(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     set_receive_buffer(stream, bytes)?;
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes as i32)
+}
+
+/// Has a connection count as readable only with so many bytes, or at its end.
+pub fn wake_at(stream: &TcpStream, bytes: usize) -> io::Result<()> {
+    set_option(stream, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes as i32)
 }
 
 /// The shortest round trip that the kernel has seen on a connection; `None` before the first.
@@ -343,6 +350,25 @@ impl Sending {
     }
 }
 
+/// What BBR makes of a connection's path.
+#[derive(Debug, Clone, Copy)]
+pub struct Bbr {
+    pub bytes_per_s: u64,
+    /// It still doubles its rate with each round trip, or tries to.
+    pub is_starting: bool,
+}
+
+impl Bbr {
+    /// None of a connection that sends otherwise.
+    pub fn of(stream: &impl AsRawFd) -> Option<Self> {
+        // `tcp_bbr_info`; others have less to say. Gains are in 256ths.
+        let (info @ [low, high, _, pacing_gain, _], length) =
+            read_option(stream, libc::IPPROTO_TCP, libc::TCP_CC_INFO).ok()?;
+        let bytes_per_s = u64::from(high) << 32 | u64::from(low);
+        (length == size_of_val(&info)).then_some(Self { bytes_per_s, is_starting: pacing_gain > 2 * 256 })
+    }
+}
+
 /// Bytes a second that a connection may send at most; `None` = as it finds right.
 pub fn set_rate_max(stream: &impl AsRawFd, bytes_per_s: Option<u64>) -> io::Result<()> {
     set_option(stream, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, bytes_per_s.unwrap_or(u64::MAX))
@@ -376,8 +402,7 @@ impl SendingTime {
     }
 }
 
-/// Has a WAN socket forget the rate that it has found: BBR takes that of a slow reader for the link's, and would be long in
-/// finding more.
+/// Has the congestion control of a WAN socket start anew; the window stays.
 pub fn find_rate_anew(stream: &impl AsFd) -> io::Result<()> {
     yield_to_loss(stream, true)?;
     yield_to_loss(stream, false)
@@ -597,5 +622,6 @@ mod tests {
         let wanted = congestion(&sender).unwrap();
         find_rate_anew(&sender).unwrap();
         assert_eq!(congestion(&sender).unwrap(), wanted);
+        assert_eq!(Bbr::of(&sender).map(|bbr| bbr.is_starting), (wanted == "bbr").then_some(true));
     }
 }

@@ -79,3 +79,32 @@ fn downloads_by_tcp_leave_the_queue_short_and_a_part_of_the_link_to_others() {
     // Under BBR it would leave a tenth.
     assert!(own.min(direct) > 0.2 * LINK_MBPS as f64, "{own} beside {direct} Mbit/s");
 }
+
+#[test]
+fn a_download_by_tcp_does_not_pause_every_10_s() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let far = Profile { rtt: Duration::from_millis(300), rate_mbps: Some(10), ..LONG };
+    let sites = TwoSites::build(Lab::new("pause").unwrap(), far, 1).unwrap();
+    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+    let _server = bulk::server(&sites.server, at(SERVER, BULK_PORT)).unwrap();
+    serve_with(&cluster.operator, &["--transport", "tcp"], &[SERVER_NET]).unwrap();
+    let watched = Duration::from_secs(5)..Duration::from_secs(16);
+    let longest = sites.client.run(|| {
+        let (began, mut stream) = (Instant::now(), TcpStream::connect(at(SERVER, BULK_PORT)).unwrap());
+        stream.set_read_timeout(Some(ANSWER_WITHIN)).unwrap();
+        stream.write_all(b"send cubic 1 0\n").unwrap();
+        let (mut buffer, mut longest) = (vec![0; 1 << 16], Duration::ZERO);
+        while began.elapsed() < watched.end {
+            let asked = Instant::now();
+            assert!(stream.read(&mut buffer).unwrap() > 0);
+            if watched.contains(&(asked - began)) {
+                longest = longest.max(asked.elapsed());
+            }
+        }
+        longest
+    });
+    eprintln!("the longest pause: {longest:?}");
+    assert!(longest < far.rtt, "{longest:?}");
+}

@@ -8,10 +8,10 @@ use super::{
 };
 use crate::{
     dataplane::{
-        carrier::{Carrier, Received},
+        buffers::{READ_BYTES, with_plain},
+        carrier::Carrier,
         flows::RoundTrip,
         limits::SILENT_MIN,
-        tls_stream::READ_BYTES,
     },
     model::{Mono, Transport},
 };
@@ -82,12 +82,12 @@ impl View {
         }
     }
 
-    fn poll_read(&self, cx: &mut Context<'_>, max: usize, out: &mut Vec<u8>) -> Poll<io::Result<Received>> {
-        let read = |session: &mut Session, now| session.read(now, self.stream, max, out);
+    fn poll_read(&self, cx: &mut Context<'_>, mut out: &mut [u8]) -> Poll<io::Result<usize>> {
+        let read = |session: &mut Session, now| session.read(now, self.stream, out.len(), &mut out);
         Poll::Ready(match ready!(self.with(cx, |w| &mut w.reader, read))? {
-            Progress::Ended(End::Finished) => Ok(Received::Closed),
-            Progress::Ended(End::Cut) => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(Received::Bytes),
+            Progress::Moved(n) => Ok(n),
+            Progress::Ended(End::Finished) => Ok(0),
+            _ => Err(io::ErrorKind::UnexpectedEof.into()),
         })
     }
 
@@ -123,9 +123,8 @@ impl Carrier for KcpStream {
         Transport::Kcp
     }
 
-    fn poll_receive(&mut self, cx: &mut Context<'_>, raw: &mut [u8], out: &mut Vec<u8>) -> Poll<io::Result<Received>> {
-        // Nothing is read by way of `raw`, and yet no more at once than it would hold.
-        self.0.poll_read(cx, raw.len(), out)
+    fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.0.poll_read(cx, &mut out[..wanted])
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
@@ -149,13 +148,10 @@ impl Carrier for KcpStream {
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut dropped = Vec::new();
-        loop {
-            dropped.clear();
-            if !matches!(ready!(self.0.poll_read(cx, READ_BYTES, &mut dropped)), Ok(Received::Bytes)) {
-                return Poll::Ready(());
-            }
-        }
+        with_plain(|plain| {
+            while let Ok(1..) = ready!(self.0.poll_read(cx, &mut plain[..READ_BYTES])) {}
+            Poll::Ready(())
+        })
     }
 
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static {

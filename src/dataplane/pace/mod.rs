@@ -1,16 +1,20 @@
 //! Bulk flows of `tcp` to one peer are paced together, so that the queue in front of the link stays short (dataplane.md §2).
 //! Each by itself, flows under BBR find the link's whole rate, and several keep a round trip of packets waiting: whoever asks
 //! something beside them waits for it twice as long. Beside others who yield to loss they take nearly all of the link, for BBR
-//! does not yield: there they send by cubic. `path` says how fast they may be, and who is there.
+//! does not yield: there they send by cubic. `path` says how fast they may be, and who is there; `restart` spares them the
+//! pauses of BBR.
 
 mod path;
+mod restart;
 #[cfg(test)]
 mod tests;
+
+pub(super) use restart::Restart;
 
 use super::carrier::Carrier;
 use crate::{
     model::{PeerId, lock},
-    os::sockets::{self, Sending},
+    os::sockets::{self, Bbr, Sending},
     routing::Forwarding,
 };
 use path::{Path, STEP_MIN};
@@ -37,15 +41,16 @@ impl Paces {
 
     /// For a stream to or from the peer, if it has a connection for itself.
     pub fn begin(&self, peer: PeerId, carrier: &impl Carrier) -> Option<Pace> {
-        let connection = carrier.connection()?.clone();
+        let (connection, restart) = (carrier.connection()?.clone(), carrier.restart()?.clone());
         let path = lock(&self.0).entry(peer).or_default().clone();
-        Some(Pace { connection, path, flow: None, bytes: 0, next_look: None, yields: false })
+        Some(Pace { connection, restart, path, flow: None, bytes: 0, next_look: None, yields: false })
     }
 }
 
 /// A flow on its path.
 pub(super) struct Pace {
     connection: Arc<TcpStream>,
+    restart: Arc<Mutex<Restart>>,
     path: Arc<Mutex<Path>>,
     /// Once it is one of those that fill it.
     flow: Option<u64>,
@@ -73,8 +78,13 @@ impl Pace {
         let flow = *self.flow.get_or_insert_with(|| path.begin());
         let (rate, yields) = (path.look(now, flow, sending), path.yields_to_loss());
         drop(path);
-        self.bound(rate);
         self.yield_to_loss(yields);
+        let mut restart = lock(&self.restart);
+        let is_due = restart.look(now, &sending, Bbr::of(&*self.connection));
+        self.bound(rate.map(|rate| rate as u64).into_iter().chain(restart.held()).min());
+        if is_due && let Err(e) = sockets::find_rate_anew(&*self.connection) {
+            tracing::debug!("a flow keeps the pauses of its congestion control: {e}");
+        }
     }
 
     fn yield_to_loss(&mut self, yields: bool) {
@@ -87,8 +97,8 @@ impl Pace {
         self.yields = yields;
     }
 
-    fn bound(&self, rate: Option<f64>) {
-        if let Err(e) = sockets::set_rate_max(&*self.connection, rate.map(|rate| rate as u64)) {
+    fn bound(&self, bytes_per_s: Option<u64>) {
+        if let Err(e) = sockets::set_rate_max(&*self.connection, bytes_per_s) {
             tracing::debug!("a flow is not paced: {e}");
         }
     }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// What waits to leave where the link is all that a flow waits for. The kernel asks for more at 256 KiB.
-const FULL_BYTES: u32 = 128 << 10;
+pub const FULL_BYTES: u32 = 128 << 10;
 pub const STEP_MIN: Duration = Duration::from_millis(50);
 /// Packets that wait for more than both, the latter a part of the path, meet a queue; a longer one than busy hosts make; one of
 /// which others may have a part.
@@ -239,7 +239,7 @@ impl Path {
         round_trips.sort();
         let Some(round_trip) = round_trips.get(round_trips.len() / 2) else { return };
         let wait = round_trip.saturating_sub(self.shortest);
-        if self.is_queue(wait, QUEUE) {
+        if is_queue(wait, self.shortest, QUEUE) {
             (self.empty, self.grown) = (0, 0);
             self.drain(now, wait);
         } else {
@@ -251,10 +251,6 @@ impl Path {
         }
     }
 
-    fn is_queue(&self, wait: Duration, (least, part): (Duration, f64)) -> bool {
-        wait > least.max(self.shortest.mul_f64(part))
-    }
-
     fn count_losses(&mut self, now: Instant) {
         let sum = |of: fn(&PacedFlow) -> f64| self.live(now).map(of).sum::<f64>();
         (self.sent, self.sent_again) = (self.sent + sum(|f| f.sent), self.sent_again + sum(|f| f.sent_again));
@@ -264,7 +260,8 @@ impl Path {
     }
 
     fn drain(&mut self, now: Instant, wait: Duration) {
-        let (is_long, stands) = (self.is_queue(wait, LONG_QUEUE), self.is_queue(wait, STANDING_QUEUE));
+        let (is_long, stands) =
+            (is_queue(wait, self.shortest, LONG_QUEUE), is_queue(wait, self.shortest, STANDING_QUEUE));
         let queue = &mut self.queue;
         queue.steps += 1;
         queue.long = if is_long { queue.long + 1 } else { 0 };
@@ -330,4 +327,13 @@ impl Path {
             self.allowed = Some(allowed * (1.0 + GROWTH * f64::from(1 << doublings)));
         }
     }
+}
+
+fn is_queue(wait: Duration, shortest: Duration, (least, part): (Duration, f64)) -> bool {
+    wait > least.max(shortest.mul_f64(part))
+}
+
+/// As one connection sees it.
+pub fn has_queue(sending: &Sending) -> bool {
+    is_queue(sending.round_trip.saturating_sub(sending.shortest), sending.shortest, QUEUE)
 }

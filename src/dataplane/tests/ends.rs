@@ -460,21 +460,16 @@ async fn a_ready_connection_that_died_unseen_costs_the_flow_nothing() {
 }
 
 #[tokio::test]
-async fn keys_are_renewed_in_the_middle_of_a_stream() {
+async fn to_an_exit_that_knows_no_frames_a_stream_is_plain_tls() {
     let pair = Pair::new();
-    let acceptor = tokio_rustls::TlsAcceptor::from(pair.b.engine().core.identity.server.clone());
-    let mut connector = pair.a.engine().core.identity.client(pair.b.key.public()).unwrap();
-    // The other end is no engine here: it reads what TLS gives.
-    connector.alpn_protocols.clear();
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(connector));
+    let acceptor = tokio_rustls::TlsAcceptor::from(pair.server_tls());
+    let mut config = pair.client_tls();
+    config.alpn_protocols.clear();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
-    let name = rustls::pki_types::ServerName::IpAddress(IpAddr::from([127, 0, 0, 1]).into());
-    let (client, server) = tokio::join!(connector.connect(name, tcp), acceptor.accept(accepted));
-    let ((tcp, tls), mut server) = (client.unwrap().into_inner(), server.unwrap());
-    let mut session = tls_stream::TlsStream::new(tcp, tls.into());
-    session.set_rekey_bytes(10_000);
+    let (secured, server) = tokio::join!(tls::connect(Arc::new(config), &mut tcp), acceptor.accept(accepted));
+    let (mut session, mut server) = (tls_stream::TlsStream::new(tcp, secured.unwrap()), server.unwrap());
     let bytes = pattern(500_000, 3);
     let send = async {
         let mut rest = &bytes[..];

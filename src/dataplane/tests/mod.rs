@@ -135,7 +135,16 @@ impl Pair {
         Self { a, b, service, forwarded }
     }
 
-    /// The same with the service published on both.
+    /// Of the source, for its exit.
+    pub fn client_tls(&self) -> rustls::ClientConfig {
+        self.a.engine().core.identity.client(self.b.key.public()).unwrap()
+    }
+
+    pub fn server_tls(&self) -> Arc<rustls::ServerConfig> {
+        self.b.engine().core.identity.server.clone()
+    }
+
+    /// With the service published on both.
     pub fn new() -> Self {
         let pair = Self::unpublished();
         pair.publish_a(|_| {});

@@ -39,10 +39,14 @@ fn stranger_key() -> PublicKey {
 #[tokio::test]
 async fn bytes_that_are_not_tls_are_refused() {
     let pair = Pair::new();
-    let mut stream = TcpStream::connect(("127.0.0.1", pair.b.engine().stream_port())).await.unwrap();
-    stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let _ = read_all(&mut stream).await;
-    eventually("the refusal is counted", || pair.refused_b(Refusal::Handshake) == 1).await;
+    let wrong_message_and_more = [22, 3, 3, 0, 5, 14, 0, 0, 0, 1];
+    for (refused, bytes) in (1..).zip([&b"GET / HTTP/1.1\r\n\r\n"[..], &wrong_message_and_more, &[22, 3, 3, 255, 255]])
+    {
+        let mut stream = TcpStream::connect(("127.0.0.1", pair.b.engine().stream_port())).await.unwrap();
+        stream.write_all(bytes).await.unwrap();
+        let _ = read_all(&mut stream).await;
+        eventually("the refusal is counted", || pair.refused_b(Refusal::Handshake) == refused).await;
+    }
 }
 
 #[tokio::test]

@@ -2,6 +2,14 @@
 //!
 //! Every connection makes a full handshake. There is nothing to resume with: the server gives no tickets and the client
 //! keeps no sessions, so a key that is not trusted any more has no way around the check.
+//!
+//! Here is who is accepted; `handshake` has rustls ask that, and `records` carries what follows.
+
+mod handshake;
+mod records;
+
+pub(super) use handshake::{Secured, accept, connect};
+pub(super) use records::{CONTENT_MAX_BYTES, Records};
 
 use crate::{
     model::{PublicKey, SIGNATURE_BYTES, Signature, SigningKey},
@@ -58,6 +66,7 @@ impl Identity {
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(own.clone())));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
+        server.enable_secret_extraction = true;
         server.alpn_protocols = protocols();
         // The side without AES instructions decides: as a client by its order, as a server by ignoring the client's.
         server.ignore_client_order = !aes;
@@ -73,6 +82,7 @@ impl Identity {
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(self.own.clone())));
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
+        client.enable_secret_extraction = true;
         client.alpn_protocols = protocols();
         Ok(client)
     }
