@@ -331,6 +331,8 @@ pub struct Sending {
     pub segment_bytes: u32,
     /// What waits to leave for the first time.
     pub unsent_bytes: u32,
+    /// How long the window of its reader has kept it back, all in all.
+    pub kept_back: Duration,
     pub round_trip: Duration,
     pub shortest: Duration,
 }
@@ -344,6 +346,7 @@ impl Sending {
             sent_again: info.tcpi_total_retrans,
             segment_bytes: info.tcpi_snd_mss,
             unsent_bytes: info.tcpi_notsent_bytes,
+            kept_back: Duration::from_micros(info.tcpi_rwnd_limited),
             round_trip: Duration::from_micros(info.tcpi_rtt.into()),
             shortest: Duration::from_micros(info.tcpi_min_rtt.into()),
         })
@@ -354,18 +357,31 @@ impl Sending {
 #[derive(Debug, Clone, Copy)]
 pub struct Bbr {
     pub bytes_per_s: u64,
-    /// It still doubles its rate with each round trip, or tries to.
-    pub is_starting: bool,
+    pub phase: BbrPhase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BbrPhase {
+    /// It doubles its rate with each round trip, or tries to.
+    Startup,
+    /// It sends next to nothing.
+    ProbeRtt,
+    Other,
 }
 
 impl Bbr {
     /// None of a connection that sends otherwise.
     pub fn of(stream: &impl AsRawFd) -> Option<Self> {
-        // `tcp_bbr_info`; others have less to say. Gains are in 256ths.
-        let (info @ [low, high, _, pacing_gain, _], length) =
-            read_option(stream, libc::IPPROTO_TCP, libc::TCP_CC_INFO).ok()?;
-        let bytes_per_s = u64::from(high) << 32 | u64::from(low);
-        (length == size_of_val(&info)).then_some(Self { bytes_per_s, is_starting: pacing_gain > 2 * 256 })
+        // `tcp_bbr_info`; others have less to say.
+        let (info, length) = read_option(stream, libc::IPPROTO_TCP, libc::TCP_CC_INFO).ok()?;
+        let [low, high, _, pacing_gain, window_gain] = info;
+        // In 256ths; zero until the first acknowledgement.
+        let phase = match (pacing_gain, window_gain) {
+            (0 | 513.., _) => BbrPhase::Startup,
+            (_, ..=256) => BbrPhase::ProbeRtt,
+            _ => BbrPhase::Other,
+        };
+        (length == size_of_val(&info)).then_some(Self { bytes_per_s: u64::from(high) << 32 | u64::from(low), phase })
     }
 }
 
@@ -622,6 +638,6 @@ mod tests {
         let wanted = congestion(&sender).unwrap();
         find_rate_anew(&sender).unwrap();
         assert_eq!(congestion(&sender).unwrap(), wanted);
-        assert_eq!(Bbr::of(&sender).map(|bbr| bbr.is_starting), (wanted == "bbr").then_some(true));
+        assert_eq!(Bbr::of(&sender).map(|bbr| bbr.phase), (wanted == "bbr").then_some(BbrPhase::Startup));
     }
 }

@@ -42,7 +42,16 @@ struct Sender {
 }
 
 fn quiet(round_trip: Duration, shortest: Duration) -> Sending {
-    Sending { arrived: 0, sent: 0, sent_again: 0, segment_bytes: 1000, unsent_bytes: WAITS, round_trip, shortest }
+    Sending {
+        arrived: 0,
+        sent: 0,
+        sent_again: 0,
+        segment_bytes: 1000,
+        unsent_bytes: WAITS,
+        kept_back: Duration::ZERO,
+        round_trip,
+        shortest,
+    }
 }
 
 impl Link {
