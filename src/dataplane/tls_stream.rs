@@ -50,8 +50,6 @@ pub(super) struct TlsStream {
     /// Where streams follow each other.
     frames: Option<Frames>,
     knows_tickets: bool,
-    /// So many bytes have to be there before the kernel tells of any.
-    wake_bytes: usize,
     closing: Closing,
     /// Of the present stream.
     sent: u64,
@@ -88,7 +86,6 @@ impl TlsStream {
             unsent: Buffered::default(),
             knows_tickets: frames.is_some() || protocol.as_deref() == Some(TICKETS_PROTOCOL),
             frames,
-            wake_bytes: 1,
             closing: Closing::Open,
             sent: 0,
             carried_before: 0,
@@ -134,11 +131,6 @@ impl TlsStream {
         loop {
             if self.tcp.poll_read_ready(cx)?.is_pending() {
                 self.records.shrink();
-                // A part of a record is of no use, and a wake-up costs more than this.
-                let missing = self.records.missing_bytes();
-                if std::mem::replace(&mut self.wake_bytes, missing) != missing {
-                    sockets::wake_at(&self.tcp, missing)?;
-                }
                 return Poll::Pending;
             }
             match self.tcp.try_read(into) {

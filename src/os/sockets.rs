@@ -265,11 +265,6 @@ pub fn bound_arrivals(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes as i32)
 }
 
-/// Has a connection count as readable only with so many bytes, or at its end.
-pub fn wake_at(stream: &TcpStream, bytes: usize) -> io::Result<()> {
-    set_option(stream, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes as i32)
-}
-
 /// The shortest round trip that the kernel has seen on a connection; `None` before the first.
 pub fn shortest_round_trip(stream: &TcpStream) -> io::Result<Option<Duration>> {
     Ok(known(info(stream)?.tcpi_min_rtt))

@@ -128,11 +128,6 @@ impl Records {
         self.arrivals == Arrivals::Closed
     }
 
-    /// How many bytes have to come before more can be opened.
-    pub fn missing_bytes(&self) -> usize {
-        record_bytes(&self.begun).ok().flatten().map_or(1, |length| length - self.begun.len())
-    }
-
     /// While nothing comes: an idle connection holds no memory.
     pub fn shrink(&mut self) {
         if self.begun.is_empty() {

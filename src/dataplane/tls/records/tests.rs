@@ -160,17 +160,6 @@ async fn nothing_is_taken_behind_the_end() {
     assert_eq!(opened(&mut server, &wire, 1000).unwrap(), b"");
 }
 
-#[tokio::test]
-async fn a_reader_knows_how_much_a_record_lacks() {
-    let (mut client, mut server) = ours().await;
-    let wire = sealed(|out| client.seal(&data(1000), out));
-    let missing = [&wire[..3], &wire[3..22], &wire[22..]].map(|piece| {
-        opened(&mut server, piece, 1000).unwrap();
-        server.missing_bytes()
-    });
-    assert_eq!(missing, [1, 1000, 1]);
-}
-
 /// Work that carries 48 KiB, which arrive in two reads.
 async fn carrying() -> impl FnMut() {
     let (mut client, mut server) = ours().await;
