@@ -55,10 +55,6 @@ impl Outbox {
         self.trains(1).map(|(way, datagram, _)| (way, datagram))
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.trains.is_empty()
-    }
-
     /// Keeps its memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
