@@ -319,9 +319,11 @@ impl Path {
         // Hosts that were busy for a while carry as much as before again.
         let link = link.max((link + self.rate) / 2.0).max(link + (self.had - link) * REGAINED);
         self.link = Some(link);
-        if allowed < link * FULL {
-            self.allowed = Some(link * FULL);
-        } else if self.rate > allowed * ALL_USED {
+        self.allowed = Some(allowed.max(link * FULL));
+        // The link regains less with each step, and never all: that must not keep the rate from growing.
+        let has_regained = allowed * (1.0 + GROWTH) > link * FULL;
+        // A queue of ours would hide that others are gone.
+        if has_regained && !self.is_shared && self.rate > allowed * ALL_USED {
             self.grown += 1;
             let doublings = self.grown.saturating_sub(GROWTH_EVEN).min(GROWTH_DOUBLINGS);
             self.allowed = Some(allowed * (1.0 + GROWTH * f64::from(1 << doublings)));

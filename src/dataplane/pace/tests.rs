@@ -190,6 +190,20 @@ fn a_link_that_carries_more_or_less_than_before_is_followed() {
 }
 
 #[test]
+fn a_link_that_carried_less_for_a_moment_is_soon_asked_for_more_than_ever() {
+    for flows in [1, 4] {
+        let mut link = Link::new(100.0, 100, flows);
+        link.run(10);
+        link.rate = 90.0 * MBIT;
+        link.run(1);
+        link.rate = 150.0 * MBIT;
+        link.run(4);
+        let (used, _) = link.run(4);
+        assert!(used >= 0.95, "{flows} flows: {used:.3}");
+    }
+}
+
+#[test]
 fn a_path_that_becomes_longer_and_a_queue_of_others_take_no_rate() {
     let mut link = Link::new(100.0, 100, 4);
     link.run(10);
