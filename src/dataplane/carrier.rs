@@ -102,5 +102,5 @@ pub(super) trait Carrier: Send + 'static {
         Self: Sized;
     /// What arrives is read at this rate and no faster (bytes a second, 0 = any): the other end need not send further
     /// ahead than that takes.
-    fn expect_reads_at(&self, bytes_per_s: u64);
+    fn expect_reads_at(&mut self, bytes_per_s: u64);
 }

@@ -304,7 +304,7 @@ impl Target {
     }
 
     /// Takes a connection back whose stream has ended in order.
-    pub fn give_back(&self, stream: TlsStream) {
+    pub fn give_back(&self, mut stream: TlsStream) {
         stream.expect_reads_at(0);
         // Without it a later flow waits longer for a dead connection.
         let _ = sockets::set_user_timeout(stream.tcp(), Some(UNANSWERED_TIMEOUT));

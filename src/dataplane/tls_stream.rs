@@ -51,6 +51,8 @@ pub(super) struct TlsStream {
     frames: Option<Frames>,
     knows_tickets: bool,
     closing: Closing,
+    /// The other end may not send far ahead.
+    is_bounded: bool,
     /// Of the present stream.
     sent: u64,
     /// What the connection had carried when its present stream began, and most that one stream did.
@@ -87,6 +89,7 @@ impl TlsStream {
             knows_tickets: frames.is_some() || protocol.as_deref() == Some(TICKETS_PROTOCOL),
             frames,
             closing: Closing::Open,
+            is_bounded: false,
             sent: 0,
             carried_before: 0,
             most_carried: 0,
@@ -133,7 +136,7 @@ impl TlsStream {
                 self.records.shrink();
                 return Poll::Pending;
             }
-            match self.tcp.try_read(into) {
+            match sockets::try_read_wan(&self.tcp, into) {
                 Ok(0) => return Poll::Ready(Err(truncated())),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 read => return Poll::Ready(read),
@@ -362,16 +365,15 @@ impl Carrier for TlsStream {
         self.carried_before = carried;
         Some(self)
     }
-    fn expect_reads_at(&self, bytes_per_s: u64) {
-        let room = match bytes_per_s {
-            0 => sockets::WAN_BUFFER_BYTES,
-            rate => {
-                let round_trip = sockets::shortest_round_trip(self.tcp()).ok().flatten().unwrap_or(AHEAD_UNKNOWN);
-                ahead_bytes(rate, round_trip)
-            }
-        };
-        // Without it the stream is as exact, with more on its way.
-        let _ = sockets::bound_arrivals(self.tcp(), room);
+    fn expect_reads_at(&mut self, bytes_per_s: u64) {
+        let room = (bytes_per_s > 0).then(|| {
+            let round_trip = sockets::shortest_round_trip(self.tcp()).ok().flatten().unwrap_or(AHEAD_UNKNOWN);
+            ahead_bytes(bytes_per_s, round_trip)
+        });
+        if std::mem::replace(&mut self.is_bounded, room.is_some()) || room.is_some() {
+            // Without it the stream is as exact, with more on its way.
+            let _ = sockets::bound_arrivals(self.tcp(), room);
+        }
     }
 }
 

@@ -8,12 +8,15 @@ use rustix::net::netdevice::index_to_name;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use std::{
     collections::BTreeSet,
-    io,
+    io::{self, Read},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::{AsFd, AsRawFd},
     time::Duration,
 };
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::{
+    io::Interest,
+    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
+};
 
 /// Each direction of a WAN socket; the kernel doubles it for its own overhead. The default ceilings (4 MiB sending, 6 MiB
 /// receiving, overhead included) are below two bandwidth-delay products of 200 Mbit/s x 150 ms, which loss recovery
@@ -259,10 +262,24 @@ pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The same on a connection that may have had less. The kernel has made the window fit that and widens it no more.
-pub fn bound_arrivals(stream: &TcpStream, bytes: usize) -> io::Result<()> {
-    set_receive_buffer(stream, bytes)?;
-    set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes as i32)
+/// The same on a WAN connection that may have had less: the kernel has made the window fit that and widens it no more. `None` =
+/// as at first.
+pub fn bound_arrivals(stream: &TcpStream, bytes: Option<usize>) -> io::Result<()> {
+    set_receive_buffer(stream, bytes.unwrap_or(WAN_BUFFER_BYTES))?;
+    // While the window stands at its clamp the kernel acknowledges every second segment, and not only what has been read.
+    let clamp = bytes.unwrap_or(2 * WAN_BUFFER_BYTES);
+    set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, clamp as i32)
+}
+
+/// As `try_read`, but less than was asked for counts as all, and the kernel is not asked again before more arrives. Not for edge
+/// sockets: a read also ends at an urgent byte.
+pub fn try_read_wan(stream: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
+    let mut read = None;
+    let tried = stream.try_io(Interest::READABLE, || {
+        let bytes = *read.insert((&*SockRef::from(stream)).read(into)?);
+        if bytes < into.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(bytes) }
+    });
+    read.map_or(tried, Ok)
 }
 
 /// The shortest round trip that the kernel has seen on a connection; `None` before the first.
@@ -602,16 +619,16 @@ mod tests {
         let dest = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()).into();
         let (connected, accepted) = tokio::join!(connect_wan(dest, 0), listener.accept());
         let (mut sender, (mut reader, _)) = (connected.unwrap(), accepted.unwrap());
-        bound_arrivals(&reader, 64 << 10).unwrap();
+        bound_arrivals(&reader, Some(64 << 10)).unwrap();
         // The kernel fits the window to the buffer as packets of other sizes arrive.
         for bytes in (200..1200).step_by(50) {
             let mut sent = vec![7; bytes];
             sender.write_all(&sent).await.unwrap();
             reader.read_exact(&mut sent).await.unwrap();
         }
-        bound_arrivals(&reader, WAN_BUFFER_BYTES).unwrap();
+        bound_arrivals(&reader, None).unwrap();
         let ([window], _) = read_option(&reader, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP).unwrap();
-        assert!(window >= WAN_BUFFER_BYTES as u32, "{window}");
+        assert!(window >= 32 << 20, "{window}: less than its buffer, which the kernel has doubled");
     }
 
     #[tokio::test]
@@ -620,7 +637,7 @@ mod tests {
         let dest = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()).into();
         let (connected, accepted) = tokio::join!(connect_wan(dest, 0), listener.accept());
         let (sender, (reader, _)) = (connected.unwrap(), accepted.unwrap());
-        bound_arrivals(&reader, 64 << 10).unwrap();
+        bound_arrivals(&reader, Some(64 << 10)).unwrap();
         let before = SendingTime::of(&sender).unwrap();
         assert!(!before.waited_for_reader());
         let waits = async {

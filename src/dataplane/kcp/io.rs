@@ -177,7 +177,7 @@ impl Carrier for KcpStream {
     }
 
     /// The window of a stream grows only under a reader that empties it quickly.
-    fn expect_reads_at(&self, _bytes_per_s: u64) {}
+    fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
 }
 
 impl Drop for KcpStream {
