@@ -13,6 +13,7 @@ use netns_tests::plane::{echo_through, plane};
 use netns_tests::probe::{Feature, require};
 use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, SERVER, TwoSites, at};
+use tokio::time::timeout;
 
 const NEEDS: [Feature; 4] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy];
 
@@ -70,7 +71,7 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
     let from = |local: &str| Way { remote: "[fd71:0::2]:5555".parse().unwrap(), local: Some(local.parse().unwrap()) };
     let arrived = runtime.block_on(async {
         london.send(from("fd71:0::77"), &[7; 5000], 5000).await.unwrap();
-        tokio::time::timeout(Duration::from_secs(10), tokyo.readable()).await.expect("it arrives").unwrap();
+        timeout(Duration::from_secs(10), tokyo.readable()).await.expect("it arrives").unwrap();
         let mut lengths = vec![];
         let mut buffers = Buffers::default();
         tokyo.receive(&mut buffers).unwrap();
@@ -87,6 +88,39 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
         runtime.block_on(london.send(from("fd71:0::77"), &[7; 5000], 1000)).expect_err("the address is gone");
     });
     assert_eq!(london.train_max(), train);
+}
+
+#[test]
+fn datagrams_wait_for_room_and_wake_a_reader_only_while_it_watches() {
+    if !require(&NEEDS) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("room").unwrap(), Profile::CLEAN, 1).unwrap();
+    // What waits for a neighbour keeps its room in the socket.
+    sites.london.sysctl("net/ipv6/neigh/to-tokyo/unres_qlen_bytes", "100000000").unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let bind = |host: &Host| host.run(|| runtime.block_on(async { Datagrams::bind(5555, 0) })).unwrap();
+    let (london, mut tokyo) = (bind(&sites.london), bind(&sites.tokyo));
+    let (way, mut buffers) = (Way::to("[fd71:0::77]:5555".parse().unwrap()), Buffers::default());
+    let (moment, long) = (Duration::from_millis(100), Duration::from_secs(10));
+    tokyo.watch(false).unwrap();
+    runtime.block_on(async {
+        let send = || london.send(way, &[7; 60_000], 1000);
+        let mut trains = 0;
+        while let Ok(sent) = timeout(moment, send()).await {
+            sent.unwrap();
+            trains += 1;
+            assert!(trains < 1000, "60 MB are more than a socket holds");
+        }
+        sites.tokyo.ip("address add fd71:0::77/64 dev to-london nodad").unwrap();
+        timeout(long, send()).await.expect("there is room again").unwrap();
+
+        assert!(timeout(moment, tokyo.readable()).await.is_err());
+        tokyo.watch(true).unwrap();
+        timeout(long, tokyo.readable()).await.expect("they came while nobody watched").unwrap();
+        tokyo.watch(false).unwrap();
+        tokyo.receive(&mut buffers).expect("nobody has to say that they are there");
+    });
 }
 
 #[test]

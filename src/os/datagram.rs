@@ -4,14 +4,20 @@ use super::sockets;
 use quinn_udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::{
+    borrow::Borrow,
+    future::pending,
     io::{self, IoSliceMut},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, UdpSocket},
+    os::fd::AsRawFd,
     sync::{
-        PoisonError, RwLock, RwLockReadGuard,
+        Arc, PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
-use tokio::{io::Interest, net::UdpSocket};
+use tokio::{
+    io::{Interest, unix::AsyncFd},
+    task::coop::consume_budget,
+};
 
 /// The largest datagram, or train of datagrams.
 const TRAIN_MAX_BYTES: usize = 65_535;
@@ -32,7 +38,9 @@ impl Way {
 
 /// A bound UDP socket.
 pub struct Datagrams {
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
+    /// Only for arrivals: the kernel would also tell of room, and wake a thread, whenever a datagram has left.
+    watched: Option<AsyncFd<Arc<UdpSocket>>>,
     /// Replaced where the library has learned something wrong.
     state: RwLock<UdpSocketState>,
     bound: SocketAddr,
@@ -47,7 +55,18 @@ impl Datagrams {
 
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
         let (state, bound) = (RwLock::new(prepare(&socket)?), socket.local_addr()?);
-        Ok(Self { socket, state, bound, allows_fragments: true.into() })
+        let mut datagrams =
+            Self { socket: Arc::new(socket), watched: None, state, bound, allows_fragments: true.into() };
+        datagrams.watch(true)?;
+        Ok(datagrams)
+    }
+
+    /// Whether arrivals wake anybody, as at first. If not, nothing is ever `readable`, and `receive` asks the kernel each time.
+    pub fn watch(&mut self, watches: bool) -> io::Result<()> {
+        if watches != self.watched.is_some() {
+            self.watched = watches.then(|| register(self.socket.clone(), Interest::READABLE)).transpose()?;
+        }
+        Ok(())
     }
 
     pub fn port(&self) -> u16 {
@@ -61,18 +80,28 @@ impl Datagrams {
 
     /// Ready when there may be something to receive.
     pub async fn readable(&self) -> io::Result<()> {
-        self.socket.readable().await
+        match &self.watched {
+            Some(watched) => watched.readable().await.map(drop),
+            None => pending().await,
+        }
     }
 
     /// Receives what there is, at most one batch. `WouldBlock` when there is nothing.
     pub fn receive(&self, buffers: &mut Buffers) -> io::Result<()> {
-        buffers.filled = self.socket.try_io(Interest::READABLE, || {
+        buffers.filled = 0;
+        let mut receive = || {
             let mut slices = buffers.bytes.chunks_exact_mut(TRAIN_MAX_BYTES).map(IoSliceMut::new);
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
                 std::array::from_fn(|_| slices.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
-            self.state().recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)
-        })?;
-        Ok(())
+            buffers.filled = self.state().recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)?;
+            // Less than a batch was all, and the kernel need not be asked again.
+            if buffers.filled == BATCH_SIZE { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
+        };
+        let received = match &self.watched {
+            Some(watched) => watched.try_io(Interest::READABLE, |_| receive()),
+            None => receive(),
+        };
+        if buffers.filled > 0 { Ok(()) } else { received }
     }
 
     /// For what is sent from now on. At first they are allowed.
@@ -104,7 +133,14 @@ impl Datagrams {
             src_ip: way.local,
         };
         let send = || self.state().try_send(UdpSockRef::from(&self.socket), &transmit);
-        match self.socket.async_io(Interest::WRITABLE, send).await {
+        consume_budget().await;
+        let sent = match send() {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                register(self.socket.try_clone()?, Interest::WRITABLE)?.async_io(Interest::WRITABLE, |_| send()).await
+            }
+            sent => sent,
+        };
+        match sent {
             Err(e) if e.kind() == io::ErrorKind::InvalidInput && way.local.is_some_and(|ip| self.forgives(ip)) => {
                 Err(io::ErrorKind::AddrNotAvailable.into())
             }
@@ -120,7 +156,7 @@ impl Datagrams {
     /// source address that the host has lost, or does not use yet, which says nothing of the device. Whether it is that.
     fn forgives(&self, local: IpAddr) -> bool {
         // Where `ip_nonlocal_bind` is set, it binds to any address.
-        let is_lost = std::net::UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
+        let is_lost = UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
             || sockets::local_addresses().is_ok_and(|addresses| !addresses.contains(&local));
         if is_lost {
             self.try_trains_again();
@@ -135,6 +171,11 @@ impl Datagrams {
             self.allows_fragments.store(true, Relaxed);
         }
     }
+}
+
+fn register<S: AsRawFd + Borrow<UdpSocket>>(socket: S, interest: Interest) -> io::Result<AsyncFd<S>> {
+    // SAFETY: a `UdpSocket` keeps one descriptor open until it is dropped, and always returns it.
+    Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
 /// Sets the options that the library needs, but for those that forbid fragments: a path too narrow for a datagram, whose

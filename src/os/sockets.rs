@@ -9,13 +9,13 @@ use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use std::{
     collections::BTreeSet,
     io::{self, Read},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::fd::{AsFd, AsRawFd},
     time::Duration,
 };
 use tokio::{
     io::Interest,
-    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
+    net::{TcpListener, TcpSocket, TcpStream},
 };
 
 /// Each direction of a WAN socket; the kernel doubles it for its own overhead. The default ceilings (4 MiB sending, 6 MiB
@@ -139,7 +139,7 @@ fn wan_datagrams_with(port: u16, mark: u32, shared: Shared) -> io::Result<UdpSoc
         set_send_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
         set_receive_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
         socket.bind(&SockAddr::from(addr))?;
-        UdpSocket::from_std(socket.into())
+        Ok(socket.into())
     })
 }
 

@@ -5,6 +5,7 @@ use super::{
     connection::{NetworkPath, Secured},
     endpoint::{Endpoint, Event, Handle, Reject},
     frame::StreamId,
+    gathering::{GATHER_FOR, Gathering},
     handover::Others,
     io::{KcpStream, Wakers},
     known_paths,
@@ -22,15 +23,15 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::ready,
     io,
-    net::SocketAddr,
+    net::{SocketAddr, UdpSocket},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard},
     task::Waker,
     time::Duration,
 };
 use tokio::{
-    net::UdpSocket,
     sync::Notify,
+    task::yield_now,
     time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -338,17 +339,26 @@ async fn drive_to_end(core: Arc<Core>, shared: Arc<Shared>, mut socket: Socket) 
 }
 
 async fn move_until(over: &CancellationToken, core: &Arc<Core>, shared: &Arc<Shared>, socket: &mut Socket) {
-    loop {
-        let due = turn(core, shared, socket).await;
+    let mut gathering = Gathering::default();
+    while !over.is_cancelled() {
+        let Turn { received, has_more, due } = turn(core, shared, socket).await;
+        let now = shared.now();
+        let gathers = gathering.fetched(now, received, || shared.lock().endpoint.shortest_round_trip());
+        let next_look = (!socket.watch(!gathers)).then_some(now + GATHER_FOR);
+        if has_more {
+            // Those who read and write the streams have their turn; a timer would wait for the next tick.
+            yield_now().await;
+            continue;
+        }
         let timer = async {
-            match due {
+            match due.into_iter().chain(next_look).min() {
                 Some(at) => sleep_until(shared.start + at.since_start()).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            () = over.cancelled() => return,
+            () = over.cancelled() => {}
             () = socket.readable() => {}
             () = shared.wake.notified() => {}
             () = timer => {}
@@ -356,12 +366,22 @@ async fn move_until(over: &CancellationToken, core: &Arc<Core>, shared: &Arc<Sha
     }
 }
 
-/// Takes what arrived, does what is due, sends what there is; when to come back at the latest.
-async fn turn(core: &Arc<Core>, shared: &Arc<Shared>, socket: &mut Socket) -> Option<Mono> {
-    for _ in 0..RECEIVED_IN_A_ROW {
-        if !receive(core, shared, socket) {
-            break;
-        }
+struct Turn {
+    /// Datagrams.
+    received: u32,
+    /// To receive or to send, at once.
+    has_more: bool,
+    /// When to come back at the latest.
+    due: Option<Mono>,
+}
+
+/// Takes what arrived, does what is due, sends what there is.
+async fn turn(core: &Arc<Core>, shared: &Arc<Shared>, socket: &mut Socket) -> Turn {
+    let (mut received, mut batches) = (0, 0);
+    while batches < RECEIVED_IN_A_ROW
+        && let Some(datagrams) = receive(core, shared, socket)
+    {
+        (received, batches) = (received + datagrams, batches + 1);
     }
     let now = shared.now();
     shared.run_as_driver(|state| state.endpoint.handle_timeout(now));
@@ -371,21 +391,20 @@ async fn turn(core: &Arc<Core>, shared: &Arc<Shared>, socket: &mut Socket) -> Op
         socket.flush().await;
     }
     serve_opened(core, shared);
-    if sent >= SENT_IN_A_ROW {
-        return Some(shared.now());
-    }
     let mut state = shared.lock();
     state.next_turn = state.endpoint.poll_timeout();
-    state.next_turn
+    Turn { received, has_more: batches == RECEIVED_IN_A_ROW || sent >= SENT_IN_A_ROW, due: state.next_turn }
 }
 
-fn receive(core: &Core, shared: &Shared, socket: &mut Socket) -> bool {
-    let Some(port) = socket.receive() else { return false };
+/// One batch: how many datagrams that were.
+fn receive(core: &Core, shared: &Shared, socket: &mut Socket) -> Option<u32> {
+    let port = socket.receive()?;
     let is_beside_tunnel = port != socket.ports[0].port();
     let now = shared.now();
-    let mut rejected = vec![];
+    let (mut datagrams, mut rejected) = (0, vec![]);
     shared.run_as_driver(|state| {
         for (Way { remote, local }, datagram) in socket.buffers.datagrams() {
+            datagrams += 1;
             let local = local.map(|ip| SocketAddr::new(ip, port));
             if is_beside_tunnel {
                 switch_tag(datagram);
@@ -407,7 +426,7 @@ fn receive(core: &Core, shared: &Shared, socket: &mut Socket) -> bool {
             _ => tracing::trace!("datagram of {from} dropped: {reject}"),
         }
     }
-    true
+    Some(datagrams)
 }
 
 fn serve_opened(core: &Arc<Core>, shared: &Arc<Shared>) {
@@ -452,6 +471,11 @@ impl Socket {
             out: Vec::with_capacity(BUNDLE_MAX * MTU_BYTES),
             parts: Vec::with_capacity(BUNDLE_MAX),
         })
+    }
+
+    /// Whether arrivals wake the driver from now on; where the kernel refuses that, it has to look by the clock.
+    fn watch(&mut self, watches: bool) -> bool {
+        self.ports.iter_mut().try_for_each(|port| port.watch(watches)).is_ok() && watches
     }
 
     async fn readable(&self) {

@@ -227,6 +227,12 @@ impl Endpoint {
         self.connections.get(&handle).map(|connection| connection.peer)
     }
 
+    /// Of the sessions that carry streams.
+    pub fn shortest_round_trip(&self) -> Option<Duration> {
+        let sessions = self.connections.values().filter_map(Connection::secured).map(|secured| &secured.session);
+        sessions.filter(|session| session.stream_count() > 0).map(Session::shortest_round_trip).min()
+    }
+
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -364,7 +370,10 @@ impl Endpoint {
 
     fn collect(handle: Handle, session: &mut Session, events: &mut VecDeque<Event>) {
         while let Some(event) = session.poll_event() {
-            events.push_back(Event::Stream(handle, event));
+            // Each packet of a batch says the same.
+            if events.back() != Some(&Event::Stream(handle, event)) {
+                events.push_back(Event::Stream(handle, event));
+            }
         }
     }
 

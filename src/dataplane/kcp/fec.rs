@@ -272,8 +272,9 @@ impl ParityDecoder {
     pub fn arrived(&mut self, number: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
         self.newest = self.newest.max(number);
         if self.newest > self.newest_parity + SILENT_AFTER {
-            self.payloads = Payloads::default();
-            self.groups.clear();
+            if !self.payloads.0.is_empty() || !self.groups.is_empty() {
+                (self.payloads, self.groups) = Default::default();
+            }
             return vec![];
         }
         if payload.len() <= SOURCE_MAX_BYTES {

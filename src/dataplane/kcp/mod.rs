@@ -5,7 +5,7 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `driver`, `io` | socket, clock and tasks; a stream as one task holds it |
+//! | `driver`, `gathering`, `io` | socket, clock and tasks; when arrivals wake them; a stream as one task holds it |
 //! | `endpoint`, `connection` | all connections of one socket: handshakes (`handshake`), key phases, paths, trust |
 //! | `session` | the packets of one connection: what goes into each, what an arrived one means |
 //! | `stream`, `header`, `frame` | bytes in order, both ways; the wire format |
@@ -38,6 +38,7 @@ mod driver;
 mod endpoint;
 mod fec;
 mod frame;
+mod gathering;
 mod handover;
 mod handshake;
 mod header;
