@@ -68,7 +68,7 @@ impl Figures {
     pub fn add_latency(&mut self, load: Load, latency: Latency) {
         self.add(Figure::P50(load), latency.p50);
         self.add(Figure::P99(load), latency.p99);
-        self.add(Figure::Unanswered(load), latency.failed as f64);
+        self.keep_most(Figure::Unanswered(load), latency.failed as f64);
     }
 
     pub fn keep_most(&mut self, figure: Figure, value: f64) {

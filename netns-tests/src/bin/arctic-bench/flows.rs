@@ -1,6 +1,6 @@
 //! All ways over one link, side by side.
 
-use crate::figures::{Figure, Figures, Load};
+use crate::figures::{Figure, Load};
 use crate::links::Link;
 use crate::plan::Plan;
 use crate::table::{self, Row, Side};
@@ -22,13 +22,7 @@ const BULK: [(&str, Figure); 10] = [
 ];
 
 pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
-    let mut found = vec![];
-    for way in plan.ways(link) {
-        eprintln!("measuring {}", way.name());
-        let mut figures = Figures::default();
-        verdicts.attempt(way.name(), |verdicts| measure::all(link, way, plan, &mut figures, verdicts));
-        found.push((way, figures));
-    }
+    let found = measure::all(link, plan, verdicts);
     let side = |way: &Way| match way {
         Way::Arctic(_) => Side::Arctic,
         Way::Direct(_) if link.is_clean() => Side::Ceiling,

@@ -42,19 +42,44 @@ const STEPS: [(Measure, Step); 10] = [
     (Measure::Blocked, without_udp),
 ];
 
-pub fn all(link: &Link, way: Way, plan: &Plan, found: &mut Figures, verdicts: &mut Verdicts) -> Result<()> {
-    let steps: Vec<_> =
-        STEPS.iter().filter(|(measure, _)| plan.has(*measure) && applies(*measure, link, way)).collect();
-    if steps.is_empty() {
-        return Ok(());
+/// Over a clean link the speed of the machine decides, which changes from minute to minute: there the ways take turns, run by
+/// run. Over others each goes alone, for what it knows of the path must not grow old between its runs.
+pub fn all(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Way, Figures)> {
+    let ways = plan.ways(link);
+    if link.is_clean() {
+        return in_turns(link, &ways, plan.runs, &plan.of_one_run(), verdicts);
     }
-    let mut laboratory = Laboratory::build(link, way)?;
-    for (measure, step) in steps {
-        let what = format!("{}, {measure:?}", way.name()).to_lowercase();
-        verdicts.attempt(what, |_| step(&mut laboratory, plan, found));
-        if !matches!(way, Way::Direct(_) | Way::Rival(Rival::PlainHaproxy)) {
-            found.keep_most(Figure::MemoryMib, resident_kib(&laboratory.processes())? as f64 / 1024.0);
+    ways.chunks(1).flat_map(|alone| in_turns(link, alone, 1, plan, verdicts)).collect()
+}
+
+fn in_turns(link: &Link, ways: &[Way], turns: u32, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Way, Figures)> {
+    eprintln!("measuring {}", ways.iter().map(Way::name).collect::<Vec<_>>().join(", "));
+    let is_asked = |measure, way| plan.has(measure) && applies(measure, link, way);
+    let mut found: Vec<_> = ways.iter().map(|way| (*way, Figures::default())).collect();
+    let mut measured = vec![];
+    for (way, figures) in found.iter_mut().filter(|(way, _)| STEPS.iter().any(|(measure, _)| is_asked(*measure, *way)))
+    {
+        let mut built = None;
+        verdicts.attempt(way.name(), |_| Laboratory::build(link, *way).map(|laboratory| built = Some(laboratory)));
+        measured.extend(built.map(|laboratory| (laboratory, figures)));
+    }
+    for (measure, step) in STEPS {
+        // What blocks UDP does so for good.
+        let turns = if measure == Measure::Blocked { 1 } else { turns };
+        for _ in 0..turns {
+            for (laboratory, figures) in measured.iter_mut().filter(|(laboratory, _)| is_asked(measure, laboratory.way))
+            {
+                let what = format!("{}, {measure:?}", laboratory.way.name()).to_lowercase();
+                verdicts.attempt(what, |_| step(laboratory, plan, figures).and(memory(laboratory, figures)));
+            }
         }
+    }
+    found
+}
+
+fn memory(laboratory: &mut Laboratory, found: &mut Figures) -> Result<()> {
+    if !matches!(laboratory.way, Way::Direct(_) | Way::Rival(Rival::PlainHaproxy)) {
+        found.keep_most(Figure::MemoryMib, resident_kib(&laboratory.processes())? as f64 / 1024.0);
     }
     Ok(())
 }

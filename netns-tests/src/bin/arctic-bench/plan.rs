@@ -15,7 +15,7 @@ const QUICK_PROFILE: &str = "lossy";
 const QUICK_RIVALS: [Rival; 3] = [Rival::Haproxy, Rival::Hysteria, Rival::HysteriaBrutal];
 const QUICK_MEASURES: [Measure; 4] = [Measure::One, Measure::Four, Measure::New, Measure::Loaded];
 
-#[derive(Parser)]
+#[derive(Clone, Parser)]
 #[command(about = "Arctic beside its rivals on long, lossy paths; in network namespaces of this machine")]
 pub struct Plan {
     /// Kinds of WAN; by default all but the six that `pantheon` names
@@ -80,6 +80,10 @@ pub enum Measure {
 }
 
 impl Plan {
+    pub fn of_one_run(&self) -> Plan {
+        Plan { runs: 1, ..self.clone() }
+    }
+
     pub fn links(&self) -> Vec<Link> {
         match &self.profiles[..] {
             [] if self.quick => named(QUICK_PROFILE),
