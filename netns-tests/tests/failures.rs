@@ -20,8 +20,8 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{API_PORT, CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
 use netns_tests::world::{
-    ANSWERED, BULK_PORT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, connections, exit_towards,
-    is_carried, is_plain, wait, wait_for_metric,
+    ANSWERED, BULK_PORT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, connections, eventually,
+    exit_towards, is_carried, is_plain, wait, wait_for_metric,
 };
 use rustix::process::Signal;
 use socket2::{Domain, SockRef, Socket, Type};
@@ -277,6 +277,40 @@ fn a_port_is_closed_to_clients_while_it_is_closed_and_opens_with_its_server() {
         told.recv_timeout(ANSWERED).unwrap();
     }
     assert!(told.try_recv().is_err(), "a server sees a client once");
+}
+
+#[test]
+fn the_kernel_answers_for_a_destination_in_steady_use_until_that_is_closed() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("steady", Profile::CLEAN);
+    let (client, london) = (&world.sites.client, &world.sites.london);
+    world.wait_until_carried(PATIENCE);
+    // Answers of the listeners that our rules have let pass; those of the engine come of no transparent socket.
+    let counting =
+        "type filter hook output priority 0; tcp sport 8 tcp flags syn,ack / syn,ack socket transparent 1 counter;";
+    london.sh(&format!("nft 'table inet count {{ chain passed {{ {counting} }}; }}'")).unwrap();
+    let passed = || london.sh("nft list table inet count | grep -o 'packets [0-9]*'").unwrap();
+    for server in [SERVER, SERVER_V6].map(|ip| at(ip, 8)) {
+        let (service, _told) = listen(&world.sites.server, 8);
+        let (before, visits) = (passed(), |count| (0..count).for_each(|_| visit(client, 0, server, |_| Ok(()))));
+        visits(8);
+        assert_eq!(passed(), before, "{server} is not in steady use yet");
+        eventually("the kernel answers", PATIENCE, || {
+            visits(20);
+            passed() != before
+        });
+        // As administrators keep their firewalls.
+        london.sh("(echo 'flush ruleset'; nft list table inet arctic) | unshare --net nft --check --file -").unwrap();
+        drop(service);
+        wait("the port is closed to clients", PATIENCE, || {
+            let seen = dial(client, server).map(drop).map_err(|e| e.kind());
+            ensure!(seen == Err(ErrorKind::ConnectionRefused), "{seen:?}");
+            Ok(())
+        });
+    }
+    assert!(!world.cluster.london.log().unwrap().contains("drift.repaired"), "what packets put into sets is no edit");
 }
 
 /// By IPv6 it hears that its connection is open when the exit says so. The kernel has given the opening up by then.

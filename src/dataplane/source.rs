@@ -32,7 +32,7 @@ use std::{
 };
 use tokio::{
     net::TcpStream,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// Why a flow was not opened.
@@ -313,7 +313,7 @@ impl<'a> SourceFlow<'a> {
             Err(NotOpened::Cut) => None,
         };
         if let Some(answers) = answers {
-            self.core.welcome.learn(known, dest, answers);
+            self.core.welcome.learn(known, dest, answers, Instant::now());
         }
         opened.map(|stream| Opened { service: self.service, stream, opening: attempt.opening })
     }

@@ -5,6 +5,9 @@
 //! promise, the exit dials first, and the client hears what the destination says, as with plain routing: for a port that
 //! was closed the last time, and for a new destination by IPv6, since clients that have both families choose by this
 //! answer (RFC 8305). A stream opened so waits for its client: the destination sees one connection, not a trial and another.
+//!
+//! For a destination that takes one connection after the other the engine vouches: the kernel then answers by itself for a
+//! moment, and clients do not wait for the engine.
 
 use super::{
     Core,
@@ -13,7 +16,7 @@ use super::{
     source::{self, Opened},
 };
 use crate::{
-    kernel::{ANSWERS_GROUP, MarkMask},
+    kernel::{ANSWERS_GROUP, MarkMask, VOUCHED_FOR},
     model::{Finding, Findings, lock},
     os::answers::{Answers, SynAck, other_listener},
     routing::ForwardedService,
@@ -37,6 +40,9 @@ type Ends = (SocketAddr, SocketAddr);
 const ANSWER_GOOD_FOR: Duration = Duration::from_millis(800);
 /// By then a client that was not answered has asked again, for the second time.
 const ASKED_AGAIN_WITHIN: Duration = Duration::from_secs(4);
+/// A destination is in steady use once it has taken so many connections, each within `VOUCHED_FOR` of the one before.
+const STEADY_FROM: u32 = 8;
+const MAX_STEADY: usize = 4096;
 
 /// Listens for answers; without it every client is answered at once.
 pub(super) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
@@ -63,6 +69,8 @@ pub(super) struct Welcome {
     /// When a client was first promised a destination from which none has come since. Many health checks go without
     /// completing their connection, so that nobody would ever ask the exit.
     promised: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
+    /// How many connections a destination has taken in a row, and when the last.
+    taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,
     asked: Mutex<BTreeMap<Ends, Asked>>,
 }
 
@@ -78,14 +86,22 @@ struct Asked {
 impl Default for Welcome {
     fn default() -> Self {
         let exceptions = Mutex::new(Recent::new(MAX_EXCEPTIONS));
-        Self { exceptions, promised: Mutex::default(), asked: Mutex::default() }
+        Self { exceptions, promised: Mutex::default(), taken: Mutex::default(), asked: Mutex::default() }
     }
 }
 
 impl Welcome {
     /// What the exit said of a destination.
-    pub fn learn(&self, service: &ForwardedService, dest: SocketAddr, answers: bool) {
+    pub fn learn(&self, service: &ForwardedService, dest: SocketAddr, answers: bool, now: Instant) {
         let Some(mark) = service.mark else { return };
+        let mut taken = lock(&self.taken);
+        if taken.len() >= MAX_STEADY {
+            taken.clear();
+        }
+        let (in_a_row, last) = taken.entry((mark, dest)).or_insert((0, now));
+        let before = if now - *last < VOUCHED_FOR { *in_a_row } else { 0 };
+        (*in_a_row, *last) = (if answers { before.saturating_add(1) } else { 0 }, now);
+        drop(taken);
         let mut exceptions = lock(&self.exceptions);
         if answers == dest.is_ipv4() {
             exceptions.remove(&(mark, dest));
@@ -115,6 +131,16 @@ impl Welcome {
             promised.remove(&(mark, dest));
         }
         may
+    }
+
+    fn is_in_steady_use(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+        let taken = lock(&self.taken);
+        taken.get(&(mark, dest)).is_some_and(|(in_a_row, last)| *in_a_row >= STEADY_FROM && now - *last < VOUCHED_FOR)
+    }
+
+    /// Whether the exit has not answered for some client of the destination yet: the kernel would let that one in too.
+    fn is_asked_for(&self, dest: SocketAddr) -> bool {
+        lock(&self.asked).iter().any(|((_, of), asked)| *of == dest && asked.opened.is_none())
     }
 
     /// The stream that waits for this client.
@@ -172,11 +198,13 @@ pub(super) async fn serve(core: Arc<Core>, answers: Answers) {
                 Some(true) => true,
                 None => core.welcome.may_promise(mark, answer.dest, now),
             };
-            if may_hear {
+            if !may_hear {
+                core.spawn(ask(core.clone(), answers.clone(), answer, mark));
+            } else if core.welcome.is_in_steady_use(mark, answer.dest, now) && !core.welcome.is_asked_for(answer.dest) {
+                log_failure(answers.vouch(&answer), &answer);
+            } else {
                 log_failure(answers.pass_on(&answer), &answer);
-                continue;
             }
-            core.spawn(ask(core.clone(), answers.clone(), answer, mark));
         }
     }
 }
@@ -216,12 +244,9 @@ mod tests {
     use super::*;
     use crate::model::{PeerId, Rng, Transport, UnixTime};
 
-    #[test]
-    fn a_closed_port_is_promised_once_and_a_new_destination_by_ipv6_not_before_it_answers() {
-        let welcome = Welcome::default();
-        let [v4, v6]: [SocketAddr; 2] = ["192.0.2.1:80", "[2001:db8::1]:80"].map(|dest| dest.parse().unwrap());
+    fn service() -> ForwardedService {
         let peer = |n| PeerId::mint(UnixTime::from_ms(n), &mut Rng::from_seed([1; 32]));
-        let service = ForwardedService {
+        ForwardedService {
             source: peer(1),
             target: peer(2),
             other_targets: vec![],
@@ -231,16 +256,42 @@ mod tests {
             mark: Some(1),
             routes: vec![],
             whole_interface: false,
+        }
+    }
+
+    #[test]
+    fn a_destination_is_in_steady_use_from_the_eighth_connection_in_a_row_until_a_pause_or_a_refusal() {
+        let (welcome, service, dest) = (Welcome::default(), service(), "192.0.2.1:80".parse().unwrap());
+        let mut now = Instant::now();
+        let mut is_steady_after = |times, every_ms, answers| {
+            for _ in 0..times {
+                now += Duration::from_millis(every_ms);
+                welcome.learn(&service, dest, answers, now);
+            }
+            assert!(!welcome.is_in_steady_use(2, dest, now), "another service leads to another site");
+            assert!(!welcome.is_in_steady_use(1, dest, now + Duration::from_millis(200)));
+            welcome.is_in_steady_use(1, dest, now)
         };
+        assert!(!is_steady_after(7, 199, true));
+        assert!(is_steady_after(1, 199, true));
+        assert!(!is_steady_after(1, 1, false));
+        assert!(!is_steady_after(7, 1, true));
+        assert!(!is_steady_after(20, 200, true));
+    }
+
+    #[test]
+    fn a_closed_port_is_promised_once_and_a_new_destination_by_ipv6_not_before_it_answers() {
+        let (welcome, service) = (Welcome::default(), service());
+        let [v4, v6]: [SocketAddr; 2] = ["192.0.2.1:80", "[2001:db8::1]:80"].map(|dest| dest.parse().unwrap());
         let start = Instant::now();
         let promises = |mark, now| [v4, v6].map(|dest| welcome.may_promise(mark, dest, now));
         assert_eq!(promises(1, start), [true, false]);
         for answers in [false, true, false] {
-            [v4, v6].into_iter().for_each(|dest| welcome.learn(&service, dest, answers));
+            [v4, v6].into_iter().for_each(|dest| welcome.learn(&service, dest, answers, start));
             assert_eq!(promises(1, start), [answers; 2]);
             assert_eq!(promises(2, start), [true, false], "another service leads to another site");
         }
-        [v4, v6].into_iter().for_each(|dest| welcome.learn(&service, dest, true));
+        [v4, v6].into_iter().for_each(|dest| welcome.learn(&service, dest, true, start));
         let later = start + CLIENT_WITHIN;
         assert_eq!(promises(1, later), [false; 2], "nobody has come");
         assert_eq!(promises(1, later), [true; 2], "the exit was asked");

@@ -30,7 +30,7 @@ pub use policy::{
 pub use program::{Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Match, Rule, Set, Table};
 pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
-    Tunnel,
+    Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,
 };
 pub use setting::{HostSetting, SettingsChange};
 #[cfg(test)]

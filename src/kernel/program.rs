@@ -34,6 +34,9 @@ pub enum Elements {
     Ports(Vec<u16>),
     /// Marks of captured connections.
     Marks(Vec<u32>),
+    /// Destinations for which the kernel answers by itself: address, port and the mark of the connection. Packets put them in,
+    /// each for `VOUCHED_FOR`.
+    Vouched(Family),
     /// A map to chains of the same table. No two jumps cover one packet.
     Jumps {
         key: Key,
@@ -152,6 +155,10 @@ pub enum Match {
     NotOpening,
     /// Answers the packet that opens a TCP connection: SYN and ACK without RST, FIN.
     Answering,
+    /// Of an answer: its sender is not in `Elements::Vouched`.
+    NotVouched(Family),
+    /// That of the socket which sent it.
+    Priority(u32),
     /// Of a connection whose mark, as far as it is ours, is of no service: it was not captured when it was opened.
     NotCaptured {
         mask: u32,
@@ -199,6 +206,8 @@ pub enum Action {
     HandOver {
         group: u16,
     },
+    /// Puts the sender of an answer into `Elements::Vouched`.
+    Vouch(Family),
     /// Runs the chain that the map has for the packet. Where there is none, or it comes to its end, the next rule is tried.
     JumpBy {
         map: String,

@@ -16,6 +16,7 @@ use std::{
     fmt,
     net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6},
     ops::Range,
+    time::Duration,
 };
 
 /// TCP classification.
@@ -27,6 +28,12 @@ pub const TABLE_TUNNEL: &str = "arctic_iptun";
 pub const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u16> = 133..=137;
 /// The log group of answers to captured openings.
 pub const ANSWERS_GROUP: u16 = 61_000;
+/// Of the socket by which the engine passes an answer on and vouches for its destination. The upper half names no queueing
+/// discipline that anybody has.
+pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
+/// So long the kernel then answers for that destination by itself. A whole number of ticks in every kernel, or it would not read
+/// back as it was written.
+pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 const PRIORITY_TCP: i32 = -150;
 const PRIORITY_TUNNEL: i32 = -149;
 const PRIORITY_SRCNAT: i32 = 100;
@@ -41,6 +48,15 @@ pub(crate) mod sets {
     pub const PEERS_V6: &str = "peers6";
     pub const DHCP: &str = "dhcp";
     pub const MARKS: &str = "marks";
+    pub const VOUCHED_V4: &str = "vouched4";
+    pub const VOUCHED_V6: &str = "vouched6";
+
+    pub const fn vouched(family: super::Family) -> &'static str {
+        match family {
+            super::Family::V4 => VOUCHED_V4,
+            super::Family::V6 => VOUCHED_V6,
+        }
+    }
 }
 
 /// Where the engine listens with transparent sockets, on loopback. A family without a listener is not captured.
@@ -196,7 +212,7 @@ impl Ruleset {
         let captures = if self.tcp_lacks().is_none() { &self.captures[..] } else { &[] };
         let mut prerouting = vec![other.clone()];
         if !captures.is_empty() {
-            prerouting.push(self.answered_by_another());
+            prerouting.extend([self.answered_by_another(), self.divert_captured()]);
         }
         prerouting.extend(self.exclusions());
         if !self.lacks.contains(&Expression::Socket) {
@@ -235,6 +251,9 @@ impl Ruleset {
         let mut sets = self.sets(TCP);
         let marks = (1..=self.last_mark()).map(|mark| self.mask.service(mark)).collect();
         sets.push(Set::new(sets::MARKS, Elements::Marks(marks)));
+        if self.engine_answers {
+            sets.extend(Family::BOTH.map(|family| Set::new(sets::vouched(family), Elements::Vouched(family))));
+        }
         sets.extend(entering.maps.into_iter().chain(starting.maps));
         Table { name: TABLE_TCP, sets, chains }
     }
@@ -327,7 +346,7 @@ impl Ruleset {
     /// destination, which knows of none: its reset is not for the client.
     fn answered_by_another(&self) -> Rule {
         let captured = Match::Captured { mask: self.mask.bits() };
-        let matches = [Match::EnteredFromOutside, Match::Alive, Match::Reply, captured];
+        let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
         Rule::new(matches, Action::Drop, "answer to a captured connection, not by the engine")
     }
 
@@ -338,16 +357,30 @@ impl Ruleset {
     }
 
     /// What the listeners say to clients. The engine passes it on by a socket that is not transparent.
-    fn answers(&self) -> Option<Rule> {
-        let matches = [Match::Answering, Match::Captured { mask: self.mask.bits() }, Match::TransparentSocket];
-        let action = Action::HandOver { group: ANSWERS_GROUP };
-        self.engine_answers.then(|| Rule::new(matches, action, "answer to a captured opening"))
+    fn answers(&self) -> Vec<Rule> {
+        let captured = Match::Captured { mask: self.mask.bits() };
+        let of = |family| {
+            let held = [Match::Answering, captured.clone(), Match::NotVouched(family), Match::TransparentSocket];
+            let vouching = [Match::Answering, Match::Priority(VOUCHING_PRIORITY), Match::Family(family)];
+            [
+                Rule::new(held, Action::HandOver { group: ANSWERS_GROUP }, "answer to a captured opening"),
+                Rule::new(vouching, Action::Vouch(family), "answer for a destination in steady use"),
+            ]
+        };
+        Family::BOTH.into_iter().filter(|_| self.engine_answers).flat_map(of).collect()
     }
 
     fn divert(&self) -> Rule {
         let action = Action::SetMark { value: self.mask.established(), mask: self.mask.bits() };
         // Not a packet that opens a connection where an old one rests: tproxy gives that to the listener.
         Rule::new([Match::NotOpening, Match::TransparentSocket], action, "established")
+    }
+
+    /// The same ahead of the exclusions, which a captured connection has passed when it was opened.
+    fn divert_captured(&self) -> Rule {
+        let mut rule = self.divert();
+        rule.matches.insert(1, Match::Captured { mask: self.mask.bits() });
+        rule
     }
 
     /// Nothing in a family without a listener.

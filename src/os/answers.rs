@@ -3,10 +3,10 @@
 
 use super::{
     netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages},
-    nft,
+    nft, sockets,
 };
 use crate::{
-    kernel::{ANSWERS_GROUP, MarkMask, Ruleset},
+    kernel::{ANSWERS_GROUP, MarkMask, Ruleset, VOUCHING_PRIORITY},
     wire::ip::{self, TCP, checksum},
 };
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -85,6 +85,7 @@ pub fn other_listener() -> Option<u32> {
 pub struct Answers {
     netlink: AsyncFd<Netlink>,
     to_clients: Sender,
+    vouching: Sender,
     to_listener: Sender,
 }
 
@@ -108,8 +109,9 @@ impl Answers {
         Ok(Self {
             // SAFETY: a `Netlink` keeps one descriptor open from its opening until it is dropped, and always returns it.
             netlink: unsafe { AsyncFd::register(netlink) }?,
-            to_clients: Sender::open(mask.own())?,
-            to_listener: Sender::open(mask.established())?,
+            to_clients: Sender::open(mask.own(), 0)?,
+            vouching: Sender::open(mask.own(), VOUCHING_PRIORITY)?,
+            to_listener: Sender::open(mask.established(), 0)?,
         })
     }
 
@@ -133,6 +135,11 @@ impl Answers {
     /// The client hears that its connection is open.
     pub fn pass_on(&self, answer: &SynAck) -> io::Result<()> {
         self.to_clients.send(answer.dest, answer.client, answer.segment.clone())
+    }
+
+    /// The same, and for `VOUCHED_FOR` the kernel answers the next clients of that destination by itself.
+    pub fn vouch(&self, answer: &SynAck) -> io::Result<()> {
+        self.vouching.send(answer.dest, answer.client, answer.segment.clone())
     }
 
     /// The client hears that the port is closed, and the kernel that nobody waits for its answer.
@@ -165,11 +172,12 @@ struct Sender {
 }
 
 impl Sender {
-    fn open(mark: u32) -> io::Result<Self> {
+    fn open(mark: u32, priority: u32) -> io::Result<Self> {
         let open = |domain| {
             let socket =
                 Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))?;
             socket.set_mark(mark)?;
+            sockets::set_priority(&socket, priority)?;
             Ok::<_, io::Error>(socket)
         };
         Ok(Self { v4: open(Domain::IPV4)?, v6: open(Domain::IPV6).ok() })

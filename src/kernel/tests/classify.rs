@@ -109,7 +109,9 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
     let comment = || route.unwrap_or(&rule.comment).to_owned();
     let captured = |value, mask: u32| Verdict::Captured { mark: packet.mark & !mask | value, comment: comment() };
     match &rule.action {
-        Action::Accept | Action::Masquerade | Action::KeepSource(_) => Some(Verdict::Excluded(rule.comment.clone())),
+        Action::Accept | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
+            Some(Verdict::Excluded(rule.comment.clone()))
+        }
         Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
         Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
         Action::SetMark { value, mask } | Action::Capture { value, mask } => Some(captured(*value, *mask)),
@@ -163,7 +165,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::Reply => packet.reply,
         Match::NotOpening => !packet.opening,
         // Those of the listeners come from no client and no program of the host.
-        Match::Answering => false,
+        Match::Answering | Match::NotVouched(_) | Match::Priority(_) => false,
         Match::Captured { mask } => packet.connection_mark.is_some_and(|mark| captured(table, mark & mask)),
         Match::NotCaptured { mask } => packet.connection_mark.is_some_and(|mark| !captured(table, mark & mask)),
         Match::Untracked => packet.connection_mark.is_none(),

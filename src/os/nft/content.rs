@@ -12,6 +12,8 @@ use sha2::{Digest as _, Sha256};
 use std::hash::{Hash, Hasher};
 
 const READING: &str = "reading tables arctic and arctic_iptun";
+/// Sets whose elements come and go by themselves.
+const EXPIRING: [&str; 3] = [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6];
 
 /// What is read once these tables are written.
 pub fn expected(tables: &[Table]) -> Fingerprint {
@@ -55,7 +57,7 @@ fn fingerprint(messages: &[Message]) -> Fingerprint {
             NEWCHAIN => told.push((kind, values(all, &[1, 3]), values(all, &[4, 5, 7]))),
             NEWRULE => told.push((kind, values(all, &[1, 2]), values(all, &[4, 7]))),
             NEWSET => told.push((kind, values(all, &[1, 2]), values(all, &[3, 4, 5, 6, 11]))),
-            NEWSETELEM if field(message, 2).map(text).as_deref() != Some(sets::LIVENESS) => {
+            NEWSETELEM if !field(message, 2).is_some_and(|set| EXPIRING.contains(&text(set).as_str())) => {
                 for (_, element) in attributes(attribute(all, 3).unwrap_or_default()) {
                     let element = values(element, &[1, 2, 3, 6, 10]);
                     told.push((kind, [values(all, &[1, 2]), element].concat(), vec![]));

@@ -5,7 +5,7 @@ use super::{
     expression::{comment, jump_verdict, padded_name},
 };
 use crate::{
-    kernel::{Covers, Elements, Family, Jump, Key, LIVENESS_TIMEOUT, PeerSocket},
+    kernel::{Covers, Elements, Family, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR},
     os::netlink::Writer,
     wire::ip::octets,
 };
@@ -62,6 +62,11 @@ impl SetShape {
             Elements::PeersV4(_) => plain(socket(TYPE_IPV4), 12),
             Elements::PeersV6(_) => plain(socket(TYPE_IPV6), 24),
             Elements::Ports(_) => plain(TYPE_INET_SERVICE, 2),
+            Elements::Vouched(family) => {
+                let (address, bytes) = address_type(*family);
+                let key = plain((((address << 6) | TYPE_INET_SERVICE) << 6) | TYPE_MARK, bytes + 8);
+                Self { flags: SET_TIMEOUT, timeout_ms: VOUCHED_FOR.as_millis() as u64, ..key }
+            }
             Elements::Jumps { key: Key::Interface, .. } => {
                 Self { flags: SET_MAP, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) }
             }
@@ -142,6 +147,7 @@ impl Element {
             Elements::PeersV4(peers) | Elements::PeersV6(peers) => keys(peers.iter().map(socket_key).collect()),
             Elements::Marks(marks) => keys(marks.iter().map(|mark| mark.to_ne_bytes().to_vec()).collect()),
             Elements::Ports(ports) => keys(ports.iter().map(|p| p.to_be_bytes().to_vec()).collect()),
+            Elements::Vouched(_) => vec![],
             Elements::Jumps { jumps, .. } => {
                 let intervals = has_intervals(jumps);
                 jumps.iter().map(|jump| Self::of_jump(jump, intervals)).collect()

@@ -35,6 +35,7 @@ const CMP_EQ: u32 = 0;
 const CMP_NEQ: u32 = 1;
 const CMP_LTE: u32 = 3;
 const CMP_GTE: u32 = 5;
+const DYNSET_UPDATE: u32 = 1;
 const NF_DROP: u32 = 0;
 pub const NFT_JUMP: u32 = (-3i32).cast_unsigned();
 const SOURCE: Offsets = Offsets { v4: 12, v6: 8 };
@@ -100,8 +101,7 @@ pub fn expressions(rule: &Rule) -> Vec<u8> {
 /// priority; of so many in a second.
 pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -> Vec<u8> {
     let mut e = Expressions::default();
-    e.meta(META_PRIORITY, REG_1);
-    e.compare(CMP_EQ, &priority.to_ne_bytes());
+    e.add_match(&Match::Priority(priority));
     let (length, headers) = match family {
         Family::V4 => (2, 0),
         Family::V6 => (4, IPV6_HEADER_BYTES),
@@ -138,16 +138,16 @@ impl Expressions {
         });
     }
 
-    fn connection(&mut self, key: u32) {
+    fn connection(&mut self, key: u32, register: u32) {
         self.expression("ct", |w| {
-            w.be32(1, REG_1);
+            w.be32(1, register);
             w.be32(2, key);
         });
     }
 
     /// Whether our bits of the mark of the connection are those of a service, or are not.
     fn captured(&mut self, mask: u32, inverted: bool) {
-        self.connection(CT_MARK);
+        self.connection(CT_MARK, REG_1);
         self.mask(&mask.to_ne_bytes(), &[0; 4]);
         self.lookup(sets::MARKS, inverted);
     }
@@ -288,15 +288,23 @@ impl Expressions {
                 self.compare(CMP_LTE, &types[1..]);
             }
             Match::Reply => {
-                self.connection(CT_DIRECTION);
+                self.connection(CT_DIRECTION, REG_1);
                 self.compare(CMP_EQ, &[1]);
             }
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
+            Match::NotVouched(family) => {
+                self.answering_for(*family);
+                self.lookup(sets::vouched(*family), true);
+            }
+            Match::Priority(priority) => {
+                self.meta(META_PRIORITY, REG_1);
+                self.compare(CMP_EQ, &priority.to_ne_bytes());
+            }
             Match::Captured { mask } => self.captured(*mask, false),
             Match::NotCaptured { mask } => self.captured(*mask, true),
             Match::Untracked => {
-                self.connection(CT_STATE);
+                self.connection(CT_STATE, REG_1);
                 self.mask(&CT_INVALID_OR_UNTRACKED.to_ne_bytes(), &[0; 4]);
                 self.compare(CMP_NEQ, &[0; 4]);
             }
@@ -326,16 +334,32 @@ impl Expressions {
         self.compare(op, &[flags]);
     }
 
-    fn peer_socket(&mut self, family: Family) {
+    /// The first part of a key, from register 1 on; where the next two go.
+    fn key_address(&mut self, family: Family, of: Offsets) -> [u32; 2] {
         self.family(family);
-        let (protocol, port, set) = match family {
-            Family::V4 => (REG32_01, REG32_02, sets::PEERS_V4),
-            Family::V6 => (REG_2, REG32_05, sets::PEERS_V6),
-        };
-        self.address(REG_1, family, DEST);
+        self.address(REG_1, family, of);
+        match family {
+            Family::V4 => [REG32_01, REG32_02],
+            Family::V6 => [REG_2, REG32_05],
+        }
+    }
+
+    fn peer_socket(&mut self, family: Family) {
+        let [protocol, port] = self.key_address(family, DEST);
         self.meta(META_L4PROTO, protocol);
         self.payload(port, TRANSPORT_HEADER, 2, 2);
+        let set = match family {
+            Family::V4 => sets::PEERS_V4,
+            Family::V6 => sets::PEERS_V6,
+        };
         self.lookup(set, false);
+    }
+
+    /// The key of `Elements::Vouched`.
+    fn answering_for(&mut self, family: Family) {
+        let [port, mark] = self.key_address(family, SOURCE);
+        self.payload(port, TRANSPORT_HEADER, 0, 2);
+        self.connection(CT_MARK, mark);
     }
 
     fn set_mark(&mut self, value: u32, mask: u32) {
@@ -354,7 +378,7 @@ impl Expressions {
 
     /// Only our bits: the rest of the mark of a connection belongs to others.
     fn set_connection_mark(&mut self, value: u32, mask: u32) {
-        self.connection(CT_MARK);
+        self.connection(CT_MARK, REG_1);
         self.mask(&(!mask).to_ne_bytes(), &value.to_ne_bytes());
         self.expression("ct", |w| {
             w.be32(4, REG_1);
@@ -390,10 +414,21 @@ impl Expressions {
                 self.verdict(NF_ACCEPT);
             }
             Action::HandOver { group } => {
-                self.connection(CT_MARK);
+                self.connection(CT_MARK, REG_1);
                 self.write_mark();
                 self.expression("log", |w| w.bytes(1, &group.to_be_bytes()));
                 self.verdict(NF_DROP);
+            }
+            Action::Vouch(family) => {
+                self.answering_for(*family);
+                self.expression("dynset", |w| {
+                    w.be32(4, REG_1);
+                    w.be32(3, DYNSET_UPDATE);
+                    w.string(1, sets::vouched(*family));
+                    w.be64(6, 0 /* the timeout of the set */);
+                    w.be32(9, 0);
+                });
+                self.verdict(NF_ACCEPT);
             }
             Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
             Action::KeepSource(family) => {
