@@ -6,6 +6,7 @@
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
 
+mod crowd;
 mod fairness;
 mod figures;
 mod file;

@@ -4,8 +4,8 @@ use anyhow::Result;
 use netns_tests::idle::{FLOWS, IdleFlows};
 use rustix::process::{Resource, getrlimit};
 
+use crate::crowd;
 use crate::laboratory::Laboratory;
-use crate::latency;
 use crate::links::Link;
 use crate::plan::{Measure, Plan};
 use crate::verdicts::Verdicts;
@@ -39,7 +39,7 @@ fn idle(laboratory: &mut Laboratory, goal: &str, verdicts: &mut Verdicts) -> Res
 
 fn crowd(laboratory: &Laboratory, goal: &str, verdicts: &mut Verdicts) -> Result<()> {
     laboratory.wait_for_quiet()?;
-    let answers = latency::crowd(laboratory.client(), laboratory.echo())?;
+    let answers = crowd::run(&laboratory.sites)?;
     verdicts.none(format!("{goal}, refused or unanswered of 2,000 new/s for 30 s"), Some(answers.failed as f64));
     verdicts.remark(format!("p50 {:.1} ms, p99 {:.1} ms", answers.p50, answers.p99));
     Ok(())

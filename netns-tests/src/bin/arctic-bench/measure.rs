@@ -147,7 +147,7 @@ fn new(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Result<
     let (client, echo, window) = (laboratory.client(), laboratory.echo(), plan.latency_window());
     laboratory.wait_for_quiet()?;
     for rate in laboratory.link.arrivals() {
-        found.add_latency(Load::New(rate), latency::new_connections(client, |_| None, echo, window, SECOND / rate));
+        found.add_latency(Load::New(rate), latency::new_connections(client, echo, window, SECOND / rate));
     }
     Ok(())
 }
