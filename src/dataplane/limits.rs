@@ -21,6 +21,8 @@ pub(super) const HEAD_START: Duration = Duration::from_secs(1);
 /// stopped refuses for longer.
 pub(super) const REPLACED_WITHIN: Duration = Duration::from_secs(2);
 pub(super) const REPLACED_LOOK: Duration = Duration::from_millis(25);
+/// On shorter paths hosts take longer than links: what looks like a queue or a loss is a busy host, and no answer waits for long.
+pub(super) const PATH_MIN: Duration = Duration::from_millis(10);
 /// Questions to peers that wait for the task of the IP tunnel.
 pub(super) const MAX_TUNNEL_QUESTIONS: usize = 64;
 /// Connections ready per target (dataplane.md §2).

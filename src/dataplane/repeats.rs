@@ -1,7 +1,7 @@
 //! On a path that loses packets, small segments of `tcp` leave twice (dataplane.md §2): a request or an answer that got lost
 //! costs its flow two round trips at least, for nothing follows that would show the loss.
 
-use super::carrier::Carrier;
+use super::{carrier::Carrier, limits::PATH_MIN};
 use crate::{
     model::{PeerId, lock},
     os::{Repeater, sockets::DataSegments},
@@ -35,8 +35,13 @@ struct PathLoss {
 
 impl PathLoss {
     fn count(&mut self, now: Instant, segments: &DataSegments) {
-        let DataSegments { sent, sent_again, received, received_early } = *segments;
-        (self.sent, self.lost) = (self.sent + u64::from(sent), self.lost + u64::from(sent_again));
+        let DataSegments { shortest, sent, sent_again, arrived_twice, received, received_early } = *segments;
+        if shortest < PATH_MIN {
+            return;
+        }
+        // The kernel also sends again what is only acknowledged late.
+        let lost = sent_again.saturating_sub(arrived_twice);
+        (self.sent, self.lost) = (self.sent + u64::from(sent), self.lost + u64::from(lost));
         let loses = (self.lost >= LOST_MIN && self.lost * LOST_PART >= self.sent)
             || (received >= READ_MIN && received_early >= received / READ_EARLY_PART);
         if loses {
@@ -98,10 +103,26 @@ impl Repeats {
 mod tests {
     use super::*;
 
+    fn far() -> DataSegments {
+        DataSegments { shortest: Duration::from_millis(10), ..DataSegments::default() }
+    }
+
+    #[test]
+    fn a_host_that_answers_late_is_no_path_that_loses() {
+        let loses = |segments: DataSegments| {
+            let (start, mut path) = (Instant::now(), PathLoss::default());
+            path.count(start, &DataSegments { sent: 100, sent_again: 10, ..segments });
+            path.loses(start)
+        };
+        assert!(loses(far()));
+        assert!(!loses(DataSegments { arrived_twice: 9, ..far() }));
+        assert!(!loses(DataSegments { shortest: Duration::from_millis(9), ..far() }));
+    }
+
     #[test]
     fn a_path_loses_packets_for_a_while_after_it_has_lost_some() {
         let (start, mut path) = (Instant::now(), PathLoss::default());
-        let sent = |sent, sent_again| DataSegments { sent, sent_again, ..DataSegments::default() };
+        let sent = |sent, sent_again| DataSegments { sent, sent_again, ..far() };
         path.count(start, &sent(2000, 1));
         path.count(start, &sent(2000, 2));
         assert!(!path.loses(start), "3 of 4,000");
@@ -117,7 +138,7 @@ mod tests {
     fn a_download_shows_the_loss_too() {
         let loses = |received, received_early| {
             let (start, mut path) = (Instant::now(), PathLoss::default());
-            path.count(start, &DataSegments { sent: 3, received, received_early, ..DataSegments::default() });
+            path.count(start, &DataSegments { sent: 3, received, received_early, ..far() });
             path.loses(start)
         };
         assert!(loses(60_000, 55_000));

@@ -302,11 +302,14 @@ pub fn set_priority(socket: &impl AsRawFd, priority: u32) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority.cast_signed())
 }
 
-/// Segments with data of a connection.
+/// Segments with data of a connection, and its shortest round trip.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DataSegments {
+    pub shortest: Duration,
     pub sent: u32,
     pub sent_again: u32,
+    /// The other end has said so (RFC 2883).
+    pub arrived_twice: u32,
     pub received: u32,
     /// Behind a gap.
     pub received_early: u32,
@@ -316,8 +319,10 @@ impl DataSegments {
     pub fn of(stream: &impl AsRawFd) -> io::Result<Self> {
         let info = info(stream)?;
         Ok(Self {
+            shortest: Duration::from_micros(info.tcpi_min_rtt.into()),
             sent: info.tcpi_data_segs_out,
             sent_again: info.tcpi_total_retrans,
+            arrived_twice: info.tcpi_dsack_dups,
             received: info.tcpi_data_segs_in,
             received_early: info.tcpi_rcv_ooopack,
         })
@@ -325,8 +330,10 @@ impl DataSegments {
 
     pub fn since(self, before: Self) -> Self {
         Self {
+            shortest: self.shortest,
             sent: self.sent.wrapping_sub(before.sent),
             sent_again: self.sent_again.wrapping_sub(before.sent_again),
+            arrived_twice: self.arrived_twice.wrapping_sub(before.arrived_twice),
             received: self.received.wrapping_sub(before.received),
             received_early: self.received_early.wrapping_sub(before.received_early),
         }

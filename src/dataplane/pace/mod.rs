@@ -11,7 +11,7 @@ mod tests;
 
 pub(super) use restart::Restart;
 
-use super::carrier::Carrier;
+use super::{carrier::Carrier, limits::PATH_MIN};
 use crate::{
     model::{PeerId, lock},
     os::sockets::{self, Bbr, Sending},
@@ -21,14 +21,11 @@ use path::{Path, STEP_MIN};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 use tokio::{net::TcpStream, time::Instant};
 
 /// What a flow sends before it is looked at.
 const BULK_BYTES: usize = 256 << 10;
-/// On shorter paths hosts take longer than links, and no answer waits for long.
-const PATH_MIN: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Paces(Mutex<BTreeMap<PeerId, Arc<Mutex<Path>>>>);
