@@ -13,15 +13,13 @@ const FLOWS: u64 = 20;
 /// Open at the same time: more than connections stand ready.
 const HELD: u64 = 16;
 
-/// Of small segments to and from these ports: every other one, or each whose copy follows. The port of the API takes streams
-/// too, and answers first where handshakes with the other one lose much.
-const EVERY_OTHER: (&[u16], &str) = (&[61000], "tcp flags psh numgen inc mod 2 0");
-const COPIED: (&[u16], &str) = (&[61000, API_PORT], "ip dscp cs1");
+/// Of small segments: every other one that begins with data of TLS, which spares gossip, or each whose copy follows.
+const EVERY_OTHER: &str = "tcp flags psh @ih,0,8 23 numgen inc mod 2 0";
+const COPIED: &str = "ip dscp cs1";
 
-/// What is small and matches gets lost when it arrives.
-fn lose(host: &Host, (ports, what): (&[u16], &str)) {
-    let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
-    let lose = |end| format!("tcp {end} {{ {ports} }} meta length <= 1000 {what} counter name lost drop");
+/// What is small and matches gets lost when it arrives. The port of the API takes streams too.
+fn lose(host: &Host, what: &str) {
+    let lose = |end| format!("tcp {end} {{ 61000, {API_PORT} }} meta length <= 1000 {what} counter name lost drop");
     let table = [
         "table inet lossy",
         "delete table inet lossy",
