@@ -56,7 +56,7 @@ pub(super) fn compile<'a>(
 ) -> Captured {
     let parts = captures.into_iter().flat_map(|capture| {
         let of_family = move |family| Some(Part { capture, family, take: take_of(capture, family)? });
-        families(capture).filter_map(of_family).collect::<Vec<_>>()
+        capture.families().filter_map(of_family).collect::<Vec<_>>()
     });
     let (entering, others): (Vec<Part<'_>>, Vec<Part<'_>>) = parts.partition(|part| part.capture.interface.is_some());
     let as_list = entering.len() + others.len() <= shape.list_max_rules;
@@ -69,13 +69,6 @@ pub(super) fn compile<'a>(
     compiler.captured.rules =
         if as_list { others.iter().map(|part| part.rule(true)).collect() } else { compiler.tiers("", &others) };
     compiler.captured
-}
-
-/// The families whose packets a capture takes.
-fn families(capture: &Capture) -> impl Iterator<Item = Family> + use<> {
-    let (source, dest) = (capture.source, capture.dest);
-    let is_of = move |family| move |net: &ipnet::IpNet| Family::of(net.addr()) == family;
-    Family::BOTH.into_iter().filter(move |family| source.iter().chain(&dest).all(is_of(*family)))
 }
 
 /// A capture in one family.

@@ -39,6 +39,14 @@ impl Family {
         if ip.is_ipv4() { Family::V4 } else { Family::V6 }
     }
 
+    /// The network of all its addresses.
+    pub fn everything(self) -> IpNet {
+        match self {
+            Family::V4 => IpNet::V4(Default::default()),
+            Family::V6 => IpNet::V6(Default::default()),
+        }
+    }
+
     pub const fn name(self) -> &'static str {
         match self {
             Family::V4 => "IPv4",

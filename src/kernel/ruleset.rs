@@ -110,6 +110,16 @@ pub struct Capture {
     pub mark: u32,
 }
 
+impl Capture {
+    /// Those whose packets it takes.
+    pub(super) fn families(&self) -> impl Iterator<Item = Family> + use<> {
+        let nets = [self.source, self.dest];
+        Family::BOTH
+            .into_iter()
+            .filter(move |family| nets.iter().flatten().all(|net| Family::of(net.addr()) == *family))
+    }
+}
+
 impl fmt::Display for Capture {
     /// The comment of its rules: `<service id>/<route id>`, or `<service id>` without a route.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -262,8 +272,10 @@ impl Ruleset {
         let mut marking = vec![Rule::new([Match::Protocol(TCP)], Action::Accept, "TCP")];
         marking.extend(self.exclusions());
         marking.push(Rule::new([Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)], Action::Accept, "DHCP"));
-        // A route that covers a link of this host must not cut it.
-        marking.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
+        if self.captured_destinations().any(|net| net.addr().is_ipv6()) {
+            // A route that covers a link of this host must not cut it.
+            marking.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
+        }
         marking.push(reply());
         let mut output = marking.clone();
         let (mut postrouting, mut keeping) = (vec![], vec![]);
@@ -321,18 +333,33 @@ impl Ruleset {
         sets
     }
 
-    /// Never captured, whatever the routes say (dataplane.md §8).
+    /// Never captured, whatever the routes say (dataplane.md §8). Each rule costs every packet time: what no route covers has none.
     fn exclusions(&self) -> Vec<Rule> {
         let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
         let mut rules = vec![
             Rule::new([own], Action::Accept, "socket of the agent"),
             Rule::new([Match::DestNotForwarded], Action::Accept, "local, broadcast or multicast"),
         ];
-        rules.extend(special_networks().map(|(net, what)| Rule::new([Match::Dest(net)], Action::Accept, what)));
-        rules.extend(
-            Family::BOTH.map(|family| Rule::new([Match::PeerSocket(family)], Action::Accept, "port of a peer")),
-        );
+        for (special, what) in special_networks() {
+            if self.captured_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
+                rules.push(Rule::new([Match::Dest(special)], Action::Accept, what));
+            }
+        }
+        for family in Family::BOTH {
+            if self.captured_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
+                rules.push(Rule::new([Match::PeerSocket(family)], Action::Accept, "port of a peer"));
+            }
+        }
         rules
+    }
+
+    fn captured_destinations(&self) -> impl Iterator<Item = IpNet> {
+        self.captures.iter().flat_map(|c| c.families().map(|family| c.dest.unwrap_or(family.everything())))
+    }
+
+    fn has_peer_in(&self, net: IpNet) -> bool {
+        let first = PeerSocket { ip: net.network(), protocol: 0, port: 0 };
+        self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
     }
 
     /// A route that is new, or an agent that starts, cuts no connection that has gone its own way so far. Connections

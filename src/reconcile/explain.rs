@@ -357,6 +357,9 @@ mod tests {
                     }
                     (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(told.winner().is_none()),
                     (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(told.winner().is_none()),
+                    // What no route would take needs no rule against it.
+                    (CaptureVerdict::Excluded(_), Verdict::Plain)
+                        if told.candidates.iter().all(|c| matches!(c.reason, Reason::Mismatch(_) | Reason::Inactive(_))) => {}
                     // Left alone as a network of the host, or for another reason too.
                     (CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_), Verdict::Plain | Verdict::Excluded(_))
                         if network_of(&ruleset.own_networks, flow.dest).is_some() =>

@@ -69,6 +69,30 @@ fn exclusions_win_over_every_route() {
 }
 
 #[test]
+fn an_exclusion_has_a_rule_where_a_route_covers_it_and_only_there() {
+    let (peer, discovery) = ("port of a peer", "neighbour discovery");
+    let of_v4 = ["loopback", "link-local", "multicast", "broadcast", peer];
+    for (source, dest, expected) in [
+        (None, net("10.0.0.0/8"), &[][..]),
+        (None, net("169.0.0.0/8"), &["link-local"]),
+        (None, net("169.254.169.254/32"), &["link-local"]),
+        (None, net("192.0.2.2/32"), &[peer]),
+        (None, net("192.0.2.0/31"), &[]),
+        (None, net("192.0.2.3/32"), &[]),
+        (None, net("192.0.0.0/2"), &["multicast", "broadcast", peer]),
+        (net("10.0.0.0/8"), None, &of_v4),
+        (None, net("2001:db8::/32"), &[discovery]),
+        (net("2001:db8::/32"), None, &["loopback", "link-local", "multicast", discovery]),
+    ] {
+        let service = service(10, peer_id(HERE), peer_id(THERE), vec![route(1, source, dest, 1)]);
+        let [_, tunnel] = compiled(&desired(vec![service])).ruleset.tables();
+        let comments = tunnel.chains[0].rules.iter().map(|rule| rule.comment.as_str());
+        let found: Vec<_> = comments.filter(|what| of_v4.contains(what) || *what == discovery).collect();
+        assert_eq!(found, expected, "{source:?} to {dest:?}");
+    }
+}
+
+#[test]
 fn a_route_for_everything_leaves_the_networks_of_the_host_alone_unless_a_route_names_them() {
     let routes = vec![route(1, None, net("0.0.0.0/0"), 1), route(2, None, net("10.1.2.0/25"), 1)];
     let everything_of_one = vec![route(1, net("10.9.0.0/16"), None, 1)];
