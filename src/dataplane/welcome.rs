@@ -138,9 +138,10 @@ impl Welcome {
         taken.get(&(mark, dest)).is_some_and(|(in_a_row, last)| *in_a_row >= STEADY_FROM && now - *last < VOUCHED_FOR)
     }
 
-    /// Whether the exit has not answered for some client of the destination yet: the kernel would let that one in too.
-    fn is_asked_for(&self, dest: SocketAddr) -> bool {
-        lock(&self.asked).iter().any(|((_, of), asked)| *of == dest && asked.opened.is_none())
+    /// Not while some client of the destination waits for the exit: the kernel would let that one in too.
+    fn may_vouch(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+        self.is_in_steady_use(mark, dest, now)
+            && !lock(&self.asked).iter().any(|((_, of), asked)| *of == dest && asked.opened.is_none())
     }
 
     /// The stream that waits for this client.
@@ -200,7 +201,7 @@ pub(super) async fn serve(core: Arc<Core>, answers: Answers) {
             };
             if !may_hear {
                 core.spawn(ask(core.clone(), answers.clone(), answer, mark));
-            } else if core.welcome.is_in_steady_use(mark, answer.dest, now) && !core.welcome.is_asked_for(answer.dest) {
+            } else if core.welcome.may_vouch(mark, answer.dest, now) {
                 log_failure(answers.vouch(&answer), &answer);
             } else {
                 log_failure(answers.pass_on(&answer), &answer);
@@ -277,6 +278,20 @@ mod tests {
         assert!(!is_steady_after(1, 1, false));
         assert!(!is_steady_after(7, 1, true));
         assert!(!is_steady_after(20, 200, true));
+    }
+
+    #[test]
+    fn nobody_vouches_for_a_destination_while_a_client_waits_to_hear_of_it() {
+        let (welcome, now) = (Welcome::default(), Instant::now());
+        let [client, dest, other] = ["10.0.0.1:4000", "192.0.2.1:80", "192.0.2.2:80"].map(|at| at.parse().unwrap());
+        for dest in [dest, other].repeat(8) {
+            welcome.learn(&service(), dest, true, now);
+        }
+        let vouched = || [dest, other].map(|dest| welcome.may_vouch(1, dest, now));
+        let _waiting = welcome.begin(&SynAck::between(client, dest), now);
+        assert_eq!(vouched(), [false, true]);
+        welcome.take(client, dest);
+        assert_eq!(vouched(), [true, true]);
     }
 
     #[test]

@@ -57,6 +57,11 @@ impl SynAck {
         Some(Self { client, dest, mark, segment: segment.to_vec() })
     }
 
+    #[cfg(test)]
+    pub fn between(client: SocketAddr, dest: SocketAddr) -> Self {
+        Self { client, dest, mark: 0, segment: vec![0; TCP_HEADER_BYTES] }
+    }
+
     /// Whether the kernel says the same once more; else it has begun anew with this client.
     pub fn repeats(&self, earlier: &Self) -> bool {
         self.segment[4..8] == earlier.segment[4..8]

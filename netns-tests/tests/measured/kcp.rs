@@ -3,6 +3,7 @@
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
 
+use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::thread;
@@ -17,6 +18,7 @@ use netns_tests::service::TcpService;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_NET, SERVER_NET_V6, SERVER_V6, TwoSites, at};
 use netns_tests::vendor::Grant;
 use netns_tests::wan::Direction;
+use netns_tests::world::{PATIENCE, eventually};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const BULK_PORT: u16 = 5001;
@@ -194,4 +196,33 @@ fn new_connections(echo: impl Fn() -> Duration + Sync) -> Vec<Duration> {
     });
     took.sort();
     took
+}
+
+/// Whether an epoll of the process watches its UDP port 61000.
+fn is_woken_by_datagrams(pid: u32) -> bool {
+    let sockets = fs::read_to_string(format!("/proc/{pid}/net/udp6")).unwrap();
+    let own = sockets.lines().find(|line| line.contains(":EE48 ")).unwrap();
+    let inode: u64 = own.split_whitespace().nth(9).unwrap().parse().unwrap();
+    let mut files = fs::read_dir(format!("/proc/{pid}/fdinfo")).unwrap().flatten();
+    files.any(|file| fs::read_to_string(file.path()).is_ok_and(|info| info.contains(&format!(" ino:{inode:x} "))))
+}
+
+#[test]
+fn bulk_of_a_far_peer_does_not_wake_the_agent_for_each_datagram() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut world = World::new("kcp-gathers", Profile { rtt: Duration::from_millis(120), rate_mbps: Some(50), ..LONG });
+    let agent = world.cluster.london.process().pid();
+    assert!(is_woken_by_datagrams(agent));
+    world.sites.client.run(|| {
+        let mut download = TcpStream::connect(at(SERVER, BULK_PORT)).unwrap();
+        download.set_read_timeout(Some(ANSWER_WITHIN)).unwrap();
+        download.write_all(b"send cubic 1 0\n").unwrap();
+        eventually("it fetches by the clock", PATIENCE, || {
+            download.read_exact(&mut vec![0; 1 << 20]).unwrap();
+            !is_woken_by_datagrams(agent)
+        });
+    });
+    eventually("after the download each datagram wakes it again", PATIENCE, || is_woken_by_datagrams(agent));
 }
