@@ -258,7 +258,8 @@ fn all_paths_share(world: &World, limit: f64) {
         thread::scope(|scope| {
             let uploads: Vec<_> = (0..2).map(|_| scope.spawn(|| world.upload(WINDOW))).collect();
             let downloads: Vec<_> = (0..2).map(|_| scope.spawn(|| world.download(WINDOW))).collect();
-            let (asked, answered) = flood(world, WINDOW);
+            let (asked, answered) =
+                flood(world, WINDOW, || uploads.iter().chain(&downloads).all(|flow| flow.is_finished()));
             eprintln!("datagrams: {asked:.1} Mbit/s there, {answered:.1} back");
             let sum = |flows: Vec<thread::ScopedJoinHandle<'_, f64>>| {
                 flows.into_iter().map(|flow| flow.join().unwrap()).sum::<f64>()
@@ -307,9 +308,9 @@ fn small_and_large_limits_are_kept() {
     }
 }
 
-/// Sends datagrams at 40 Mbit/s; what the server got, and what came back, as inner packets, in the second half, in
-/// Mbit/s.
-fn flood(world: &World, span: Duration) -> (f64, f64) {
+/// Sends datagrams at 40 Mbit/s; what the server got, and what came back, as inner packets, in the second half of the span, in
+/// Mbit/s. Goes on until the others are done: they count a little later, and would have its part too.
+fn flood(world: &World, span: Duration, are_done: impl Fn() -> bool + Sync) -> (f64, f64) {
     const PAYLOAD: usize = 1172;
     const HEADERS: usize = 28;
     let mbps = |bytes: u64, span: Duration| bytes as f64 * 8.0 / 1e6 / span.as_secs_f64();
@@ -325,21 +326,23 @@ fn flood(world: &World, span: Duration) -> (f64, f64) {
             }
             answered
         };
-        let (started, mut sent, mut at_half) = (Instant::now(), 0u64, None);
-        while started.elapsed() < span {
+        let (started, mut sent, mut at_half, mut at_end) = (Instant::now(), 0u64, None, None);
+        while at_end.is_none() || !are_done() {
             let due = (started.elapsed().as_secs_f64() * 40e6 / 8.0 / (PAYLOAD + HEADERS) as f64) as u64;
             while sent < due {
                 let _ = socket.send(&[3; PAYLOAD]);
                 sent += 1;
             }
             let answered = count_answers();
-            if at_half.is_none() && started.elapsed() >= span / 2 {
-                at_half = Some((world.mirror.asked(), answered, Instant::now()));
+            for (counted, after) in [(&mut at_half, span / 2), (&mut at_end, span)] {
+                if started.elapsed() >= after {
+                    counted.get_or_insert((world.mirror.asked(), answered, Instant::now()));
+                }
             }
             thread::sleep(Duration::from_millis(1));
         }
-        let (asked_before, answered_before, since) = at_half.unwrap();
-        let (asked, answered, took) = (world.mirror.asked(), count_answers(), since.elapsed());
+        let ((asked_before, answered_before, since), (asked, answered, until)) = at_half.zip(at_end).unwrap();
+        let took = until - since;
         (mbps((asked - asked_before) * (PAYLOAD + HEADERS) as u64, took), mbps(answered - answered_before, took))
     })
 }
