@@ -2,12 +2,15 @@
 //! One file alone: `cargo test -p arctic -p netns-tests --test all reach::`
 
 mod acceptance;
+mod admission;
 mod agent_life;
 mod auto;
+mod backups;
 mod bundle;
 mod compose;
 #[path = "../../src/kernel/tests/contract.rs"]
 mod contract;
+mod delivery;
 mod doctor;
 mod drift;
 mod durability;
@@ -25,17 +28,20 @@ mod harness;
 mod history;
 mod iptun;
 mod kernel_contract;
+mod leaks;
 mod license_life;
 mod macvlan;
 mod many_routes;
 mod monitoring;
 mod names_ports_marks;
+mod openings;
 mod operator;
 mod operator_verbs;
 mod perf;
 mod ping;
 mod power_loss;
 mod reach;
+mod settings;
 mod support;
 mod ten_faults;
 mod three_agents;

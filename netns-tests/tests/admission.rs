@@ -1,0 +1,1 @@
+//! Only hosts that were let in become members.

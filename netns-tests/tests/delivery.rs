@@ -1,0 +1,1 @@
+//! What Arctic has acknowledged is delivered.

@@ -1,0 +1,1 @@
+//! Routed traffic never leaves in clear by accident.

@@ -1,0 +1,1 @@
+//! A connection is accepted only if it can be carried.

@@ -1,0 +1,1 @@
+//! Settings and reloads do what they say.
