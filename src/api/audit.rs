@@ -8,38 +8,14 @@ use super::{
     request::Request,
 };
 use crate::{
-    model::{Refused, RequestId, UnixTime},
-    node::{History, Node},
+    model::{Refused, RequestId},
+    node::{AuditEntry, Node},
     store::StoreError,
 };
-use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::{net::IpAddr, path::Path};
+use std::net::IpAddr;
 
 const SHOWN_DEFAULT: usize = 1000;
-
-/// One write that somebody asked for.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Entry {
-    time: UnixTime,
-    /// Client id, `recovery`, or `anonymous` for the first bootstrap.
-    actor: String,
-    /// What its credential is for; null where that says nothing.
-    actor_name: Option<String>,
-    source: IpAddr,
-    verb: String,
-    object: String,
-    /// As it was called then.
-    object_name: Option<String>,
-    /// `ok`, or the code of the refusal.
-    result: String,
-    request_id: RequestId,
-}
-
-/// With the entries of earlier starts.
-pub(super) fn open(data_dir: &Path) -> History<Entry> {
-    History::open(data_dir.join("audit.jsonl"))
-}
 
 /// What is known of a request before it is served.
 pub(super) struct Asked {
@@ -96,22 +72,17 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, asked: Asked, caller: &Caller
         Err(Refused { code, .. }) => code.text().to_owned(),
     };
     let object = made.map_or_else(|| path.clone(), |id| format!("{path}/{id}"));
-    let entry = Entry {
+    api.node.audit(AuditEntry {
         time: api.node.env().clock.unix(),
         actor: caller.to_string(),
         actor_name: name_of_caller(&api.node, caller),
-        source: asked.source,
+        source: asked.source.to_string(),
         verb: endpoint.id.to_owned(),
         object_name: name_in(&api.node, &object).or(asked.object_name),
         object,
         result,
         request_id: asked.request_id,
-    };
-    tracing::info!(
-        actor = entry.actor, source = %entry.source, verb = entry.verb, object = entry.object, result = entry.result,
-        request_id = %entry.request_id, "audit"
-    );
-    api.audit.record([entry]);
+    });
 }
 
 /// As it may be kept: bounded, without control characters.
@@ -122,7 +93,7 @@ fn clip_path(path: &str) -> String {
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let limit = r.query.limit(SHOWN_DEFAULT)?;
-    let kept = r.api.audit.after(0);
-    let newest: Vec<&Entry> = kept.iter().rev().take(limit).map(|kept| &kept.entry).collect();
+    let kept = r.node().audit_list().after(0);
+    let newest: Vec<&AuditEntry> = kept.iter().rev().take(limit).map(|kept| &kept.entry).collect();
     ApiAnswer::ok(&json!({ "entries": newest }))
 }
