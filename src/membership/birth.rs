@@ -56,6 +56,7 @@ impl Birth {
                 version: VERSION.to_owned(),
                 license_id: license.license_id(),
                 created_at: now,
+                enforces_admission: true,
             },
             cluster: ClusterBody {
                 cluster_id: ClusterId::mint(now, rng),
@@ -108,6 +109,7 @@ pub fn publish_settings<L: Ledger>(
         api_access: settings.api_access,
         version: VERSION.to_owned(),
         license_id,
+        enforces_admission: true,
         ..body.clone()
     };
     if !settings.endpoints.is_empty() {

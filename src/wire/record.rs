@@ -179,6 +179,9 @@ pub struct PeerBody {
     pub version: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
+    /// Whether the agent enforces the admission mode (cluster.md §13). Older releases do not write this field.
+    #[serde(default)]
+    pub enforces_admission: bool,
 }
 
 /// A secret digest with the end of its validity.

@@ -116,6 +116,7 @@ impl Agent {
             version: "v1.4.0".into(),
             license_id: local.license_id,
             created_at: WALL,
+            enforces_admission: true,
         };
         let body = serde_json::to_value(body).unwrap();
         let id = local.peer_id.to_string();

@@ -214,6 +214,7 @@ fn local(n: usize, license: &Arc<LicenseDocument>, rng: &mut Rng) -> Local {
         version: "v0.1.0".into(),
         license_id: license.license_id(),
         created_at: WALL,
+        enforces_admission: true,
     };
     let body = serde_json::to_value(body).expect("plain JSON");
     let record = Record::sign(&key, peer_id, kind::PEER, &peer_id.to_string(), 1, body).expect("a small record");
