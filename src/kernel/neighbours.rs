@@ -2,6 +2,7 @@
 
 use super::{Family, MarkMask};
 use crate::model::words;
+use ipnet::IpNet;
 use std::{collections::BTreeSet, fmt};
 
 const TABLE_LOCAL: u32 = 255;
@@ -69,6 +70,25 @@ impl fmt::Display for ForeignRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.priority, self.text)
     }
+}
+
+/// A packet to check the host's firewall with. It is never sent. Only the prefixes of its addresses are known.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SamplePacket {
+    /// `Input` for a packet that is delivered to the agent, `Forward` for one that is routed.
+    pub hook: BarrierHook,
+    pub protocol: u8,
+    pub source: IpNet,
+    pub dest: IpNet,
+    pub source_port: u16,
+    pub dest_port: u16,
+    /// It answers an earlier packet. Otherwise it opens a connection.
+    pub is_reply: bool,
+    pub mark: u32,
+    /// Index and name of each interface on which it may arrive. Empty if that is not known.
+    pub enters_by: Vec<(u32, String)>,
+    /// The same for the interfaces on which it may leave.
+    pub leaves_by: Vec<(u32, String)>,
 }
 
 /// What a filter of others might drop.

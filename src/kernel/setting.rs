@@ -1,5 +1,6 @@
 //! Settings of the network namespace that are changed while something needs them, and put back after.
 
+use super::Family;
 use std::collections::BTreeSet;
 
 /// What is needed of the host; a setting that serves already is left as it is.
@@ -23,6 +24,14 @@ pub enum HostSetting {
 }
 
 impl HostSetting {
+    /// The setting that turns on IP forwarding for a family.
+    pub fn forwarding(family: Family) -> Self {
+        match family {
+            Family::V4 => Self::Forwarding,
+            Family::V6 => Self::ForwardingV6,
+        }
+    }
+
     /// Its folder below `/proc/sys`, its name there, the value that it is given, and whether the value that counts serves.
     fn facts(&self) -> (String, &'static str, u32, fn(u32) -> bool) {
         let ipv4 = |link: &str| format!("net/ipv4/conf/{link}");
@@ -77,6 +86,17 @@ impl HostSetting {
         let key = self.key_of_all().unwrap_or_else(|| self.key());
         format!("{}={}", key.chars().map(swapped).collect::<String>(), self.value())
     }
+}
+
+/// Whether the host forwards IP packets, and whether that is because of Arctic.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct IpForwarding {
+    /// The families that the host does not forward now. IPv6 is not listed if it is disabled.
+    pub off: BTreeSet<Family>,
+    /// The families that the host forwards because an agent turned forwarding on since the last boot.
+    pub turned_on: BTreeSet<Family>,
+    /// How often this process has turned forwarding on.
+    pub changes: u64,
 }
 
 /// What was done about settings.

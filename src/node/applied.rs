@@ -2,7 +2,9 @@
 
 use super::{Node, PeerCall};
 use crate::{
-    model::{PeerId, Refused},
+    kernel::HostSetting,
+    license::IP_TUNNEL,
+    model::{PeerId, PeerStatus, Refused, ServiceId},
     reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status},
     store::Revision,
     wire::applied::{AppliedReply, AppliedRequest, PATH, Unapplied, WAIT_MAX_S},
@@ -16,13 +18,56 @@ const LASTING_REASONS: [&str; 4] =
     ["LICENSE_FEATURE_DISABLED", "MARKS_EXHAUSTED", "SAME_PEER", "TRANSPORT_UNAVAILABLE"];
 /// Beyond the time that a peer was asked to wait.
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
+/// How long the creation of a service waits for a target to say whether it forwards.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
     /// What the reconcilers of this host have not applied of a service when it is so, or when `within` is over.
     pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
         let within = Duration::from_millis(wish.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
         let is_source = self.is_source_of(wish);
-        self.wait_for_status(within, |status| unapplied(status, wish, is_source)).await
+        let reply = self.wait_for_status(within, |status| unapplied(status, wish, is_source)).await;
+        AppliedReply { forwarding_to_turn_on: self.forwarding_to_turn_on().await, ..reply }
+    }
+
+    /// Tells the operator on which hosts a new service from here to `targets` turns on IP forwarding. Call it before
+    /// the service is written, because afterwards forwarding is on.
+    pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
+        let Some(own) = self.identity().map(|identity| identity.peer_id) else { return vec![] };
+        let read = self.store().read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
+        let Ok((peers, services)) = read else { return vec![] };
+        let ends: Vec<PeerId> = targets.into_iter().chain([own]).collect();
+        // A host that already has a service already forwards.
+        let is_first = |peer| ends.contains(&peer) && !services.iter().any(|service| service.body.has_end(peer));
+        let question = AppliedRequest { service: ServiceId::from_bytes([0; 16]), version: None, wait_ms: 0 };
+        let mut notices = vec![];
+        for peer in peers.iter().filter(|peer| is_first(peer.peer_id)) {
+            let settings = if peer.peer_id == own {
+                self.forwarding_to_turn_on().await
+            } else if self.peer_health(peer.peer_id).status == PeerStatus::Healthy {
+                let reply = timeout(NOTICE_TIMEOUT, self.applied_at(peer.peer_id, &question)).await;
+                reply.unwrap_or_default().forwarding_to_turn_on
+            } else {
+                vec![]
+            };
+            if !settings.is_empty() {
+                notices.push(format!(
+                    "this service turns on IP forwarding on {} ({}). That host will route packets between its \
+                     networks unless its firewall drops them. Run `arctic doctor` there to check.",
+                    peer.display_name(),
+                    settings.join(", ")
+                ));
+            }
+        }
+        notices
+    }
+
+    async fn forwarding_to_turn_on(&self) -> Vec<String> {
+        if !self.entitlement().is_some_and(|e| e.document.features().allows(IP_TUNNEL)) {
+            return vec![];
+        }
+        let off = self.env().kernel.read_ip_forwarding().await.unwrap_or_default().off;
+        off.into_iter().map(|family| HostSetting::forwarding(family).assignment()).collect()
     }
 
     /// The same for everything that the store holds now.
@@ -39,7 +84,10 @@ impl Node {
     pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
         let answer_timeout = Duration::from_millis(wish.wait_ms) + ANSWER_MARGIN;
         let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(wish).to_string()) };
-        let silent = |why: String| AppliedReply { waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)] };
+        let silent = |why: String| AppliedReply {
+            waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)],
+            ..AppliedReply::default()
+        };
         match self.call_peer(peer, &call, None).await {
             Ok(answer) if answer.status == 200 => {
                 serde_json::from_slice(&answer.body).unwrap_or_else(|e| silent(format!("malformed answer: {e}")))
@@ -65,7 +113,7 @@ impl Node {
         };
         drop(timeout(within, status.wait_for(is_settled)).await);
         let waiting_for = judge(&status.borrow());
-        AppliedReply { waiting_for }
+        AppliedReply { waiting_for, ..AppliedReply::default() }
     }
 }
 

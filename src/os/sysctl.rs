@@ -1,7 +1,7 @@
 //! Settings of the network namespace, by their paths below `/proc/sys`, and the values that they had before we came.
 
 use super::{failed, sockets, tun};
-use crate::kernel::{Family, HostSetting, KernelError, SettingsChange};
+use crate::kernel::{Family, HostSetting, IpForwarding, KernelError, SettingsChange};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -115,9 +115,13 @@ pub struct Before {
     place: Option<u64>,
     changed: BTreeMap<String, Changed>,
     needed: BTreeMap<NeededBy, BTreeSet<HostSetting>>,
+    /// The keys of the forwarding settings that an agent turned on. Unlike `changed`, they outlast a clean stop.
+    turned_on: BTreeSet<String>,
+    /// `IpForwarding::changes`.
+    forwarding_changes: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Written {
     /// A boot forgets what was set.
     boot: String,
@@ -125,20 +129,22 @@ struct Written {
     #[serde(default)]
     place: Option<u64>,
     changed: BTreeMap<String, Changed>,
+    #[serde(default)]
+    turned_on: BTreeSet<String>,
 }
 
 impl Before {
     pub fn kept_in(file: PathBuf) -> Self {
         let place = namespace_cookie();
-        let changed = match read_file(&file, place) {
-            Ok(changed) => changed,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
+        let Written { changed, turned_on, .. } = match read_file(&file, place) {
+            Ok(written) => written,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Written::default(),
             Err(e) => {
                 tracing::warn!(file = %file.display(), error = %e, "changed settings of the host are not known any more");
-                BTreeMap::new()
+                Written::default()
             }
         };
-        Self { file: Some(file), place, changed, needed: BTreeMap::new() }
+        Self { file: Some(file), place, changed, turned_on, ..Self::default() }
     }
 
     /// `kernel::Kernel::set_host_settings`.
@@ -212,6 +218,21 @@ impl Before {
         needed
     }
 
+    /// `kernel::Kernel::read_ip_forwarding`.
+    pub fn ip_forwarding(&self) -> IpForwarding {
+        let mut found = IpForwarding { changes: self.forwarding_changes, ..IpForwarding::default() };
+        let exists = |family: &Family| *family == Family::V4 || read(V6_IS_OFF).is_ok_and(|off| off == 0);
+        for family in Family::BOTH.into_iter().filter(exists) {
+            let key = HostSetting::forwarding(family).key();
+            if read(&key).is_ok_and(|value| value == 0) {
+                found.off.insert(family);
+            } else if self.turned_on.contains(&key) {
+                found.turned_on.insert(family);
+            }
+        }
+        found
+    }
+
     fn set_one(&mut self, setting: &HostSetting) -> Result<Option<String>, KernelError> {
         if serves(setting)? {
             return Ok(None);
@@ -222,8 +243,20 @@ impl Before {
         let mut open = fs::OpenOptions::new().write(true).open(path(&key)).map_err(refused)?;
         // Remembered first: what is not remembered is never put back.
         self.changed.insert(key.clone(), Changed { was, ours });
+        let is_forwarding = matches!(setting, HostSetting::Forwarding | HostSetting::ForwardingV6);
+        if is_forwarding {
+            self.turned_on.insert(key.clone());
+        }
         self.keep();
         open.write_all(ours.to_string().as_bytes()).map_err(refused)?;
+        if is_forwarding {
+            self.forwarding_changes += 1;
+            tracing::warn!(
+                "turned on IP forwarding ({}) because a service needs it. This host now routes packets between its \
+                 networks unless its firewall drops them, even after the agent stops. Run `arctic doctor` to check.",
+                setting.assignment()
+            );
+        }
         Ok(Some(format!("{key} = {ours}")))
     }
 
@@ -246,7 +279,8 @@ impl Before {
     /// Only an agent that is killed reads it again: a full disk keeps nobody from traffic.
     fn keep(&self) {
         let Some(file) = &self.file else { return };
-        let written = Written { boot: boot_id(), place: self.place, changed: self.changed.clone() };
+        let (changed, turned_on) = (self.changed.clone(), self.turned_on.clone());
+        let written = Written { boot: boot_id(), place: self.place, changed, turned_on };
         if let Err(e) = write_file(file, &written) {
             tracing::warn!(file = %file.display(), error = %e, "former settings of the host are not kept");
         }
@@ -269,14 +303,14 @@ fn namespace_cookie() -> Option<u64> {
     words.map(u32::to_ne_bytes).as_flattened().try_into().ok().map(u64::from_ne_bytes)
 }
 
-fn read_file(file: &Path, place: Option<u64>) -> io::Result<BTreeMap<String, Changed>> {
+fn read_file(file: &Path, place: Option<u64>) -> io::Result<Written> {
     let written: Written = serde_json::from_slice(&fs::read(file)?)?;
     let here = written.boot == boot_id() && (written.place.is_none() || written.place == place);
-    Ok(if here { written.changed } else { BTreeMap::new() })
+    Ok(if here { written } else { Written::default() })
 }
 
 fn write_file(file: &Path, written: &Written) -> io::Result<()> {
-    if written.changed.is_empty() {
+    if written.changed.is_empty() && written.turned_on.is_empty() {
         return match fs::remove_file(file) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             _ => Ok(()),

@@ -1,7 +1,7 @@
 //! How the reconcilers are doing, as data: for `/readyz`, conditions of services, metrics.
 
 use crate::{
-    kernel::{Mac, Ruleset},
+    kernel::{IpForwarding, Mac, Ruleset},
     model::{PeerId, ServiceId, UnixTime, json_words},
 };
 use ipnet::IpNet;
@@ -102,6 +102,8 @@ pub struct Status {
     pub applied_revision: u64,
     /// What the tables do now.
     pub ruleset: Arc<Ruleset>,
+    /// As the last pass left it.
+    pub ip_forwarding: IpForwarding,
 }
 
 impl Status {

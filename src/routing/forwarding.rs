@@ -64,6 +64,8 @@ pub struct Forwarding {
     pub ip_tunnel: bool,
     /// Of the host, covered by a route among others: only a route that names one takes what is for it.
     pub own_networks: BTreeSet<IpNet>,
+    /// Targets of outgoing services whose path is down.
+    pub unreachable: BTreeSet<PeerId>,
     /// Routes of services whose source is the local peer, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
@@ -80,7 +82,8 @@ impl Forwarding {
         let mut routes: Vec<_> = outgoing.into_iter().flat_map(CompiledRoute::of).collect();
         sort_routes(&mut routes);
         let index = RouteIndex::new(&routes);
-        Self { revision, peers, services, ip_tunnel: true, own_networks: BTreeSet::new(), routes, index }
+        let (own_networks, unreachable) = (BTreeSet::new(), BTreeSet::new());
+        Self { revision, peers, services, ip_tunnel: true, own_networks, unreachable, routes, index }
     }
 
     /// Routes of outgoing services, most preferred first.

@@ -22,6 +22,9 @@ pub struct AppliedRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedReply {
     pub waiting_for: Vec<Unapplied>,
+    /// The settings for IP forwarding that a service would change on this host, as `sysctl` takes them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forwarding_to_turn_on: Vec<String>,
 }
 
 /// A condition that does not hold yet.
