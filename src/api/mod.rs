@@ -72,7 +72,7 @@ pub use services::{RouteView, ServiceView};
 use crate::{
     env::BoxListener,
     model::{Mono, RequestId, Rng, lock},
-    node::{History, Node, RecoveryToken},
+    node::{Node, RecoveryToken},
 };
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
@@ -91,7 +91,6 @@ pub struct Api {
     old_secrets: Mutex<credentials::OldSecrets>,
     /// Large bodies that may be held before their sender has proven anything.
     unproven_bodies: Semaphore,
-    audit: History<audit::Entry>,
     /// Streams of events and log lines that may be open.
     streams: Arc<Semaphore>,
     stopping: CancellationToken,
@@ -104,7 +103,6 @@ impl Api {
         let ids = Mutex::new(node.fork_rng());
         let started_at = node.env().clock.mono();
         Self {
-            audit: audit::open(&node.config().data_dir),
             node,
             recovery,
             ids,

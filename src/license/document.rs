@@ -174,18 +174,30 @@ impl LicenseDocument {
     pub fn verify(&self, roots: &TrustRoots) -> Result<(), LicenseError> {
         let (license_id, key_id) = (self.license_id(), self.key_id.clone());
         let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
-        let key = match (roots.get(&self.key_id), fields.contains_key(OWNER_KEY)) {
-            (Some(key), _) => *key,
-            (None, true) if roots.is_open() => self.owner(&Fields(fields))?,
-            (None, false) if roots.is_open() => return Err(LicenseError::NotOfOwner(license_id)),
-            (None, true) => return Err(LicenseError::NotOfVendor(license_id)),
-            (None, false) => return Err(LicenseError::UnknownKey { license_id, key_id }),
-        };
+        let key = self.issuer(roots)?;
         if transcript(fields)?.verify(&key, &self.signature) {
             Ok(())
         } else {
             Err(LicenseError::BadSignature { license_id, key_id })
         }
+    }
+
+    /// The key that must have signed the document for this build to accept it.
+    pub fn issuer(&self, roots: &TrustRoots) -> Result<PublicKey, LicenseError> {
+        let license_id = self.license_id();
+        let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
+        match (roots.get(&self.key_id), fields.contains_key(OWNER_KEY)) {
+            (Some(key), _) => Ok(*key),
+            (None, true) if roots.is_open() => self.owner(&Fields(fields)),
+            (None, false) if roots.is_open() => Err(LicenseError::NotOfOwner(license_id)),
+            (None, true) => Err(LicenseError::NotOfVendor(license_id)),
+            (None, false) => Err(LicenseError::UnknownKey { license_id, key_id: self.key_id.clone() }),
+        }
+    }
+
+    /// The message that the signature covers.
+    pub fn signed_message(&self) -> Result<Transcript, LicenseError> {
+        transcript(self.value.as_object().ok_or(LicenseError::NotAnObject)?)
     }
 
     /// The key in the document, if the license is for its customer.

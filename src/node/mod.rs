@@ -4,6 +4,7 @@
 mod addresses;
 mod applied;
 mod ask;
+mod audit;
 pub mod backup;
 mod bootstrap;
 mod config;
@@ -40,6 +41,7 @@ mod supervisor;
 mod tests;
 mod view;
 
+pub use audit::AuditEntry;
 pub use bootstrap::{BootstrapRequest, Bootstrapped};
 pub use config::{Config, ConfigError, LogFormat, OnStop, SETTINGS};
 pub use confirm::{CONFIRM_MAX, CONFIRM_MIN};
@@ -112,6 +114,7 @@ struct Inner {
     leaving: removal::Leaving,
     reconciling: kernel::Reconciling,
     handover: Arc<handover::Handover>,
+    audit: std::sync::OnceLock<History<AuditEntry>>,
     events: EventLog,
     /// Something may have changed that events are about.
     event_wake: Notify,
@@ -172,6 +175,7 @@ impl Node {
                 leaving: Default::default(),
                 reconciling: Default::default(),
                 handover: Arc::default(),
+                audit: Default::default(),
                 event_wake: Notify::new(),
                 findings,
                 is_start_owed: AtomicBool::new(false),

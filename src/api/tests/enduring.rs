@@ -351,6 +351,7 @@ async fn an_unreachable_peer_is_tried_at_the_endpoint_that_gossip_tells_of() {
         version: "v1.0.0".into(),
         license_id: LicenseId::mint(now, &mut Rng::from_seed([2; 32])),
         created_at: now,
+        enforces_admission: true,
     };
     let body = serde_json::to_value(body).unwrap();
     let record = Record::sign(&away_key, away, kind::PEER, &away.to_string(), 1, body).unwrap();

@@ -3,6 +3,7 @@
 mod access;
 mod agent;
 mod anew;
+mod approving;
 mod confirming;
 mod conformance;
 mod credentials;
