@@ -22,7 +22,7 @@ pub(crate) use ruleset::{DHCP_PORTS, sets};
 pub use captures::Shape;
 pub use interface::{DefaultRoute, Interface, InterfaceChange, Link, MACVLAN, Mac};
 pub use mark::MarkMask;
-pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, Taken};
+pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, SamplePacket, Taken};
 pub use policy::{
     Family, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting, PolicyRule,
     TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, alias_network, place_before,
@@ -32,7 +32,7 @@ pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
     Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,
 };
-pub use setting::{HostSetting, SettingsChange};
+pub use setting::{HostSetting, IpForwarding, SettingsChange};
 #[cfg(test)]
 pub use tests::{
     classify::{Arrival, Packet, Verdict, classify},
@@ -115,7 +115,12 @@ pub trait Kernel: Send + Sync + 'static {
     /// What others on the host, and its kernel, leave to our rules.
     fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>>;
 
-    /// Filters of others that drop what is taken. There are none where there is no real kernel.
+    /// Whether the host forwards IP packets. Without a real kernel there is nothing to turn on.
+    fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
+        Box::pin(async { Ok(IpForwarding::default()) })
+    }
+
+    /// The chains of the host's firewall that are certain to drop these packets. There are none without a real kernel.
     fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
     }

@@ -23,7 +23,7 @@ pub struct Check {
     pub summary: &'static str,
     /// Why it does not.
     pub cause: Option<String>,
-    /// One command that mends it.
+    /// The command that fixes it, or a sentence that says what to check (`Finding::fix`).
     pub fix: Option<String>,
 }
 
@@ -36,13 +36,14 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("path.tunnel", Fail, "the IP tunnel reaches its peers"),
     ("path.kcp", Fail, "kcp reaches the targets of services that use it"),
     ("reconcile.state", Fail, "kernel and engines have what is configured"),
-    ("service.state", Fail, "this host has applied every service of its own"),
+    ("service.state", Fail, "every service has both its peers, and this host has applied its part"),
     ("service.routes", Warn, "every service has a route"),
     ("route.shadowed", Warn, "every route can match"),
-    ("service.limit", Warn, "no service has all that it may carry"),
+    ("service.limit", Warn, "no service is at its bandwidth limit"),
     ("route.overlap", Warn, "no route takes a network in which this host is itself"),
-    ("fw.input_drop", Warn, "the host's firewall lets in what is captured"),
-    ("fw.forward_drop", Warn, "the host's firewall forwards what the IP tunnel carries"),
+    ("fw.input_drop", Fail, "the host's firewall accepts captured TCP connections"),
+    ("fw.forward_drop", Fail, "the host's firewall forwards the packets of the IP tunnel"),
+    ("fw.forward_open", Warn, "Arctic has not turned this host into a router for strangers"),
     ("rule.before", Fail, "no policy rule of others takes captured packets"),
     ("bridge.netfilter", Warn, "TCP that enters by a bridge can be captured"),
     ("kernel.expression", Fail, "the kernel has every nftables expression that is needed"),
@@ -63,7 +64,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("database.locked", Fail, "no other program holds the database"),
     ("database.journal", Warn, "the database is on a local disk"),
     ("disk.free", Warn, "the disk of the database has room"),
-    ("gossip.convergence", Warn, "all members know the same"),
+    ("gossip.convergence", Warn, "all members are in sync"),
     ("version.skew", Warn, "all members run the same version"),
     ("recovery.token", Warn, "there is a recovery token"),
     ("config.permissions", Warn, "secrets of the agent are hidden from other users of this host"),

@@ -29,7 +29,7 @@ pub use nft::Repeater;
 
 use crate::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FramePort, Hints, HostFacts, HostSetting, Interface,
-    InterfaceChange, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem, PolicyRouting, Ruleset,
+    InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem, PolicyRouting, Ruleset,
     SettingsChange, Taken,
 };
 use crate::model::lock;
@@ -224,6 +224,11 @@ impl Kernel for LinuxKernel {
             }
             Ok(found)
         })
+    }
+
+    fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
+        let before = self.before.clone();
+        self.run("reading the settings for IP forwarding", move |_| Ok(lock(&before).ip_forwarding()))
     }
 
     fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {

@@ -334,6 +334,9 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let sources = carried.iter().filter(|s| outgoing.contains(&s.id)).copied();
     let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
     forwarding.own_networks.clone_from(&desired.own_networks);
+    let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
+    let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
+    forwarding.unreachable = targets.into_iter().filter(is_down).collect();
     let captures: Vec<_> = forwarding.routes().iter().filter_map(|route| capture(route, marks)).collect();
     for (id, reason) in unheard(&captures, intercept) {
         skipped.insert((id, Reconciler::Firewall), reason);

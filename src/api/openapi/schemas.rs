@@ -151,7 +151,7 @@ fn peers() -> Schemas {
 fn services() -> Schemas {
     let create = ServiceEnds::properties().into_iter().chain(ServiceSettings::properties());
     Vec::from(fields! {
-        Service: and_maybe(ServiceView::object(), waited()),
+        Service: and_maybe(and_maybe(ServiceView::object(), fields! { notices: list(text()) }), waited()),
         ServiceList: answer(fields! { services: list(ServiceView::object()) }),
         CreateService: request(&["target_peer_id"], create),
         UpdateService: request(&[], ServiceSettings::properties()),
@@ -199,7 +199,7 @@ fn routes() -> Schemas {
         Tested: answer(fields! {
             source: text(), dest: text(),
             result: one_of(["open", "refused", "not_carried"]),
-            refused_by: nullable(one_of(["route", "agent", "path", "target", "server"])),
+            refused_by: nullable(one_of(["route", "firewall", "agent", "path", "target", "server"])),
             reason: nullable(text()), message: text(),
             service_id: nullable(id()), service_name: nullable(text()),
             target_peer_id: nullable(id()), target_peer_name: nullable(text()),

@@ -90,6 +90,8 @@ pub(super) async fn create(r: Request) -> ApiResult {
         }
     }
     let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
+    let targets = request.target.parse().ok().into_iter().chain(request.settings.fallback_peer_ids.iter().flatten().copied());
+    let notices = r.node().forwarding_notices(targets.collect::<Vec<PeerId>>()).await;
     let made = transaction::write(&r, move |tx| {
         let body = body_of(tx, &request, author.peer_id, now)?;
         let services = tx.services()?;
@@ -100,7 +102,10 @@ pub(super) async fn create(r: Request) -> ApiResult {
         Ok(tx.put_service(&author, id, &body)?)
     });
     let made = made.await?;
-    let answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
+    let mut answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
+    if !notices.is_empty() {
+        answer = answer.with_fields(serde_json::json!({ "notices": notices }));
+    }
     finish(&r, answer, &made).await
 }
 

@@ -72,6 +72,11 @@ impl<S: Source> Reconcile<S> {
         compiled.ruleset.engine_answers =
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
         let tunnel = self.tunnel.apply(&*self.kernel, compiled.ruleset.tunnel.as_ref(), &tunnel_state).await;
+        if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
+            self.settings.status.send_if_modified(|status| {
+                std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
+            });
+        }
         let before = self.firewall.applied().cloned();
         let mut done = Applied::default();
         let mut published = None;
