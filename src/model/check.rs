@@ -67,6 +67,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("gossip.convergence", Warn, "all members are in sync"),
     ("version.skew", Warn, "all members run the same version"),
     ("recovery.token", Warn, "there is a recovery token"),
+    ("config.settings", Fail, "every setting of the agent is valid and in effect"),
     ("config.permissions", Warn, "secrets of the agent are hidden from other users of this host"),
     ("credential.rotation", Warn, "nobody signs in with a secret that ends soon"),
 ];
@@ -76,7 +77,7 @@ pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("agent.answers", Fail, "an agent answers"),
     ("agent.member", Fail, "the agent belongs to a cluster"),
     ("agent.version", Warn, "the agent can examine itself"),
-    ("config.settings", Fail, "the settings of the agent are in order"),
+
     ("caps", Fail, "this user may change the network of the host"),
     ("kernel.tun", Fail, "the kernel has a device for the IP tunnel"),
     ("port.api", Fail, "the port of the API is free"),
