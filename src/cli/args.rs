@@ -583,8 +583,8 @@ pub enum LicenseCommand {
     Create(LicenseCreateArgs),
 }
 
-/// Ten years.
-pub const LICENSE_DAYS: u32 = 3650;
+/// A hundred years, because older agents stop their services after the end date of a self-made license.
+pub const LICENSE_DAYS: u32 = 36500;
 
 #[derive(Args)]
 pub struct LicenseCreateArgs {
@@ -594,17 +594,17 @@ pub struct LicenseCreateArgs {
     /// Sign with the key that exists; name and limits of the license that is replaced stay
     #[arg(long)]
     pub renew: bool,
-    /// Days until it expires
+    /// Days until its end date, from which agents warn but keep working
     #[arg(long, value_name = "N", default_value_t = LICENSE_DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     pub days: u32,
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_nodes: Option<u32>,
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_services: Option<u32>,
-    /// The license to write
+    /// The license to write; - is stdout
     #[arg(long, value_name = "FILE", default_value = "license.json")]
     pub out: PathBuf,
-    /// The secret key that signs [default: ~/.config/arctic/license.key]
+    /// The secret key that signs; - is stdout, or stdin with --renew [default: ~/.config/arctic/license.key]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 }

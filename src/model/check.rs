@@ -62,6 +62,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("license.features", Warn, "the license includes what services need"),
     ("database.disk", Fail, "changes can be saved"),
     ("database.locked", Fail, "no other program holds the database"),
+    ("database.behind", Fail, "a restored database has caught up with the cluster"),
     ("database.journal", Warn, "the database is on a local disk"),
     ("disk.free", Warn, "the disk of the database has room"),
     ("gossip.convergence", Warn, "all members are in sync"),

@@ -156,7 +156,7 @@ pub struct LogsArgs {
 pub enum SupportCommand {
     /// Collect state, events, logs and the agent's own kernel rules in one file, without secrets; nothing is sent
     Bundle {
-        /// The file to write [default: arctic-support-TIME.tar.gz]
+        /// The file to write; - is stdout [default: arctic-support-TIME.tar.gz]
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
     },
