@@ -1,19 +1,34 @@
-//! A seeded random stream. One per machine, given by `Env::rng`; the same seed gives the same stream.
+//! A stream of random bytes, which `Env::rng` gives to each state machine.
 
 use rand_chacha::ChaCha20Rng;
 use rand_core::{Rng as _, SeedableRng};
 
-/// ChaCha20 keyed by a 32-byte seed; cryptographically strong when the seed is.
 #[derive(Debug, Clone)]
-pub struct Rng(ChaCha20Rng);
+pub struct Rng(Source);
+
+#[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "the data planes use the large variant, and must not allocate for it")]
+enum Source {
+    /// ChaCha20 keyed by a 32-byte seed. It is cryptographically strong when the seed is.
+    Seeded(ChaCha20Rng),
+    External(fn(&mut [u8])),
+}
 
 impl Rng {
+    /// The same seed gives the same stream.
     pub fn from_seed(seed: [u8; 32]) -> Self {
-        Self(ChaCha20Rng::from_seed(seed))
+        Self(Source::Seeded(ChaCha20Rng::from_seed(seed)))
+    }
+    /// A stream that gets every byte from `fill`. It has no state from which its output could be derived again.
+    pub fn from_source(fill: fn(&mut [u8])) -> Self {
+        Self(Source::External(fill))
     }
     /// A new stream, independent of what this one gives later.
     pub fn fork(&mut self) -> Self {
-        Self::from_seed(self.bytes())
+        match self.0 {
+            Source::Seeded(_) => Self::from_seed(self.bytes()),
+            Source::External(fill) => Self::from_source(fill),
+        }
     }
     /// For a key: who gets hold of this stream later cannot make it again.
     pub fn secret(&mut self) -> [u8; 32] {
@@ -22,14 +37,20 @@ impl Rng {
         secret
     }
     pub fn u64(&mut self) -> u64 {
-        self.0.next_u64()
+        match &mut self.0 {
+            Source::Seeded(stream) => stream.next_u64(),
+            Source::External(_) => u64::from_le_bytes(self.bytes()),
+        }
     }
     pub fn u128(&mut self) -> u128 {
         (u128::from(self.u64()) << 64) | u128::from(self.u64())
     }
     pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
         let mut out = [0; N];
-        self.0.fill_bytes(&mut out);
+        match &mut self.0 {
+            Source::Seeded(stream) => stream.fill_bytes(&mut out),
+            Source::External(fill) => fill(&mut out),
+        }
         out
     }
     /// Uniform in `0..bound`; 0 when `bound` is 0. The bias is below 2^-64.
