@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 /// Types, or beginnings as `peer.*`, between commas.
 fn read_patterns(text: &str) -> Result<Vec<String>, Refused> {
-    let patterns: Vec<String> = text.split(',').map(str::to_owned).collect();
+    let patterns: Vec<String> = text.split(',').map(|pattern| pattern.trim().to_owned()).collect();
     match patterns.iter().find(|pattern| !EVENT_TYPES.iter().any(|kind| matches(pattern, kind))) {
         Some(unknown) => {
             let refused = invalid(format!("parameter `type`: there are no events `{}`", clip(unknown)));

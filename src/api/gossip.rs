@@ -7,7 +7,7 @@ use super::{
 use crate::{
     model::Refused,
     wire::{
-        detour::{Datagrams, HandshakeReverse, Relay},
+        detour::{Datagrams, HEADER_FOR_CALL, HandshakeReverse, Relay},
         gossip::Op,
         handshake::{MessageError, decode},
     },
@@ -52,7 +52,10 @@ pub(super) async fn relay(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let Relay { peer_id } = decode(&r.body).map_err(malformed)?;
     let switched = switch(&mut r)?;
-    r.node().relay(from, peer_id, switched).await?;
+    match r.headers.contains_key(HEADER_FOR_CALL) {
+        true => r.node().relay_call(from, peer_id, switched).await?,
+        false => r.node().relay(from, peer_id, switched).await?,
+    }
     Ok(ApiAnswer::switching())
 }
 

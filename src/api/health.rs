@@ -48,7 +48,7 @@ pub(super) async fn live(r: Request) -> ApiResult {
 
 pub(super) async fn ready(r: Request) -> ApiResult {
     r.query.only(&["verbose", "exclude"])?;
-    let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').collect();
+    let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').map(str::trim).collect();
     let node = r.node();
     let status = node.reconcile_status();
     let reconcilers = status.reconcilers().map(|(name, status)| (name.text(), reconciler(status)));

@@ -3,6 +3,7 @@
 use super::{
     answer::{ApiAnswer, ApiResult},
     request::Request,
+    services::Surroundings,
 };
 use crate::{
     env::ServiceTraffic,
@@ -180,7 +181,9 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let limits =
         one(&|(_, s, _)| f64::from(s.body.limit_towards(!unshaped.contains(&s.body.target_peer_id))) * 1_000_000.0);
     page.add("service_limit_bps", "gauge", "Limit of a service in bit/s; 0 is none.", limits);
-    let transports = split("transport", &|(_, s, _)| vec![(s.body.transport_type.text(), 1)]);
+    let transports = Surroundings::with(r, |surroundings| {
+        Ok(split("transport", &|(_, s, _)| vec![(surroundings.effective_transport(s).text(), 1)]))
+    })?;
     page.add("service_effective_transport", "gauge", "The transport that carries a service.", transports);
     Ok(())
 }

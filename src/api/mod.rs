@@ -7,7 +7,8 @@
 //! | `endpoints`, `endpoint` | the table, and what it says of each: method, path, license group, access, body, limits |
 //! | `admission`, `request` | the checks, in the order of api.md §1; what has passed them |
 //! | `caller`, `token`, `signed` | who asks, and the proofs |
-//! | `rate`, `query`, `fields`, `answer` | buckets; input and output forms |
+//! | `rate`, `slots` | the share of each source address: requests in a time, connections and bodies at once |
+//! | `query`, `fields`, `answer` | input and output forms |
 //! | `requests`, `schema` | the fields that may be set, the fields that are answered: each once |
 //! | `forward`, `proxy` | requests that go on to another peer: to the owner of the object, to the one the operator named |
 //! | `applied` | `?wait=applied`: answers held back until both ends have applied a change |
@@ -56,6 +57,7 @@ mod schema;
 mod server;
 mod services;
 mod signed;
+mod slots;
 mod token;
 mod transaction;
 mod ui;
@@ -85,12 +87,14 @@ pub struct Api {
     recovery: Option<RecoveryToken>,
     ids: Mutex<Rng>,
     rates: Mutex<rate::RateTable>,
-    nonces: Mutex<crate::wire::nonces::NonceMemory>,
+    nonces: Mutex<signed::Nonces>,
     /// When each credential was used last, as far as this agent saw it.
     used: Mutex<credentials::LastUses>,
     old_secrets: Mutex<credentials::OldSecrets>,
     /// Large bodies that may be held before their sender has proven anything.
     unproven_bodies: Semaphore,
+    large_bodies: signed::UnprovenBodies,
+    proxied: proxy::InFlight,
     /// Streams of events and log lines that may be open.
     streams: Arc<Semaphore>,
     stopping: CancellationToken,
@@ -111,6 +115,8 @@ impl Api {
             used: Mutex::default(),
             old_secrets: Mutex::default(),
             unproven_bodies: Semaphore::new(admission::UNPROVEN_BODIES_MAX),
+            large_bodies: signed::UnprovenBodies::default(),
+            proxied: proxy::InFlight::default(),
             streams: Arc::new(Semaphore::new(listener::STREAMS_MAX)),
             stopping: CancellationToken::new(),
             counts: Mutex::default(),

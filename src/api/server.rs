@@ -7,6 +7,7 @@ use super::{
     endpoint::Endpoint,
     endpoints::rows,
     request::{Connected, Handler, connected},
+    slots::Slots,
 };
 use crate::{
     env::{BoxListener, BoxStream},
@@ -30,12 +31,11 @@ use hyper::{
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::{convert::Infallible, net::IpAddr, sync::Arc, time::Duration};
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
-use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
 
-/// Further connections are closed as soon as they are accepted.
-const CONNECTIONS_MAX: usize = 4096;
+/// Beyond this number, a new connection takes the place of the oldest one of the source that has the most.
+pub(super) const CONNECTIONS_MAX: usize = 4096;
 const HEAD_MAX_BYTES: usize = 16 * 1024;
 const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long running requests may take to finish at shutdown.
@@ -46,7 +46,7 @@ pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-requ
 
 pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: CancellationToken) {
     let router = router(&api);
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Slots::new(CONNECTIONS_MAX);
     let connections = TaskTracker::new();
     loop {
         let accepted = tokio::select! {
@@ -62,14 +62,15 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
                 continue;
             }
         };
-        let Ok(slot) = slots.clone().try_acquire_owned() else {
-            tracing::debug!(%source, "api connection closed: {CONNECTIONS_MAX} are open");
+        let Some(slot) = slots.take(source.ip()) else {
+            tracing::debug!(%source, "api connection closed: {CONNECTIONS_MAX} other sources have one open");
             continue;
         };
         let connection = serve_connection(api.clone(), router.clone(), stream, source.ip(), shutdown.clone());
         connections.spawn(async move {
-            connection.await;
-            drop(slot);
+            if slot.run(connection).await.is_none() {
+                tracing::debug!(%source, "api connection closed to make room: its source has the most connections");
+            }
         });
     }
     drop(listener);

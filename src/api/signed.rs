@@ -1,9 +1,12 @@
 //! Peer-signed requests at the receiver (api.md §2): a trusted peer, a clock near ours, a nonce not seen, a signature
 //! made for us.
 
-use super::answer::unauthorized;
+use super::{
+    answer::{RETRY_AFTER_S, unauthorized},
+    slots::Slots,
+};
 use crate::{
-    model::{Mono, PeerId, PublicKey, Refused, Signature, UnixTime},
+    model::{Code, Mono, PeerId, PublicKey, Refused, Signature, UnixTime},
     wire::{
         nonces::{NonceMemory, NonceRefusal},
         request::{
@@ -13,6 +16,47 @@ use crate::{
     },
 };
 use hyper::HeaderMap;
+use serde_json::json;
+use std::net::IpAddr;
+
+/// The most large bodies that are read at one time before their signatures can be checked.
+const UNPROVEN_BODIES_MAX: usize = 16;
+const SMALL_BODY_BYTES: u64 = 64 * 1024;
+
+/// Requests that a peer makes for its clients are remembered apart, so that no client can crowd out the peer's own calls.
+#[derive(Debug, Default)]
+pub(super) struct Nonces {
+    own: NonceMemory,
+    on_behalf: NonceMemory,
+}
+
+/// Bounds the memory of large bodies whose senders have proven nothing yet. The ids of peers are public, so anybody can
+/// claim to be one.
+pub(super) struct UnprovenBodies(Slots);
+
+impl Default for UnprovenBodies {
+    fn default() -> Self {
+        Self(Slots::new(UNPROVEN_BODIES_MAX))
+    }
+}
+
+impl UnprovenBodies {
+    pub(super) async fn read<T>(
+        &self,
+        source: IpAddr,
+        declared_bytes: Option<u64>,
+        reading: impl Future<Output = Result<T, Refused>>,
+    ) -> Result<T, Refused> {
+        if declared_bytes.is_some_and(|bytes| bytes <= SMALL_BODY_BYTES) {
+            return reading.await;
+        }
+        let crowded = || {
+            Refused::new(Code::RateLimited, "too many large requests arrive at once; try again in 1 s")
+                .with_details(json!({ RETRY_AFTER_S: 1 }))
+        };
+        self.0.take(source).ok_or_else(crowded)?.run(reading).await.ok_or_else(crowded)?
+    }
+}
 
 /// What the headers claim, before the signature is looked at.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,8 +119,9 @@ impl Claim {
     }
 
     /// A request serves once. The caller has verified the signature.
-    pub(super) fn check_nonce(&self, memory: &mut NonceMemory, now: Mono) -> Result<(), Refused> {
-        memory.take(self.sender, self.nonce, now).map_err(|refusal| match refusal {
+    pub(super) fn check_nonce(&self, nonces: &mut Nonces, now: Mono) -> Result<(), Refused> {
+        let memory = if self.on_behalf.is_some() { &mut nonces.on_behalf } else { &mut nonces.own };
+        memory.take_signed(self.sender, self.nonce, self.timestamp, now).map_err(|refusal| match refusal {
             NonceRefusal::Seen => unauthorized(refusal.to_string()),
             NonceRefusal::TooMany => super::answer::rate_limited("signed requests", 1),
         })
@@ -126,7 +171,7 @@ mod tests {
         let text = clock(late).unwrap_err().to_string();
         assert!(text.contains(&now.to_string()) && text.contains(&late.to_string()), "{text}");
 
-        let mut memory = NonceMemory::default();
+        let mut memory = Nonces::default();
         assert!(claim.check_nonce(&mut memory, Mono::from_ms(0)).is_ok());
         assert!(claim.check_nonce(&mut memory, Mono::from_ms(120_000)).is_err());
         for missing in 0..4 {

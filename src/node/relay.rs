@@ -10,9 +10,12 @@ use crate::{
     membership::{Detour, Reached},
     model::{Code, PeerId, PeerStatus, Refused},
     os::race::first,
-    wire::detour::{DatagramPort, RELAY_PATH, Relay},
+    wire::detour::{DatagramPort, HEADER_FOR_CALL, RELAY_PATH, Relay},
 };
-use hyper::upgrade::OnUpgrade;
+use hyper::{
+    header::{HeaderName, HeaderValue},
+    upgrade::OnUpgrade,
+};
 use hyper_util::rt::TokioIo;
 use std::{
     io,
@@ -32,6 +35,8 @@ const RELAYS_TRIED_MAX: usize = 3;
 const RELAY_HEAD_START: Duration = Duration::from_millis(250);
 const LED_WITHIN: Duration = Duration::from_secs(5);
 const RELAYED_MAX: usize = 4096;
+/// Further connections that only calls between agents get, so that the flows of clients cannot cut two members off.
+const RESERVED_FOR_CALLS: usize = 1024;
 const BUFFER_BYTES: usize = 128 << 10;
 const SWITCH_WITHIN: Duration = Duration::from_secs(5);
 
@@ -45,11 +50,31 @@ pub(super) struct Ways {
 }
 
 /// Connections that this host passes on.
-pub(super) struct Relayed(Arc<Semaphore>);
+pub(super) struct Relayed {
+    shared: Arc<Semaphore>,
+    reserved: Arc<Semaphore>,
+}
+
+/// What a connection to a peer is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Call,
+    Flow,
+}
+
+impl Relayed {
+    fn take(&self, purpose: Purpose) -> Result<OwnedSemaphorePermit, Refused> {
+        let place = match self.shared.clone().try_acquire_owned() {
+            Err(_) if purpose == Purpose::Call => self.reserved.clone().try_acquire_owned(),
+            place => place,
+        };
+        place.map_err(|_| Refused::new(Code::RateLimited, "this relay has reached its limit of connections"))
+    }
+}
 
 impl Default for Relayed {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(RELAYED_MAX)))
+        Self { shared: Arc::new(Semaphore::new(RELAYED_MAX)), reserved: Arc::new(Semaphore::new(RESERVED_FOR_CALLS)) }
     }
 }
 
@@ -78,7 +103,7 @@ impl Detours for OfNode {
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async move {
             let node = self.node().ok_or(io::ErrorKind::NotConnected)?;
-            let (connection, _) = node.connect_around(peer).await.map_err(io::Error::other)?;
+            let (connection, _) = node.connect_around_for(Purpose::Flow, peer).await.map_err(io::Error::other)?;
             Ok(connection.stream)
         })
     }
@@ -133,13 +158,21 @@ impl Node {
 
     /// To a peer that answers at none of its endpoints.
     pub(super) async fn connect_around(&self, peer: PeerId) -> Result<(Connection, Detour), CallError> {
+        self.connect_around_for(Purpose::Call, peer).await
+    }
+
+    async fn connect_around_for(&self, purpose: Purpose, peer: PeerId) -> Result<(Connection, Detour), CallError> {
         if let Some(stream) = self.take_reverse(peer).await {
             return Ok((Connection::to(peer, stream), Detour::Reverse));
         }
         let identity = self.identity().ok_or(CallError::NotAnotherHost)?;
         let body = serde_json::to_vec(&Relay { peer_id: peer }).expect("an id serializes");
+        let mut call = PeerCall::post(RELAY_PATH, body);
+        if purpose == Purpose::Call {
+            call.passed_on.push((HeaderName::from_static(HEADER_FOR_CALL), HeaderValue::from_static("1")));
+        }
         let lead = |relay| {
-            let (node, identity, call) = (self.clone(), identity.clone(), PeerCall::post(RELAY_PATH, body.clone()));
+            let (node, identity, call) = (self.clone(), identity.clone(), call.clone());
             async move {
                 let connection = node.connect_near(relay).await?;
                 let stream = node.client().switch(Some((&identity, relay)), connection, &call).await?;
@@ -166,6 +199,15 @@ impl Node {
 
     /// `POST /v1/gossip/relay`: a connection to that peer, for `from` to speak over once it is passed on.
     pub async fn relay(&self, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
+        self.relay_for(Purpose::Flow, from, to, switched).await
+    }
+
+    /// As [`Self::relay`], for a call between agents. It finds a place even when flows hold all that they may.
+    pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
+        self.relay_for(Purpose::Call, from, to, switched).await
+    }
+
+    async fn relay_for(&self, purpose: Purpose, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
         let own_id = self.identity().ok_or_else(not_bootstrapped)?.peer_id;
         let unreachable = |why: &str| Refused::new(Code::PeerUnreachable, format!("{to} cannot be reached: {why}"));
         if to == own_id || to == from {
@@ -174,7 +216,7 @@ impl Node {
         if !self.trusts(to) || self.peer_health(to).status != PeerStatus::Healthy {
             return Err(unreachable("it is no healthy member"));
         }
-        let room = self.room_for_relayed()?;
+        let room = self.inner.ways.relayed.take(purpose)?;
         let onward = self.connect_near(to).await.map_err(|e| unreachable(&e.to_string()))?;
         tokio::spawn(async move {
             if let Err(e) = pass_on(switched, onward.stream).await {
@@ -186,8 +228,7 @@ impl Node {
     }
 
     pub(super) fn room_for_relayed(&self) -> Result<OwnedSemaphorePermit, Refused> {
-        let room = self.inner.ways.relayed.0.clone().try_acquire_owned();
-        room.map_err(|_| Refused::new(Code::RateLimited, "as many connections are relayed as may be"))
+        self.inner.ways.relayed.take(Purpose::Flow)
     }
 }
 
@@ -195,4 +236,17 @@ async fn pass_on(switched: OnUpgrade, mut onward: BoxStream) -> io::Result<()> {
     let begun = timeout(SWITCH_WITHIN, switched).await?.map_err(io::Error::other)?;
     let mut begun = TokioIo::new(begun);
     copy_bidirectional_with_sizes(&mut begun, &mut onward, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flows_that_fill_a_relay_leave_room_for_calls() {
+        let relayed = Relayed::default();
+        let fill = |purpose| std::iter::from_fn(|| relayed.take(purpose).ok()).collect::<Vec<_>>();
+        let (flows, calls) = (fill(Purpose::Flow), fill(Purpose::Call));
+        assert_eq!((flows.len(), calls.len()), (RELAYED_MAX, RESERVED_FOR_CALLS));
+    }
 }

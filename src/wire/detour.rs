@@ -14,6 +14,8 @@ pub const RELAY_PATH: &str = "/v1/gossip/relay";
 pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
 /// In answers to a peer whose endpoints do not answer: it is to open connections to this agent.
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
+/// In a request to a relay: the connection is for a call between agents, and not for a client's flow.
+pub const HEADER_FOR_CALL: &str = "x-arctic-for-call";
 /// Behind the switch the other end begins, after this byte.
 pub const READY: u8 = b'\n';
 

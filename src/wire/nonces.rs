@@ -1,12 +1,16 @@
 //! Nonces of peer-signed requests (api.md §2): made by the sender, remembered by the receiver, so that a request serves
 //! once.
+//!
+//! The memory is bounded, but it does not limit the rate of requests. When it is full, it forgets the oldest nonce and
+//! from then on refuses every request that was signed no later than that one. A replay is still never accepted, and an
+//! honest request is refused only if thousands of later ones have overtaken it.
 
 use super::request::NONCE_MEMORY;
-use crate::model::{Mono, PeerId, Rng};
+use crate::model::{Mono, PeerId, Rng, UnixTime};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const NONCE_BYTES: usize = 16;
-/// Requests of one peer remembered at once: about 68 a second for as long as a nonce is remembered.
+/// The most requests of one peer that are remembered at once.
 pub const NONCES_PER_PEER_MAX: usize = 8192;
 
 /// The nonce of one request.
@@ -19,7 +23,7 @@ pub fn mint_nonce(rng: &mut Rng) -> [u8; NONCE_BYTES] {
 pub enum NonceRefusal {
     #[error("this signed request was seen before")]
     Seen,
-    /// More than can be remembered.
+    /// So many requests have arrived since this one was signed that it can no longer be told from a replay.
     #[error("too many signed requests")]
     TooMany,
 }
@@ -33,26 +37,47 @@ pub struct NonceMemory {
 #[derive(Debug, Default)]
 struct Seen {
     nonces: BTreeSet<[u8; NONCE_BYTES]>,
-    by_age: VecDeque<(Mono, [u8; NONCE_BYTES])>,
+    /// When each request arrived, when it was signed, and its nonce.
+    by_age: VecDeque<(Mono, UnixTime, [u8; NONCE_BYTES])>,
+    /// The latest arrival and the latest signing time among the requests that were forgotten early.
+    forgotten: Option<(Mono, UnixTime)>,
 }
 
 impl NonceMemory {
-    /// Checks and remembers in one step. The caller has verified the signature.
+    /// As [`Self::take_signed`], without the signing time. A full memory then refuses every request until it has room.
     pub fn take(&mut self, sender: PeerId, nonce: [u8; NONCE_BYTES], now: Mono) -> Result<(), NonceRefusal> {
+        self.take_signed(sender, nonce, UnixTime::MAX, now)
+    }
+
+    /// Checks and remembers in one step. The caller has verified the signature, which covers `signed_at`.
+    pub fn take_signed(
+        &mut self,
+        sender: PeerId,
+        nonce: [u8; NONCE_BYTES],
+        signed_at: UnixTime,
+        now: Mono,
+    ) -> Result<(), NonceRefusal> {
         let seen = self.seen.entry(sender).or_default();
-        while let Some((at, nonce)) = seen.by_age.front().copied()
+        while let Some((at, _, nonce)) = seen.by_age.front().copied()
             && now.saturating_since(at) > NONCE_MEMORY
         {
             seen.by_age.pop_front();
             seen.nonces.remove(&nonce);
         }
-        if seen.by_age.len() >= NONCES_PER_PEER_MAX {
+        seen.forgotten.take_if(|(at, _)| now.saturating_since(*at) > NONCE_MEMORY);
+        if seen.forgotten.is_some_and(|(_, latest)| signed_at <= latest) {
             return Err(NonceRefusal::TooMany);
         }
         if !seen.nonces.insert(nonce) {
             return Err(NonceRefusal::Seen);
         }
-        seen.by_age.push_back((now, nonce));
+        seen.by_age.push_back((now, signed_at, nonce));
+        if seen.by_age.len() >= NONCES_PER_PEER_MAX
+            && let Some((at, signed_at, nonce)) = seen.by_age.pop_front()
+        {
+            seen.nonces.remove(&nonce);
+            seen.forgotten = Some((at, seen.forgotten.map_or(signed_at, |(_, latest)| latest.max(signed_at))));
+        }
         Ok(())
     }
 }
@@ -60,7 +85,6 @@ impl NonceMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::UnixTime;
 
     #[test]
     fn a_nonce_is_taken_once_while_it_is_remembered() {
@@ -82,5 +106,23 @@ mod tests {
         assert_eq!(taken, NONCES_PER_PEER_MAX);
         assert_eq!(memory.take(peers[1], mint_nonce(&mut rng), at), Ok(()));
         assert_eq!(memory.take(peers[0], mint_nonce(&mut rng), Mono::from_ms(120_001)), Ok(()));
+    }
+
+    #[test]
+    fn a_flood_of_fresh_requests_is_served_and_none_of_them_twice() {
+        let mut rng = Rng::from_seed([1; 32]);
+        let peer = PeerId::mint(UnixTime::from_secs(1), &mut rng);
+        let mut memory = NonceMemory::default();
+        let mut served = Vec::new();
+        // A thousand requests a second, each delayed by up to 2.5 s, so that they arrive out of order.
+        for ms in 5_000..35_000 {
+            let (nonce, signed_at) = (mint_nonce(&mut rng), UnixTime::from_ms(ms - rng.below(2_500)));
+            assert_eq!(memory.take_signed(peer, nonce, signed_at, Mono::from_ms(ms)), Ok(()), "at {ms} ms");
+            served.push((nonce, signed_at));
+        }
+        assert!(memory.seen[&peer].nonces.len() <= NONCES_PER_PEER_MAX);
+        for (nonce, signed_at) in served {
+            assert!(memory.take_signed(peer, nonce, signed_at, Mono::from_ms(35_000)).is_err());
+        }
     }
 }

@@ -12,6 +12,7 @@ use super::{
     transaction,
 };
 use crate::{
+    kernel::MarkMask,
     membership,
     model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceId, UnixTime, check_ends},
     store::{PeerRow, Tx, View},
@@ -26,9 +27,8 @@ pub(super) use request::ServiceRequest;
 use request::{asked_anew, changed, read_change};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use view::Surroundings;
-pub(super) use view::in_order;
 pub use view::{RouteView, ServiceView};
+pub(super) use view::{Surroundings, in_order};
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let peer = |name: &str| -> Result<Option<PeerId>, Refused> {
@@ -90,14 +90,17 @@ pub(super) async fn create(r: Request) -> ApiResult {
         }
     }
     let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
-    let targets = request.target.parse().ok().into_iter().chain(request.settings.fallback_peer_ids.iter().flatten().copied());
+    let targets =
+        request.target.parse().ok().into_iter().chain(request.settings.fallback_peer_ids.iter().flatten().copied());
     let notices = r.node().forwarding_notices(targets.collect::<Vec<PeerId>>()).await;
+    let mask = r.node().config().fwmark_mask;
     let made = transaction::write(&r, move |tx| {
         let body = body_of(tx, &request, author.peer_id, now)?;
         let services = tx.services()?;
         check_name_is_free(services.iter(), &body.name)?;
         entitlement.document.check_features_of(&body)?;
         entitlement.document.check_services(services.len() + 1)?;
+        check_mark_is_left(&services, author.peer_id, mask)?;
         let id = mint_id(&services, now, &mut rng)?;
         Ok(tx.put_service(&author, id, &body)?)
     });
@@ -107,6 +110,17 @@ pub(super) async fn create(r: Request) -> ApiResult {
         answer = answer.with_fields(serde_json::json!({ "notices": notices }));
     }
     finish(&r, answer, &made).await
+}
+
+/// Each service that begins at a host needs a packet mark of its own there (dataplane.md §7).
+fn check_mark_is_left(services: &[Service], source: PeerId, mask: MarkMask) -> Result<(), Refused> {
+    let marks = *mask.services().end() as usize;
+    if services.iter().filter(|s| s.body.source_peer_id == source).count() < marks {
+        return Ok(());
+    }
+    let text = format!("the source host has no packet mark left: its FWMARK_MASK {mask} allows {marks} services");
+    Err(Refused::new(Code::ServiceLimitExceeded, text)
+        .with_hint("put more routes into fewer services, or give FWMARK_MASK more bits on that host"))
 }
 
 fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &str) -> Result<(), Refused> {

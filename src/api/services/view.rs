@@ -26,7 +26,7 @@ pub(in crate::api) fn in_order(service: &Service) -> Vec<RouteView> {
 }
 
 /// What else the answer about a service is made from.
-pub(super) struct Surroundings<'a> {
+pub(in crate::api) struct Surroundings<'a> {
     /// Names of trusted peers.
     names: BTreeMap<PeerId, String>,
     entitlement: Arc<Entitlement>,
@@ -38,7 +38,10 @@ pub(super) struct Surroundings<'a> {
 
 impl Surroundings<'_> {
     /// What `f` makes of them. They hold the status of the reconcilers, of which a copy takes longer than most answers.
-    pub(super) fn with<T>(r: &Request, f: impl FnOnce(&Surroundings<'_>) -> Result<T, Refused>) -> Result<T, Refused> {
+    pub(in crate::api) fn with<T>(
+        r: &Request,
+        f: impl FnOnce(&Surroundings<'_>) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
         let node = r.node();
         let peers = node.store().read(|v| v.trusted_peers())?;
         let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect();
@@ -54,6 +57,11 @@ impl Surroundings<'_> {
     /// With its routes.
     pub(super) fn show_whole<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
         ServiceView { routes: Some(in_order(service)), ..self.show(service) }
+    }
+
+    /// The transport that new connections of a service use, as far as this agent knows.
+    pub(in crate::api) fn effective_transport(&self, service: &Service) -> Transport {
+        self.choice(service).map_or(service.body.transport_type, |choice| choice.transport)
     }
 
     /// What carries a service that leaves that to its source, where this is the source.
@@ -83,8 +91,8 @@ impl Surroundings<'_> {
         let ends_trusted = is_trusted(body.source_peer_id) && body.targets().any(is_trusted);
         let licensed = entitlement.data_plane_runs() && entitlement.document.features().missing_for(body).is_none();
         let conditions = status.conditions.get(&service.id).map_or(&[][..], Vec::as_slice);
-        let reaches = !conditions.iter().any(|c| c.reason == TARGET_UNREACHABLE);
-        let active = ends_trusted && licensed && reaches;
+        let carries = !conditions.iter().any(|c| [TARGET_UNREACHABLE, "MARKS_EXHAUSTED"].contains(&c.reason.as_str()));
+        let active = ends_trusted && licensed && carries;
         let interface = status.interfaces.get(&service.id);
         let traffic = body.has_end(*own_id).then(|| traffic.get(&service.id).map(TrafficView::of).unwrap_or_default());
         let has_several = !body.fallback_peer_ids.is_empty();
