@@ -6,7 +6,7 @@ use super::{
     plan::{one_or_all, route_body},
     yaml::parse,
 };
-use crate::model::{ApiAccess, PeerId, Transport};
+use crate::model::{ApiAccess, Endpoint, PeerId, Transport, name_key};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -40,7 +40,7 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     for (id, name) in names.iter().filter(|_| whole) {
         let _ = writeln!(text, "# {id} is {name}");
     }
-    let peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, &mut warnings)).collect();
+    let peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
     let mut services: Vec<Value> = Vec::new();
     let mut taken: Vec<String> = Vec::new();
     for service in &live.services {
@@ -57,7 +57,7 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
         if name != service.name {
             warnings.push(format!("two services are named {}: one is called {name} here", service.name));
         }
-        taken.push(name.to_lowercase());
+        taken.push(name_key(&name));
         services.push(service_of(service, [&name, source], &targets));
     }
     let mut file = json!({ "version": "v1", "peers": peers });
@@ -84,7 +84,7 @@ fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, Str
             let text = format!("two peers are named {}: {} is called {name} here", peer.name, peer.id);
             warnings.push(text);
         }
-        taken.push(name.to_lowercase());
+        taken.push(name_key(&name));
         names.insert(peer.id, name);
     }
     names
@@ -94,15 +94,22 @@ fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, Str
 fn free_name(name: &str, taken: &[String]) -> String {
     let numbered = (2..=taken.len() + 2).map(|n| format!("{name}-{n}"));
     let mut all = std::iter::once(name.to_owned()).chain(numbered);
-    all.find(|n| !taken.contains(&n.to_lowercase())).unwrap_or_else(|| name.to_owned())
+    all.find(|n| !taken.contains(&name_key(n))).unwrap_or_else(|| name.to_owned())
 }
 
-fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, warnings: &mut Vec<String>) -> Value {
+fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warnings: &mut Vec<String>) -> Value {
     let name = names.get(&peer.id).unwrap_or(&peer.name);
-    if peer.endpoints.is_empty() {
+    let mut endpoints = Vec::new();
+    for endpoint in &peer.endpoints {
+        match Endpoint::of_peer(&endpoint.to_string()) {
+            Err(e) if !whole => warnings.push(format!("an endpoint of peer {name} is left out: {e}")),
+            _ => endpoints.push(endpoint),
+        }
+    }
+    if endpoints.is_empty() {
         warnings.push(format!("no endpoint of peer {name} is known: add it to the file"));
     }
-    let mut value = json!({ "name": escaped(name), "endpoints": peer.endpoints });
+    let mut value = json!({ "name": escaped(name), "endpoints": endpoints });
     if !peer.qos_enabled {
         value["qos_enabled"] = json!(false);
     }

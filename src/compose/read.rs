@@ -10,13 +10,15 @@ use super::{
 use crate::model::{
     ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, ROUTES_PER_SERVICE_MAX,
     RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route, check_service_name,
-    default_priority, nearest, never_captured, parse_host_cidr, parse_route_cidr, same_name,
+    default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr, same_name,
 };
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 
 /// Nodes that are read behind aliases, each time counted; without aliases a file has fewer nodes than bytes.
 const NODES_MAX: usize = 1_000_000;
+/// The most services that can begin at one host with the default `FWMARK_MASK`.
+pub(super) const SERVICES_PER_SOURCE: usize = 2045;
 
 /// How strictly a file is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -101,11 +103,14 @@ impl Reader<'_> {
         let services = services.into_iter().map(|read| self.resolve(read, &peers)).collect();
         self.warn_of_same_routes(&services, row.key_place("services"));
         self.warn_of_idle_peers(&read_peers, &services);
+        self.warn_of_full_sources(&read_peers, &services);
         Some(ClusterFile { license, peers, services })
     }
 
     fn unique(&mut self, names: &mut BTreeMap<String, TextSpan>, what: &str, name: &str, place: TextSpan) {
-        if let Some(first) = names.insert(name.to_lowercase(), place) {
+        // The backup of an earlier release may list two peers whose names differ only in how a letter is composed.
+        let key = if self.rules == Rules::Backup { name.to_lowercase() } else { name_key(name) };
+        if let Some(first) = names.insert(key, place) {
             let text = format!("a second {what} is named `{name}`");
             let first = format!("the first one is in line {}", first.line);
             self.found.push(Diagnostic::error(place, text).suggest(Some(first)));
@@ -178,14 +183,13 @@ impl Reader<'_> {
     }
 
     fn endpoint(&mut self, text: &At<String>) -> Option<Endpoint> {
-        match text.value.parse::<Endpoint>() {
+        // A backup holds whatever the agents said of themselves.
+        let read = if self.rules == Rules::Backup { text.value.parse() } else { Endpoint::of_peer(&text.value) };
+        match read {
             Ok(endpoint) => {
                 if endpoint.host() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_loopback()) {
                     let warning = format!("{endpoint} is reached from this host alone");
                     self.found.push(Diagnostic::warning(text.place, warning));
-                } else if let Err(e) = Endpoint::of_peer(&text.value) {
-                    // An agent may have said so of itself.
-                    self.found.push(Diagnostic::warning(text.place, e.to_string()));
                 }
                 Some(endpoint)
             }
@@ -281,7 +285,8 @@ impl Reader<'_> {
     }
 
     fn known_peer(&mut self, name: String, place: TextSpan, peers: &[Peer]) -> String {
-        if let Some(peer) = peers.iter().find(|p| same_name(&p.name, &name)) {
+        let exact = peers.iter().find(|p| p.name == name);
+        if let Some(peer) = exact.or_else(|| peers.iter().find(|p| same_name(&p.name, &name))) {
             return peer.name.clone();
         }
         let near = nearest(&name, peers.iter().map(|p| p.name.as_str())).map(|near| format!("did you mean {near}?"));
@@ -369,6 +374,20 @@ impl Reader<'_> {
                     let text = format!("services {other} and {} both route {}", service.name, route.words());
                     self.found.push(Diagnostic::warning(place, text));
                 }
+            }
+        }
+    }
+
+    /// Only a warning, because the file does not say which `FWMARK_MASK` a host has.
+    fn warn_of_full_sources(&mut self, peers: &[(Peer, TextSpan)], services: &[Service]) {
+        for (peer, place) in peers {
+            let count = services.iter().filter(|s| s.source_peer == peer.name).count();
+            if count > SERVICES_PER_SOURCE {
+                let text = format!(
+                    "{count} services begin at {}, but the default FWMARK_MASK allows {SERVICES_PER_SOURCE} on one host",
+                    peer.name
+                );
+                self.found.push(Diagnostic::warning(*place, text));
             }
         }
     }

@@ -100,7 +100,11 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
     let takes_name = |c: &&&Change| c.symbol == Symbol::Create || c.fields.iter().any(|f| f.field == "name");
     let needed_names: Vec<String> = services.iter().filter(takes_name).map(|c| c.name.to_lowercase()).collect();
     let creates = services.iter().filter(|c| c.symbol == Symbol::Create).count() as u64;
-    let no_room = spare_services.is_some_and(|spare| creates > spare);
+    let deletes = services.iter().filter(|c| c.symbol == Symbol::Delete).count();
+    let begin_at = |peer: &str| file.services.iter().filter(|s| s.source_peer == peer).count();
+    let fills_a_source =
+        file.peers.iter().any(|peer| begin_at(&peer.name) + deletes > super::read::SERVICES_PER_SOURCE);
+    let no_room = (creates > 0 && fills_a_source) || spare_services.is_some_and(|spare| creates > spare);
     let stage_of = |change: &Change| match change.symbol {
         Symbol::Delete if no_room || needed_names.contains(&change.name.to_lowercase()) => 0,
         Symbol::Change | Symbol::Keep => 1,

@@ -133,7 +133,10 @@ fn advice(text: &str, line: usize) -> Option<String> {
 /// An endpoint as `[fd00::1]:8080`, whose brackets are a list to YAML.
 fn unquoted_endpoint<'t>(lines: impl Iterator<Item = &'t str>) -> Option<String> {
     lines.flat_map(|line| line.match_indices('[').map(move |(at, _)| line.split_at(at))).find_map(|(before, from)| {
-        let (address, behind) = from.split_once("]:")?;
+        // Only the characters of an address are searched, or a line full of brackets would take quadratic time.
+        let length = from[1..].find(|c: char| !c.is_ascii_hexdigit() && c != ':' && c != '.')?;
+        let (address, behind) = from.split_at(1 + length);
+        let behind = behind.strip_prefix("]:")?;
         let port: String = behind.chars().take_while(char::is_ascii_digit).collect();
         let is_quoted = before.ends_with(['"', '\'']);
         (!is_quoted && address[1..].parse::<Ipv6Addr>().is_ok()).then(|| format!("{address}]:{port}"))
@@ -397,5 +400,12 @@ mod tests {
         assert_eq!(parse("a: \"[fd90::1]:8080\"\nb: [\n").unwrap_err().suggestion, None);
         let pasted = parse("a: 1\nb:\u{a0}2\nc: 3\n").unwrap_err().suggestion;
         assert_eq!(pasted.as_deref(), Some("a blank there is a no-break space: type an ordinary one"));
+    }
+
+    /// In quadratic time this would take hours.
+    #[test]
+    fn a_long_line_that_is_nested_too_deep_is_refused_in_linear_time() {
+        let text = format!("a: {}{}\n", "[".repeat(1_000_000), "]".repeat(1_000_000));
+        assert_eq!(parse(&text).unwrap_err().place.line, 1);
     }
 }

@@ -45,15 +45,32 @@ impl Endpoint {
         }
         Ok(Self { host: name.to_ascii_lowercase(), port })
     }
-    /// An endpoint at which others are to reach a peer: no address of nobody or of many.
-    pub fn of_peer(text: &str) -> Result<Self, EndpointError> {
+    /// Reads an endpoint that a person typed. It is stricter than `parse`, which must accept whatever an earlier release
+    /// stored or gossips.
+    pub fn typed(text: &str) -> Result<Self, EndpointError> {
         let endpoint: Self = text.parse()?;
+        // No top-level domain is a number, and the resolver would read `10.91.0` as 10.91.0.0 and `010` as octal.
+        let last = endpoint.host.rsplit('.').next().unwrap_or_default();
+        let is_number = last.bytes().all(|b| b.is_ascii_digit())
+            || last.strip_prefix("0x").is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
+        if is_number && endpoint.ip().is_none() {
+            let reason = "an IPv4 address is four numbers from 0 to 255, without leading zeros";
+            return Err(EndpointError { input: clip(text), reason });
+        }
+        Ok(endpoint)
+    }
+    /// Reads a new endpoint at which others are to reach a peer.
+    pub fn of_peer(text: &str) -> Result<Self, EndpointError> {
+        Self::typed(text)?.of_one_host()
+    }
+    /// Refuses the unspecified, multicast and broadcast addresses.
+    pub(super) fn of_one_host(self) -> Result<Self, EndpointError> {
         let is_everybody = |ip: IpAddr| matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
-        match endpoint.ip() {
+        match self.ip() {
             Some(ip) if ip.is_unspecified() || ip.is_multicast() || is_everybody(ip) => {
-                Err(EndpointError { input: endpoint.to_string(), reason: "not the address of a host" })
+                Err(EndpointError { input: self.to_string(), reason: "not the address of a host" })
             }
-            _ => Ok(endpoint),
+            _ => Ok(self),
         }
     }
     pub fn host(&self) -> &str {
@@ -176,5 +193,16 @@ mod tests {
             assert_eq!(Endpoint::of_peer(bad).unwrap_err().reason, "not the address of a host", "{bad}");
         }
         assert!(Endpoint::of_peer("tokyo").is_ok());
+    }
+
+    #[test]
+    fn a_mistyped_ipv4_address_is_refused_as_input_and_still_loads_where_it_was_stored() {
+        for mistyped in ["10.91.0", "10.91.0.300:81", "010.091.000.001", "10.0.0.1.5", "8080", "10.0.0.0x1"] {
+            assert!(Endpoint::of_peer(mistyped).unwrap_err().reason.contains("four numbers"), "{mistyped}");
+            assert!(serde_json::from_value::<Endpoint>(mistyped.into()).is_ok(), "{mistyped}");
+        }
+        for good in ["10.91.0.1", "10.91.0.1.example", "3com", "node-1", "0xide", "[::1]:81", "fd00::1"] {
+            assert!(Endpoint::of_peer(good).is_ok(), "{good}");
+        }
     }
 }

@@ -9,6 +9,9 @@ use zeroize::Zeroizing;
 const PREFIX: &str = "inv_";
 const FORM: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
+/// Bounds the work of reading: more than an invitation with the most and the longest endpoints has.
+const CODE_MAX_CHARS: usize = 8192;
+const PIECES_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
@@ -52,8 +55,28 @@ impl Invitation {
 impl FromStr for Invitation {
     type Err = InvitationError;
 
+    /// Finds the invitation in pasted text. Mail and chat wrap it, quote it and put words around it, so its pieces are
+    /// joined until the checksum matches.
     fn from_str(text: &str) -> Result<Self, InvitationError> {
-        let code = text.trim().strip_prefix(PREFIX).ok_or(InvitationError::Other)?;
+        let (_, rest) = text.split_once(PREFIX).ok_or(InvitationError::Other)?;
+        let pieces = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_');
+        let mut code = Zeroizing::new(String::with_capacity(CODE_MAX_CHARS));
+        for piece in pieces.filter(|piece| !piece.is_empty()).take(PIECES_MAX) {
+            if code.len() + piece.len() > CODE_MAX_CHARS {
+                break;
+            }
+            code.push_str(piece);
+            match Self::decode(&code) {
+                Err(InvitationError::Damaged) => {}
+                outcome => return outcome,
+            }
+        }
+        Err(InvitationError::Damaged)
+    }
+}
+
+impl Invitation {
+    fn decode(code: &str) -> Result<Self, InvitationError> {
         let bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(code).map_err(|_| InvitationError::Damaged)?);
         let (content, end) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(InvitationError::Damaged)?;
         if checksum(content) != *end {
@@ -71,7 +94,7 @@ fn read(bytes: &[u8]) -> Option<Invitation> {
     let (cluster_id, rest) = bytes.split_first_chunk()?;
     let (public_key, rest) = rest.split_first_chunk()?;
     let (secret, rest) = rest.split_first_chunk()?;
-    let endpoints = std::str::from_utf8(rest).ok()?.split(',').map(Endpoint::of_peer);
+    let endpoints = std::str::from_utf8(rest).ok()?.split(',').map(|text| text.parse().and_then(Endpoint::of_one_host));
     let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>().ok()?;
     (endpoints.len() <= ENDPOINTS_MAX).then_some(Invitation {
         cluster_id: ClusterId::from_bytes(*cluster_id),
@@ -121,5 +144,21 @@ mod tests {
         }
         assert_eq!(refusal("sec_AAAA"), Some(InvitationError::Other));
         assert_eq!(refusal(""), Some(InvitationError::Other));
+    }
+
+    #[test]
+    fn it_is_found_in_what_mail_and_chat_make_of_it() {
+        let text = invitation().reveal();
+        let (head, tail) = text.split_at(45);
+        for pasted in [
+            format!("{head}\n{tail}"),
+            format!("> {head}\r\n> {tail}\r\n"),
+            format!("{head} {tail}"),
+            format!("{head}\u{200b}{tail}."),
+            format!("“{head}{tail}”"),
+            format!("Type `arctic up --join {head}{tail}` as root. Thanks!"),
+        ] {
+            assert_eq!(pasted.parse::<Invitation>().map(|read| read.reveal()), Ok(text.clone()), "{pasted}");
+        }
     }
 }

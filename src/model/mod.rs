@@ -32,7 +32,7 @@ pub(crate) use key::base64_bytes;
 #[cfg(feature = "simulation")]
 pub use key::stub;
 pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
-pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, same_name};
+pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus};
 pub use random::Rng;
 pub use service::{

@@ -1,6 +1,7 @@
 //! Names of peers and services: what may be one, and which are the same.
 
 use super::looks_like_id;
+use unicode_normalization::UnicodeNormalization;
 
 pub const NAME_MAX_CHARS: usize = 63;
 
@@ -36,9 +37,14 @@ pub fn check_service_name(name: &str) -> Result<(), NameError> {
     check_peer_name(name)
 }
 
-/// Names are compared without case.
+/// The form in which names are compared. It ignores case, and whether a letter such as ü is one code point or two, as
+/// macOS writes it. Names are stored and shown as they were given.
+pub fn name_key(name: &str) -> String {
+    name.to_lowercase().nfc().collect()
+}
+
 pub fn same_name(a: &str, b: &str) -> bool {
-    a.to_lowercase() == b.to_lowercase()
+    name_key(a) == name_key(b)
 }
 
 #[cfg(test)]
@@ -66,5 +72,10 @@ mod tests {
     #[test]
     fn case_makes_no_other_name() {
         assert!(same_name("Zürich", "ZÜRICH") && !same_name("Zürich", "Zurich"));
+    }
+
+    #[test]
+    fn a_decomposed_letter_makes_no_other_name() {
+        assert!(same_name("Z\u{fc}rich", "ZU\u{308}RICH") && !same_name("Zu\u{308}rich", "Zurich"));
     }
 }

@@ -10,7 +10,6 @@ use crate::{
     compose::{ClusterFile, Diagnostic, Document, Rules, parse, read},
     env::{Clock, SystemClock},
     license::{LicenseDocument, grace_ends_at},
-    model::without_quotes,
 };
 use serde_json::{json, value::RawValue};
 use std::{
@@ -103,7 +102,7 @@ pub fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     Ok(license)
 }
 
-/// `NAME=VALUE` lines; blank ones and comments are left out, one pair of quotes around a value is taken off.
+/// Reads `NAME=VALUE` lines, and skips blank lines and comments.
 fn variables_of(path: &Path) -> Result<BTreeMap<String, String>, CliError> {
     let text = files::read_input(path).map_err(|e| {
         CliError::new(Exit::General, "INVALID_REQUEST", "cannot read the env file")
@@ -118,9 +117,22 @@ fn variables_of(path: &Path) -> Result<BTreeMap<String, String>, CliError> {
         let Some((name, value)) = line.strip_prefix("export ").unwrap_or(line).split_once('=') else {
             return Err(CliError::usage(format!("line {} of the env file is not NAME=VALUE", i + 1)));
         };
-        variables.insert(name.trim().to_owned(), without_quotes(value.trim()).to_owned());
+        variables.insert(name.trim().to_owned(), value_of(value).to_owned());
     }
     Ok(variables)
+}
+
+/// The value without its quotes and its comment. As in a shell, a comment begins at a `#` behind a blank, outside quotes.
+fn value_of(text: &str) -> &str {
+    let quoted = ['"', '\''].into_iter().find_map(|quote| {
+        let inside = text.trim_start().strip_prefix(quote)?;
+        let is_end = |rest: &str| rest.trim().is_empty() || rest.trim_start().starts_with('#');
+        inside.match_indices(quote).find(|(at, _)| is_end(&inside[at + 1..])).map(|(at, _)| &inside[..at])
+    });
+    quoted.unwrap_or_else(|| {
+        let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with(char::is_whitespace));
+        comment.map_or(text, |(at, _)| &text[..at]).trim()
+    })
 }
 
 #[cfg(test)]
@@ -137,5 +149,20 @@ mod tests {
         assert_eq!(found, [("A", "1"), ("B", "x y"), ("C", "a=b")]);
         std::fs::write(&path, "oops\n").unwrap();
         assert!(variables_of(&path).unwrap_err().text.contains("line 1"));
+    }
+
+    #[test]
+    fn a_comment_behind_a_value_is_not_part_of_it() {
+        for (text, value) in [
+            ("Nord  # first floor", "Nord"),
+            ("\"Hall #2\" # the \"new\" one", "Hall #2"),
+            (" 'a # b'", "a # b"),
+            ("'it's'", "it's"),
+            ("a#b", "a#b"),
+            ("#1", "#1"),
+            (" # not set yet", ""),
+        ] {
+            assert_eq!(value_of(text), value, "{text}");
+        }
     }
 }

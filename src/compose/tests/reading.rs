@@ -1,7 +1,7 @@
 //! What is wrong with a file is named with its place; everything at once.
 
 use crate::{
-    compose::{ClusterFile, Diagnostic, Rules, parse, read, schema},
+    compose::{ClusterFile, Diagnostic, Live, Rules, export, parse, read, schema},
     model::Transport,
 };
 
@@ -184,11 +184,47 @@ fn a_list_or_map_whose_lines_are_comments_is_empty() {
 }
 
 #[test]
-fn a_route_or_endpoint_that_leads_nowhere_is_warned_of() {
+fn a_route_that_leads_nowhere_is_warned_of() {
     let (_, warnings) = read_text(&with("dest_cidr: 192.168.100.0/24", "dest_cidr: 127.0.0.0/8")).unwrap();
     assert_eq!(warnings[0].message, "127.0.0.0/8 is loopback: nothing is ever captured");
-    let (_, warnings) = read_text(&with("203.0.113.10:8080", "0.0.0.0")).unwrap();
-    assert_eq!(warnings[0].message, "invalid endpoint `0.0.0.0:8080`: not the address of a host");
+}
+
+#[test]
+fn an_endpoint_that_the_api_refuses_is_an_error_except_in_a_backup() {
+    for bad in ["0.0.0.0", "224.0.0.1", "255.255.255.255", "10.91.0", "10.91.0.300", "010.091.000.001"] {
+        let text = with("203.0.113.10", bad);
+        let found = errors(&text);
+        assert!(found.iter().any(|error| error.contains(&format!("invalid endpoint `{bad}:8080`"))), "{found:?}");
+        assert!(read(&parse(&text).unwrap(), Rules::Backup, &|_| None).is_ok(), "{bad}");
+    }
+}
+
+#[test]
+fn an_export_leaves_out_a_stored_endpoint_that_no_file_may_have() {
+    let mut peer = super::world::live_peer(0, "syd", 1, true);
+    peer.endpoints = ["10.91.0", "10.91.0.1"].map(|text| text.parse().unwrap()).to_vec();
+    let exported = export(&Live { peers: vec![peer.clone()], ..Live::default() }, &[], false);
+    assert_eq!(read_text(&exported.text).unwrap().0.peers[0].endpoints, peer.endpoints[1..]);
+    assert!(exported.warnings[0].contains("`10.91.0:8080`"), "{:?}", exported.warnings);
+}
+
+#[test]
+fn a_peer_is_found_however_its_letters_are_composed() {
+    let text = with("name: syd,", "name: Z\u{fc}rich,").replace("source_peer: syd", "source_peer: Zu\u{308}rich");
+    assert_eq!(read_text(&text).unwrap().0.services[0].source_peer, "Z\u{fc}rich");
+    let twice = errors(&text.replace("name: fra,", "name: Zu\u{308}rich,"));
+    assert!(twice[0].contains("a second peer is named"), "{twice:?}");
+}
+
+#[test]
+fn more_services_than_a_host_has_marks_for_are_warned_of() {
+    let warnings_with = |count: u32| {
+        let service =
+            |n| format!("  - {{name: s{n}, source_peer: syd, target_peer: fra, interface: {{enabled: true}}}}\n");
+        let (_, warnings) = read_text(&format!("{GOOD}{}", (1..count).map(service).collect::<String>())).unwrap();
+        warnings.into_iter().filter(|warning| warning.message.contains("FWMARK_MASK")).count()
+    };
+    assert_eq!((warnings_with(2045), warnings_with(2046)), (0, 1));
 }
 
 #[test]
