@@ -10,7 +10,7 @@ use super::{
 };
 use crate::api::FlowView;
 use serde_json::Value;
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flows that begin or end between two polls, and are shown.
@@ -20,20 +20,31 @@ const ELSEWHERE: &str = "An agent knows the flows of services that begin or end 
 const FLOW: Noun = Noun {
     keys: FlowView::KEYS,
     columns: &[
-        Column::new("CLIENT", "client", cell_plain),
-        Column::new("DESTINATION", "destination", cell_plain),
+        Column::new("CLIENT", "client", |flow, key, _| address_of(flow, key)),
+        Column::new("DESTINATION", "destination", |flow, key, _| address_of(flow, key)),
         Column::new("SERVICE", "service_name", |flow, _, _| service_of(flow)),
         Column::new("BYTES", "bytes", |flow, _, _| bytes_text(both_ways(flow, "bytes"))),
         Column::new("RATE", "rate", |flow, _, _| rate_text(both_ways(flow, "bps"))),
         // How it ended, or why it was refused, says that it did.
         Column::new("STATE", "state", |flow, key, _| output::named(flow, "reason", key)),
-        Column::wide("PROTOCOL", "protocol", cell_plain),
+        Column::new("PROTOCOL", "protocol", cell_plain),
         Column::wide("CARRIER", "carrier", cell_plain),
         Column::wide("TARGET", "target_peer_name", cell_plain),
         Column::wide("RTT", "rtt_ms", cell_rtt),
         Column::wide("STARTED", "started_at", cell_time),
     ],
 };
+
+/// The client or the destination of a flow. Where a protocol has no ports, the API gives 0 or the id of a ping, which is
+/// not shown.
+pub fn address_of(flow: &Value, key: &str) -> String {
+    let text = output::plain(&flow[key]);
+    let is_icmp = output::plain(&flow["protocol"]).starts_with("icmp");
+    match text.parse::<SocketAddr>() {
+        Ok(address) if is_icmp || address.port() == 0 => address.ip().to_string(),
+        _ => text,
+    }
+}
 
 /// By its id once it is gone.
 fn service_of(flow: &Value) -> String {
@@ -54,7 +65,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
         tell_who_knows(&session, id).await?;
     }
     let asked = |limit: u32| {
-        let state = args.state.clone().map(|state| ("state", state));
+        let state = args.state.as_ref().map(|state| ("state", state.to_lowercase()));
         let service = service.clone().map(|id| ("service_id", id));
         let query: Vec<_> = [state, service, Some(("limit", limit.to_string()))].into_iter().flatten().collect();
         ApiCall::get("/v1/flows").with_query(&query)
@@ -114,7 +125,11 @@ async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<
 fn news_line(flow: &Value) -> String {
     let word = |key: &str| output::visible(&output::plain(&flow[key]));
     let service = output::visible(&service_of(flow));
-    let ways = format!("{} -> {}", word("client"), word("destination"));
+    let [client, destination] = ["client", "destination"].map(|key| output::visible(&address_of(flow, key)));
+    let ways = match word("protocol").as_str() {
+        "" | "tcp" => format!("{client} -> {destination}"),
+        protocol => format!("{client} -> {destination} ({protocol})"),
+    };
     let rest = match flow["state"].as_str() {
         Some("ended") => format!("{}, {}", word("reason"), bytes_text(both_ways(flow, "bytes"))),
         _ => word("reason"),
@@ -131,11 +146,15 @@ mod tests {
     fn a_flow_on_one_line() {
         let flow = json!({"client": "10.71.1.2:40000", "destination": "10.71.2.2:81", "service_name": "lon-tyo",
             "service_id": "svc_1", "bytes_to_target": 0, "bytes_to_source": 0, "bps_to_target": 0, "bps_to_source": 0,
-            "state": "refused", "reason": "destination refused the connection"});
+            "protocol": "tcp", "state": "refused", "reason": "destination refused the connection"});
         let mut ended = flow.clone();
         ended["state"] = json!("ended");
         ended["reason"] = json!("closed");
         ended["bytes_to_source"] = json!(1_234_567);
+        let mut ping = ended.clone();
+        ping["protocol"] = json!("icmpv6");
+        ping["client"] = json!("[fd91::2]:4711");
+        ping["destination"] = json!("[fd92::10]:0");
         let view = View {
             format: Format::Table,
             columns: vec![],
@@ -145,7 +164,7 @@ mod tests {
             ages_from_ms: None,
             width: None,
         };
-        let list = output::render_list(&FLOW, vec![flow.clone(), ended.clone()], &view).unwrap();
-        insta::assert_snapshot!([list, news_line(&flow), news_line(&ended)].concat());
+        let list = output::render_list(&FLOW, vec![flow.clone(), ended.clone(), ping.clone()], &view).unwrap();
+        insta::assert_snapshot!([list, news_line(&flow), news_line(&ended), news_line(&ping)].concat());
     }
 }

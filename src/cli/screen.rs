@@ -17,14 +17,15 @@ const ESCAPE: u8 = 0x1b;
 /// Typed faster than they are taken.
 const KEYS_MAX: usize = 16;
 const HOME: &str = "\x1b[H";
-const CLEAR_LINE_END: &str = "\x1b[K";
-const CLEAR_BELOW: &str = "\x1b[J";
+const CLEAR_LINE: &str = "\x1b[2K";
 
 pub struct Screen {
     _before: Before,
     keys: mpsc::Receiver<String>,
     interrupt: Signal,
     terminate: Signal,
+    quit: Signal,
+    hangup: Signal,
     resize: Signal,
 }
 
@@ -43,9 +44,9 @@ pub fn is_there() -> bool {
 
 impl Screen {
     pub fn take() -> io::Result<Self> {
-        let [interrupt, terminate, resize] =
-            [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::window_change()].map(signal);
-        let (interrupt, terminate, resize) = (interrupt?, terminate?, resize?);
+        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let (quit, hangup) = (signal(SignalKind::quit())?, signal(SignalKind::hangup())?);
+        let resize = signal(SignalKind::window_change())?;
         let before = Before(tcgetattr(stdin())?);
         let mut now = before.0.clone();
         now.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
@@ -64,7 +65,7 @@ impl Screen {
         let (typed, keys) = mpsc::channel(KEYS_MAX);
         // It waits for a key until the process ends.
         std::thread::spawn(move || read_keys(&typed));
-        Ok(Self { _before: before, keys, interrupt, terminate, resize })
+        Ok(Self { _before: before, keys, interrupt, terminate, quit, hangup, resize })
     }
 
     /// Columns and lines.
@@ -73,9 +74,11 @@ impl Screen {
         size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
     }
 
+    /// Draws one line for each row of the screen. A row is erased before it is written: after a line that fills the width
+    /// the cursor stays on its last character, and erasing from there would remove that character.
     pub fn show(&self, lines: &[String]) -> io::Result<()> {
-        let lines = lines.join(&format!("{CLEAR_LINE_END}\r\n"));
-        write(&format!("{HOME}{lines}{CLEAR_LINE_END}{CLEAR_BELOW}"))
+        let lines = lines.join(&format!("\r\n{CLEAR_LINE}"));
+        write(&format!("{HOME}{CLEAR_LINE}{lines}"))
     }
 
     pub async fn next(&mut self) -> io::Result<Input> {
@@ -83,6 +86,8 @@ impl Screen {
             biased;
             _ = self.interrupt.recv() => Ok(Input::Ended(130)),
             _ = self.terminate.recv() => Ok(Input::Ended(143)),
+            _ = self.quit.recv() => Ok(Input::Ended(131)),
+            _ = self.hangup.recv() => Ok(Input::Ended(129)),
             _ = self.resize.recv() => Ok(Input::Resized),
             keys = self.keys.recv() => keys.map(Input::Keys).ok_or_else(|| io::ErrorKind::UnexpectedEof.into()),
         }

@@ -5,6 +5,7 @@ use super::{
     args::Globals,
     client::ApiCall,
     errors::{CliError, Exit},
+    flows::address_of,
     output::{plain, visible},
     screen::{self, Input, Screen},
     session::{CliSession, list_of},
@@ -16,6 +17,12 @@ use tokio::time::{Instant, sleep_until};
 const REFRESH: Duration = Duration::from_secs(1);
 /// Among so many of the busiest flows it is looked for those with the most bytes.
 const FLOWS_MAX: usize = 200;
+/// The longest IPv4 address with its port.
+const IPV4_WIDTH: usize = 21;
+const NAME_WIDTH_MIN: usize = 10;
+const NAME_WIDTH_MAX: usize = 40;
+/// Protocol, rate and bytes of a flow, and the blanks between all of its columns.
+const FLOW_FIXED_WIDTH: usize = 28;
 const KEYS: &str = "q quit   s sort   p pause";
 const REVERSE: &str = "\x1b[7m";
 const PLAIN: &str = "\x1b[0m";
@@ -164,7 +171,7 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     // Both lists have half of the screen, or what the other one leaves.
     let room = height.saturating_sub(6);
     let for_services = services.len().min(room - flows.len().min(room / 2));
-    let names = width.saturating_sub(63).clamp(10, 40);
+    let names = width.saturating_sub(63).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX);
     let heading = |text: String| {
         let text = format!("{:width$}", clipped(&text, width));
         if color { format!("{REVERSE}{text}{PLAIN}") } else { text }
@@ -176,12 +183,10 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     )));
     out.extend(services.iter().take(for_services).map(|service| clipped(&service_line(service, names), width)));
     out.push(String::new());
-    out.push(heading(format!(
-        "{:21} {:21} {:names$} {:>9} {:>8}",
-        "CLIENT", "DESTINATION", "SERVICE", "RATE", "BYTES"
-    )));
-    let left = height.saturating_sub(out.len() + 1);
-    out.extend(flows.iter().take(left).map(|flow| clipped(&flow_line(flow, names), width)));
+    let rows: Vec<FlowRow> = flows.iter().take(height.saturating_sub(out.len() + 2)).map(flow_row).collect();
+    let widths = FlowWidths::of(&rows, width);
+    out.push(heading(widths.line(&["CLIENT", "DESTINATION", "PROTO", "SERVICE", "RATE", "BYTES"].map(str::to_owned))));
+    out.extend(rows.iter().map(|row| clipped(&widths.line(row), width)));
     out.resize(height.saturating_sub(1), String::new());
     out.push(clipped(&format!("{KEYS}   sorted by {}", order.text()), width));
     out
@@ -209,15 +214,52 @@ fn service_line(service: &Value, names: usize) -> String {
     )
 }
 
-fn flow_line(flow: &Value, names: usize) -> String {
-    format!(
-        "{:21} {:21} {:names$} {:>9} {:>8}",
-        plain(&flow["client"]),
-        plain(&flow["destination"]),
-        clipped(&visible(&plain(&flow["service_name"])), names),
+/// Client, destination, protocol, service, rate and bytes.
+type FlowRow = [String; 6];
+
+fn flow_row(flow: &Value) -> FlowRow {
+    [
+        visible(&address_of(flow, "client")),
+        visible(&address_of(flow, "destination")),
+        visible(&plain(&flow["protocol"])),
+        visible(&plain(&flow["service_name"])),
         rate_text(both_ways(flow, "bps")),
         bytes_text(both_ways(flow, "bytes")),
-    )
+    ]
+}
+
+/// The widths of the columns that give way, so that the rate and the bytes of every flow stay on the screen.
+struct FlowWidths {
+    addresses: usize,
+    names: usize,
+}
+
+impl FlowWidths {
+    fn of(rows: &[FlowRow], width: usize) -> Self {
+        let room = width.saturating_sub(FLOW_FIXED_WIDTH);
+        let longest = rows.iter().flat_map(|row| &row[..2]).map(|address| address.chars().count());
+        let available = (room.saturating_sub(NAME_WIDTH_MIN) / 2).max("DESTINATION".len());
+        let addresses = longest.fold(IPV4_WIDTH, usize::max).min(available);
+        Self { addresses, names: room.saturating_sub(2 * addresses).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX) }
+    }
+
+    fn line(&self, [client, destination, protocol, service, rate, bytes]: &FlowRow) -> String {
+        let Self { addresses, names } = *self;
+        let [client, destination] = [client, destination].map(|address| shortened(address, addresses));
+        let service = clipped(service, names);
+        format!("{client:addresses$} {destination:addresses$} {protocol:6} {service:names$} {rate:>9} {bytes:>8}")
+    }
+}
+
+/// Leaves out the middle of an address, because its prefix, its last group and its port say the most.
+fn shortened(address: &str, width: usize) -> String {
+    let length = address.chars().count();
+    if length <= width {
+        return address.to_owned();
+    }
+    let head = width / 3;
+    let tail: String = address.chars().skip(length - (width - head - 1)).collect();
+    format!("{}…{tail}", clipped(address, head))
 }
 
 fn clipped(text: &str, width: usize) -> String {
@@ -239,7 +281,7 @@ mod tests {
         };
         let flow = |n: usize| {
             json!({"id": format!("1-{n}"), "client": format!("10.71.1.2:{}", 40_000 + n), "destination": "10.71.2.2:443",
-                "service_name": "lon-tyo-1", "bytes_to_target": 1000, "bytes_to_source": 5_000_000 * n,
+                "protocol": "tcp", "service_name": "lon-tyo-1", "bytes_to_target": 1000, "bytes_to_source": 5_000_000 * n,
                 "bps_to_target": 0, "bps_to_source": 8_000_000 / (n + 1)})
         };
         Seen {
@@ -265,5 +307,27 @@ mod tests {
                 assert!(lines.iter().all(|line| line.chars().count() <= width));
             }
         }
+    }
+
+    #[test]
+    fn an_ipv6_flow_keeps_its_service_and_its_figures_at_every_usual_width() {
+        let mut seen = seen(1, 1);
+        let client = "[fd91:1234:5678:9abc:def0:1234:5678:1]:40000";
+        seen.flows[0]["client"] = json!(client);
+        seen.flows[0]["destination"] = json!("[fd92:1234:5678:9abc:def0:1234:5678:1]:5432");
+        for width in 60..=200 {
+            let screen = lines(&seen, Order::Rate, false, false, width, 24);
+            let line = screen.iter().find(|line| line.starts_with("[fd")).unwrap();
+            let words: Vec<&str> = line.split_whitespace().collect();
+            assert!(words[0].ends_with(":40000") && words[1].ends_with(":5432"), "{line}");
+            assert_eq!(words[2..], ["tcp", "lon-tyo-1", "8.0Mbit", "1.0kB"], "{line}");
+            assert_eq!(words[0] == client, width >= 126, "{width}: {line}");
+        }
+    }
+
+    #[test]
+    fn a_ping_shows_its_protocol_and_no_port() {
+        let ping = json!({"client": "10.71.1.2:0", "destination": "10.71.2.10:0", "protocol": "icmp"});
+        assert_eq!(flow_row(&ping)[..3], ["10.71.1.2", "10.71.2.10", "icmp"]);
     }
 }

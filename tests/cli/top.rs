@@ -41,12 +41,15 @@ fn without_a_terminal_the_list_is_named() {
 
 #[test]
 fn the_terminal_is_as_before_however_it_ends() {
-    for (typed, signal, status) in [("sspq", None, 0), ("\x03", None, 130), ("", Some("TERM"), 143)] {
+    for (typed, signal, status) in
+        [("sspq", None, 0), ("\x03", None, 130), ("\x1c", None, 131), ("", Some("TERM"), 143), ("", Some("HUP"), 129)]
+    {
         let (_agent, station) = lab(signal.is_some());
         let pid = station.path("pid");
         let top = format!("echo $$ > '{}'; exec '{}' top", pid.display(), env!("CARGO_BIN_EXE_arctic"));
         // Says what the terminal is set to, before and after.
-        let line = format!("trap : INT; stty; sh '{}'; status=$?; stty; exit $status", station.file("top.sh", &top));
+        let line =
+            format!("trap : INT QUIT; stty; sh '{}'; status=$?; stty; exit $status", station.file("top.sh", &top));
         let mut script = Command::new("script");
         script.args(["-q", "-e", "-f", "-c", &line, "/dev/null"]).env("HOME", station.path("")).env("SHELL", "/bin/sh");
         script.env("TERM", "xterm").env("NO_COLOR", "1").stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -61,6 +64,7 @@ fn the_terminal_is_as_before_however_it_ends() {
             assert!(read(&mut seen), "{seen}");
         }
         assert!(seen.contains("8.1Mbit") && seen.contains("10.71.1.2:40000"), "{seen}");
+        assert!(!seen.contains("\x1b[K"), "erasing behind a full line removes its last character: {seen}");
         let mut keys = child.stdin.take().unwrap();
         keys.write_all(typed.as_bytes()).unwrap();
         if let Some(signal) = signal {
