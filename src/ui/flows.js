@@ -23,6 +23,10 @@ function when(flow) {
     ];
 }
 
+/** Where a protocol has no ports, the API gives 0 or the id of a ping, which is not shown. */
+const end = (flow, text) => address(text.replace(flow.protocol.startsWith("icmp") ? /:\d+$/ : /:0$/, ""));
+const destination = (flow) => [end(flow, flow.destination), flow.protocol !== "tcp" && ` (${flow.protocol})`];
+
 const rateOf = (flow) => flow.bps_to_target + flow.bps_to_source;
 
 const direction = (way) => (flow) => [
@@ -31,8 +35,8 @@ const direction = (way) => (flow) => [
 ];
 
 const COLUMNS = [
-    { name: "Client", cell: (flow) => address(flow.client) },
-    { name: "Destination", cell: (flow) => address(flow.destination) },
+    { name: "Client", cell: (flow) => end(flow, flow.client) },
+    { name: "Destination", cell: (flow) => destination(flow) },
     {
         name: "Service",
         cell: (flow) => [
@@ -62,9 +66,9 @@ const COMPACT = [
     {
         name: "Flow",
         cell: (flow) => [
-            address(flow.client),
+            end(flow, flow.client),
             " → ",
-            address(flow.destination),
+            destination(flow),
             h(
                 "small",
                 null,

@@ -81,4 +81,14 @@ mod tests {
             }
         }
     }
+
+    /// Firefox 102, a long-term release that is still in use, has none of these.
+    #[test]
+    fn nothing_needs_a_function_that_only_recent_browsers_have() {
+        for File { name, text } in FILES {
+            for recent in ["AbortSignal.any", ".toSorted(", ".toReversed(", ".groupBy(", ".withResolvers("] {
+                assert!(!text.contains(recent), "{name} uses {recent}");
+            }
+        }
+    }
 }

@@ -35,12 +35,24 @@ export async function signIn(id, secret) {
     held = { id, secret, token: granted.access_token, ends, scopes: granted.scope.split(" ") };
 }
 
+/** Aborts with the first of two signals, of which either may be absent. Firefox before 124 cannot combine them itself. */
+function either(limit, other) {
+    if (!limit || !other) return limit ?? other;
+    if (other.aborted) return other;
+    const both = new AbortController();
+    // The limit always fires, so no listener stays on a signal that lives as long as its page.
+    for (const signal of [limit, other]) {
+        signal.addEventListener("abort", () => both.abort(signal.reason), { signal: both.signal });
+    }
+    return both.signal;
+}
+
 async function send(path, options = {}) {
     const limit = options.endless ? null : AbortSignal.timeout(options.patience ?? PATIENCE_MS);
-    const signals = [limit, options.signal].filter(Boolean);
+    const signal = either(limit, options.signal);
     let answer;
     try {
-        answer = await fetch(new URL(path, BASE), { cache: "no-store", ...options, signal: AbortSignal.any(signals) });
+        answer = await fetch(new URL(path, BASE), { cache: "no-store", ...options, signal });
     } catch (e) {
         throw new Refused(0, {
             error: e.name === "TimeoutError" ? "the agent does not answer" : "the agent cannot be reached",

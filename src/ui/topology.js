@@ -99,7 +99,7 @@ export default {
         const isMesh = nodes.length <= MESH_MAX[isWide];
         const pairs = nodes.flatMap((a, i) => nodes.slice(i + 1).map((b) => [a, b]));
         const edges = pairs.filter(([a]) => isMesh || a === nodes[0]).map(([a, b]) => measured(cluster, a, b));
-        const worstFirst = edges.toSorted((a, b) => (b.level === "bad") - (a.level === "bad"));
+        const worstFirst = [...edges].sort((a, b) => (b.level === "bad") - (a.level === "bad"));
         return [
             head("Topology", "arctic cluster status"),
             nodes.length <= MAP_MAX[isWide] && map(cluster, nodes, edges, isMesh, width),
