@@ -48,10 +48,10 @@ fn lines_of_readme() -> [String; 3] {
     short.try_into().unwrap()
 }
 
-/// The line for the next host, as it was printed.
+/// The printed line for the next host, with `--name` added, because all hosts of a lab have the same host name.
 fn line_in(printed: &str) -> String {
-    let line = printed.lines().map(str::trim).find(|line| line.starts_with("arctic up --name NAME --join "));
-    line.unwrap_or_else(|| panic!("no line in {printed}")).to_owned()
+    let line = printed.lines().map(str::trim).find(|line| line.starts_with("arctic up --join "));
+    line.unwrap_or_else(|| panic!("no line in {printed}")).replace("--join", "--name NAME --join")
 }
 
 fn license(sites: &TwoSites, name: &str) -> PathBuf {

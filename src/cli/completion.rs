@@ -109,8 +109,8 @@ fn candidates(root: &Command, words: &[String], cache: impl FnOnce() -> Cache) -
             arg.map(|arg| values(arg, cluster.as_deref(), cache)).unwrap_or_default()
         }
     };
-    let lower = typed.to_lowercase();
-    all.into_iter().filter(|c| c.to_lowercase().starts_with(&lower)).collect()
+    let typed = crate::model::name_key(typed);
+    all.into_iter().filter(|c| crate::model::name_key(c).starts_with(&typed)).collect()
 }
 
 fn arguments<'a>(root: &'a Command, command: &'a Command) -> impl Iterator<Item = &'a Arg> {

@@ -5,9 +5,10 @@ use super::{
     errors::CliError,
     exchange::mask_secrets,
     files::{self, FileLock},
+    log::Log,
     values::{agent_url, parse_agent_url, parse_duration},
 };
-use crate::model::{Endpoint, shell_word};
+use crate::model::{Endpoint, same_name, shell_word};
 use serde::{Deserialize, Serialize, de::Error as _};
 use serde_json::Value;
 use std::{
@@ -98,10 +99,14 @@ fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Err
 }
 
 impl PeerEntry {
-    /// Its addresses in order; the old single form comes last. Unreadable ones are left out.
+    /// Its addresses in order. Those that cannot be read are left out, and [`ClusterEntry::check_addresses`] names them.
     pub fn addresses(&self) -> Vec<Endpoint> {
-        let texts = self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()));
-        texts.filter_map(|t| parse_agent_url(t).ok()).collect()
+        self.address_texts().filter_map(|t| parse_agent_url(t).ok()).collect()
+    }
+
+    /// The old single form comes last.
+    fn address_texts(&self) -> impl Iterator<Item = &String> {
+        self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()))
     }
 
     /// Whether both mean one peer: the same id or a common address.
@@ -128,6 +133,23 @@ impl ClusterEntry {
             }
         }
         all
+    }
+
+    /// Names the endpoints that cannot be used: in warnings while another one is left, and otherwise in an error.
+    pub fn check_addresses(&self, log: Log) -> Result<(), CliError> {
+        let texts = self.peers_in_order().flat_map(PeerEntry::address_texts);
+        let unusable = texts.filter_map(|text| {
+            let reason = parse_agent_url(text).err()?;
+            Some(format!("the endpoint `{text}` in the config file cannot be used: {reason}"))
+        });
+        let has_usable = !self.addresses().is_empty();
+        for text in unusable {
+            if !has_usable {
+                return Err(CliError::config(text).with_hint("correct it in the config file, or pass --url"));
+            }
+            log.warn(&text);
+        }
+        Ok(())
     }
 
     /// How many of the addresses, from the first, are those of one peer.
@@ -221,7 +243,7 @@ impl Config {
             return Ok(key);
         }
         let named = |(_, c): &(&String, &ClusterEntry)| {
-            c.cluster_id == wanted || c.name.as_deref().is_some_and(|n| n.eq_ignore_ascii_case(wanted))
+            c.cluster_id == wanted || c.name.as_deref().is_some_and(|n| same_name(n, wanted))
         };
         let found: Vec<&str> = self.clusters.iter().filter(named).map(|(k, _)| k.as_str()).collect();
         match found.as_slice() {

@@ -163,7 +163,7 @@ fn rename_cluster(globals: &Globals, wanted: &str, name: &str) -> Result<(), Cli
         return Err(CliError::usage(format!("name `{name}` looks like an id, or is empty")));
     }
     let has_it = |(other, entry): (&String, &ClusterEntry)| {
-        *other != key && entry.name.as_deref().is_some_and(|n| n.eq_ignore_ascii_case(name))
+        *other != key && entry.name.as_deref().is_some_and(|n| crate::model::same_name(n, name))
     };
     if config.clusters.iter().any(has_it) {
         return Err(CliError::new(Exit::General, "ALREADY_EXISTS", format!("another cluster is named {name}")));

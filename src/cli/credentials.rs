@@ -60,6 +60,7 @@ async fn list(session: &CliSession) -> Result<(), CliError> {
 async fn create(session: &CliSession, scopes: &[String], description: Option<&str>) -> Result<(), CliError> {
     let mut body = Map::new();
     if !scopes.is_empty() {
+        let scopes: Vec<&str> = scopes.iter().map(|scope| scope.trim()).collect();
         body.insert("scopes".to_owned(), json!(scopes));
     }
     body.extend(description.map(|d| ("description".to_owned(), json!(d))));

@@ -4,7 +4,7 @@ use super::{
     errors::{CliError, Exit},
     output::plain,
 };
-use crate::model::NameError;
+use crate::model::{NameError, same_name};
 use serde_json::Value;
 use std::{fmt::Display, str::FromStr};
 
@@ -17,8 +17,8 @@ pub fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
 pub fn pick(kind: &str, prefix: &str, argument: &str, objects: &[Value]) -> Result<String, CliError> {
     let id_of = |o: &Value| o["id"].as_str().unwrap_or_default().to_owned();
     let name_of = |o: &Value| o["name"].as_str().unwrap_or_default().to_owned();
-    let same_name = |o: &&Value| !argument.is_empty() && name_of(o).to_lowercase() == argument.to_lowercase();
-    let mut found: Vec<&Value> = objects.iter().filter(same_name).collect();
+    let is_named = |o: &&Value| !argument.is_empty() && same_name(&name_of(o), argument);
+    let mut found: Vec<&Value> = objects.iter().filter(is_named).collect();
     if found.is_empty() {
         found = objects.iter().filter(|o| is_id_prefix(argument, prefix, &id_of(o))).collect();
     }

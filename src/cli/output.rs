@@ -4,6 +4,7 @@ use super::{
     args::Format,
     errors::{CliError, Exit},
 };
+use crate::model::same_name;
 use comfy_table::{Table, presets};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -73,7 +74,7 @@ pub fn render_list(noun: &Noun, mut items: Vec<Value>, view: &View) -> Result<St
     for (key, wanted) in &view.filter {
         let column = find_column(noun, key)?;
         let shown = |item: &Value| (column.cell)(item, column.key, view);
-        items.retain(|item| shown(item).eq_ignore_ascii_case(wanted) || plain(&item[column.key]) == *wanted);
+        items.retain(|item| same_name(&shown(item), wanted) || plain(&item[column.key]) == *wanted);
     }
     if let Some(key) = &view.sort_by {
         let column = find_column(noun, key)?;
@@ -177,9 +178,16 @@ fn csv_of_record(keys: &[&str], item: &Value, view: &View) -> String {
 /// RFC 4180, but with the line ends of other tools. Scripts read this: what a spreadsheet takes for a formula stays.
 fn csv_line(fields: impl Iterator<Item = String>) -> String {
     let quote = |f: String| {
+        let f = without_terminal_codes(&f);
         if f.contains([',', '"', '\n', '\r']) { format!("\"{}\"", f.replace('"', "\"\"")) } else { f }
     };
     format!("{}\n", fields.map(quote).collect::<Vec<_>>().join(","))
+}
+
+/// CSV is often printed to a terminal, which text from other machines must not steer. Tabs and line ends are data.
+fn without_terminal_codes(field: &str) -> String {
+    let steers = |c: char| c.is_control() && !matches!(c, '\t' | '\n');
+    field.split("\r\n").map(|line| line.replace(steers, "\u{fffd}")).collect::<Vec<_>>().join("\r\n")
 }
 
 /// The order of columns in the lists below a record: routes, conditions; others follow by name.
@@ -239,6 +247,7 @@ fn choose_columns(noun: &Noun, view: &View) -> Result<Vec<Column>, CliError> {
 
 /// A column by its heading or key, or any other key of the object.
 fn find_column(noun: &Noun, wanted: &str) -> Result<Column, CliError> {
+    let wanted = wanted.trim();
     let heading = noun.columns.iter().find(|c| c.heading.eq_ignore_ascii_case(wanted) || c.key == wanted);
     let key = || noun.keys.iter().find(|k| **k == wanted).map(|key| Column::new(key, key, cell_plain));
     heading.copied().or_else(key).ok_or_else(|| {
@@ -472,5 +481,13 @@ mod tests {
         assert_eq!(cell_time(&item, "t", &at(Some(65_000))), "5s ago");
         assert_eq!(cell_time(&item, "t", &at(Some(3_660_000))), "1h ago");
         assert_eq!(cell_time(&item, "u", &at(None)), "never");
+    }
+
+    #[test]
+    fn csv_passes_on_line_ends_and_tabs_but_no_escape_codes() {
+        let item = json!({"id":"a\u{1b}[2J\u{9b}\u{7}\r","name":"b\r\nc\n\td"});
+        let text = render_list(&NOUN, vec![item.clone()], &view(Format::Csv)).unwrap();
+        assert_eq!(text, "id,name\na\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd},\"b\r\nc\n\td\"\n");
+        assert_eq!(render_one(&OBJECT, item, &view(Format::Csv)).unwrap(), text);
     }
 }

@@ -9,16 +9,16 @@ use crate::{
 use ipnet::IpNet;
 use std::time::Duration;
 
-/// `30s`, `500ms`, `2m`, or bare seconds. Zero is refused.
+/// `30s`, `500ms`, `2m`, `10min`, `2 hours`, or bare seconds. Zero is refused.
 pub fn parse_duration(input: &str) -> Result<Duration, String> {
     let digits = input.find(|c: char| !c.is_ascii_digit()).unwrap_or(input.len());
     let (number, unit) = input.split_at(digits);
-    let unit_ms = match unit {
-        "ms" => 1,
-        "" | "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
+    let unit_ms = match unit.trim_start() {
+        "ms" | "msec" => 1,
+        "" | "s" | "sec" | "secs" | "second" | "seconds" => 1000,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
+        "h" | "hr" | "hour" | "hours" => 3_600_000,
+        "d" | "day" | "days" => 86_400_000,
         _ => return Err("expected a time like 30s, 500ms or 2m".to_owned()),
     };
     match number.parse::<u64>().ok().and_then(|n| n.checked_mul(unit_ms)) {
@@ -33,16 +33,21 @@ pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
     if (CONFIRM_MIN..=CONFIRM_MAX).contains(&within) { Ok(within) } else { Err("expected 5s to 1h".to_owned()) }
 }
 
-/// A moment of the past: `30m`, or a time as the API writes it.
+/// A moment of the past: `30m`, a date, or a date with a time. Without an offset it is UTC, like every time that is shown.
 pub fn parse_since(input: &str) -> Result<UnixTime, String> {
-    let ago = |_| parse_duration(input).map(|ago| SystemClock::new().unix().minus(ago));
-    UnixTime::parse_rfc3339(input)
-        .or_else(ago)
-        .map_err(|_| "expected a time like 30m, 1d or 2026-01-31T00:00:00Z".to_owned())
+    let start = input.replacen(' ', "T", 1);
+    let completed = ["", "Z", ":00Z", "T00:00:00Z"].map(|rest| format!("{start}{rest}"));
+    let moment = completed.iter().find_map(|text| UnixTime::parse_rfc3339(text).ok());
+    let ago = || parse_duration(input).ok().map(|ago| SystemClock::new().unix().minus(ago));
+    moment.or_else(ago).ok_or_else(|| "expected a time like 30m, 1d, 2026-01-31 or 2026-01-31T08:00:00Z".to_owned())
 }
 
 /// `500`, `500Mbit`, `1.5G`, `0` in whole Mbit/s.
 pub fn parse_rate_mbps(input: &str) -> Result<u32, String> {
+    // A capital B means bytes. Only in a unit that is all capitals may it mean bits.
+    if ["Bps", "B/s", "B"].iter().any(|unit| input.ends_with(unit)) {
+        return Err("a capital B means bytes, but limits are in bits: 100 MB/s is 800Mbit".to_owned());
+    }
     rate_mbps(input)
         .ok_or_else(|| format!("expected Mbit/s, as 500, 500Mbit or 1.5G: {}", whole_number(BANDWIDTH_MAX_MBPS.into())))
 }
@@ -93,6 +98,11 @@ pub fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
     input.parse::<Endpoint>().map_err(|e| e.reason.to_owned())
 }
 
+/// As [`parse_agent_url`], for `--url`: a mistyped IPv4 address must not send a credential to another host.
+pub fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
+    Endpoint::typed(input).map_err(|e| e.reason.to_owned())
+}
+
 pub fn agent_url(endpoint: &Endpoint) -> String {
     format!("http://{endpoint}")
 }
@@ -108,6 +118,10 @@ mod tests {
         assert_eq!(rate("500Mbit"), Some(500));
         assert_eq!(rate("1.5G"), Some(1500));
         assert_eq!(rate("0"), Some(0));
+        assert_eq!([rate("100Mbps"), rate("100MBit"), rate("100MBPS")], [Some(100); 3]);
+        for bytes in ["100MBps", "1GBps", "100MB/s", "100MB"] {
+            assert!(parse_rate_mbps(bytes).unwrap_err().contains("bytes"), "{bytes}");
+        }
         assert_eq!(rate("400G"), Some(BANDWIDTH_MAX_MBPS));
         for bad in ["", "x", "-1", "1.5", "401G", "1.2345G", "1K", ".", "1.", "99999999999999999999"] {
             assert_eq!(rate(bad), None, "{bad}");
@@ -120,6 +134,8 @@ mod tests {
         assert_eq!(parse_duration("30"), Ok(Duration::from_secs(30)));
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(parse_duration("10min"), Ok(Duration::from_secs(600)));
+        assert_eq!(parse_duration("2 hours"), Ok(Duration::from_secs(7200)));
         assert_eq!(parse_duration("1d"), Ok(Duration::from_secs(86_400)));
         for bad in ["", "0", "s", "1w", "-1s", "99999999999999999999s"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
@@ -134,7 +150,11 @@ mod tests {
         let until = from.plus(Duration::from_secs(60));
         assert!((from..until).contains(&parse_since("30m").unwrap()));
         assert_eq!(parse_since("1970-01-01T00:00:01Z"), Ok(UnixTime::from_secs(1)));
-        assert!(parse_since("yesterday").is_err());
+        assert_eq!(parse_since("1970-01-02"), Ok(UnixTime::from_secs(86_400)));
+        for minute in ["1970-01-01 00:01", "1970-01-01T00:01:00", "1970-01-01 01:01:00+01:00"] {
+            assert_eq!(parse_since(minute), Ok(UnixTime::from_secs(60)), "{minute}");
+        }
+        assert!(parse_since("yesterday").is_err() && parse_since("2026-13-01").is_err());
     }
 
     #[test]

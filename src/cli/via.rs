@@ -1,6 +1,12 @@
 //! `routes add NETWORK --via PEER`: the service that carries it is found, or made.
 
-use super::{client::ApiCall, errors::CliError, output, session::CliSession};
+use super::{
+    client::ApiCall,
+    errors::{CliError, Exit},
+    output,
+    session::CliSession,
+};
+use crate::model::{RouteSettings, check_route};
 use serde_json::{Value, json};
 
 pub struct Carrier {
@@ -9,6 +15,35 @@ pub struct Carrier {
     pub is_new: bool,
     /// Of a new one.
     pub transport: &'static str,
+}
+
+/// Refuses a route that no agent accepts, before a service is made for it.
+pub fn check(route: &RouteSettings) -> Result<(), CliError> {
+    check_route(route.source_cidr.flatten(), route.dest_cidr.flatten())
+        .map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
+}
+
+/// Deletes the service that was made for a route which then failed, and says in the error what became of it. A service
+/// that has a route stays: the route may have been added although `--wait` timed out or the answer was lost.
+pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
+    let path = format!("/v1/services/{id}");
+    let deleted = async {
+        let service = session.call(ApiCall::get(&path).here()).await?;
+        if service["routes"].as_array().is_some_and(|routes| !routes.is_empty()) {
+            return Ok(false);
+        }
+        let call = ApiCall::delete(&path);
+        let call = match service["version"].as_u64() {
+            Some(version) => call.if_match(version),
+            None => call,
+        };
+        session.call(call).await.map(|_| true)
+    };
+    match deleted.await {
+        Ok(false) => error,
+        Ok(true) => error.with_fact("undone", "the new service was deleted again"),
+        Err(e) => error.with_fact("left", format!("the new service stays ({}): arctic services delete {id}", e.text)),
+    }
 }
 
 /// The service from the called agent's peer to `peer`.

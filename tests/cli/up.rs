@@ -19,12 +19,12 @@ fn up_at_a_member_changes_nothing_and_prints_a_fresh_line() {
     let up = station.args(&["up", "--name", "other", "--url", &agent.url(), "--trace"]).ok();
     let text = format!("london is a member of cluster {CLUSTER} already; nothing was changed\n");
     assert!(up.out.starts_with(&text), "{}", up.out);
-    assert!(up.out.contains("\n  arctic up --name NAME --join inv_hidden\n"), "{}", up.out);
+    assert!(up.out.contains("\n  arctic up --join inv_hidden\n"), "{}", up.out);
     assert!(!up.err.contains("hidden") && up.err.contains("\"invitation\":\"inv_***\""), "{}", up.err);
     assert_eq!(station.config_text(), before);
     let object = station.args(&["up", "--url", &agent.url(), "-j"]).ok().json();
     assert_eq!((&object["invitation"], &object["name"]), (&json!("inv_hidden"), &json!("london")));
-    assert_eq!(station.run("peers invite").ok().out, "arctic up --name NAME --join inv_hidden\n");
+    assert_eq!(station.run("peers invite").ok().out, "arctic up --join inv_hidden\n");
 }
 
 #[test]

@@ -131,7 +131,7 @@ pub struct EventsArgs {
     /// Go on with what comes
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events from then on: 30m, 1d or 2026-01-31T00:00:00Z
+    /// Only events from then on: 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<UnixTime>,
     /// Only this type, for example peer.unhealthy or peer.*
@@ -144,11 +144,11 @@ pub struct LogsArgs {
     /// Go on with what comes
     #[arg(short, long)]
     pub follow: bool,
-    /// Only lines from then on: 30m, 1d or 2026-01-31T00:00:00Z
+    /// Only lines from then on: 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<UnixTime>,
     /// Lines of this level and above; with -f also more than the agent's log holds, as long as this command runs
-    #[arg(long, value_name = "LEVEL", value_parser = ["error", "warn", "info", "debug", "trace"])]
+    #[arg(long, value_name = "LEVEL", ignore_case = true, value_parser = ["error", "warn", "info", "debug", "trace"])]
     pub level: Option<String>,
 }
 
@@ -210,7 +210,7 @@ pub struct FlowsArgs {
     #[arg(short, long)]
     pub follow: bool,
     /// Only those that are open, that ended, or that were refused
-    #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(FlowState::ALL.iter().map(|s| s.text())))]
+    #[arg(long, value_name = "STATE", ignore_case = true, value_parser = PossibleValuesParser::new(FlowState::ALL.iter().map(|s| s.text())))]
     pub state: Option<String>,
     /// The newest ones only
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -278,4 +278,26 @@ pub struct CompleteArgs {
     /// The words of the command line after `arctic`; the last one is being typed
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub words: Vec<String>,
+}
+
+#[derive(Args)]
+pub struct RoutesDeleteArgs {
+    /// Destination network of the route; the same as --dest-cidr
+    #[arg(value_name = "NETWORK", conflicts_with_all = ["dest_cidr", "route"])]
+    pub network: Option<String>,
+    /// Service that has the route [default with a network: any service that begins at the called agent]
+    #[arg(long, value_name = "SERVICE")]
+    pub service: Option<String>,
+    /// Id of the route in its service
+    #[arg(long, value_name = "ID")]
+    pub route: Option<u32>,
+    /// Instead of a service: the peer that the route leads to
+    #[arg(long, value_name = "PEER", conflicts_with_all = ["service", "route"])]
+    pub via: Option<String>,
+    /// Source network of the route, if it has one
+    #[arg(long, value_name = "CIDR", conflicts_with = "route")]
+    pub source_cidr: Option<String>,
+    /// Destination network of the route, if it has one
+    #[arg(long, value_name = "CIDR", conflicts_with = "route")]
+    pub dest_cidr: Option<String>,
 }
