@@ -6,7 +6,7 @@
 
 use super::{
     Api,
-    answer::{ApiResult, RETRY_AFTER_S, clip, invalid, rate_limited, refusal, unauthorized, with_token_error},
+    answer::{ApiResult, clip, invalid, rate_limited, refusal, unauthorized, with_token_error},
     audit,
     caller::Caller,
     endpoint::{Access, Endpoint},
@@ -33,12 +33,7 @@ use hyper::{
 };
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
-use tokio::sync::SemaphorePermit;
 use tracing::Instrument;
-
-/// Bodies above [`SMALL_BODY_BYTES`] that are read at one time for signatures still to be checked.
-pub(super) const UNPROVEN_BODIES_MAX: usize = 16;
-const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
 const WRITE_SCOPES: [Scope; 3] = [Scope::PeersWrite, Scope::ServicesWrite, Scope::CredentialsWrite];
 
@@ -196,19 +191,6 @@ impl Request {
         self.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok())
     }
 
-    /// A place for a large body whose sender has proven nothing yet. Ids of trusted peers are no secret, so that
-    /// anybody could have many such bodies held.
-    fn place_for_body(&self) -> Result<Option<SemaphorePermit<'_>>, Refused> {
-        if self.declared_bytes().is_some_and(|bytes| bytes <= SMALL_BODY_BYTES) {
-            return Ok(None);
-        }
-        let place = self.api.unproven_bodies.try_acquire();
-        place.map(Some).map_err(|_| {
-            Refused::new(Code::RateLimited, "too many large requests arrive at once; try again in 1 s")
-                .with_details(json!({ RETRY_AFTER_S: 1 }))
-        })
-    }
-
     fn check_rate(&self) -> Result<(), Refused> {
         self.endpoint.rate.map_or(Ok(()), |class| self.take_rate(class))
     }
@@ -288,8 +270,8 @@ impl Request {
         let Some(key) = key else { return Err(self.not_trusted(claim.sender)?) };
         let now = self.now();
         let own_id = self.node().identity().ok_or_else(not_bootstrapped)?.peer_id;
-        let _place = self.place_for_body()?;
-        let body = read_body(body, self.endpoint.body_max_bytes).await?;
+        let reading = read_body(body, self.endpoint.body_max_bytes);
+        let body = self.api.unproven_bodies.read(self.source, self.declared_bytes(), reading).await?;
         claim.check_signature((self.method.as_str(), self.path_and_query(), &body), own_id, &key)?;
         self.node().note_clock(claim.sender, claim.timestamp, now);
         check_clock(claim.sender, claim.timestamp, now).map_err(|apart| unauthorized(apart.to_string()))?;

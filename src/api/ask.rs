@@ -37,7 +37,7 @@ pub(super) async fn test(r: Request) -> ApiResult {
     let dest = fields.required_text("dest")?;
     // A port is no matter of taste here.
     let named = dest.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-    let dest = named.and_then(|_| dest.parse::<Endpoint>().ok()).ok_or_else(|| fields.wrong("dest", "HOST:PORT"))?;
+    let dest = named.and_then(|_| Endpoint::typed(dest).ok()).ok_or_else(|| fields.wrong("dest", "HOST:PORT"))?;
     let source =
         fields.text("src")?.map(|text| text.parse::<IpAddr>().map_err(|_| fields.wrong("src", "an IP address")));
     let source = source.transpose()?;

@@ -92,8 +92,7 @@ pub struct Api {
     used: Mutex<credentials::LastUses>,
     old_secrets: Mutex<credentials::OldSecrets>,
     /// Large bodies that may be held before their sender has proven anything.
-    unproven_bodies: Semaphore,
-    large_bodies: signed::UnprovenBodies,
+    unproven_bodies: signed::UnprovenBodies,
     proxied: proxy::InFlight,
     /// Streams of events and log lines that may be open.
     streams: Arc<Semaphore>,
@@ -114,8 +113,7 @@ impl Api {
             nonces: Mutex::default(),
             used: Mutex::default(),
             old_secrets: Mutex::default(),
-            unproven_bodies: Semaphore::new(admission::UNPROVEN_BODIES_MAX),
-            large_bodies: signed::UnprovenBodies::default(),
+            unproven_bodies: signed::UnprovenBodies::default(),
             proxied: proxy::InFlight::default(),
             streams: Arc::new(Semaphore::new(listener::STREAMS_MAX)),
             stopping: CancellationToken::new(),

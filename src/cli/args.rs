@@ -9,7 +9,8 @@ pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
 pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
 pub use more::{
     ApiArgs, AuditCommand, CacheCommand, CompleteArgs, ConfigCommand, CredentialsCommand, EventsArgs, FlowsArgs,
-    LoginArgs, LogsArgs, PerfArgs, PingArgs, RoutesExplainArgs, Shell, SupportCommand, TestArgs, UpArgs,
+    LoginArgs, LogsArgs, PerfArgs, PingArgs, RoutesDeleteArgs, RoutesExplainArgs, Shell, SupportCommand, TestArgs,
+    UpArgs,
 };
 
 use super::values::{parse_duration, parse_filter, parse_priority, parse_rate_mbps};
@@ -489,15 +490,9 @@ pub enum RoutesCommand {
     Update(RoutesUpdateArgs),
     /// Which service takes a packet, and why
     Explain(RoutesExplainArgs),
-    /// Delete a route
+    /// Delete a route, named by its network or by its id
     #[command(visible_alias = "rm")]
-    Delete {
-        #[arg(long, value_name = "SERVICE")]
-        service: Option<String>,
-        /// Id of the route in its service
-        #[arg(long, value_name = "ID")]
-        route: Option<u32>,
-    },
+    Delete(RoutesDeleteArgs),
 }
 
 #[derive(Args)]

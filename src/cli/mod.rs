@@ -7,7 +7,7 @@
 //! | `client`, `anywhere`, `exchange`, `tokens` | which agent answers and with which token; which requests another one may answer; one HTTP exchange and its trace; the token cache |
 //! | `config`, `files` | the config file; private files written atomically |
 //! | `output`, `errors`, `log`, `prompt` | stdout; failures and exit codes; the rest of stderr; confirmations |
-//! | `names` | what an argument names |
+//! | `names`, `route_choice` | what an argument names |
 //! | `screen` | a terminal that one command has for itself |
 //! | `amounts` | bytes and rates for people |
 //! | `access` | the operator's own credential: `login`, and another one before it ends |
@@ -58,6 +58,7 @@ mod output;
 mod peers;
 mod prompt;
 mod raw_api;
+mod route_choice;
 mod routes;
 mod running;
 mod screen;
@@ -92,7 +93,7 @@ use std::{
 
 /// Parses the command line. Help and usage errors are printed; their exit code is the error.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
-    let args: Vec<OsString> = args.into_iter().collect();
+    let args = invitations::rejoin(args.into_iter().collect());
     let wants_json = asks_for_json(&args);
     Cli::try_parse_args(args).map_err(|e| {
         if !e.use_stderr() {

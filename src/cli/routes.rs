@@ -1,11 +1,12 @@
 //! `arctic routes …` (api.md §6).
 
 use super::{
-    args::{Globals, RoutesAddArgs, RoutesCommand, RoutesExplainArgs, RoutesUpdateArgs},
+    args::{Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
     client::ApiCall,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain},
     prompt::{confirm, must_ask},
+    route_choice::RouteChoice,
     session::{CliSession, list_of},
     values::{cleared_or, network},
     via::{self, Carrier},
@@ -45,7 +46,7 @@ pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliEr
         RoutesCommand::Add(args) => add(globals, args).await,
         RoutesCommand::Update(args) => update(globals, args).await,
         RoutesCommand::Explain(args) => explain(&CliSession::open(globals).await?, args).await,
-        RoutesCommand::Delete { service, route } => delete(globals, service.as_deref(), *route).await,
+        RoutesCommand::Delete(args) => delete(globals, args).await,
     }
 }
 
@@ -114,6 +115,7 @@ async fn add(globals: &Globals, args: &RoutesAddArgs) -> Result<(), CliError> {
 
 async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<(), CliError> {
     let route = new_route(args)?;
+    via::check(&route)?;
     let session = CliSession::open(globals).await?;
     let Carrier { service, is_new, transport } = via::carrier(&session, peer).await?;
     let [id, name] = ["id", "name"].map(|key| output::plain(&service[key]));
@@ -124,7 +126,10 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     if is_new {
         session.log.hint(&format!("Service {name} created."));
     }
-    let added = add_to(&session, &id, &route, args.priority).await;
+    let added = match add_to(&session, &id, &route, args.priority).await {
+        Err(error) if is_new => Err(via::withdraw(&session, &id, error).await),
+        added => added,
+    };
     if added.is_ok() {
         let (peer, name) = (shell_word(peer), shell_word(&name));
         let networks = [("--source-cidr", &route.source_cidr), ("--dest-cidr", &route.dest_cidr)];
@@ -229,13 +234,11 @@ fn explain_text(answer: &Value) -> String {
     out
 }
 
-async fn delete(globals: &Globals, service: Option<&str>, route: Option<RouteId>) -> Result<(), CliError> {
-    let service = service.ok_or_else(|| CliError::missing("--service"))?;
-    let route = route
-        .ok_or_else(|| CliError::missing("--route").with_hint(format!("arctic routes list --service {service}")))?;
+async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
+    let choice = RouteChoice::of(args)?;
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
-    let id = session.service_id(service).await?;
+    let (id, route) = choice.find(&session).await?;
     let service = session.doomed("/v1/services", &id).await?;
     if asks {
         let routes = routes_of(&session, &id).await?;

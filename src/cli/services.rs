@@ -114,7 +114,10 @@ async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliEr
 
 async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
     let id = session.service_id(service).await?;
-    let mut service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
+    print_service(session, session.call(ApiCall::get(format!("/v1/services/{id}"))).await?)
+}
+
+fn print_service(session: &CliSession, mut service: Value) -> Result<(), CliError> {
     if let Some(traffic) = service.get_mut("traffic").filter(|_| !session.view.is_structured()) {
         *traffic = json!(traffic_text(traffic).unwrap_or_else(|| "only its source and its target know it".to_owned()));
     }
@@ -161,7 +164,7 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
     add_fallbacks(&session, &args.fields, &mut body).await?;
     let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
     let service = session.write(call).await?;
-    session.print_one(&SERVICE, service.clone())?;
+    print_service(&session, service.clone())?;
     session.writing.check(&service)
 }
 

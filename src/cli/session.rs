@@ -12,7 +12,7 @@ use super::{
     output::{self, Noun, View},
     together::together,
     tokens::TokenCache,
-    values::{agent_url, parse_agent_url},
+    values::{agent_url, parse_typed_agent_url},
 };
 use crate::{
     env::{Clock, SystemClock},
@@ -126,6 +126,7 @@ impl CliSession {
         } else if wanted.is_some() || !session.config.clusters.is_empty() {
             let key = session.config.choose_cluster(wanted)?.to_owned();
             let entry = &session.config.clusters[&key];
+            entry.check_addresses(session.log)?;
             session.client.call_at(entry.addresses(), entry.addresses_of_first());
             session.cluster = Some(key);
         } else {
@@ -412,7 +413,7 @@ pub fn given(value: &Option<String>) -> Option<&str> {
 
 pub fn agent_address(url: &str) -> Result<Endpoint, CliError> {
     let wrong = |reason| CliError::usage(format!("invalid --url `{url}`")).with_fact("reason", reason);
-    parse_agent_url(url).map_err(|reason| wrong(reason).with_hint("write it as http://HOST:8080"))
+    parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("write it as http://HOST:8080"))
 }
 
 pub fn list_of(mut answer: Value, key: &str) -> Vec<Value> {

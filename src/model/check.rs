@@ -78,7 +78,6 @@ pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("agent.answers", Fail, "an agent answers"),
     ("agent.member", Fail, "the agent belongs to a cluster"),
     ("agent.version", Warn, "the agent can examine itself"),
-
     ("caps", Fail, "this user may change the network of the host"),
     ("kernel.tun", Fail, "the kernel has a device for the IP tunnel"),
     ("port.api", Fail, "the port of the API is free"),

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     dataplane::LinuxEngines,
-    env::{Env, SystemClock, system_seed},
+    env::{Env, Randomness, SystemClock},
     kernel::KernelError,
     license::TrustRoots,
     os::{HostClaim, LinuxKernel, log, net::TokioNet, recent},
@@ -71,7 +71,7 @@ pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
         Arc::new(LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"))),
         Arc::new(SystemClock::new()),
         Arc::new(LinuxEngines::beside_the_api(streams)),
-        system_seed().map_err(DaemonError::Randomness)?,
+        Randomness::system().map_err(DaemonError::Randomness)?,
     );
     data_dir::create(&config.data_dir)?;
     let held = data_dir::lock_file(&config.data_dir)?;

@@ -29,8 +29,8 @@ pub use nft::Repeater;
 
 use crate::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FramePort, Hints, HostFacts, HostSetting, Interface,
-    InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem, PolicyRouting, Ruleset,
-    SettingsChange, Taken,
+    InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem,
+    PolicyRouting, Ruleset, SettingsChange, Taken,
 };
 use crate::model::lock;
 use monitor::Monitor;
