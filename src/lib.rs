@@ -81,7 +81,8 @@
 //!
 //! # What is absent
 //!
-//! - No clock and no randomness but `env::Clock` and `Env::rng`: a simulated node replays byte for byte.
+//! - No clock and no randomness but `env::Clock` and `Env::rng`: a simulated node replays byte for byte. A real agent's
+//!   `Env::rng` reads from the operating system, so no seed in its memory gives its secrets away.
 //! - Nothing calls a reconciler; whoever wants a change writes to the store.
 //! - No external command but those that `agent install` needs (systemd's, useradd) and `support bundle` quotes, no configuration file of another program, no kernel object that is not recognisably ours.
 //! - No lock across an await, no unbounded queue, no retry without a limit.
