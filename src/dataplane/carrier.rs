@@ -57,7 +57,17 @@ pub(super) trait Carrier: Send + 'static {
     /// Ends the own direction as cut, behind everything sent.
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
     /// Whether the other end has all that was sent, the end included.
-    fn is_delivered(&self) -> bool;
+    fn is_delivered(&self) -> bool {
+        self.undelivered_bytes() == 0
+    }
+    /// Bytes that were sent and that the other end has not acknowledged.
+    fn undelivered_bytes(&self) -> usize {
+        usize::from(!self.is_delivered())
+    }
+    /// Limits the bytes that wait to be sent for the first time.
+    fn set_unsent_max(&mut self, _bytes: usize) {}
+    /// The stream is idle: a carrier that sizes its own receive window returns that memory to the budget.
+    fn release_window(&mut self) {}
     /// Reads and forgets until the peer ends or resets.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()>;
     /// Whether the peer has said its last word of the stream, and waits for that of this end.

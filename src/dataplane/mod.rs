@@ -17,6 +17,7 @@
 mod addresses;
 #[cfg(test)]
 mod allocations;
+mod budget;
 mod buffers;
 mod call;
 mod carrier;
@@ -41,6 +42,7 @@ mod repeats;
 mod replay;
 mod shaper;
 mod source;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -93,6 +95,8 @@ pub enum EngineError {
     ListenKcp { port: u16, source: io::Error },
     #[error("the system gives no randomness for keys: {0}")]
     Randomness(String),
+    #[error("cannot read the size of the memory, which limits the buffers of connections: check that /proc is mounted")]
+    Memory(#[source] io::Error),
     #[error("cannot use the identity key for TLS")]
     Identity(#[source] rustls::Error),
 }
@@ -113,6 +117,8 @@ struct Core {
     shaper: shaper::Shaper,
     kcp: kcp::Kcp,
     room: Arc<Semaphore>,
+    budget: Arc<budget::Budget>,
+    deliveries: Arc<stop::Deliveries>,
     /// Of other engines, whichever port they come to: connections in their handshake, and those without a stream.
     handshakes: Arc<exit::Permits<IpAddr>>,
     idle: Arc<exit::Permits<PeerId>>,
@@ -126,6 +132,8 @@ struct Core {
     tunnel_questions: mpsc::Sender<echo::TunnelQuestion>,
     /// Of streams to here.
     seen_tickets: Mutex<recent::Recent<(PeerId, u64)>>,
+    /// No new connection of a client is accepted; cancelled during an orderly stop, and with `retired` at the latest.
+    closed: CancellationToken,
     /// Nothing new is taken any more; cancelled with `stop` at the latest.
     retired: CancellationToken,
     /// Another engine serves in place of this one.
@@ -323,6 +331,8 @@ impl Engine {
             made.inspect_err(|e| tracing::info!("small segments leave once, also where packets get lost: {e}")).ok()
         });
         let (tunnel_questions, questions) = mpsc::channel(MAX_TUNNEL_QUESTIONS);
+        let budget = budget::Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?);
+        let retiring = stop.child_token();
         let core = Arc::new(Core {
             local: config.local,
             public_key: config.key.public(),
@@ -336,8 +346,10 @@ impl Engine {
             pools: pool::Pools::default(),
             repeats: Arc::new(repeats::Repeats::new(repeater)),
             shaper: shaper::Shaper::default(),
-            kcp: kcp::Kcp::new(&config.key, seed()?, config.known_paths),
+            kcp: kcp::Kcp::new(&config.key, seed()?, config.known_paths, budget.clone()),
             room: Arc::new(Semaphore::new(flows_max(open_files_max()))),
+            budget,
+            deliveries: Arc::default(),
             handshakes: exit::Permits::new(MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES),
             idle: exit::Permits::new(MAX_IDLE_PER_PEER, usize::MAX),
             dialled: exit::Permits::new(usize::MAX, MAX_FLOWS),
@@ -347,7 +359,8 @@ impl Engine {
             detours: config.detours,
             tunnel_questions,
             seen_tickets: Mutex::new(recent::Recent::new(MAX_TICKETS)),
-            retired: stop.child_token(),
+            closed: retiring.child_token(),
+            retired: retiring,
             succeeded: stop.child_token(),
             over: stop.child_token(),
             stop: stop.clone(),

@@ -1,16 +1,19 @@
 //! Bytes both ways between a carrier and an edge socket: half-close kept, resets told from ends.
 
 use super::{
+    Core,
     buffers::{Buffered, READ_BYTES, with_plain},
     carrier::{Carrier, Role},
     flows::OpenFlow,
     pace::Pace,
     shaper::Turns,
+    stop::Delivery,
 };
-use crate::os::sockets;
+use crate::{model::PeerId, os::sockets};
 use std::{
     future::poll_fn,
     io,
+    net::SocketAddr,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -54,6 +57,39 @@ pub(super) struct Shape {
     pub outward: Turns,
     /// For what is read of the carrier.
     pub inward: Option<Turns>,
+}
+
+/// A flow whose stream the exit has opened.
+pub(super) struct Start {
+    pub role: Role,
+    /// The other gateway.
+    pub peer: PeerId,
+    pub flow: OpenFlow,
+    pub delivery: Delivery,
+    /// Bytes that were already read from the edge, and counted.
+    pub to_carrier: Vec<u8>,
+    /// Bytes that were already read from the carrier.
+    pub to_edge: Vec<u8>,
+    pub shape: Option<Shape>,
+    /// A read has already returned the edge's error. The kernel reports it only once, and an orderly end after that.
+    pub edge_was_reset: bool,
+}
+
+/// Takes responsibility for a client's connection: from now on a stop waits for it. `None` if it has to be refused.
+pub(super) fn accept(core: &Core, _client: &TcpStream, source: SocketAddr, dest: SocketAddr) -> Option<Delivery> {
+    Some(core.deliveries.track(source, dest))
+}
+
+/// Carries a flow to its end. The carrier comes back if another stream may follow on it.
+pub(super) async fn carry<S: Carrier>(core: &Core, mut carrier: S, edge: Arc<TcpStream>, start: Start) -> Option<S> {
+    let Start { role, peer, mut flow, to_carrier, to_edge, shape, .. } = start;
+    let pace = core.paces.begin(peer, &carrier);
+    let relay = Relay::new(&mut carrier, &edge, role, &flow, to_carrier, to_edge);
+    let end = relay.shaped(shape).paced(pace).run(core.timing.idle, core.timing.drain).await;
+    flow.relayed(end, role);
+    core.repeats.end(peer, &mut carrier);
+    drop(flow);
+    conclude(end, carrier, edge, core.timing.idle, core.timing.drain).await
 }
 
 pub(super) struct Relay<'a, S> {

@@ -260,5 +260,9 @@ pub trait RunningEngines: Send + Sync + 'static {
     fn questions(&self) -> Option<Arc<dyn Questions>> {
         None
     }
+    /// Delivers what senders have finished, before an orderly stop. It needs the kernel rules, and ends within its own timeout.
+    fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
     fn shutdown(self: Box<Self>) -> BoxFuture<'static, ()>;
 }

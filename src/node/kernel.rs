@@ -32,6 +32,10 @@ pub(super) struct Reconciling {
     pub(super) wake: Notify,
     /// How they are doing; the default before they run.
     pub(super) status: Arc<watch::Sender<Status>>,
+    /// An orderly stop has begun.
+    stopping: CancellationToken,
+    /// The engines have nothing more to deliver, or have run out of time.
+    delivered: CancellationToken,
 }
 
 /// Removes all that is ours; what can be removed is, whatever fails.
@@ -53,6 +57,12 @@ impl Node {
     /// What `f` finds in it, without a copy of all.
     pub fn find_in_reconcile_status<T>(&self, f: impl FnOnce(&Status) -> T) -> T {
         f(&self.inner.reconciling.status.borrow())
+    }
+
+    /// The first step of an orderly stop. Kernel rules, relays and the other drivers must still run, because flows need them.
+    pub(super) async fn finish_deliveries(&self) {
+        self.inner.reconciling.stopping.cancel();
+        self.inner.reconciling.delivered.cancelled().await;
     }
 
     /// From the start of the agent: the tables exist before the first service, and before there is a cluster.
@@ -89,16 +99,26 @@ impl Node {
         let (forwarding, forwarded) = (reconcile.forwarding(), reconcile.forwarding());
         let mut running = None;
         let engines = async {
-            let started = self.start_engines(reserved, forwarding, &answers, &state, &local).await;
-            let mut heard = started.tunnel();
-            running = Some(started);
-            loop {
-                let now = heard.borrow_and_update().clone();
-                tunnel.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
-                if heard.changed().await.is_err() {
-                    std::future::pending::<()>().await;
+            let Reconciling { stopping, delivered, .. } = &self.inner.reconciling;
+            let delivering = delivered.drop_guard_ref();
+            let serving = async {
+                let started = self.start_engines(reserved, forwarding, &answers, &state, &local).await;
+                let mut heard = started.tunnel();
+                running = Some(started);
+                loop {
+                    let now = heard.borrow_and_update().clone();
+                    tunnel.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+                    if heard.changed().await.is_err() {
+                        std::future::pending::<()>().await;
+                    }
                 }
+            };
+            stopping.run_until_cancelled(serving).await;
+            if let Some(engines) = &running {
+                engines.finish_deliveries().await;
             }
+            drop(delivering);
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;

@@ -2,6 +2,10 @@
 //!
 //! "WAN" sockets run between two engines; "edge" sockets face clients and servers and keep the kernel's own tuning.
 
+mod memory;
+
+pub use memory::memory_bytes;
+
 use super::{link, netlink::Netlink, ports};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use rustix::net::netdevice::index_to_name;

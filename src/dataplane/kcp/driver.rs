@@ -12,7 +12,9 @@ use super::{
     session::StreamEvent,
 };
 use crate::{
-    dataplane::{Core, Refusal, addresses, choice::UdpPath, each_snapshot, exit, noise::StaticKey, tls},
+    dataplane::{
+        Core, Refusal, addresses, budget::Budget, choice::UdpPath, each_snapshot, exit, noise::StaticKey, tls,
+    },
     model::{Mono, PeerId, Rng, SigningKey, Transport, lock},
     os::datagram::{Buffers, Datagrams, Way},
     routing::{Forwarding, PeerPath},
@@ -159,9 +161,9 @@ impl State {
 
 impl Kcp {
     /// `seed` has to be from a good source: keys come of it.
-    pub fn new(key: &SigningKey, seed: [u8; 32], known_paths: Option<PathBuf>) -> Self {
+    pub fn new(key: &SigningKey, seed: [u8; 32], known_paths: Option<PathBuf>, budget: Arc<Budget>) -> Self {
         let known = known_paths.as_deref().map(known_paths::load).unwrap_or_default();
-        let endpoint = Endpoint::new(key.x25519_secret(), tls::has_aes(), Rng::from_seed(seed), known);
+        let endpoint = Endpoint::with_budget(key.x25519_secret(), tls::has_aes(), Rng::from_seed(seed), known, budget);
         let state = State {
             endpoint,
             wakers: BTreeMap::new(),

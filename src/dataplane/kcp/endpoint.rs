@@ -12,12 +12,13 @@ use super::{
     session::{Session, StreamEvent, Violation},
 };
 use crate::{
-    dataplane::{carrier::Role, noise::StaticKey, recent::Recent},
+    dataplane::{budget::Budget, carrier::Role, noise::StaticKey, recent::Recent},
     model::{Mono, PeerId, Rng},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 use succession::find;
@@ -105,11 +106,19 @@ pub(super) struct Endpoint {
     payload: Vec<u8>,
     /// Handshakes of others that a packet has confirmed.
     pub handshakes: u64,
+    /// Where the receive windows of new sessions come from.
+    budget: Arc<Budget>,
 }
 
 impl Endpoint {
     /// `aes`: whether the processor has instructions for it.
-    pub fn new(secret: StaticSecret, aes: bool, rng: Rng, known_paths: KnownPaths) -> Self {
+    pub fn with_budget(
+        secret: StaticSecret,
+        aes: bool,
+        rng: Rng,
+        known_paths: KnownPaths,
+        budget: Arc<Budget>,
+    ) -> Self {
         Self {
             identity: Identity::new(secret, aes),
             rng,
@@ -133,7 +142,14 @@ impl Endpoint {
             cursor: 0,
             payload: Vec::with_capacity(MTU_BYTES),
             handshakes: 0,
+            budget,
         }
+    }
+
+    /// An endpoint on a host with plenty of memory.
+    #[cfg(test)]
+    pub fn new(secret: StaticSecret, aes: bool, rng: Rng, known_paths: KnownPaths) -> Self {
+        Self::with_budget(secret, aes, rng, known_paths, Budget::for_memory(4 << 30))
     }
 
     /// Who may speak from now on. Sessions of anyone else end at once.
@@ -292,7 +308,7 @@ impl Endpoint {
     }
 
     fn new_session(&self, now: Mono, key: StaticKey, role: Role, round_trip: Duration) -> Session {
-        Session::new(now, role, round_trip, self.known_paths.get(&(key, role)).copied())
+        Session::new(now, role, round_trip, self.known_paths.get(&(key, role)).copied(), self.budget.clone())
     }
 
     fn new_index(&mut self) -> u32 {

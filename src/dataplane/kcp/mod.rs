@@ -76,16 +76,16 @@ const MAX_STREAMS_PER_SESSION: usize = 16_384;
 const STREAM_AHEAD_MAX: u64 = 65_536;
 /// What the peer of a new stream may send before it hears of a window.
 const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
+/// The window of a stream that has nothing from the memory budget.
+const WINDOW_MIN_BYTES: u64 = 96 << 10;
 const WINDOW_MAX_BYTES: u64 = 64 << 20;
+/// Socket buffers take this much of a stream even if its reader never reads, so it earns no larger window.
+const WINDOW_UNPROVEN_BYTES: u64 = 384 << 10;
 /// How quick a reader is, is looked at no more often than this.
 const WINDOW_SPAN_MIN: Duration = Duration::from_millis(4);
 /// Bytes a second that a path is taken to carry until streams have shown what they need; and the largest window for that.
 const WINDOW_ASSUMED_RATE: u32 = 24_000_000;
 const WINDOW_ASSUMED_MAX_BYTES: u64 = 16 << 20;
-/// Windows of all streams of a session beyond the initial ones; and the part of what is left that a new stream may have, so
-/// that many that are idle leave something to the next one.
-const WINDOW_EXTRA_MAX_BYTES: u64 = 256 << 20;
-const WINDOW_EXTRA_NEW_PART: u64 = 4;
 /// Pieces of one stream that wait, each behind a gap.
 const PIECES_MAX: usize = 65_536;
 /// Bytes of one stream that are taken without having been sent: of all streams of a session, and at least of each.

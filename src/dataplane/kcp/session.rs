@@ -2,11 +2,11 @@
 //! nor addresses.
 
 mod outgoing;
+mod windows;
 
 use super::{
     ACK_DELAY, ACK_EVERY, ACK_PAUSE, ACK_RANGES_MAX, MAX_STREAMS_PER_SESSION, PTO_MAX, STREAM_AHEAD_MAX,
-    UNSENT_ALL_BYTES, UNSENT_MAX_BYTES, UNSENT_MIN_BYTES, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE,
-    WINDOW_EXTRA_MAX_BYTES, WINDOW_EXTRA_NEW_PART, WINDOW_INITIAL_BYTES,
+    WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
     congestion::{Carried, CongestionController},
     datagram_bytes,
     fec::{LossRate, Parity, ParityDecoder, ParityEncoder},
@@ -17,13 +17,14 @@ use super::{
     stream::{Spare, Stream, StreamState},
 };
 use crate::{
-    dataplane::{carrier::Role, replay::Replay},
+    dataplane::{budget::Budget, carrier::Role, replay::Replay},
     model::Mono,
 };
 use bytes::BufMut;
 use outgoing::{Copies, LONG_ROUND_TRIP, REPEATS_PART, Urgency};
 use std::{
     collections::{BTreeMap, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 
@@ -114,7 +115,7 @@ pub(super) struct Session {
     resets_due: VecDeque<StreamId>,
     max_data_due: VecDeque<StreamId>,
     spare: Spare,
-    extra_window: u64,
+    budget: Arc<Budget>,
     learned_window: u64,
     /// The peer is to be asked for an answer.
     ping_due: bool,
@@ -133,7 +134,7 @@ pub(super) struct Session {
 
 impl Session {
     /// `before`: what the path carried in an earlier session.
-    pub fn new(now: Mono, role: Role, round_trip: Duration, before: Option<Carried>) -> Self {
+    pub fn new(now: Mono, role: Role, round_trip: Duration, before: Option<Carried>, budget: Arc<Budget>) -> Self {
         Self {
             role,
             next_number: 0,
@@ -163,7 +164,7 @@ impl Session {
             resets_due: VecDeque::new(),
             max_data_due: VecDeque::new(),
             spare: Spare::default(),
-            extra_window: 0,
+            budget,
             learned_window: (round_trip * WINDOW_ASSUMED_RATE)
                 .as_secs()
                 .clamp(WINDOW_INITIAL_BYTES, WINDOW_ASSUMED_MAX_BYTES),
@@ -215,25 +216,6 @@ impl Session {
         Some(id)
     }
 
-    fn add_stream(&mut self, now: Mono, id: StreamId) {
-        let mut stream = Stream::new(now);
-        // What streams of this session needed before, a new one gets at once.
-        let most = (WINDOW_EXTRA_MAX_BYTES - self.extra_window) / WINDOW_EXTRA_NEW_PART;
-        let extra = (self.learned_window - WINDOW_INITIAL_BYTES).min(most);
-        if extra > 0 {
-            self.extra_window += extra;
-            stream.receiving.window += extra;
-            stream.receiving.raise();
-            stream.max_data_due = true;
-            self.max_data_due.push_back(id);
-        }
-        self.streams.insert(id, stream);
-    }
-
-    fn unsent_max(&self) -> usize {
-        (UNSENT_ALL_BYTES / self.streams.len().max(1)).clamp(UNSENT_MIN_BYTES, UNSENT_MAX_BYTES)
-    }
-
     pub fn write(&mut self, id: StreamId, data: &[u8]) -> Progress {
         let max = self.unsent_max();
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_reset()) else {
@@ -242,7 +224,7 @@ impl Session {
         if stream.sending.is_ended() {
             return Progress::Moved(0);
         }
-        let room = max.saturating_sub(stream.sending.unsent());
+        let room = max.min(stream.unsent_max).saturating_sub(stream.sending.unsent());
         if room == 0 {
             stream.writer_blocked = true;
             return Progress::Blocked;
@@ -276,10 +258,8 @@ impl Session {
             };
         }
         if let Some(needed) = stream.receiving.needed_window(now, rtt) {
-            let more = needed.saturating_sub(stream.receiving.window).min(WINDOW_EXTRA_MAX_BYTES - self.extra_window);
-            stream.receiving.window += more;
-            self.extra_window += more;
-            self.learned_window = self.learned_window.max(stream.receiving.window);
+            stream.receiving.share.earn(needed.saturating_sub(WINDOW_MIN_BYTES) as usize);
+            self.learned_window = self.learned_window.max(stream.receiving.window());
         }
         if stream.receiving.wants_raise() && !stream.max_data_due {
             stream.receiving.raise();
@@ -342,9 +322,7 @@ impl Session {
     }
 
     fn forget(&mut self, id: StreamId) {
-        if let Some(stream) = self.streams.remove(&id) {
-            self.extra_window -= stream.receiving.window - WINDOW_INITIAL_BYTES;
-        }
+        self.streams.remove(&id);
     }
 
     /// Gives a stream that can send its turn, soon if it had nothing to send before.

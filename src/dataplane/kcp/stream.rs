@@ -1,11 +1,11 @@
 //! One byte stream each way: what is to be sent, repeated and acknowledged; what has arrived and in which order.
 
 use super::{
-    PIECES_MAX, WINDOW_INITIAL_BYTES, WINDOW_MAX_BYTES, WINDOW_SPAN_MIN,
+    PIECES_MAX, WINDOW_INITIAL_BYTES, WINDOW_MAX_BYTES, WINDOW_MIN_BYTES, WINDOW_SPAN_MIN, WINDOW_UNPROVEN_BYTES,
     frame::{End, NUMBER_MAX, StreamId, put_stream, stream_overhead},
     ranges::RangeSet,
 };
-use crate::model::Mono;
+use crate::{dataplane::budget::Share, model::Mono};
 use bytes::BufMut;
 use std::{collections::VecDeque, time::Duration};
 
@@ -89,6 +89,11 @@ impl Sending {
     /// Bytes that the peer has not said to have.
     pub fn in_flight(&self) -> u64 {
         self.next - self.base
+    }
+
+    /// Bytes, and the end as one, that the peer has not acknowledged.
+    pub fn unacknowledged(&self) -> usize {
+        self.buffer.len() + usize::from(self.is_ended() && !self.end_is(EndState::Acked))
     }
 
     pub fn write(&mut self, data: &[u8], spare: &mut Spare) {
@@ -206,6 +211,9 @@ impl Sending {
             self.base = stop;
             if self.buffer.is_empty() {
                 spare.take(&mut self.buffer);
+            } else if self.base == self.max_data && self.buffer.capacity() > 2 * self.buffer.len() {
+                // The reader has stalled, so the space for bytes in flight is not needed.
+                self.buffer.shrink_to_fit();
             }
         }
         if range.end {
@@ -224,13 +232,13 @@ pub(super) struct Receiving {
     read: u64,
     end: Option<(u64, End)>,
     pub max_data: u64,
-    pub window: u64,
+    pub share: Share,
     /// When and where the reader was a round trip ago.
     was: (Mono, u64),
 }
 
 impl Receiving {
-    fn new(now: Mono) -> Self {
+    fn new(now: Mono, share: Share) -> Self {
         Self {
             buffer: VecDeque::new(),
             pieces: RangeSet::default(),
@@ -238,9 +246,14 @@ impl Receiving {
             read: 0,
             end: None,
             max_data: WINDOW_INITIAL_BYTES,
-            window: WINDOW_INITIAL_BYTES,
+            share,
             was: (now, 0),
         }
+    }
+
+    /// How far the peer may send ahead of the reader.
+    pub fn window(&self) -> u64 {
+        WINDOW_MIN_BYTES + self.share.bytes() as u64
     }
 
     /// Whether an honest peer could have sent this part.
@@ -314,6 +327,11 @@ impl Receiving {
             spare.take(&mut self.buffer);
         }
         self.read += n as u64;
+        // The initial window is larger than what a stream keeps when the budget has nothing for it.
+        let kept = self.max_data.saturating_sub(self.read).max(self.window()) as usize;
+        if self.read < WINDOW_UNPROVEN_BYTES && self.buffer.capacity() > kept + kept / 4 {
+            self.buffer.shrink_to(kept);
+        }
         n
     }
 
@@ -332,16 +350,16 @@ impl Receiving {
         }
         self.was = (now, self.read);
         let in_round_trip = (self.read - read) as f64 * span.as_secs_f64() / (now - at).as_secs_f64();
-        Some(((4.0 * in_round_trip) as u64).min(WINDOW_MAX_BYTES))
+        (self.read > WINDOW_UNPROVEN_BYTES).then(|| ((4.0 * in_round_trip) as u64).min(WINDOW_MAX_BYTES))
     }
 
     /// Whether the peer is to hear of more room.
     pub fn wants_raise(&self) -> bool {
-        self.end.is_none() && self.read + self.window >= self.max_data + self.window / 8
+        self.end.is_none() && self.read + self.window() >= self.max_data + self.window() / 8
     }
 
     pub fn raise(&mut self) {
-        self.max_data = self.max_data.max(self.read + self.window);
+        self.max_data = self.max_data.max(self.read + self.window());
     }
 }
 
@@ -365,17 +383,20 @@ pub(super) struct Stream {
     pub max_data_due: bool,
     /// A write found no room.
     pub writer_blocked: bool,
+    /// The limit that its owner has set on unsent bytes.
+    pub unsent_max: usize,
 }
 
 impl Stream {
-    pub fn new(now: Mono) -> Self {
+    pub fn new(now: Mono, share: Share) -> Self {
         Self {
             sending: Sending::new(),
-            receiving: Receiving::new(now),
+            receiving: Receiving::new(now, share),
             state: StreamState::Open,
             in_turn: false,
             max_data_due: false,
             writer_blocked: false,
+            unsent_max: usize::MAX,
         }
     }
 
@@ -387,7 +408,12 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dataplane::budget::{Budget, Pool};
     use proptest::prelude::*;
+
+    fn receiving() -> Receiving {
+        Receiving::new(Mono::default(), Budget::for_memory(1 << 30).share(Pool::Streams))
+    }
 
     proptest! {
         #[test]
@@ -395,7 +421,7 @@ mod tests {
             cuts in proptest::collection::vec((0..3000u64, 0..700usize), 1..120),
         ) {
             let whole: Vec<u8> = (0..4000u32).map(|i| ((i * 7) >> 3) as u8).collect();
-            let (mut receiving, mut spare) = (Receiving::new(Mono::default()), Spare::default());
+            let (mut receiving, mut spare) = (receiving(), Spare::default());
             let mut out = vec![];
             for (i, (offset, length)) in cuts.iter().enumerate() {
                 let at = *offset as usize;
@@ -415,7 +441,7 @@ mod tests {
 
     #[test]
     fn an_end_is_said_once_and_binds() {
-        let (mut receiving, mut spare) = (Receiving::new(Mono::default()), Spare::default());
+        let (mut receiving, mut spare) = (receiving(), Spare::default());
         assert!(receiving.permits(0, 10, Some(End::Finished)));
         receiving.take(5, b"world", Some(End::Finished), &mut spare);
         assert!(!receiving.permits(5, 6, None), "beyond the end");

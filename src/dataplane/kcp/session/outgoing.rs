@@ -195,7 +195,7 @@ impl Session {
                     self.paused.push((id, stream.sending.sent()));
                 }
             }
-            if stream.writer_blocked && stream.sending.unsent() < unsent_max / 2 {
+            if stream.writer_blocked && stream.sending.unsent() < unsent_max.min(stream.unsent_max) / 2 {
                 stream.writer_blocked = false;
                 self.events.push_back(StreamEvent::Writable(id));
             }

@@ -69,7 +69,8 @@ fn the_packets_of_a_running_transfer_ask_for_no_memory() {
 fn packets_under_parity_and_behind_a_lost_one_ask_for_none_either() {
     let (now, payload, mut got) = (Mono::default(), [7; 1000], vec![]);
     let (mut encoder, mut decoder) = (ParityEncoder::new(), ParityDecoder::new());
-    let (mut receiving, mut spare) = (Stream::new(now).receiving, Spare::default());
+    let share = crate::dataplane::budget::Budget::for_memory(1 << 30).share(crate::dataplane::budget::Pool::Streams);
+    let (mut receiving, mut spare) = (Stream::new(now, share).receiving, Spare::default());
     let mut group = |first: u64| {
         let allocations = count(|| {
             (first..first + 20).for_each(|number| _ = encoder.add(now, number, &payload));
