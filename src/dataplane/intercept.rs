@@ -39,7 +39,7 @@ impl Intercept {
         InterceptPorts { v4: self.v4.addr.port(), v6: self.v6.as_ref().map(|v6| v6.addr.port()) }
     }
 
-    /// Has what arrives carried until the engine retires.
+    /// Carries the connections that arrive, until the engine retires or stops.
     pub fn accept(self, core: &Arc<Core>) {
         for listener in [Some(self.v4), self.v6].into_iter().flatten() {
             core.tasks.spawn(accept(core.clone(), listener));
@@ -57,7 +57,7 @@ impl Listener {
 }
 
 async fn accept(core: Arc<Core>, listener: Listener) {
-    while let Some(accepted) = core.retired.run_until_cancelled(listener.tcp.accept()).await {
+    while let Some(accepted) = core.closed.run_until_cancelled(listener.tcp.accept()).await {
         match accepted.and_then(|(client, source)| Ok((client.local_addr()?, client, source))) {
             Ok((dest, client, source)) => intercepted(&core, listener.addr, client, source, dest),
             Err(e) => {

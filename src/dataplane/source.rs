@@ -9,7 +9,7 @@ use super::{
     limits::{AFTER_CLIENT, SILENT_MIN, SILENT_ROUND_TRIPS, flows_max},
     opening::{Opening, ReplyError},
     pool::{DialError, Given, Target},
-    relay::{End, Relay, Shape, conclude, cut},
+    relay::{self, Shape, Start, cut},
     tls_stream::TlsStream,
 };
 use crate::{
@@ -72,6 +72,7 @@ pub(super) async fn carry(core: Arc<Core>, client: TcpStream, source: SocketAddr
         return core.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
     };
     core.welcome.came(known, dest);
+    let Some(opening_delivery) = relay::accept(&core, &client, source, dest) else { return };
     let permit = core.room.clone().try_acquire_owned();
     let begun = async {
         let permit = permit.map_err(|_| {
@@ -93,6 +94,7 @@ pub(super) async fn carry(core: Arc<Core>, client: TcpStream, source: SocketAddr
         Ok(begun) => begun,
         Err(not_opened) => return report(&core, service, known, not_opened, (source, dest)),
     };
+    drop(opening_delivery);
     // Many snapshots may follow this one while the flow goes on.
     drop(forwarding);
     let carried = async {
@@ -329,29 +331,29 @@ impl<'a> SourceFlow<'a> {
         }
     }
 
-    async fn relay_over<S: Carrier>(&self, mut carrier: S, client: Arc<TcpStream>, opening: Opening) -> Option<S> {
+    async fn relay_over<S: Carrier>(&self, carrier: S, client: Arc<TcpStream>, opening: Opening) -> Option<S> {
         let StreamHeader { service, source, dest: destination, .. } = opening.header;
         let (target, by) = (self.target, carrier.transport().into());
         let ends = FlowEnds { service, target, carrier: by, protocol: TCP, client: source, destination };
-        let mut flow = self.core.counters.flows.open(ends, Some(self.counters.clone()), carrier.round_trip());
+        let delivery = self.core.deliveries.track(source, destination);
+        let flow = self.core.counters.flows.open(ends, Some(self.counters.clone()), carrier.round_trip());
         flow.has_sent(opening.held.len() - opening.header_bytes);
-        let timing = &self.core.timing;
         let mut inward = self.core.shaper.lanes(self.core, self.service).turns_to_source();
         // What came with the reply did not wait.
         inward.went(opening.arrived.len());
         let mut unsent = opening.held;
         unsent.drain(..opening.sent);
-        let pace = self.core.paces.begin(target, &carrier);
-        let relay = Relay::new(&mut carrier, &client, Role::Source, &flow, unsent, opening.arrived);
-        let shape = Shape { outward: opening.turns, inward: Some(inward) };
-        let end = relay.shaped(Some(shape)).paced(pace).run(timing.idle, timing.drain).await;
-        flow.relayed(end, Role::Source);
-        self.core.repeats.end(self.target, &mut carrier);
-        if end == End::Idle {
-            tracing::info!(service = %self.service, "flow closed: idle for {} s", timing.idle.as_secs());
-        }
-        drop(flow);
-        conclude(end, carrier, client, timing.idle, timing.drain).await
+        let start = Start {
+            role: Role::Source,
+            peer: target,
+            flow,
+            delivery,
+            to_carrier: unsent,
+            to_edge: opening.arrived,
+            shape: Some(Shape { outward: opening.turns, inward: Some(inward) }),
+            edge_was_reset: false,
+        };
+        relay::carry(self.core, carrier, client, start).await
     }
 }
 

@@ -52,6 +52,9 @@ impl Node {
             ended = drivers.join_next() => ended,
         };
         self.tell([News::new("agent.stopping", json!({"version": crate::model::VERSION}))]);
+        if stop.is_cancelled() {
+            self.finish_deliveries().await;
+        }
         ending.cancel();
         let outcome = first.map_or(Ok(()), |ended| ended?);
         let all_ended = async {

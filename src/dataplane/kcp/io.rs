@@ -147,6 +147,18 @@ impl Carrier for KcpStream {
         self.0.look(|session| session.is_delivered(self.0.stream)).unwrap_or(true)
     }
 
+    fn undelivered_bytes(&self) -> usize {
+        self.0.look(|session| session.undelivered_bytes(self.0.stream)).unwrap_or(0)
+    }
+
+    fn set_unsent_max(&mut self, bytes: usize) {
+        self.0.look(|session| session.set_unsent_max(self.0.stream, bytes));
+    }
+
+    fn release_window(&mut self) {
+        self.0.look(|session| session.release_window(self.0.stream));
+    }
+
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_plain(|plain| {
             while let Ok(1..) = ready!(self.0.poll_read(cx, &mut plain[..READ_BYTES])) {}
