@@ -53,6 +53,8 @@ pub struct AgentSettings {
     pub disk: Option<SmallDisk>,
     /// What it reads for `/etc/hosts`.
     pub hosts: Option<PathBuf>,
+    /// What it reads for `/etc/resolv.conf`.
+    pub resolver: Option<PathBuf>,
     /// As in most containers, it may not set anything below `/proc/sys`.
     pub settings_are_fixed: bool,
     /// The process of the agent from which this one takes over.
@@ -78,6 +80,7 @@ impl AgentSettings {
             environment: BTreeMap::new(),
             disk: None,
             hosts: None,
+            resolver: None,
             settings_are_fixed: false,
             replaces: None,
         }
@@ -187,10 +190,11 @@ impl Agent {
 
 fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
     let binary = arctic_binary()?;
-    if let Some(hosts) = &settings.hosts {
+    let replaced = [(&settings.hosts, "/etc/hosts"), (&settings.resolver, "/etc/resolv.conf")];
+    if let Some((Some(file), place)) = replaced.into_iter().find(|(file, _)| file.is_some()) {
         let mut command = host.command("unshare");
-        let script = "mount --bind \"$1\" /etc/hosts && exec \"$0\" agent run";
-        command.args(["--mount", "sh", "-c", script]).arg(binary).arg(hosts);
+        let script = "mount --bind \"$1\" \"$2\" && exec \"$0\" agent run";
+        command.args(["--mount", "sh", "-c", script]).arg(binary).arg(file).arg(place);
         return Ok(command);
     }
     if settings.settings_are_fixed {

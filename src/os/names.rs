@@ -1,24 +1,28 @@
 //! Addresses of host names, known once for all that this process calls. A known name holds nobody up: it is asked for again
 //! in the background, and what was known stays while no name server answers.
 
+use super::dns;
 use crate::model::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
-    sync::{Mutex, MutexGuard},
+    pin::pin,
+    sync::{Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 #[cfg(not(test))]
 use tokio::net::lookup_host;
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// An answer is taken as it is for so long.
 const GOOD_FOR: Duration = Duration::from_secs(15);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// How long the system's resolver may take before the name servers are also asked directly.
+const DIRECT_QUERY_DELAY: Duration = Duration::from_secs(1);
 /// Endpoints come from other members too.
 const KNOWN_MAX: usize = 16_384;
 
@@ -28,6 +32,14 @@ type Resolution = Option<Result<Vec<IpAddr>, String>>;
 /// Questions that are under way.
 static ASKED: Mutex<BTreeMap<String, watch::Receiver<Resolution>>> = Mutex::new(BTreeMap::new());
 static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
+
+/// The mark of the agent's sockets. Only the agent sets it, so the CLI uses the system's resolver alone.
+static OWN_MARK: OnceLock<u32> = OnceLock::new();
+
+/// Lets this process ask the name servers past Arctic's routes when the system's resolver fails.
+pub fn bypass_routes(own_mark: u32) {
+    OWN_MARK.get_or_init(|| own_mark);
+}
 
 struct Known {
     addresses: Vec<IpAddr>,
@@ -84,11 +96,7 @@ fn ask(host: &str) -> watch::Receiver<Resolution> {
     let host = host.to_owned();
     asked.insert(host.clone(), answer.clone());
     tokio::spawn(async move {
-        let found = lookup_host((host.as_str(), 0)).await;
-        let found = found.map(|found| {
-            let mut seen = BTreeSet::new();
-            found.map(|addr| addr.ip().to_canonical()).filter(|ip| seen.insert(*ip)).collect::<Vec<_>>()
-        });
+        let found = resolve(&host).await;
         let mut known = known();
         if let Ok(addresses) = &found
             && !addresses.is_empty()
@@ -101,6 +109,33 @@ fn ask(host: &str) -> watch::Receiver<Resolution> {
         tell.send_replace(Some(found.map_err(|e| e.to_string())));
     });
     answer
+}
+
+/// Prefers the system's resolver, which also knows `/etc/hosts`. Its queries may be captured by the very route whose target
+/// is being looked up, so direct queries run beside it until it has an answer or gives up.
+async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
+    let mut system = pin!(async {
+        let mut seen = BTreeSet::new();
+        let found = lookup_host((host, 0)).await?;
+        io::Result::Ok(found.map(|addr| addr.ip().to_canonical()).filter(|ip| seen.insert(*ip)).collect())
+    });
+    let Some(mark) = OWN_MARK.get().copied() else { return system.await };
+    loop {
+        let direct = async {
+            sleep(DIRECT_QUERY_DELAY).await;
+            dns::resolve(host, mark).await
+        };
+        tokio::select! {
+            biased;
+            found = &mut system => return match found {
+                Ok(found) => Ok(found),
+                Err(e) => dns::resolve(host, mark).await.ok_or(e),
+            },
+            found = direct => if let Some(found) = found {
+                return Ok(found);
+            },
+        }
+    }
 }
 
 /// Unit tests ask a name server that does not answer for one name.

@@ -1,7 +1,7 @@
 //! The control plane's TCP on tokio sockets. Its port takes the streams of other engines as well: they begin with TLS.
 
 use super::{
-    names::look_up,
+    names::{bypass_routes, look_up},
     race,
     sockets::{WAN_SEGMENT_BYTES, bind_everywhere, listen, local_addresses, tcp_socket, tune_wan},
 };
@@ -40,6 +40,7 @@ impl TokioNet {
     /// `own_mark`: the fwmark of the agent's own sockets. None is for agents that share a host, in tests: no privilege is
     /// needed, and they may call each other at its addresses.
     pub fn new(own_mark: Option<u32>) -> Self {
+        own_mark.into_iter().for_each(bypass_routes);
         Self { own_mark, engines: None }
     }
 

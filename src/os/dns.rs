@@ -1,0 +1,138 @@
+//! DNS queries that bypass Arctic's own routes.
+//!
+//! The resolver of libc uses ordinary sockets, and a local cache such as systemd-resolved is another process. A route that
+//! covers the name server captures the queries of both, so the agent could not find the very peer that the route leads to.
+//! These queries carry the agent's own mark instead, and go straight to the upstream servers.
+
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE, rdata::RData};
+use socket2::{Domain, Socket, Type};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
+
+/// The system's file, and the files in which local caches list their upstream servers.
+const RESOLVER_FILES: [&str; 4] = [
+    "/etc/resolv.conf",
+    "/run/systemd/resolve/resolv.conf",
+    "/run/NetworkManager/no-stub-resolv.conf",
+    "/run/dnsmasq/resolv.conf",
+];
+const PORT: u16 = 53;
+const TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_SERVERS: usize = 6;
+/// The limit of a response to a query without EDNS (RFC 1035 §4.2.1).
+const MAX_RESPONSE_BYTES: usize = 512;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct ResolverConfig {
+    servers: Vec<IpAddr>,
+    search_domains: Vec<String>,
+}
+
+impl ResolverConfig {
+    fn add_file(&mut self, text: &str) {
+        for mut words in text.lines().map(|line| line.split(['#', ';']).next().unwrap_or_default().split_whitespace()) {
+            match words.next() {
+                Some("nameserver") => {
+                    let server = words.next().and_then(|word| word.parse::<IpAddr>().ok());
+                    let is_new = |ip: &IpAddr| !ip.is_loopback() && !self.servers.contains(ip);
+                    self.servers.extend(server.filter(is_new));
+                }
+                Some("search" | "domain") if self.search_domains.is_empty() => {
+                    self.search_domains = words.filter(|domain| *domain != ".").map(str::to_owned).collect();
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The names to try, in the order that libc uses by default.
+    fn candidates(&self, host: &str) -> Vec<String> {
+        let mut names: Vec<String> = self.search_domains.iter().map(|domain| format!("{host}.{domain}")).collect();
+        names.insert(if host.contains('.') { 0 } else { names.len() }, host.to_owned());
+        names
+    }
+}
+
+/// The addresses of a host, or `None` if no upstream server names any.
+pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
+    let mut config = ResolverConfig::default();
+    for file in RESOLVER_FILES {
+        config.add_file(&String::from_utf8_lossy(&tokio::fs::read(file).await.unwrap_or_default()));
+    }
+    for name in config.candidates(host) {
+        let mut queries = JoinSet::new();
+        for server in config.servers.iter().copied().take(MAX_SERVERS) {
+            let name = name.clone();
+            queries.spawn(async move {
+                let ask = async |kind| timeout(TIMEOUT, query(server, &name, kind, mark)).await.ok()?.ok();
+                let (v4, v6) = tokio::join!(ask(TYPE::A), ask(TYPE::AAAA));
+                (v4.is_some() || v6.is_some()).then(|| v4.into_iter().chain(v6).flatten().collect::<Vec<_>>())
+            });
+        }
+        let mut has_response = false;
+        while let Some(response) = queries.join_next().await {
+            match response.ok().flatten() {
+                Some(addresses) if !addresses.is_empty() => return Some(addresses),
+                response => has_response |= response.is_some(),
+            }
+        }
+        // A later candidate is another host, which counts only if this name is known not to exist.
+        if !has_response {
+            return None;
+        }
+    }
+    None
+}
+
+async fn query(server: IpAddr, name: &str, kind: TYPE, mark: u32) -> io::Result<Vec<IpAddr>> {
+    let server = SocketAddr::new(server, PORT);
+    let socket = Socket::new(Domain::for_address(server), Type::DGRAM.nonblocking().cloexec(), None)?;
+    socket.set_mark(mark)?;
+    socket.connect(&server.into())?;
+    let socket = UdpSocket::from_std(socket.into())?;
+
+    let mut id = [0; 2];
+    aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("the system gives no random numbers"))?;
+    let mut query = Packet::new_query(u16::from_be_bytes(id));
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    query.questions.push(Question::new(
+        Name::new(name).map_err(io::Error::other)?,
+        kind.into(),
+        CLASS::IN.into(),
+        false,
+    ));
+    socket.send(&query.build_bytes_vec().map_err(io::Error::other)?).await?;
+
+    let mut buffer = [0; MAX_RESPONSE_BYTES];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        let Ok(response) = Packet::parse(&buffer[..length]) else { continue };
+        if response.id() == query.id() && response.has_flags(PacketFlag::RESPONSE) {
+            let addresses = response.answers.iter().filter_map(|record| match &record.rdata {
+                RData::A(a) => Some(IpAddr::from(Ipv4Addr::from(a.address))),
+                RData::AAAA(aaaa) => Some(Ipv6Addr::from(aaaa.address).to_canonical()),
+                _ => None,
+            });
+            return Ok(addresses.collect());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_upstream_servers_of_a_local_cache_are_asked_and_short_names_get_the_search_domains() {
+        let mut config = ResolverConfig::default();
+        config.add_file("# stub\r\nnameserver 127.0.0.53\r\nsearch corp.example . # office\r\n");
+        config.add_file("nameserver 192.0.2.53 ; first\nnameserver 2001:db8::53\nnameserver 192.0.2.53\nnameserver\n");
+        assert_eq!(config.servers, ["192.0.2.53", "2001:db8::53"].map(|ip| ip.parse::<IpAddr>().unwrap()));
+        assert_eq!(config.candidates("gate"), ["gate.corp.example", "gate"]);
+        assert_eq!(config.candidates("gate.example"), ["gate.example", "gate.example.corp.example"]);
+    }
+}
