@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// what is sent again, to the socket that the first packet made: that carries the mark of established ones.
 const OBSERVER: &str = "add table inet observer; \
     add set inet observer seen { type ipv4_addr . ipv4_addr . inet_service . mark; flags dynamic; size 65535; }; \
-    add chain inet observer pre { type filter hook prerouting priority -100; }; \
-    add chain inet observer out { type filter hook output priority -100; }; \
+    add chain inet observer pre { type filter hook prerouting priority 300; }; \
+    add chain inet observer out { type filter hook output priority 300; }; \
     add rule inet observer pre iifname to-client meta mark & 0xfff00000 != 0xffe00000 tcp flags & (syn | ack) == syn \
         update @seen { ip saddr . ip daddr . tcp dport . meta mark }; \
     add rule inet observer out meta mark & 0xfff00000 != 0xfff00000 tcp flags & (syn | ack) == syn \

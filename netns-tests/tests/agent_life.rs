@@ -140,7 +140,7 @@ fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
     let host = lab.host("london").unwrap();
     let agent = Agent::start(&host, AgentSettings::new(lab.scratch(), "london")).unwrap();
     let found = wait_for_table(&host, "chain prerouting").unwrap();
-    for text in ["hook prerouting priority mangle", "hook output priority mangle", "chain input", "fib daddr type"] {
+    for text in ["hook prerouting priority 200", "hook output priority 200", "chain input", "fib daddr type"] {
         assert!(found.contains(text), "{text}: {found}");
     }
     assert!(!tables(&host).contains("tproxy"), "base chains and exclusions only");

@@ -2,11 +2,12 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid},
+    bypass::bypass_warnings,
     fields::Fields,
     request::Request,
 };
 use crate::{
-    model::{Refused, Service, ServiceId},
+    model::{Refused, Service, ServiceBody, ServiceId},
     reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain},
     routing::CompiledRoute,
 };
@@ -37,9 +38,17 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Value
     let names: BTreeMap<ServiceId, &Service> = services.iter().map(|s| (s.id, s)).collect();
     let winner = explanation.winner().and_then(|route| Some((route, *names.get(&route.service)?)));
     let target = winner.and_then(|(route, _)| peers.iter().find(|p| p.peer_id == route.target));
+    let bypassed = match winner {
+        Some((route, service)) => {
+            let routes = service.body.routes.iter().filter(|own| Some(own.id) == route.route).cloned().collect();
+            let used = ServiceBody { routes, fallback_peer_ids: vec![], ..service.body.clone() };
+            bypass_warnings(r, &used, Some(flow.dest))?.into_iter().next()
+        }
+        None => None,
+    };
     let (result, message, plane, mark) = match &explanation.outcome {
         CaptureVerdict::Captured { plane, mark } => {
-            let trouble = explanation.trouble.iter().map(|trouble| format!(", but {trouble}"));
+            let trouble = explanation.trouble.iter().chain(&bypassed).map(|trouble| format!(", but {trouble}"));
             let message = format!("a route takes it{}", trouble.collect::<String>());
             ("captured", message, Some(plane_name(*plane)), Some(*mark))
         }

@@ -24,6 +24,7 @@ mod applied;
 mod ask;
 mod audit;
 mod bootstrap;
+mod bypass;
 mod caller;
 mod cluster;
 mod confirm;

@@ -150,6 +150,7 @@ settable!(ServiceSettings {
     desired_ipv6_cidr = HOST_IPV6,
     bandwidth_limit_mbps = BANDWIDTH,
     fully_transparent = FLAG,
+    fail_closed = FLAG,
 });
 settable!(RouteSettings {
     source_cidr = ROUTE_CIDR,

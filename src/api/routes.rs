@@ -2,6 +2,7 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+    bypass::bypass_warnings,
     fields::Fields,
     request::Request,
     requests::Settable,
@@ -75,13 +76,15 @@ pub(super) async fn add(r: Request) -> ApiResult {
         return to_source(&r, &service).await;
     }
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
-    let warnings = warnings(&requests, &host.networks());
+    let mut warnings = warnings(&requests, &host.networks());
     let added = transaction::write(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let ids = append(&mut body, &requests, tx.own_version()? + 1, now)?;
         Ok((tx.put_service(&author, service.id, &body)?, ids))
     });
     let (service, ids) = added.await?;
+    let new = service.body.routes.iter().filter(|route| ids.contains(&route.id)).cloned().collect();
+    warnings.extend(bypass_warnings(&r, &ServiceBody { routes: new, ..service.body.clone() }, None)?);
     let mut added = json!({"count": ids.len(), "route_ids": ids});
     if !warnings.is_empty() {
         added["warnings"] = json!(warnings);

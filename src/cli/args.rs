@@ -417,6 +417,8 @@ pub struct ServiceFields {
     pub requires_interface: RequiresInterface,
     #[command(flatten)]
     pub fully_transparent: FullyTransparent,
+    #[command(flatten)]
+    pub fail_closed: FailClosed,
     /// Address of the interface, for example 192.168.100.10/24
     #[arg(long, value_name = "CIDR")]
     pub desired_ipv4: Option<String>,
@@ -462,6 +464,7 @@ switch!(
     no_fully_transparent,
     "Keep the client's address at the destination (TCP only, needs an interface)"
 );
+switch!(FailClosed, fail_closed, no_fail_closed, "Drop traffic that cannot be carried, instead of using plain routing");
 
 #[derive(Args)]
 pub struct ServicesDeleteArgs {

@@ -38,7 +38,7 @@ pub const SERVICE: Noun = Noun {
     ],
 };
 
-const LEGEND: &str = "Flags: I own interface, T fully transparent, Q bandwidth limit";
+const LEGEND: &str = "Flags: I own interface, T fully transparent, Q bandwidth limit, C fail-closed";
 
 /// All targets; of several the one in use has a star.
 fn cell_target(service: &Value, name: &'static str, _: &View) -> String {
@@ -56,8 +56,12 @@ fn cell_target(service: &Value, name: &'static str, _: &View) -> String {
 
 fn flags(service: &Value) -> String {
     let limited = service["bandwidth_limit_mbps"].as_u64().unwrap_or(0) > 0;
-    let all =
-        [(service["requires_interface"] == true, 'I'), (service["fully_transparent"] == true, 'T'), (limited, 'Q')];
+    let all = [
+        (service["requires_interface"] == true, 'I'),
+        (service["fully_transparent"] == true, 'T'),
+        (limited, 'Q'),
+        (service["fail_closed"] == true, 'C'),
+    ];
     all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
 }
 
@@ -195,6 +199,7 @@ pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliEr
         desired_ipv6_cidr: address(&args.desired_ipv6, false)?,
         bandwidth_limit_mbps: args.bandwidth_limit,
         fully_transparent: args.fully_transparent.given(),
+        fail_closed: args.fail_closed.given(),
     })
 }
 

@@ -135,6 +135,9 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
     if service.fully_transparent {
         value["fully_transparent"] = json!(true);
     }
+    if service.fail_closed {
+        value["fail_closed"] = json!(true);
+    }
     if service.requires_interface {
         value["interface"] = json!({ "enabled": true });
         for (key, net) in [("ipv4", service.ipv4), ("ipv6", service.ipv6)] {

@@ -67,6 +67,11 @@ const SERVICE: &[Field] = &[
     required("target_peer", Kind::Names, "Peer where the traffic leaves; of a list, the first one that answers"),
     optional("transport_type", Kind::Transport, "tcp, kcp or auto; default tcp"),
     optional("fully_transparent", Kind::Flag, "Keep the client's address; needs an interface; default false"),
+    optional(
+        "fail_closed",
+        Kind::Flag,
+        "Drop traffic that cannot be carried, instead of using plain routing; default false",
+    ),
     optional("interface", Kind::One(Table::Interface), "Interface of its own (MACVLAN)"),
     optional("qos", Kind::One(Table::Qos), "Limits"),
     optional("routes", Kind::Many(Table::Route), "Which traffic the service carries"),

@@ -45,6 +45,8 @@ pub struct LiveService {
     pub fallbacks: Vec<PeerId>,
     pub transport: Transport,
     pub fully_transparent: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_closed: bool,
     pub requires_interface: bool,
     pub ipv4: Option<IpNet>,
     pub ipv6: Option<IpNet>,
@@ -114,6 +116,7 @@ impl LiveService {
             desired_ipv6_cidr: Some(self.ipv6),
             bandwidth_limit_mbps: Some(self.bandwidth_limit_mbps),
             fully_transparent: Some(self.fully_transparent),
+            fail_closed: Some(self.fail_closed),
         }
     }
 }

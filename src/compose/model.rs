@@ -32,6 +32,8 @@ pub struct Service {
     pub fallback_peers: Vec<String>,
     pub transport: Transport,
     pub fully_transparent: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_closed: bool,
     pub interface: Option<Interface>,
     /// 0 is unlimited.
     pub bandwidth_limit_mbps: u32,
@@ -77,6 +79,7 @@ impl Service {
             desired_ipv6_cidr: Some(ipv6),
             bandwidth_limit_mbps: Some(self.bandwidth_limit_mbps),
             fully_transparent: Some(self.fully_transparent),
+            fail_closed: Some(self.fail_closed),
         }
     }
 }

@@ -233,6 +233,7 @@ impl Reader<'_> {
             }),
         };
         let fully_transparent = self.flag(&row, "fully_transparent").unwrap_or(false);
+        let fail_closed = self.flag(&row, "fail_closed").unwrap_or(false);
         let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
         let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
         let routes = self.routes(&row);
@@ -262,6 +263,7 @@ impl Reader<'_> {
             fallback_peers: targets.collect(),
             transport,
             fully_transparent,
+            fail_closed,
             interface,
             bandwidth_limit_mbps,
             routes,

@@ -158,7 +158,8 @@ pub fn create_steps(service: &Service) -> Lane {
     let name = &service.name;
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
-    body.retain(|_, value| !value.is_null());
+    // Released agents refuse a field that they do not know, even with its default value.
+    body.retain(|key, value| !value.is_null() && (key != "fail_closed" || service.fail_closed));
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
     }

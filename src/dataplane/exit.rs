@@ -350,7 +350,14 @@ async fn open(core: &Core, peer: PeerId, header: &StreamHeader) -> Result<(TcpSt
     if transparent && core.is_local(header.source.ip()) {
         return Err(StreamRefusal::ForbiddenSource);
     }
-    let (server, dialled) = dial(core, header.source, header.dest, transparent).await?;
+    // Without the agent's mark, the connection is captured like any other that starts on this host.
+    let mark = match forwarding.passes_on(peer, header.dest.ip()) {
+        // The engine would answer to the client's address, which is not on this host.
+        true if transparent => return Err(StreamRefusal::Unreachable),
+        true => 0,
+        false => core.own_mark,
+    };
+    let (server, dialled) = dial(core, header.source, header.dest, transparent, mark).await?;
     Ok((server, (dialled, permit)))
 }
 
@@ -374,15 +381,16 @@ async fn dial(
     client: SocketAddr,
     named: SocketAddr,
     transparent: bool,
+    mark: u32,
 ) -> Result<(TcpStream, Option<Permit<Dialled>>), StreamRefusal> {
     let dest = dialled(named);
     let connect = async {
         let (server, permit) = if transparent {
-            (sockets::transparent_edge_socket(client, core.own_mark)?.connect(dest).await?, None)
+            (sockets::transparent_edge_socket(client, mark)?.connect(dest).await?, None)
         } else {
             // Before there is an answer: a source that captures it asks here before it gives one.
             let begun = |own| core.dialled.take((own, named));
-            sockets::connect_edge(client.port(), dest, core.own_mark, begun).await?
+            sockets::connect_edge(client.port(), dest, mark, begun).await?
         };
         sockets::tune_edge(&server)?;
         Ok((server, permit))

@@ -71,6 +71,11 @@ impl MarkMask {
     pub const fn established(self) -> u32 {
         self.service(self.max() - 1)
     }
+    /// The mark of a connection that Arctic carries, in whichever direction conntrack has picked it up. It is no packet
+    /// mark, and no policy rule looks for it, because some firewalls copy connection marks to packets.
+    pub const fn carried(self) -> u32 {
+        self.service((self.max() >> 1) - 1)
+    }
     /// `SO_MARK` of every socket of the agent.
     pub const fn own(self) -> u32 {
         self.0
@@ -114,7 +119,7 @@ mod tests {
             let mask = MarkMask::new((u32::MAX >> (32 - bits)) << at).unwrap();
             let n = 1 + n % *mask.services().end();
             let last = *mask.services().end();
-            let meanings = [0, mask.service(n), mask.tunnel(n), mask.established(), mask.own()];
+            let meanings = [0, mask.service(n), mask.tunnel(n), mask.established(), mask.carried(), mask.own()];
             prop_assert_eq!(meanings.iter().collect::<BTreeSet<_>>().len(), meanings.len());
             prop_assert!(meanings.iter().all(|m| m & !mask.bits() == 0));
             prop_assert_eq!(mask.service(n) & mask.tunnel_bit(), 0);

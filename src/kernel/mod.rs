@@ -6,8 +6,10 @@
 //! program, the fake and the tests interpret it (`tests/classify.rs`).
 
 mod captures;
+mod flows;
 mod interface;
 mod mark;
+mod midstream;
 mod neighbours;
 mod own;
 mod policy;
@@ -20,12 +22,13 @@ mod tests;
 pub(crate) use ruleset::{DHCP_PORTS, sets};
 
 pub use captures::Shape;
+pub use flows::{FlowFilter, TrackedFlow};
 pub use interface::{DefaultRoute, Interface, InterfaceChange, Link, MACVLAN, Mac};
 pub use mark::MarkMask;
 pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, SamplePacket, Taken};
 pub use policy::{
     Family, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting, PolicyRule,
-    TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, alias_network, place_before,
+    TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, alias_network, onward_network, place_before,
 };
 pub use program::{Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Match, Rule, Set, Table};
 pub use ruleset::{
@@ -123,6 +126,11 @@ pub trait Kernel: Send + Sync + 'static {
     /// The chains of the host's firewall that are certain to drop these packets. There are none without a real kernel.
     fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
+    }
+
+    /// Deletes the selected entries of the connection tracking table, and returns their number. Only a real kernel has any.
+    fn delete_flows(&self, _is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
+        Box::pin(async { Ok(0) })
     }
 
     /// Addresses and links of the host.

@@ -26,6 +26,14 @@ pub fn alias_network(family: Family) -> IpNet {
     }
 }
 
+/// The upper half of the aliases. Packets from these addresses are passed on into the exit's own routes.
+pub fn onward_network(family: Family) -> IpNet {
+    match family {
+        Family::V4 => IpNet::new_assert(IpAddr::from([251, 97, 128, 0]), 17),
+        Family::V6 => IpNet::new_assert(IpAddr::from([0xfd61, 0x7263, 0x7469, 0x6300, 0, 0, 0, 0x8000]), 113),
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     V4,

@@ -133,9 +133,29 @@ pub enum Match {
         value: u32,
         mask: u32,
     },
+    /// The same for the mark of the packet's socket, which rules of other software cannot overwrite.
+    SocketMark {
+        value: u32,
+        mask: u32,
+    },
+    /// The same for the mark of the packet's connection.
+    ConnectionMark {
+        value: u32,
+        mask: u32,
+    },
+    ConnectionMarkIsNot {
+        value: u32,
+        mask: u32,
+    },
     Source(IpNet),
+    /// The source is of the network's family, but not in the network.
+    SourceOutside(IpNet),
     Dest(IpNet),
+    SourcePortBelow(u16),
     DestPort(u16),
+    DestPortIsNot(u16),
+    /// The destination port is this one or higher.
+    DestPortFrom(u16),
     /// The destination port is in a set of this table.
     DestPortIn(&'static str),
     /// The destination is local to the host, broadcast or multicast.
@@ -167,8 +187,13 @@ pub enum Match {
     Captured {
         mask: u32,
     },
-    /// Of no connection that the kernel follows. Matches that ask for one fail then, and so do their negations.
+    /// The host's rules exempt the packet from connection tracking. Matches that ask about its connection fail then, and
+    /// so do their negations.
     Untracked,
+    /// Conntrack has seen both directions of the packet's connection.
+    Established,
+    /// Conntrack has seen no reply on the packet's connection, or cannot fit the packet into any connection.
+    FirstSeen,
     /// Belongs to an established transparent socket.
     TransparentSocket,
     /// The liveness element exists.
@@ -177,7 +202,7 @@ pub enum Match {
     NotAlive,
 }
 
-/// Each action but a jump ends the chain.
+/// Each action ends the chain, except `MarkConnection` and `JumpBy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
@@ -189,6 +214,11 @@ pub enum Action {
     },
     /// The same for packet and connection, so that later packets of the connection are told from uncaptured ones.
     Capture {
+        value: u32,
+        mask: u32,
+    },
+    /// The same for the connection alone. The next rule is tried.
+    MarkConnection {
         value: u32,
         mask: u32,
     },

@@ -3,6 +3,7 @@
 use super::{
     Expression, Family, MarkMask, POLICY_PLACES, alias_network,
     captures::{Captured, Shape, Take},
+    midstream, onward_network,
     own::OwnNetworks,
     program::{Action, Chain, ChainKind, Elements, Hook, Match, Rule, Set, Table},
 };
@@ -34,8 +35,11 @@ pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
 /// So long the kernel then answers for that destination by itself. A whole number of ticks in every kernel, or it would not read
 /// back as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
-const PRIORITY_TCP: i32 = -150;
-const PRIORITY_TUNNEL: i32 = -149;
+/// Our chains run after the standard priorities. They must see a destination after NAT has changed it (at -100), and they
+/// must set the mark after the rules of other software, which often overwrite all of it.
+const PRIORITY_TCP: i32 = 200;
+const PRIORITY_TUNNEL: i32 = 201;
+const PRIORITY_DSTNAT: i32 = -100;
 const PRIORITY_SRCNAT: i32 = 100;
 pub const LOOPBACK: &str = "lo";
 pub(crate) const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
@@ -147,6 +151,9 @@ pub struct Ruleset {
     pub peers: BTreeSet<PeerSocket>,
     /// Most preferred first (dataplane.md §6).
     pub captures: Vec<Capture>,
+    /// The routes of fail-closed services, active or not, in the same order. What they match is dropped if it is about to
+    /// leave by plain routing. Their marks are not used.
+    pub guards: Vec<Capture>,
     /// Of the host: captures take what is for them only by a destination in them, or by an interface of a service.
     pub own_networks: BTreeSet<IpNet>,
     pub tunnel: Option<Tunnel>,
@@ -171,6 +178,7 @@ impl Default for Ruleset {
             intercept: Intercept::default(),
             peers: BTreeSet::new(),
             captures: vec![],
+            guards: vec![],
             own_networks: BTreeSet::new(),
             tunnel: None,
             place: *POLICY_PLACES.end(),
@@ -192,6 +200,17 @@ impl Ruleset {
     /// The same in any shape: what packets meet is the same.
     pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
         [self.tcp_table(shape), self.tunnel_table(shape)]
+    }
+
+    /// What must stay in the kernel after the agent has stopped, if anything.
+    pub fn guards_alone(&self) -> Option<Self> {
+        (!self.guards.is_empty()).then(|| Self {
+            intercept: Intercept::default(),
+            captures: vec![],
+            tunnel: None,
+            engine_answers: false,
+            ..self.clone()
+        })
     }
 
     /// Services with marks from 1 to this one may have captures.
@@ -220,43 +239,57 @@ impl Ruleset {
     fn tcp_table(&self, shape: Shape) -> Table {
         let other = Rule::new([Match::ProtocolIsNot(TCP)], Action::Accept, "not TCP");
         let captures = if self.tcp_lacks().is_none() { &self.captures[..] } else { &[] };
-        let mut prerouting = vec![other.clone()];
+        let (mut prerouting, mut output) = (vec![other.clone()], vec![other.clone()]);
         if !captures.is_empty() {
             prerouting.extend([self.answered_by_another(), self.divert_captured()]);
+            output.push(midstream::adopt(self.mask));
         }
         prerouting.extend(self.exclusions());
+        output.extend(self.answers());
+        output.extend(self.exclusions());
+        if !captures.is_empty() {
+            prerouting.push(midstream::adopt(self.mask));
+            output.extend(self.own_socket());
+        }
         if !self.lacks.contains(&Expression::Socket) {
             prerouting.push(self.divert());
         }
         prerouting.extend(self.bridged.iter().map(|family| {
             Rule::new([Match::Family(*family), Match::EnteredByBridge], Action::Accept, "frame of a bridge")
         }));
-        let mut output = vec![other];
-        output.extend(self.answers());
-        output.extend(self.exclusions());
-        if !captures.is_empty() {
-            prerouting.push(not_alive());
-            output.push(not_alive());
-        }
         // After the divert: replies to a transparent dial are in reply direction too, and belong to our socket.
-        prerouting.extend([reply(), untracked(), self.open_before()]);
-        output.extend([reply(), untracked(), self.open_before()]);
+        for chain in [&mut prerouting, &mut output] {
+            if !captures.is_empty() {
+                chain.extend([not_alive(), midstream::deliver_adopted(self.mask)]);
+            }
+            chain.extend(midstream::uncaptured(self.mask));
+        }
         let elsewhere = captures.iter().filter(|c| c.interface.is_none());
         let own = OwnNetworks { networks: &self.own_networks, last: vec![self.ended()] };
         let entering = own.compile("intercept_", captures, &|capture, family| self.intercept(capture, family), shape);
-        let own = OwnNetworks { last: vec![], ..own };
+        let own = OwnNetworks { last: vec![midstream::deliver_without_route(self.mask)], ..own };
         let starting = own.compile("mark_", elsewhere, &|capture, family| self.mark_output(capture, family), shape);
         if !captures.is_empty() {
             prerouting.extend(entering.by_interface);
             prerouting.extend(entering.rules);
-            output.extend(starting.rules);
             prerouting.push(self.ended());
+            output.extend(starting.rules);
+            output.extend(own.last);
         }
         let mut chains = vec![
             Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TCP, prerouting),
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TCP, output),
             Chain::base("input", ChainKind::Filter, Hook::Input, 0, self.direct_dials()),
         ];
+        if !captures.is_empty() && !self.lacks.contains(&Expression::SourceNat) {
+            // If other rules masqueraded a connection of this host on its way to the engine, its route might not match.
+            let keeping = Family::BOTH.map(|family| {
+                let captured = Match::Captured { mask: self.mask.bits() };
+                let matches = [Match::Family(family), Match::LeavesBy(LOOPBACK.to_owned()), captured];
+                Rule::new(matches, Action::KeepSource(family), "to the engine")
+            });
+            chains.push(Chain::base("source", ChainKind::Nat, Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping.into()));
+        }
         chains.extend(entering.chains.into_iter().chain(starting.chains));
         let mut sets = self.sets(TCP);
         let marks = (1..=self.last_mark()).map(|mark| self.mask.service(mark)).collect();
@@ -265,58 +298,83 @@ impl Ruleset {
             sets.extend(Family::BOTH.map(|family| Set::new(sets::vouched(family), Elements::Vouched(family))));
         }
         sets.extend(entering.maps.into_iter().chain(starting.maps));
-        Table { name: TABLE_TCP, sets, chains }
+        let exempt = [other].into_iter().chain(self.exclusions()).chain([self.plain_reply()]);
+        self.guarded(Table { name: TABLE_TCP, sets, chains }, exempt.collect(), shape)
     }
 
     fn tunnel_table(&self, shape: Shape) -> Table {
-        let mut marking = vec![Rule::new([Match::Protocol(TCP)], Action::Accept, "TCP")];
-        marking.extend(self.exclusions());
-        marking.push(Rule::new([Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)], Action::Accept, "DHCP"));
-        if self.captured_destinations().any(|net| net.addr().is_ipv6()) {
+        let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
+        let from_tunnel = exempt.len();
+        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "TCP"));
+        exempt.extend(self.exclusions());
+        exempt.push(Rule::new([Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)], Action::Accept, "DHCP"));
+        if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
             // A route that covers a link of this host must not cut it.
-            marking.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
+            exempt.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
         }
-        marking.push(reply());
-        let mut output = marking.clone();
-        let (mut postrouting, mut keeping) = (vec![], vec![]);
+        exempt.push(self.plain_reply());
+        let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
+        let (mut postrouting, mut keeping, mut returning) = (vec![], vec![], vec![]);
         let mut marks = Captured::default();
         if let Some(tunnel) = &self.tunnel {
-            let came_out = [Match::EnteredBy(tunnel.device.clone())];
-            marking.insert(0, Rule::new(came_out, Action::Accept, "out of the tunnel"));
             marking.push(not_alive());
+            output.extend(self.own_socket());
             output.push(not_alive());
             let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
             marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
-            // Both chains do the same, but that nothing enters where it starts.
+            // Both chains do the same, except that a packet of this host has entered by no interface.
             output.extend(marks.rules.clone());
             marking.append(&mut marks.by_interface);
             marking.append(&mut marks.rules);
-            // Only what leaves under an address of the exit: replies that come out of the tunnel keep theirs.
-            postrouting.extend(Family::BOTH.map(|family| {
-                let matches = [Match::EnteredBy(tunnel.device.clone()), Match::Source(alias_network(family))];
-                Rule::new(matches, Action::Masquerade, "tunnel exit")
-            }));
-            // Rules of others that masquerade whatever leaves their network would hide the client from its route.
-            keeping.extend(Family::BOTH.map(|family| {
-                let matches = [Match::Family(family), Match::LeavesBy(tunnel.device.clone())];
-                Rule::new(matches, Action::KeepSource(family), "into the tunnel")
-            }));
+            let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
+            // NAT chains see only the first packet of a flow, so marking the flow there costs later packets nothing.
+            let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
+            keeping.push(Rule::new([leaves.clone()], carried.clone(), "flow of the tunnel"));
+            for family in Family::BOTH {
+                // Only what leaves under an address of the exit: replies that come out of the tunnel keep theirs.
+                let matches = [entered.clone(), Match::Source(alias_network(family))];
+                postrouting.push(Rule::new(matches, Action::Masquerade, "tunnel exit"));
+                // Rules of others that masquerade whatever leaves their network would hide the client from its route.
+                let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
+                keeping.push(Rule::new(matches, Action::KeepSource(family), "into the tunnel"));
+                let matches = [entered.clone(), Match::SourceOutside(alias_network(family))];
+                returning.push(Rule::new(matches, carried.clone(), "flow of the tunnel that conntrack has lost"));
+            }
         }
         let mut chains = vec![
             Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL, marking),
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
         ];
         let nat = [
-            ("source", PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
-            ("postrouting", PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
+            ("replies", Hook::Prerouting, PRIORITY_DSTNAT - 1, returning, Expression::SourceNat),
+            ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
+            ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
         ];
-        for (name, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
-            chains.push(Chain::base(name, ChainKind::Nat, Hook::Postrouting, priority, rules));
+        for (name, hook, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
+            chains.push(Chain::base(name, ChainKind::Nat, hook, priority, rules));
         }
         chains.extend(marks.chains);
         let mut sets = self.sets(UDP);
         sets.extend(marks.maps);
-        Table { name: TABLE_TUNNEL, sets, chains }
+        self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
+    }
+
+    /// Adds the chain that drops the traffic of fail-closed services, unless it is `exempt`. The chain runs after routing, so
+    /// it needs neither marks nor a living agent: whatever does not go to an engine is about to leave in clear.
+    fn guarded(&self, mut table: Table, exempt: Vec<Rule>, shape: Shape) -> Table {
+        if self.guards.is_empty() {
+            return table;
+        }
+        let engines = [LOOPBACK].into_iter().chain(self.tunnel.as_ref().map(|tunnel| tunnel.device.as_str()));
+        let carried = engines.map(|link| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "to an engine"));
+        let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
+        let drops =
+            own.compile("guard_", &self.guards, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
+        let rules = carried.chain(exempt).chain(drops.by_interface).chain(drops.rules).collect();
+        table.chains.push(Chain::base("guard", ChainKind::Filter, Hook::Postrouting, 0, rules));
+        table.chains.extend(drops.chains);
+        table.sets.extend(drops.maps);
+        table
     }
 
     fn sets(&self, protocol: u8) -> Vec<Set> {
@@ -341,20 +399,23 @@ impl Ruleset {
             Rule::new([Match::DestNotForwarded], Action::Accept, "local, broadcast or multicast"),
         ];
         for (special, what) in special_networks() {
-            if self.captured_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
+            if self.routed_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
                 rules.push(Rule::new([Match::Dest(special)], Action::Accept, what));
             }
         }
         for family in Family::BOTH {
-            if self.captured_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
+            if self.routed_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
                 rules.push(Rule::new([Match::PeerSocket(family)], Action::Accept, "port of a peer"));
             }
         }
         rules
     }
 
-    fn captured_destinations(&self) -> impl Iterator<Item = IpNet> {
-        self.captures.iter().flat_map(|c| c.families().map(|family| c.dest.unwrap_or(family.everything())))
+    fn routed_destinations(&self) -> impl Iterator<Item = IpNet> {
+        self.captures
+            .iter()
+            .chain(&self.guards)
+            .flat_map(|c| c.families().map(|family| c.dest.unwrap_or(family.everything())))
     }
 
     fn has_peer_in(&self, net: IpNet) -> bool {
@@ -362,11 +423,16 @@ impl Ruleset {
         self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
     }
 
-    /// A route that is new, or an agent that starts, cuts no connection that has gone its own way so far. Connections
-    /// that conntrack meets in their middle, whose direction it may guess wrong, count as open before too.
-    fn open_before(&self) -> Rule {
-        let matches = [Match::Protocol(TCP), Match::NotOpening, Match::NotCaptured { mask: self.mask.bits() }];
-        Rule::new(matches, Action::Accept, "connection that was not captured")
+    /// Recognises the agent's packets after a rule of other software has overwritten their mark.
+    fn own_socket(&self) -> Option<Rule> {
+        let own = Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() };
+        (!self.lacks.contains(&Expression::Socket)).then(|| Rule::new([own], Action::Accept, "socket of the agent"))
+    }
+
+    /// If conntrack has picked up a carried flow at a packet of the server, it takes the client's packets for replies.
+    fn plain_reply(&self) -> Rule {
+        let plain = Match::ConnectionMarkIsNot { value: self.mask.carried(), mask: self.mask.bits() };
+        Rule::new([Match::Reply, plain], Action::Accept, "reply of an uncaptured connection")
     }
 
     /// While our rules were missing, as after `nft flush ruleset`, a packet of a captured connection may have reached its
@@ -442,14 +508,12 @@ impl Ruleset {
     }
 }
 
-fn reply() -> Rule {
-    Rule::new([Match::Reply], Action::Accept, "reply of an uncaptured connection")
-}
-
-/// What the host's rules exempt from connection tracking, or conntrack takes for no part of a connection: nobody could
-/// tell whether it was open before.
-fn untracked() -> Rule {
-    Rule::new([Match::Untracked], Action::Accept, "no connection that the kernel follows")
+/// What comes out of the tunnel is delivered, unless the engine has given it an address that passes it on.
+fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
+    Family::BOTH.map(|family| {
+        let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
+        Rule::new(matches, Action::Accept, "out of the tunnel")
+    })
 }
 
 fn not_alive() -> Rule {

@@ -41,6 +41,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("route.shadowed", Warn, "every route can match"),
     ("service.limit", Warn, "no service is at its bandwidth limit"),
     ("route.overlap", Warn, "no route takes a network in which this host is itself"),
+    ("route.bypassed", Warn, "traffic from other peers follows this host's routes for its destination"),
     ("fw.input_drop", Fail, "the host's firewall accepts captured TCP connections"),
     ("fw.forward_drop", Fail, "the host's firewall forwards the packets of the IP tunnel"),
     ("fw.forward_open", Warn, "Arctic has not turned this host into a router for strangers"),

@@ -78,6 +78,9 @@ pub struct ServiceBody {
     pub desired_ipv6_cidr: Option<IpNet>,
     pub bandwidth_limit_mbps: u32,
     pub fully_transparent: bool,
+    /// Its traffic is dropped, instead of using plain routing, while the service is inactive or the agent is gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_closed: bool,
     pub routes: Vec<Route>,
     /// The id the next route gets.
     pub next_route_id: RouteId,
@@ -123,6 +126,7 @@ impl ServiceBody {
             desired_ipv6_cidr: None,
             bandwidth_limit_mbps: 0,
             fully_transparent: false,
+            fail_closed: false,
             routes: Vec::new(),
             next_route_id: 1,
             created_at: now,
@@ -172,6 +176,7 @@ settings! {
         desired_ipv6_cidr: Option<IpNet>,
         bandwidth_limit_mbps: u32,
         fully_transparent: bool,
+        fail_closed: bool,
     }
 }
 
@@ -194,6 +199,7 @@ impl ServiceSettings {
             desired_ipv6_cidr: Some(body.desired_ipv6_cidr),
             bandwidth_limit_mbps: Some(body.bandwidth_limit_mbps),
             fully_transparent: Some(body.fully_transparent),
+            fail_closed: Some(body.fail_closed),
         }
     }
 
@@ -208,6 +214,7 @@ impl ServiceSettings {
             desired_ipv6_cidr,
             bandwidth_limit_mbps,
             fully_transparent,
+            fail_closed,
         } = self;
         ServiceBody {
             name: name.as_ref().unwrap_or(&old.name).clone(),
@@ -218,6 +225,7 @@ impl ServiceSettings {
             desired_ipv6_cidr: desired_ipv6_cidr.unwrap_or(old.desired_ipv6_cidr),
             bandwidth_limit_mbps: bandwidth_limit_mbps.unwrap_or(old.bandwidth_limit_mbps),
             fully_transparent: fully_transparent.unwrap_or(old.fully_transparent),
+            fail_closed: fail_closed.unwrap_or(old.fail_closed),
             ..old.clone()
         }
     }

@@ -114,7 +114,7 @@ async fn retire(pid: u32) -> std::io::Result<(Option<Other>, Vec<u32>)> {
 pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
     let _claim = claim()?;
     let kernel = LinuxKernel::open()?.remembering(data_dir.join("host-settings.json"));
-    Ok(clear(&kernel).await?)
+    Ok(clear(&kernel, crate::kernel::MarkMask::default()).await?)
 }
 
 /// Held by who changes kernel state; one at a time.

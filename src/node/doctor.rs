@@ -56,6 +56,7 @@ impl Node {
         found.extend(route_checks(&ours));
         found.extend(limit_checks(&ours, &self.traffic()));
         found.extend(self.overlap_checks(&ours).await);
+        found.extend(self.bypass_checks(&services).await);
         found.extend(self.kcp_checks(&status, &ours, &peers));
         let conditions = Conditions { status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));

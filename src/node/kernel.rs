@@ -3,9 +3,9 @@
 use super::{Config, Identity, Node, OnStop, RunError};
 use crate::{
     env::{EngineSetup, InterceptPorts, RunningEngines, TunnelState},
-    kernel::{Intercept, Kernel, KernelError, PolicyRouting},
+    kernel::{Intercept, Kernel, KernelError, MarkMask, PolicyRouting},
     model::{Findings, PeerId, with_causes},
-    reconcile::{EngineState, Reconcile, Settings, Status, StoreSource, remove_interfaces},
+    reconcile::{EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces},
     routing::{Forwarding, Paths},
 };
 use std::{
@@ -39,9 +39,12 @@ pub(super) struct Reconciling {
 }
 
 /// Removes all that is ours; what can be removed is, whatever fails.
-pub(super) async fn clear(kernel: &dyn Kernel) -> Result<(), KernelError> {
+pub(super) async fn clear(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelError> {
     let tables = kernel.remove_tables().await;
     let policy = kernel.set_policy(&PolicyRouting::default()).await;
+    if let Err(e) = kernel.delete_flows(bound_to_tunnel(mask)).await {
+        tracing::warn!("UDP flows that are already open keep their old NAT binding until they pause: {e}");
+    }
     let interfaces = remove_interfaces(kernel).await;
     let settings = kernel.set_host_settings(&BTreeSet::new()).await;
     let forwarding = kernel.set_forwarding(false).await;
@@ -127,9 +130,9 @@ impl Node {
             () = self.watch_paths(forwarded, paths) => {}
             () = engines => {}
         }
-        if self.inner.leaving.ended.is_cancelled() && config.on_stop == OnStop::Keep {
+        if self.inner.leaving.ended.is_cancelled() {
             // Nothing of a cluster that this host has left stays behind.
-            if let Err(e) = clear(&*env.kernel).await {
+            if let Err(e) = clear(&*env.kernel, config.fwmark_mask).await {
                 tracing::error!(error = %with_causes(&e), "kernel state of the left cluster was not removed");
             }
         }

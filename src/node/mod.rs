@@ -7,6 +7,7 @@ mod ask;
 mod audit;
 pub mod backup;
 mod bootstrap;
+mod bypass;
 mod config;
 mod confirm;
 #[cfg(not(feature = "simulation"))]

@@ -5,7 +5,9 @@ pub mod answers;
 mod ask;
 pub mod capability;
 mod claim;
+mod conntrack;
 pub mod datagram;
+mod dns;
 mod interface;
 mod link;
 pub mod log;
@@ -28,8 +30,8 @@ pub use claim::{HostClaim, own_user};
 pub use nft::Repeater;
 
 use crate::kernel::{
-    Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FramePort, Hints, HostFacts, HostSetting, Interface,
-    InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem,
+    Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
+    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem,
     PolicyRouting, Ruleset, SettingsChange, Taken,
 };
 use crate::model::lock;
@@ -234,6 +236,10 @@ impl Kernel for LinuxKernel {
     fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         let taken = taken.clone();
         self.run("looking at filters of others", move |s| nft::find_barriers(&s.netfilter, &taken))
+    }
+
+    fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
+        self.run("deleting tracked connections", move |s| conntrack::delete(&s.netfilter, &is_selected))
     }
 
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>> {

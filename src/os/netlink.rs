@@ -270,9 +270,21 @@ impl Netlink {
         attempted: &str,
         body: impl FnOnce(&mut Writer),
     ) -> Result<Vec<Message>, KernelError> {
+        self.list_where(kind, flags, attempted, body, |_| true)
+    }
+
+    /// The same as `list`, but only the messages that `keep` selects are held in memory.
+    pub fn list_where(
+        &self,
+        kind: u16,
+        flags: u16,
+        attempted: &str,
+        body: impl FnOnce(&mut Writer),
+        keep: impl Fn(&Message) -> bool,
+    ) -> Result<Vec<Message>, KernelError> {
         let mut w = Writer::default();
         w.message(kind, NLM_F_REQUEST | flags, 0, body);
-        match self.dump(&w.bytes) {
+        match self.dump(&w.bytes, &keep) {
             Ok(Ok(messages)) => Ok(messages),
             Ok(Err(refusal)) if [libc::ENOENT, libc::EAFNOSUPPORT].contains(&refusal.errno) => Ok(vec![]),
             Ok(Err(refusal)) => Err(KernelError::from_errno(attempted, refusal.errno)),
@@ -281,7 +293,7 @@ impl Netlink {
     }
 
     /// All messages that answer a dump request. Reads again when the state changed meanwhile.
-    fn dump(&self, bytes: &[u8]) -> io::Result<Result<Vec<Message>, Refusal>> {
+    fn dump(&self, bytes: &[u8], keep: &dyn Fn(&Message) -> bool) -> io::Result<Result<Vec<Message>, Refusal>> {
         for _ in 0..DUMP_TRIES {
             self.send(bytes)?;
             let mut found = vec![];
@@ -292,7 +304,7 @@ impl Netlink {
                     interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                     match message.kind {
                         NLMSG_ERROR | NLMSG_DONE => done = Some(parse_error(&message)),
-                        _ => found.push(message),
+                        _ => found.extend(Some(message).filter(|message| keep(message))),
                     }
                 }
             }

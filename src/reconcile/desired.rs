@@ -8,7 +8,7 @@ use crate::{
     kernel::{BoxFuture, Capture, Family, Intercept, MarkMask, PeerSocket, Ruleset},
     license::{Entitlement, Features, IP_TUNNEL, KCP},
     model::{DEFAULT_API_PORT, PeerId, Service, ServiceId, Transport, UnixTime},
-    routing::{CompiledRoute, ForwardedService, Forwarding, PathState, Paths, PeerPath, choose},
+    routing::{CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, choose, sort_routes},
     store::{PeerRow, Revision, Store, StoreError},
     wire::ip::{TCP, UDP},
 };
@@ -337,6 +337,12 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
+    let guarded = || involved.iter().copied().filter(|s| s.body.fail_closed && outgoing.contains(&s.id));
+    if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
+        // What is passed on into an inactive fail-closed service meets its guard.
+        let own = carried.iter().copied().filter(|s| outgoing.contains(&s.id)).chain(guarded());
+        forwarding.onward = Onward::new(local, own, &desired.services);
+    }
     let captures: Vec<_> = forwarding.routes().iter().filter_map(|route| capture(route, marks)).collect();
     for (id, reason) in unheard(&captures, intercept) {
         skipped.insert((id, Reconciler::Firewall), reason);
@@ -348,6 +354,7 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
             intercept,
             peers: peer_sockets(desired),
             captures,
+            guards: guards(guarded()),
             own_networks,
             ..Ruleset::default()
         },
@@ -419,14 +426,24 @@ fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedSe
 }
 
 pub(super) fn capture(route: &CompiledRoute, marks: &Marks) -> Option<Capture> {
-    Some(Capture {
+    Some(marked(route, marks.of(route.service)?))
+}
+
+fn guards<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Capture> {
+    let mut routes: Vec<_> = services.flat_map(CompiledRoute::of).collect();
+    sort_routes(&mut routes);
+    routes.iter().map(|route| marked(route, 0)).collect()
+}
+
+fn marked(route: &CompiledRoute, mark: u32) -> Capture {
+    Capture {
         service: route.service,
         route: route.route,
         source: route.source,
         dest: route.dest,
         interface: route.interface.clone(),
-        mark: marks.of(route.service)?,
-    })
+        mark,
+    }
 }
 
 /// Services with routes of a family in which no listener takes captured connections.

@@ -88,7 +88,19 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
         let conditions = status.conditions.get(&route.service)?;
         conditions.iter().find(|c| c.reason == TARGET_UNREACHABLE).map(|c| c.message.clone())
     });
-    Explanation { trouble, ..explanation }
+    let is_guarded = |candidate: &Candidate| {
+        matches!(candidate.reason, Reason::Inactive(_) | Reason::NotCarried | Reason::LessPreferred(..))
+            && status.ruleset.guards.iter().any(|guard| guard.service == candidate.route.service)
+    };
+    let is_dropped =
+        explanation.candidates.iter().any(is_guarded) && exclusion(&status.ruleset, &view(host), flow).is_none();
+    let outcome = match explanation.outcome {
+        CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_) if is_dropped => CaptureVerdict::NotCaptured(
+            "it is dropped, because a fail-closed service covers it and cannot carry it now".to_owned(),
+        ),
+        outcome => outcome,
+    };
+    Explanation { trouble, outcome, ..explanation }
 }
 
 /// A route of a service with an interface stands twice in the order. The one that decides is told.

@@ -89,10 +89,12 @@ impl Firewall {
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes everything (`ON_STOP=clear`): captures first, then the way of the marks.
+    /// Removes everything except the guards of fail-closed services (`ON_STOP=clear`). Captures go before the policy rules.
     pub async fn clear(&mut self, kernel: &dyn Kernel) -> Result<(), KernelError> {
-        *self = Self::default();
-        let tables = kernel.remove_tables().await;
+        let tables = match std::mem::take(self).applied.and_then(|applied| applied.guards_alone()) {
+            Some(guards) => kernel.replace_tables(&guards).await,
+            None => kernel.remove_tables().await,
+        };
         let policy = kernel.set_policy(&PolicyRouting::default()).await;
         tables.and(policy.map(drop))
     }

@@ -10,6 +10,7 @@
 //! the tunnel's device into them and lets the host forward. One loop (`run`) runs them all in one pass (`run/pass`),
 //! because their order matters: an engine knows a service before packets reach it, and until no packet reaches it.
 
+mod bindings;
 mod conditions;
 mod desired;
 mod explain;
@@ -28,6 +29,7 @@ mod tproxy;
 #[cfg(test)]
 mod tests;
 
+pub use bindings::bound_to_tunnel;
 pub use desired::{Change, Compiled, Desired, Marks, Source, StoreSource, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};

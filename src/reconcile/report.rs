@@ -35,7 +35,7 @@ impl Report {
         log!(debug, self.reconciler, text);
     }
 
-    fn warn(&self, text: &str) {
+    pub fn warn(&self, text: &str) {
         log!(warn, self.reconciler, text);
     }
 

@@ -3,6 +3,7 @@
 mod pass;
 
 use super::{
+    bindings,
     desired::{Change, Desired, Marks, Source, change_of, compile},
     firewall::Firewall,
     iptun::IpTunnel,
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     env::{Clock, TunnelState},
-    kernel::{Hints, HostSetting, Kernel, KernelError, MarkMask},
+    kernel::{FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask},
     model::{Finding, Findings, Rng, ServiceId},
     routing::Forwarding,
 };
@@ -98,6 +99,8 @@ pub struct Reconcile<S> {
     tunnel: IpTunnel,
     reports: Reports,
     failures_in_a_row: u32,
+    /// The routes have changed since NAT bindings were last checked against them.
+    has_stale_bindings: bool,
     /// The input of the last pass, if that succeeded.
     settled: Option<Desired>,
 }
@@ -162,6 +165,7 @@ impl<S: Source> Reconcile<S> {
                 iptun: Report::new(Reconciler::Iptun),
             },
             failures_in_a_row: 0,
+            has_stale_bindings: false,
             settled: None,
         }
     }
@@ -207,6 +211,7 @@ impl<S: Source> Reconcile<S> {
                         next_pass = Instant::now();
                     }
                     self.hold_settings().await;
+                    self.delete_stale_bindings().await;
                 }
                 Wake::Pass => {
                     let drift = self.firewall.drift(&*self.kernel).await;
@@ -344,6 +349,25 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
+    /// This reads the whole connection tracking table, so it runs at the liveness tick instead of in every pass.
+    async fn delete_stale_bindings(&mut self) {
+        if std::mem::take(&mut self.has_stale_bindings) {
+            let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());
+            let tunnelled = if has_tunnel { self.settings.forwarding.borrow().clone() } else { Arc::default() };
+            self.delete_flows(bindings::stale(self.settings.mask, tunnelled)).await;
+        }
+    }
+
+    async fn delete_flows(&mut self, is_stale: FlowFilter) {
+        match self.kernel.delete_flows(is_stale).await {
+            Ok(count) => self.reports.iptun.debug(&format!("deleted {count} stale NAT bindings")),
+            Err(e) => self.reports.iptun.warn(&format!(
+                "UDP flows that are already open keep their old NAT binding until they pause ({e}); check that the \
+                 kernel module nf_conntrack_netlink is available"
+            )),
+        }
+    }
+
     async fn fits(&self) -> bool {
         let fits = self.firewall.fits(&*self.kernel).await;
         fits.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).unwrap_or(true)
@@ -353,13 +377,17 @@ impl<S: Source> Reconcile<S> {
         if self.settings.hands_over.is_cancelled() {
             return self.reports.firewall.info("stopped, the next agent has the kernel state");
         }
+        let is_guarded = self.firewall.applied().is_some_and(|ruleset| !ruleset.guards.is_empty());
         if !self.settings.clear_on_stop {
             self.reports.firewall.info("stopped, kernel state is kept");
         } else if let Err(e) = self.firewall.clear(&*self.kernel).await {
             self.reports.firewall.failure(&e.to_string());
+        } else if is_guarded {
+            self.reports.firewall.info("stopped; fail-closed services drop their traffic until the agent runs again");
         } else {
             self.reports.firewall.info("stopped, kernel state is removed");
         }
+        self.delete_flows(bindings::bound_to_tunnel(self.settings.mask)).await;
         if self.settings.clear_on_stop
             && let Err(reason) = self.tunnel.apply(&*self.kernel, None, &TunnelState::Off).await
         {

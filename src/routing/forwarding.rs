@@ -1,7 +1,7 @@
 //! The immutable snapshot that the `tproxy` reconciler publishes and the engines read.
 
 use super::{
-    CompiledRoute,
+    CompiledRoute, Onward,
     index::{Entered, RouteIndex},
     own::network_of,
     sort_routes,
@@ -66,6 +66,8 @@ pub struct Forwarding {
     pub own_networks: BTreeSet<IpNet>,
     /// Targets of outgoing services whose path is down.
     pub unreachable: BTreeSet<PeerId>,
+    /// The routes of this peer into which it passes on what other peers send to it.
+    pub onward: Onward,
     /// Routes of services whose source is the local peer, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
@@ -83,7 +85,17 @@ impl Forwarding {
         sort_routes(&mut routes);
         let index = RouteIndex::new(&routes);
         let (own_networks, unreachable) = (BTreeSet::new(), BTreeSet::new());
-        Self { revision, peers, services, ip_tunnel: true, own_networks, unreachable, routes, index }
+        Self {
+            revision,
+            peers,
+            services,
+            ip_tunnel: true,
+            own_networks,
+            unreachable,
+            onward: Onward::default(),
+            routes,
+            index,
+        }
     }
 
     /// Routes of outgoing services, most preferred first.
@@ -115,6 +127,18 @@ impl Forwarding {
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
         let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
         self.routes.get(at)
+    }
+
+    /// Whether what `from` sends to this exit for `dest` goes on by a route of this peer, instead of being delivered.
+    pub fn passes_on(&self, from: PeerId, dest: IpAddr) -> bool {
+        let dest = dest.to_canonical();
+        if !self.onward.covers(dest.into()) {
+            return false;
+        }
+        let incoming = self.services.values().filter(|service| service.source == from).flat_map(|s| &s.routes);
+        let named = incoming.filter_map(|(_, net)| net.filter(|net| net.contains(&dest)));
+        let arrived_by = named.chain(network_of(&self.own_networks, dest)).map(|net| net.prefix_len()).max();
+        self.onward.passes(dest.into(), arrived_by.unwrap_or(0))
     }
 
     /// Whether a stream of `service` sent by `from` may be dialled to `dest` (dataplane.md §1).

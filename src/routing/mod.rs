@@ -3,12 +3,14 @@
 mod explain;
 mod forwarding;
 mod index;
+mod onward;
 mod order;
 mod own;
 mod path;
 
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
+pub use onward::{Bypass, Onward, bypasses};
 pub use order::{CompiledRoute, sort_routes};
 pub use own::{covers_among_others, network_of};
 pub use path::{PathMonitor, PathState, Paths, choose};

@@ -112,6 +112,7 @@ impl Surroundings<'_> {
             desired_ipv6_cidr: body.desired_ipv6_cidr,
             bandwidth_limit_mbps: body.bandwidth_limit_mbps,
             fully_transparent: body.fully_transparent,
+            fail_closed: body.fail_closed,
             interface_name: body.requires_interface.then(|| interface_name(service.id)),
             interface_mac: interface.map(|i| i.mac.to_string()),
             interface_ipv4_cidr: interface.and_then(|i| i.ipv4),
@@ -159,6 +160,8 @@ view! {
         requires_interface: bool,
         /// Whether the destination sees the client's own address; TCP only
         fully_transparent: bool,
+        /// Whether its traffic is dropped, instead of using plain routing, while it is inactive or the agent is gone
+        fail_closed: bool,
         /// IPv4 address of that interface with its prefix
         desired_ipv4_cidr: Option<IpNet>,
         /// IPv6 address of that interface with its prefix

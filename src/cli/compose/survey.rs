@@ -364,6 +364,7 @@ fn service_of(row: &Value) -> Result<LiveService, CliError> {
         fallbacks: row["fallback_peer_ids"].as_array().into_iter().flatten().map(id_of).collect::<Result<_, _>>()?,
         transport: row["transport_type"].as_str().and_then(|t| t.parse().ok()).unwrap_or_default(),
         fully_transparent: row["fully_transparent"] == true,
+        fail_closed: row["fail_closed"] == true,
         requires_interface: row["requires_interface"] == true,
         ipv4: cidr(&row["desired_ipv4_cidr"]),
         ipv6: cidr(&row["desired_ipv6_cidr"]),

@@ -17,8 +17,10 @@ pub(super) const FLOW_IDLE: Duration = Duration::from_secs(600);
 pub(super) const MAX_FLOWS: usize = 65_536;
 /// Client addresses of one peer at the exit; beyond that the one that was used least recently makes room.
 pub(super) const MAX_ALIASES_PER_PEER: usize = 4096;
-/// Of all peers: the first and the last address of the IPv4 network stay free.
-pub(super) const MAX_ALIASES: u32 = 65_534;
+/// Of all peers. The first and the last address stay free, and each alias has a twin in `kernel::onward_network`.
+pub(super) const MAX_ALIASES: u32 = 32_766;
+/// The bit that tells an alias from its twin.
+const ONWARD_BIT: u16 = 0x8000;
 
 /// Packets between two ends, as the one who opened the flow sent them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,7 +131,7 @@ impl Aliases {
 
     /// Whom an address stands for.
     pub fn client(&self, alias: IpAddr) -> Option<(PeerId, IpAddr)> {
-        self.clients.get(&alias).copied()
+        self.clients.get(&with_onward(alias, false)).copied()
     }
 
     pub fn forget_peer(&mut self, peer: PeerId) {
@@ -160,6 +162,15 @@ impl Aliases {
             };
             (!self.clients.contains_key(&address)).then_some(address)
         })
+    }
+}
+
+/// The alias itself, or its twin, which tells the kernel to pass a packet on into this host's routes.
+pub(super) fn with_onward(alias: IpAddr, is_onward: bool) -> IpAddr {
+    let bit = if is_onward { ONWARD_BIT } else { 0 };
+    match alias {
+        IpAddr::V4(v4) => Ipv4Addr::from((v4.to_bits() & !u32::from(ONWARD_BIT)) | u32::from(bit)).into(),
+        IpAddr::V6(v6) => Ipv6Addr::from((v6.to_bits() & !u128::from(ONWARD_BIT)) | u128::from(bit)).into(),
     }
 }
 

@@ -11,7 +11,7 @@
 //! not cross a TUN device, and a device for each service would need a routing table each, of which there are ten.
 
 use super::{
-    flows::{Aliases, Flow, FlowKey, Flows, is_alias},
+    flows::{Aliases, Flow, FlowKey, Flows, is_alias, with_onward},
     packet::{End, Header, Part, Role},
 };
 use crate::{
@@ -256,8 +256,9 @@ impl Gate {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;
         let client = header.source;
+        let is_onward = forwarding.passes_on(peer, header.dest);
         let known = self.aliases.existing(peer, client).and_then(|alias| {
-            let key = key_of(header, alias, role, false)?;
+            let key = key_of(header, with_onward(alias, is_onward), role, false)?;
             self.taken.get_mut(&peer)?.get(&key, now).filter(|flow| flow.snapshot == self.snapshots)
         });
         let service = match known {
@@ -270,6 +271,7 @@ impl Gate {
             _ => None,
         };
         let alias = self.aliases.of(peer, client, now).ok_or(refused(TunnelRefusal::Busy))?;
+        let alias = with_onward(alias, is_onward);
         if let Some((at, quoted, for_client)) = quote {
             quoted.set_address(&mut packet[at..], End::Dest, for_client);
         }
@@ -311,6 +313,7 @@ impl Gate {
     ) -> Result<(usize, Header, IpAddr), TunnelRefusal> {
         let quoted = header.quoted(packet, at)?;
         let alias = self.aliases.existing(peer, quoted.dest).ok_or(TunnelRefusal::NoFlow)?;
+        let alias = with_onward(alias, self.forwarding.passes_on(peer, quoted.source));
         let key = key_of(&quoted, alias, quoted.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
         let flows = self.taken.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         flows.get(&key, now).ok_or(TunnelRefusal::NoFlow)?;

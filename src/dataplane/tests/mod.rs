@@ -182,6 +182,7 @@ impl Pair {
             desired_ipv6_cidr: None,
             bandwidth_limit_mbps: 0,
             fully_transparent: self.forwarded.transparent,
+            fail_closed: false,
             routes: routes.collect(),
             next_route_id: 9,
             created_at: UnixTime::from_ms(0),

@@ -64,11 +64,14 @@ pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
         let table = tables.iter().find(|t| t.name == name)?;
         Some(run_chain(table, chain(table, hook)?, packet, host, None).unwrap_or(Verdict::Plain))
     };
-    match run(TABLE_TCP) {
+    let verdict = match run(TABLE_TCP) {
         Some(Verdict::Captured { mark, comment }) => Verdict::Captured { mark, comment },
         first if packet.protocol == TCP => first.unwrap_or(Verdict::Plain),
         _ => run(TABLE_TUNNEL).unwrap_or(Verdict::Plain),
-    }
+    };
+    let guard = |table: &Table| run_chain(table, chain(table, "guard")?, packet, host, None);
+    let leaves = matches!(verdict, Verdict::Plain | Verdict::Excluded(_));
+    if leaves && tables.iter().any(|table| guard(table) == Some(Verdict::Dropped)) { Verdict::Dropped } else { verdict }
 }
 
 fn chain<'a>(table: &'a Table, name: &str) -> Option<&'a Chain> {
@@ -112,6 +115,7 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
         Action::Accept | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
             Some(Verdict::Excluded(rule.comment.clone()))
         }
+        Action::MarkConnection { .. } => None,
         Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
         Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
         Action::SetMark { value, mask } | Action::Capture { value, mask } => Some(captured(*value, *mask)),
@@ -138,6 +142,16 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::ProtocolIsNot(p) => packet.protocol != *p,
         Match::Mark { value, mask } => packet.mark & mask == *value,
         Match::Source(net) => net.contains(&packet.source),
+        Match::SourceOutside(net) => net.addr().is_ipv4() == packet.source.is_ipv4() && !net.contains(&packet.source),
+        Match::ConnectionMark { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask == *value),
+        Match::ConnectionMarkIsNot { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask != *value),
+        Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
+        // These packets come from clients, and conntrack has followed their connections from the start.
+        Match::SourcePortBelow(_) => false,
+        Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
+        Match::Established => packet.connection_mark.is_some() && !packet.opening,
+        Match::DestPortIsNot(port) => packet.dest_port != *port,
+        Match::DestPortFrom(port) => packet.dest_port >= *port,
         Match::Dest(net) => net.contains(&packet.dest),
         Match::DestPort(port) => packet.dest_port == *port,
         Match::DestPortIn(name) => table

@@ -100,7 +100,9 @@ pub fn sample_rulesets() -> Vec<Ruleset> {
     let without = |lacks: &[Expression]| Ruleset { lacks: lacks.iter().copied().collect(), ..tunnel.clone() };
     let (no_tcp, no_nat) = (without(&[Expression::Tproxy]), without(&[Expression::Masquerade, Expression::SourceNat]));
     let bridged = Ruleset { bridged: Family::BOTH.into(), ..small.clone() };
-    vec![base, listening, small, narrow, only_v4, tunnel, many, no_tcp, no_nat, bridged]
+    let guarded = Ruleset { guards: many_captures(), ..tunnel.clone() };
+    let stopped = Ruleset { guards: captures, ..base.clone() };
+    vec![base, listening, small, narrow, only_v4, tunnel, many, no_tcp, no_nat, bridged, guarded, stopped]
 }
 
 /// Too many for a list of rules, in evaluation order: every kind of map, with neighbours, exact addresses, the last network of each

@@ -25,7 +25,11 @@ const META_IIFKIND: u32 = 26;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_MARK: u32 = 3;
-const CT_INVALID_OR_UNTRACKED: u32 = 0x41;
+const CT_INVALID_OR_NEW: u32 = 0x09;
+const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
+const CT_UNTRACKED: u32 = 0x40;
+const SOCKET_TRANSPARENT: u32 = 0;
+const SOCKET_MARK: u32 = 1;
 const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_SYN: u8 = 0x02;
 const TCP_SYN_ACK: u8 = 0x12;
@@ -33,6 +37,7 @@ const TCP_PSH: u8 = 0x08;
 const TCP_FIN_SYN_RST_ACK: u8 = 0x17;
 const CMP_EQ: u32 = 0;
 const CMP_NEQ: u32 = 1;
+const CMP_LT: u32 = 2;
 const CMP_LTE: u32 = 3;
 const CMP_GTE: u32 = 5;
 const DYNSET_UPDATE: u32 = 1;
@@ -152,6 +157,30 @@ impl Expressions {
         self.lookup(sets::MARKS, inverted);
     }
 
+    fn connection_mark(&mut self, op: u32, value: u32, mask: u32) {
+        self.connection(CT_MARK, REG_1);
+        self.mask(&mask.to_ne_bytes(), &[0; 4]);
+        self.compare(op, &value.to_ne_bytes());
+    }
+
+    fn connection_state(&mut self, any_of: u32) {
+        self.connection(CT_STATE, REG_1);
+        self.mask(&any_of.to_ne_bytes(), &[0; 4]);
+        self.compare(CMP_NEQ, &[0; 4]);
+    }
+
+    fn socket(&mut self, key: u32) {
+        self.expression(Expression::Socket.text(), |w| {
+            w.be32(1, key);
+            w.be32(2, REG_1);
+        });
+    }
+
+    fn port(&mut self, offset: u32, op: u32, port: u16) {
+        self.payload(REG_1, TRANSPORT_HEADER, offset, 2);
+        self.compare(op, &port.to_be_bytes());
+    }
+
     fn compare(&mut self, op: u32, value: &[u8]) {
         self.expression("cmp", |w| {
             w.be32(1, REG_1);
@@ -217,11 +246,11 @@ impl Expressions {
         self.payload(register, NETWORK_HEADER, offset, bytes);
     }
 
-    fn network(&mut self, net: IpNet, of: Offsets) {
+    fn network(&mut self, net: IpNet, of: Offsets, op: u32) {
         let family = Family::of(net.addr());
         self.family(family);
         self.leading_bits(family, of, net.prefix_len());
-        self.compare(CMP_EQ, &octets(net.network()));
+        self.compare(op, &octets(net.network()));
     }
 
     /// Of an address in register 1; the rest of it is zero.
@@ -252,12 +281,20 @@ impl Expressions {
                 self.mask(&mask.to_ne_bytes(), &[0; 4]);
                 self.compare(CMP_EQ, &value.to_ne_bytes());
             }
-            Match::Source(net) => self.network(*net, SOURCE),
-            Match::Dest(net) => self.network(*net, DEST),
-            Match::DestPort(port) => {
-                self.payload(REG_1, TRANSPORT_HEADER, 2, 2);
-                self.compare(CMP_EQ, &port.to_be_bytes());
+            Match::SocketMark { value, mask } => {
+                self.socket(SOCKET_MARK);
+                self.mask(&mask.to_ne_bytes(), &[0; 4]);
+                self.compare(CMP_EQ, &value.to_ne_bytes());
             }
+            Match::ConnectionMark { value, mask } => self.connection_mark(CMP_EQ, *value, *mask),
+            Match::ConnectionMarkIsNot { value, mask } => self.connection_mark(CMP_NEQ, *value, *mask),
+            Match::Source(net) => self.network(*net, SOURCE, CMP_EQ),
+            Match::SourceOutside(net) => self.network(*net, SOURCE, CMP_NEQ),
+            Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
+            Match::SourcePortBelow(port) => self.port(0, CMP_LT, *port),
+            Match::DestPort(port) => self.port(2, CMP_EQ, *port),
+            Match::DestPortIsNot(port) => self.port(2, CMP_NEQ, *port),
+            Match::DestPortFrom(port) => self.port(2, CMP_GTE, *port),
             Match::DestPortIn(set) => {
                 self.payload(REG_1, TRANSPORT_HEADER, 2, 2);
                 self.lookup(set, false);
@@ -303,16 +340,11 @@ impl Expressions {
             }
             Match::Captured { mask } => self.captured(*mask, false),
             Match::NotCaptured { mask } => self.captured(*mask, true),
-            Match::Untracked => {
-                self.connection(CT_STATE, REG_1);
-                self.mask(&CT_INVALID_OR_UNTRACKED.to_ne_bytes(), &[0; 4]);
-                self.compare(CMP_NEQ, &[0; 4]);
-            }
+            Match::Untracked => self.connection_state(CT_UNTRACKED),
+            Match::Established => self.connection_state(CT_ESTABLISHED_OR_RELATED),
+            Match::FirstSeen => self.connection_state(CT_INVALID_OR_NEW),
             Match::TransparentSocket => {
-                self.expression(Expression::Socket.text(), |w| {
-                    w.be32(1, 0 /* transparent */);
-                    w.be32(2, REG_1);
-                });
+                self.socket(SOCKET_TRANSPARENT);
                 self.compare(CMP_EQ, &[1]);
             }
             Match::Alive | Match::NotAlive => {
@@ -386,6 +418,13 @@ impl Expressions {
         });
     }
 
+    /// The packet is marked first, because the rule ends at the connection's mark if conntrack has no entry for it.
+    fn capture(&mut self, value: u32, mask: u32) {
+        self.set_mark(value, mask);
+        self.set_connection_mark(value, mask);
+        self.verdict(NF_ACCEPT);
+    }
+
     fn add_action(&mut self, action: &Action) {
         match action {
             Action::Accept => self.verdict(NF_ACCEPT),
@@ -395,10 +434,9 @@ impl Expressions {
                 self.verdict(NF_ACCEPT);
             }
             Action::Capture { value, mask } => {
-                self.set_connection_mark(*value, *mask);
-                self.set_mark(*value, *mask);
-                self.verdict(NF_ACCEPT);
+                self.capture(*value, *mask);
             }
+            Action::MarkConnection { value, mask } => self.set_connection_mark(*value, *mask),
             Action::Intercept { to, value, mask } => {
                 let family = Family::of(to.ip());
                 self.family(family);
@@ -409,9 +447,7 @@ impl Expressions {
                     w.be32(2, REG_1);
                     w.be32(3, REG_2);
                 });
-                self.set_connection_mark(*value, *mask);
-                self.set_mark(*value, *mask);
-                self.verdict(NF_ACCEPT);
+                self.capture(*value, *mask);
             }
             Action::HandOver { group } => {
                 self.connection(CT_MARK, REG_1);

@@ -97,6 +97,10 @@ impl<S: Source> Reconcile<S> {
         }
         // A rule that cannot be removed must not keep a revoked peer alive in the engines.
         let published = published.unwrap_or_else(|| publish(&self.settings.forwarding, &compiled.forwarding));
+        let new = &compiled.ruleset;
+        self.has_stale_bindings |= before.as_ref().is_none_or(|old| {
+            (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)
+        });
         let changed = before.as_ref() != self.firewall.applied() || !done.policy.is_empty();
         self.report(&compiled, published, &done, changed && outcome.is_ok(), started);
         let firewall = looked.and(outcome).map_err(|e| e.to_string());

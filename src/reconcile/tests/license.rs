@@ -97,3 +97,27 @@ async fn a_suspended_license_empties_tables_and_engines_and_a_renewal_fills_them
     assert_eq!(running.kernel.tables(), full);
     assert!(running.forwarding.borrow().services.contains_key(&service_id(10)));
 }
+
+#[test]
+fn a_fail_closed_service_drops_its_traffic_while_it_is_inactive_and_explain_says_so() {
+    let (mut closed, open) = (outgoing(10, "10.1.0.0/16"), outgoing(11, "10.2.0.0/16"));
+    closed.body.fail_closed = true;
+    let services = vec![closed, open];
+    let suspended = Desired { data_plane_runs: false, ..desired(services.clone()) };
+    let without_target = Desired { peers: BTreeMap::new(), ..desired(services.clone()) };
+    for inactive in [suspended, without_target] {
+        let ruleset = compiled(&inactive).ruleset;
+        let status = Status { ruleset: Arc::new(ruleset.clone()), ..Status::default() };
+        for (protocol, (dest, is_dropped)) in
+            [6, 17].into_iter().flat_map(|p| [(p, ("10.1.0.1", true)), (p, ("10.2.0.1", false))])
+        {
+            let packet = Packet { protocol, ..packet("192.0.2.9", dest) };
+            let verdict = crate::kernel::classify(&ruleset.tables(), &packet, &view());
+            assert_eq!(verdict == Verdict::Dropped, is_dropped, "{packet:?}");
+            let flow =
+                FirstPacket { source: packet.source, dest: packet.dest, protocol, dest_port: None, interface: None };
+            let told = explain(&services, &status, &crate::kernel::HostFacts::default(), &flow).outcome;
+            assert_eq!(format!("{told:?}").contains("dropped"), is_dropped, "{told:?}");
+        }
+    }
+}

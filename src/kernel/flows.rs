@@ -1,0 +1,19 @@
+//! Flows as connection tracking knows them.
+
+use std::net::IpAddr;
+
+/// An entry of the connection tracking table. It fixes the NAT of its flow for as long as packets keep it alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TrackedFlow {
+    pub protocol: u8,
+    /// The sender of the first packet, before source NAT.
+    pub source: IpAddr,
+    /// The receiver of the first packet, after destination NAT. This is the address that routes see.
+    pub dest: IpAddr,
+    /// Whether source NAT changes the sender's address.
+    pub is_masqueraded: bool,
+    pub mark: u32,
+}
+
+/// Selects flows. It runs on another thread, once for each entry of the table.
+pub type FlowFilter = Box<dyn Fn(&TrackedFlow) -> bool + Send>;

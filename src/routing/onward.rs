@@ -1,0 +1,254 @@
+//! Chained services: when an exit passes traffic on into a route of its own (dataplane.md §6).
+//!
+//! The exit's route applies if it names no source and is at least as specific as the route that brought the traffic. A more
+//! specific incoming route states that the network is at the exit, just as an attached network does. Prefix lengths
+//! therefore never decrease along a chain, and only routes for the very same network could form a loop. Those are found
+//! in the cluster's state.
+
+use crate::model::{PeerId, Route, Service, ServiceBody};
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The routes of one peer that can pass traffic on.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Onward {
+    /// Each destination, and whether routes for the same destination lead from its target back to this peer.
+    destinations: BTreeMap<IpNet, bool>,
+    prefix_lengths: BTreeSet<u8>,
+}
+
+impl Onward {
+    /// `own` are the outgoing services of `peer` that count, and `cluster` are all services.
+    pub fn new<'a>(peer: PeerId, own: impl IntoIterator<Item = &'a Service>, cluster: &[Service]) -> Self {
+        let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> =
+            own.into_iter().flat_map(|service| open_destinations(&service.body)).map(|net| (net, vec![])).collect();
+        for body in cluster.iter().map(|service| &service.body) {
+            for net in open_destinations(body) {
+                hops.entry(net).and_modify(|found| found.push(body));
+            }
+        }
+        Self {
+            prefix_lengths: hops.keys().map(IpNet::prefix_len).collect(),
+            destinations: hops.into_iter().map(|(net, hops)| (net, leads_back(peer, &hops))).collect(),
+        }
+    }
+
+    /// Whether some route covers all of `dest`. This is cheap enough to ask for each packet.
+    pub fn covers(&self, dest: IpNet) -> bool {
+        self.longest_match(dest).is_some()
+    }
+
+    /// Whether traffic for `dest` is passed on, after it arrived by a route with this prefix length.
+    pub fn passes(&self, dest: IpNet, arrived_by: u8) -> bool {
+        self.longest_match(dest).is_some_and(|(length, loops)| length > arrived_by || length == arrived_by && !loops)
+    }
+
+    fn longest_match(&self, dest: IpNet) -> Option<(u8, bool)> {
+        self.prefix_lengths.range(..=dest.prefix_len()).rev().find_map(|length| {
+            let net = IpNet::new(dest.addr(), *length).ok()?.trunc();
+            Some((*length, *self.destinations.get(&net)?))
+        })
+    }
+}
+
+/// The destinations of the routes that take traffic from any source.
+fn open_destinations(body: &ServiceBody) -> impl Iterator<Item = IpNet> {
+    body.routes.iter().filter(|route| is_for_any_source(route)).filter_map(destination)
+}
+
+fn is_for_any_source(route: &Route) -> bool {
+    route.source_cidr.is_none_or(|source| source.prefix_len() == 0)
+}
+
+/// A route without a destination covers the whole address family of its source.
+fn destination(route: &Route) -> Option<IpNet> {
+    route.dest_cidr.or_else(|| Some(IpNet::new(route.source_cidr?.addr(), 0).ok()?.trunc()))
+}
+
+fn leads_back(start: PeerId, hops: &[&ServiceBody]) -> bool {
+    let (mut reached, mut next) = (BTreeSet::new(), vec![start]);
+    while let Some(peer) = next.pop() {
+        let targets = hops.iter().filter(|hop| hop.source_peer_id == peer).flat_map(|hop| hop.targets());
+        next.extend(targets.filter(|target| reached.insert(*target)));
+    }
+    reached.contains(&start)
+}
+
+/// Traffic that reaches an exit which has a route for its destination, and is not passed on into that route.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Bypass {
+    pub exit: PeerId,
+    /// The destinations that both routes cover.
+    pub network: IpNet,
+    incoming: String,
+    outgoing: String,
+    cause: BypassCause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum BypassCause {
+    WiderRoute,
+    SourceRoute,
+    Loop,
+    Transparent,
+}
+
+impl Bypass {
+    /// What happens to the traffic, and why.
+    pub fn effect(&self, exit: &str) -> String {
+        let Self { network, incoming, outgoing, cause, .. } = self;
+        let why = match cause {
+            BypassCause::WiderRoute => "its route is less specific",
+            BypassCause::SourceRoute => "its route names a source",
+            BypassCause::Loop => "the routes for that network form a loop",
+            BypassCause::Transparent => {
+                return format!(
+                    "{exit} routes {network} into service {outgoing}, and refuses the TCP connections of service \
+                     {incoming} to that network, because transparent connections cannot be passed on"
+                );
+            }
+        };
+        format!(
+            "{exit} does not pass the traffic of service {incoming} for {network} on to its service {outgoing}, because \
+             {why}; that traffic leaves {exit} unencrypted, by plain routing"
+        )
+    }
+
+    /// What the operator can do, if the network is not at the exit's own site.
+    pub fn advice(&self, exit: &str) -> String {
+        let Self { network, incoming, outgoing, cause, .. } = self;
+        let action = match cause {
+            BypassCause::WiderRoute | BypassCause::SourceRoute => {
+                format!("add a route for {network} without a source to service {outgoing}")
+            }
+            BypassCause::Loop => format!("delete the route for {network} at the peer that should deliver it"),
+            BypassCause::Transparent => format!("replace service {incoming} with one that leads to the last peer"),
+        };
+        format!("If {network} is not at the site of {exit}, {action}.")
+    }
+}
+
+/// Where the traffic of `service` passes by routes of `exit`, which is one of its targets.
+///
+/// A route that leads back to the service's source is left out. Two sites that cover each other's networks with one wide
+/// route each do not expect their own networks to be sent back.
+pub fn bypasses(service: &ServiceBody, exit: PeerId, cluster: &[Service]) -> BTreeSet<Bypass> {
+    let of_exit = || cluster.iter().filter(|other| other.body.source_peer_id == exit);
+    let onward = Onward::new(exit, of_exit(), cluster);
+    let elsewhere = of_exit().filter(|other| other.body.targets().all(|target| target != service.source_peer_id));
+    let mut found = BTreeSet::new();
+    for (other, next) in elsewhere.flat_map(|other| other.body.routes.iter().map(move |route| (&other.body, route))) {
+        for route in &service.routes {
+            let Some((network, cause)) = judge(route, next, &onward, service.fully_transparent) else { continue };
+            found.insert(Bypass { exit, network, incoming: service.name.clone(), outgoing: other.name.clone(), cause });
+        }
+    }
+    found
+}
+
+fn judge(incoming: &Route, outgoing: &Route, onward: &Onward, is_transparent: bool) -> Option<(IpNet, BypassCause)> {
+    let (arrives_for, leaves_for) = (destination(incoming)?, destination(outgoing)?);
+    let network = overlap(arrives_for, leaves_for)?;
+    let shares_sources = match (incoming.source_cidr, outgoing.source_cidr) {
+        (Some(one), Some(other)) => overlap(one, other).is_some(),
+        // A route that names only a source is meant for the exit's own clients.
+        _ => outgoing.dest_cidr.is_some(),
+    };
+    let cause = if onward.passes(network, arrives_for.prefix_len()) {
+        is_transparent.then_some(BypassCause::Transparent)?
+    } else if !is_for_any_source(outgoing) {
+        shares_sources.then_some(BypassCause::SourceRoute)?
+    } else if leaves_for == arrives_for {
+        BypassCause::Loop
+    } else {
+        BypassCause::WiderRoute
+    };
+    Some((network, cause))
+}
+
+fn overlap(one: IpNet, other: IpNet) -> Option<IpNet> {
+    one.contains(&other).then_some(other).or(other.contains(&one).then_some(one))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Rng, ServiceId, UnixTime};
+    use proptest::{prelude::*, test_runner::RngSeed};
+
+    fn peer(n: u8) -> PeerId {
+        PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([n; 32]))
+    }
+
+    fn net(text: &str) -> IpNet {
+        text.parse().unwrap()
+    }
+
+    fn service(from: u8, to: u8, source: Option<&str>, dest: &str) -> Service {
+        let now = UnixTime::from_secs(1);
+        let (source_cidr, dest_cidr) = (source.map(net), Some(net(dest)));
+        let route = Route { id: 1, source_cidr, dest_cidr, priority: 100, version: 1, created_at: now };
+        let body = ServiceBody {
+            routes: vec![route],
+            ..ServiceBody::plain(&format!("{from}-{to}"), peer(from), peer(to), now)
+        };
+        Service { id: ServiceId::mint(now, &mut Rng::from_seed([from; 32])), version: 1, body }
+    }
+
+    fn onward(at: PeerId, cluster: &[Service]) -> Onward {
+        Onward::new(at, cluster.iter().filter(|service| service.body.source_peer_id == at), cluster)
+    }
+
+    /// Why traffic of the first service passes by routes of its target.
+    fn causes(cluster: &[Service]) -> Vec<BypassCause> {
+        let first = &cluster[0].body;
+        bypasses(first, first.target_peer_id, cluster).into_iter().map(|bypass| bypass.cause).collect()
+    }
+
+    #[test]
+    fn a_hub_passes_traffic_on_and_a_spoke_with_a_summary_route_does_not_send_it_back() {
+        let cluster =
+            [service(1, 0, None, "10.0.0.0/8"), service(0, 2, None, "10.2.0.0/24"), service(2, 0, None, "10.0.0.0/8")];
+        let server = net("10.2.0.9/32");
+        assert!(onward(peer(0), &cluster).passes(server, 8));
+        assert!(!onward(peer(2), &cluster).passes(server, 24));
+        assert_eq!((causes(&cluster), causes(&cluster[1..])), (vec![], vec![]));
+    }
+
+    #[test]
+    fn traffic_that_passes_by_a_route_of_its_exit_is_reported_with_the_cause() {
+        let spoke = service(1, 0, None, "10.2.0.0/24");
+        let beside = |others: &[Service]| causes(&[std::slice::from_ref(&spoke), others].concat());
+        assert_eq!(beside(&[service(0, 2, None, "10.2.0.0/24")]), []);
+        assert_eq!(beside(&[service(0, 2, None, "10.3.0.0/24")]), []);
+        assert_eq!(beside(&[service(0, 2, None, "10.0.0.0/8")]), [BypassCause::WiderRoute]);
+        assert_eq!(beside(&[service(0, 2, None, "10.0.0.0/8"), service(0, 2, None, "10.2.0.0/24")]), []);
+        assert_eq!(beside(&[service(0, 2, Some("10.1.0.0/16"), "10.2.0.0/24")]), [BypassCause::SourceRoute]);
+        assert_eq!(
+            beside(&[service(0, 2, None, "10.2.0.0/24"), service(2, 1, None, "10.2.0.0/24")]),
+            [BypassCause::Loop]
+        );
+        let mut transparent = spoke.clone();
+        transparent.body.fully_transparent = true;
+        assert_eq!(causes(&[transparent, service(0, 2, None, "10.2.0.0/24")]), [BypassCause::Transparent]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(82), ..ProptestConfig::default() })]
+        #[test]
+        fn no_set_of_routes_sends_traffic_round_for_ever(routes in prop::collection::vec((0u8..4, 1u8..4, 0usize..3), 1..10)) {
+            let nets = ["0.0.0.0/0", "10.0.0.0/8", "10.2.0.0/24"];
+            let cluster: Vec<Service> = routes.iter().map(|(from, by, n)| service(*from, (from + by) % 4, None, nets[*n])).collect();
+            let length = |service: &Service| service.body.routes[0].dest_cidr.unwrap().prefix_len();
+            for first in &cluster {
+                let (mut hop, mut count) = (first, 0);
+                while onward(hop.body.target_peer_id, &cluster).passes(net("10.2.0.9/32"), length(hop)) {
+                    let own = cluster.iter().filter(|next| next.body.source_peer_id == hop.body.target_peer_id);
+                    hop = own.max_by_key(|next| length(next)).unwrap();
+                    count += 1;
+                    prop_assert!(count <= 4, "{routes:?}");
+                }
+            }
+        }
+    }
+}
