@@ -1,9 +1,13 @@
 //! Where the CLI keeps its files, and how it writes them: 0600, atomically (cli.md §4).
 
-use crate::model::decode;
+use super::errors::CliError;
+use crate::{
+    env::system_seed,
+    model::{decode, hex},
+};
 use std::{
     env, fs,
-    io::{self, Read, Write},
+    io::{self, IsTerminal, Read, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
@@ -35,6 +39,75 @@ pub fn state_dir() -> Option<PathBuf> {
     base("XDG_STATE_HOME", ".local/state").map(|dir| dir.join("arctic"))
 }
 
+/// Whether a file argument means stdin or stdout (cli.md §1).
+pub fn is_stdio(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// Refuses to write `what`, which is secret or binary, to stdout where that is a terminal.
+pub fn refuse_terminal(path: &Path, what: &str) -> Result<(), CliError> {
+    if is_stdio(path) && io::stdout().is_terminal() {
+        let error = CliError::usage(format!("refusing to write {what} to a terminal"));
+        return Err(error.with_hint("redirect stdout to a file or a pipe, or name a file instead of -"));
+    }
+    Ok(())
+}
+
+/// Copies a file's content to stdout. Unlike with text for people, a closed pipe is an error: the copy is incomplete.
+pub fn copy_to_stdout(mut content: impl Read) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    io::copy(&mut content, &mut out)?;
+    out.flush()
+}
+
+/// A file name in a private temporary directory, for content from stdin or for stdout that has to be in a real file.
+/// The directory is removed on drop.
+pub struct ScratchFile {
+    directory: PathBuf,
+}
+
+impl ScratchFile {
+    pub fn new(parent: &Path) -> io::Result<Self> {
+        let random = system_seed().map_err(|e| io::Error::other(e.to_string()))?;
+        let directory = parent.join(format!(".arctic-{}", hex(&random[..8])));
+        fs::DirBuilder::new().mode(0o700).create(&directory)?;
+        Ok(Self { directory })
+    }
+
+    /// With all of stdin, which must begin with `magic`. Of other input only that beginning is kept, for the caller to
+    /// refuse, so that a wrong source without an end does not fill the disk.
+    pub fn from_stdin(parent: &Path, magic: &[u8], mode: u32) -> io::Result<Self> {
+        let mut stdin = io::stdin().lock();
+        if stdin.is_terminal() {
+            return Err(io::Error::other("it is a terminal; redirect a file or a pipe to it"));
+        }
+        let scratch = Self::new(parent)?;
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(scratch.path())?;
+        let mut beginning = Vec::new();
+        stdin.by_ref().take(magic.len() as u64).read_to_end(&mut beginning)?;
+        file.write_all(&beginning)?;
+        if beginning == magic {
+            io::copy(&mut stdin, &mut file)?;
+        }
+        Ok(scratch)
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.directory.join("file")
+    }
+}
+
+impl Drop for ScratchFile {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.directory));
+    }
+}
+
+/// What came from stdin cannot be written back, and no file may be named `-` by accident.
+fn refuse_stdio(path: &Path) -> io::Result<()> {
+    if is_stdio(path) { Err(io::Error::other("- is stdin, which cannot be changed; name a file")) } else { Ok(()) }
+}
+
 /// The text of a file, or of stdin for `-`, whatever its line ends and byte-order mark.
 pub fn read_input(path: &Path) -> io::Result<String> {
     read_text(path, INPUT_MAX_MIB)
@@ -47,7 +120,7 @@ pub fn read_cluster_file(path: &Path) -> io::Result<String> {
 }
 
 fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
-    let mut file: Box<dyn Read> = match path.as_os_str() == "-" {
+    let mut file: Box<dyn Read> = match is_stdio(path) {
         true => Box::new(io::stdin().lock()),
         false => Box::new(fs::File::open(path)?),
     };
@@ -85,6 +158,7 @@ pub fn is_shared(path: &Path) -> io::Result<bool> {
 /// Replaces the file as a whole: readers see the old or the new content, and it survives a crash.
 /// A symbolic link stays one; missing directories are made for the owner only.
 pub fn write_private(path: &Path, content: &str) -> io::Result<()> {
+    refuse_stdio(path)?;
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     let dir = directory_of(&target);
     make_private_dir(dir)?;
@@ -152,6 +226,7 @@ impl FileLock {
     }
 
     fn open(path: &Path) -> io::Result<fs::File> {
+        refuse_stdio(path)?;
         let mut name = path.as_os_str().to_os_string();
         name.push(".lock");
         make_private_dir(directory_of(path))?;

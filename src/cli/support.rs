@@ -7,6 +7,7 @@ use super::{
     client::Auth,
     errors::{CliError, Exit},
     exchange::{is_of_this_host, mask_secrets},
+    files,
     install::{settings_in_force, settings_shown},
     output::lines,
     session::{CliSession, output_of, print_result},
@@ -93,19 +94,22 @@ pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliE
         return print_result(&view, &format!("{} would be written", file.display()), json!({ "file": file }));
     }
     let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("{}: {e}", file.display()));
-    let archive = File::options().write(true).create_new(true).mode(0o600).open(&file).map_err(failed)?;
-    let made = async {
-        let parts = collect(globals).await?;
-        write(archive, &name, now, &parts)?;
-        Ok(parts)
-    };
-    let parts = made.await.map_err(|e| {
-        drop(fs::remove_file(&file));
-        failed(e)
-    })?;
-    let listed: Vec<Value> = parts.iter().map(Part::listed).collect();
-    let text = format!("{}\n{} holds all this", contents(&parts), file.display());
-    print_result(&view, &text, json!({ "file": file, "parts": listed }))?;
+    if files::is_stdio(&file) {
+        files::refuse_terminal(&file, "a compressed archive")?;
+        let parts = collect(globals).await.map_err(failed)?;
+        write(io::stdout().lock(), &name, now, &parts).map_err(failed)?;
+        log.hint(&contents(&parts));
+    } else {
+        let archive = File::options().write(true).create_new(true).mode(0o600).open(&file).map_err(failed)?;
+        let made = collect(globals).await.and_then(|parts| write(archive, &name, now, &parts).map(|()| parts));
+        let parts = made.map_err(|e| {
+            drop(fs::remove_file(&file));
+            failed(e)
+        })?;
+        let listed: Vec<Value> = parts.iter().map(Part::listed).collect();
+        let text = format!("{}\n{} holds all this", contents(&parts), file.display());
+        print_result(&view, &text, json!({ "file": file, "parts": listed }))?;
+    }
     log.hint("Nothing was sent. It holds no secret, but names, addresses and what was done: look before you share it");
     Ok(())
 }
@@ -279,7 +283,7 @@ fn contents(parts: &[Part]) -> String {
     lines(&["FILE", "SIZE", "FROM", "TROUBLE"], &parts.iter().map(row).collect::<Vec<_>>())
 }
 
-fn write(archive: File, name: &str, now: UnixTime, parts: &[Part]) -> io::Result<()> {
+fn write(archive: impl Write, name: &str, now: UnixTime, parts: &[Part]) -> io::Result<()> {
     let mut tar = tar::Builder::new(GzEncoder::new(archive, Compression::default()));
     let contents = contents(parts);
     let files = parts.iter().map(|part| (part.name.as_str(), part.text.as_slice()));

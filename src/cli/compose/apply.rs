@@ -36,10 +36,18 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
         let saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
         let text = serde_json::to_string_pretty(&saved)
             .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("cannot write the plan: {e}")))?;
-        files::write_private(path, &format!("{text}\n")).map_err(|e| cannot_write(path, &e))?;
-        survey.session.log.hint(&format!("Plan saved; carry it out with: arctic compose apply {}", path.display()));
+        if files::is_stdio(path) {
+            files::copy_to_stdout(format!("{text}\n").as_bytes()).map_err(|e| cannot_write(path, &e))?;
+        } else {
+            files::write_private(path, &format!("{text}\n")).map_err(|e| cannot_write(path, &e))?;
+            survey.session.log.hint(&format!("Plan saved; carry it out with: arctic compose apply {}", path.display()));
+        }
     }
-    show(&survey.session, &plan, plan_object(&plan))?;
+    if args.out.as_deref().is_some_and(files::is_stdio) {
+        survey.session.log.hint(plan_text(&plan).trim_end());
+    } else {
+        show(&survey.session, &plan, plan_object(&plan))?;
+    }
     if !survey.away.is_empty() {
         return Err(away_error(&survey.away));
     }
