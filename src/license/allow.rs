@@ -1,8 +1,11 @@
 use super::{Entitlement, State};
 use crate::model::{Code, Refused};
 
-/// The command that ends every restriction.
-pub const RENEWAL_COMMAND: &str = "arctic license update --license-file license.json";
+/// Installs the renewed license of a vendor on every member, which ends every restriction.
+pub const RENEWAL_COMMAND: &str = "arctic license update --license-file license.json --all";
+/// Renews a self-made license on every member. It works in any directory of the host that has `license.key`.
+pub const OWN_RENEWAL_COMMAND: &str =
+    "arctic license create --renew --out - | arctic license update --license-file - --all";
 
 /// What a request or message does, cut as the allow-lists of licensing.md §3 are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,6 +1,7 @@
 use super::{
-    Features,
+    Features, State,
     roots::{TrustRoots, key_id},
+    state::state_at,
     strict_json::{self, JsonError},
 };
 use crate::{
@@ -211,6 +212,26 @@ impl LicenseDocument {
             return Err(LicenseError::ForeignCustomer { license_id, customer_id });
         }
         Ok(owner)
+    }
+
+    /// Whether its owner signed it with `arctic license create`, as opposed to a vendor.
+    pub fn is_self_made(&self) -> bool {
+        self.owner_key().is_some()
+    }
+
+    /// The public key that renews a self-made license. None for the license of a vendor.
+    pub fn owner_key(&self) -> Option<PublicKey> {
+        self.owner(&Fields(self.value.as_object()?)).ok()
+    }
+
+    /// The state in which the license stays when it is never renewed. The grace period of a self-made license does not
+    /// end, so that the loss of its key cannot stop a cluster (licensing.md §3).
+    pub fn last_state(&self) -> State {
+        if self.is_self_made() { State::GracePeriod } else { State::Suspended }
+    }
+
+    pub fn state_at(&self, at: UnixTime) -> State {
+        state_at(self.expires_at(), at).min(self.last_state())
     }
 
     /// The whole document, unchanged.

@@ -1,6 +1,6 @@
 use super::{
-    EffectiveClock, LicenseDocument, RENEWAL_COMMAND, State, TrustRoots,
-    state::{days_left, grace_ends_at, read_only_ends_at, state_at, state_since, warning_begins_at},
+    EffectiveClock, LicenseDocument, OWN_RENEWAL_COMMAND, RENEWAL_COMMAND, State, TrustRoots,
+    state::{days_left, grace_ends_at, read_only_ends_at, state_since, warning_begins_at},
 };
 use crate::model::{Code, CustomerId, Finding, Refused, UnixTime};
 use std::{sync::Arc, time::Duration};
@@ -22,7 +22,7 @@ pub fn check_admission(
         let text = format!("license mismatch: it was issued to {theirs}, this cluster belongs to {ours}");
         return Err(Refused::new(Code::LicenseMismatch, text));
     }
-    if state_at(offered.expires_at(), clock.trusted_time()) > State::GracePeriod {
+    if offered.state_at(clock.trusted_time()) > State::GracePeriod {
         let text = format!("license has expired: its grace period ended at {}", grace_ends_at(offered.expires_at()));
         return Err(Refused::new(Code::LicenseExpired, text));
     }
@@ -52,7 +52,7 @@ pub struct Entitlement {
 
 impl Entitlement {
     pub fn new(document: Arc<LicenseDocument>, clock: &EffectiveClock) -> Self {
-        let state = clock.state(document.expires_at());
+        let state = clock.state(document.expires_at()).min(document.last_state());
         Self {
             state,
             state_since: state_since(document.issued_at(), document.expires_at(), state),
@@ -68,10 +68,22 @@ impl Entitlement {
         self.state < State::Suspended
     }
     pub fn grace_ends_at(&self) -> UnixTime {
-        grace_ends_at(self.document.expires_at())
+        grace_ends_at(self.enforced_expiry())
     }
     pub fn read_only_ends_at(&self) -> UnixTime {
-        read_only_ends_at(self.document.expires_at())
+        read_only_ends_at(self.enforced_expiry())
+    }
+    /// The date from which the restrictions are counted. A self-made license never reaches it.
+    fn enforced_expiry(&self) -> UnixTime {
+        if self.document.is_self_made() { UnixTime::MAX } else { self.document.expires_at() }
+    }
+    /// The command that renews this kind of license on every member.
+    pub fn renewal_command(&self) -> &'static str {
+        if self.document.is_self_made() { OWN_RENEWAL_COMMAND } else { RENEWAL_COMMAND }
+    }
+    /// The command that raises a limit, which `flag` of `arctic license create` sets for a self-made license.
+    pub fn command_to_raise(&self, flag: &str) -> String {
+        self.renewal_command().replace("--renew", &format!("--renew {flag} N"))
     }
     /// How long until the license enters its next state, if the clock goes on; None in the last one.
     pub fn until_next_state(&self) -> Option<Duration> {
@@ -89,6 +101,10 @@ impl Entitlement {
         let expires_at = self.document.expires_at();
         let state = match self.state {
             State::Valid => None,
+            _ if self.document.is_self_made() => Some(format!(
+                "the end date of the self-made license is {expires_at}; this agent keeps working after it, but older \
+                 agents do not"
+            )),
             State::Warning => Some(format!("license expires at {expires_at}")),
             State::GracePeriod => {
                 Some(format!("license expired at {expires_at}; changes are blocked from {}", self.grace_ends_at()))
@@ -106,7 +122,7 @@ impl Entitlement {
         let future = self.issued_in_future.then(|| {
             clock(format!("license was issued at {issued_at}, which is in the future by the clock of this host"))
         });
-        let state = state.map(|cause| Finding::new("license.state", cause, RENEWAL_COMMAND));
+        let state = state.map(|cause| Finding::new("license.state", cause, self.renewal_command()));
         [state, jumped, future].into_iter().flatten().collect()
     }
 

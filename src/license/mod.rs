@@ -11,7 +11,7 @@ mod roots;
 mod state;
 mod strict_json;
 
-pub use allow::{EndpointGroup, RENEWAL_COMMAND};
+pub use allow::{EndpointGroup, OWN_RENEWAL_COMMAND, RENEWAL_COMMAND};
 pub use clock::{ClockSnapshot, EffectiveClock, MARK_PERSIST_INTERVAL, TICK_INTERVAL, median_time};
 pub use document::{LICENSE_MAX_BYTES, LicenseDocument, LicenseError, Terms};
 pub use entitlement::{Entitlement, check_admission};

@@ -2,7 +2,8 @@
 
 import { clock, count, date, names } from "./format.js";
 
-export const RENEW = "arctic license update --license-file license.json";
+export const RENEW = "arctic license update --license-file license.json --all";
+const RENEW_OWN = "arctic license create --renew --out - | arctic license update --license-file - --all";
 /** Checks of the doctor about peers, services and the license, which the page watches itself. */
 const SHOWN_LIVE = ["path.api", "service.state", "license.state"];
 const RANK = { bad: 0, warn: 1 };
@@ -31,7 +32,10 @@ export function troubles(cluster) {
     for (const { cause, fix } of status?.findings ?? []) if (isNew(cause)) add("warn", cause, fix);
     const isShown = (text) => /^peer .* is (unhealthy|unreachable)/.test(text) || license?.warnings.includes(text);
     for (const text of status?.warnings ?? []) if (!isShown(text) && isNew(text)) add("warn", text);
-    if (license && license.state !== "valid") {
+    if (license?.license.public_key && license.state !== "valid") {
+        const text = `The end date of the self-made license is ${date(license.expires_at)}`;
+        add("warn", `${text}; this agent keeps working after it`, RENEW_OWN);
+    } else if (license && license.state !== "valid") {
         const ends = {
             warning: `ends on ${date(license.expires_at)}`,
             suspended: "is suspended: services have stopped",

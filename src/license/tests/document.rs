@@ -36,6 +36,30 @@ fn a_license_is_accepted_only_with_the_signature_of_a_known_key() {
 }
 
 #[test]
+fn a_self_made_license_restricts_nothing_however_long_ago_it_expired() {
+    use crate::model::Mono;
+    // As the releases issued them.
+    let terms = Terms { expires_at: ISSUED.plus(days(3650)), ..terms(2) };
+    let own = LicenseDocument::certify(&SigningKey::from_seed([7; 32]), terms.clone()).unwrap();
+    let of_vendor = LicenseDocument::issue(&vendor(), terms).unwrap();
+    for late in [15, 45, 36_500] {
+        let clock = EffectiveClock::start(own.expires_at().plus(days(late)), Mono::default());
+        let entitlement = Entitlement::new(own.clone().into(), &clock);
+        assert_eq!(entitlement.state, State::GracePeriod, "{late} days late");
+        assert!(entitlement.data_plane_runs());
+        assert!(EndpointGroup::ALL.iter().all(|group| entitlement.check(*group, false).is_ok()));
+        assert_eq!((entitlement.grace_ends_at(), entitlement.read_only_ends_at()), (UnixTime::MAX, UnixTime::MAX));
+        assert_eq!(entitlement.findings()[0].fix, OWN_RENEWAL_COMMAND);
+        assert!(entitlement.command_to_raise("--max-nodes").contains("create --renew --max-nodes N --out -"));
+        // New hosts can still be set up with it.
+        check_admission(&own, &TrustRoots::default(), None, &clock).unwrap();
+
+        assert!(Entitlement::new(of_vendor.clone().into(), &clock).state > State::GracePeriod);
+        assert!(check_admission(&of_vendor, &roots(), None, &clock).is_err());
+    }
+}
+
+#[test]
 fn an_open_build_takes_licenses_of_their_owners_and_a_vendors_build_does_not() {
     let (owner, open) = (SigningKey::from_seed([7; 32]), TrustRoots::default());
     let own = LicenseDocument::certify(&owner, terms(2)).unwrap();

@@ -69,7 +69,9 @@ fn a_refusal_names_the_state_since_when_and_the_renewal() {
     let since = license().expires_at().plus(days(14));
     assert_eq!(
         refusal.to_string(),
-        format!("license read-only since {since}; renew it with `arctic license update --license-file license.json`")
+        format!(
+            "license read-only since {since}; renew it with `arctic license update --license-file license.json --all`"
+        )
     );
     let refusal = suspended.check(EndpointGroup::Read, false).unwrap_err();
     assert_eq!(refusal.code.text(), "LICENSE_SUSPENDED");
