@@ -109,6 +109,8 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
     let pending = transaction::write(&r, move |tx| {
+        // A rollback would write the state of the backup over what peers bring meanwhile.
+        tx.check_caught_up()?;
         let kept = membership::keep_services(tx, &author, &services)?;
         let mut pending = match tx.pending_confirm()? {
             Some(other) if other.id != id => return Err(already_pending(&shown(own_id, &other))),

@@ -104,6 +104,8 @@ pub(super) struct Walks {
     served: BTreeMap<PeerId, Mono>,
     /// Records that were refused because of who owns them: asking again would bring them again.
     declined: BTreeMap<(Registry, TriePath), RecordHead>,
+    /// Whether a comparison with some peer has run to its end, or found no difference, since the start.
+    has_completed: bool,
 }
 
 impl Walks {
@@ -159,6 +161,12 @@ impl Room {
 }
 
 impl Gossip {
+    /// Whether this agent has taken everything that at least one peer had to give, at some time since its start.
+    pub fn has_caught_up(&self) -> bool {
+        let ours = self.index.shared_digests();
+        self.walks.has_completed || self.links.values().any(|link| link.digests() == Some(&ours))
+    }
+
     /// After an answer to a heartbeat that told other digests.
     pub(super) fn begin_walk(&mut self, peer: PeerId, theirs: &Digests, now: Mono) {
         let differing = self.index.digests().differing(theirs);
@@ -166,6 +174,7 @@ impl Gossip {
         let work = link.work_mut();
         if differing.is_empty() {
             (work.fruitless, work.skip) = (0, 0);
+            self.walks.has_completed = true;
             return;
         }
         let skipped = work.skip > 0;
@@ -391,6 +400,7 @@ impl Gossip {
             walk.registries.pop_front();
             walk.todo.push(Prefix::ROOT);
         }
+        self.walks.has_completed |= walk.registries.is_empty();
         let is_over = walk.registries.is_empty() || walk.steps >= STEPS_MAX || walk.idle_steps >= IDLE_STEPS_MAX;
         if let Some(work) = self.links.get_mut(&from).and_then(|link| link.busy_mut()) {
             work.walk = Some(walk);

@@ -149,6 +149,12 @@ pub trait LedgerView {
     /// How often an agent was started on this ledger.
     fn starts(&self) -> Result<u64, Self::Error>;
 
+    /// The ledger was restored from a backup, and peers may hold newer versions of its own services. It leaves those
+    /// services alone until it has caught up (operations.md §6). Only a ledger on disk can be restored.
+    fn is_behind(&self) -> Result<bool, Self::Error> {
+        Ok(false)
+    }
+
     fn record_head(&self, key: &RecordKey) -> Result<Option<RecordHead>, Self::Error> {
         Ok(self.record(key)?.map(|record| record.head()).transpose()?)
     }

@@ -12,8 +12,8 @@ use crate::wire::record::{FloorBody, Record, RecordKey, kind};
 /// Beyond so many own tombstones the older half goes.
 const TOMBSTONES_MAX: usize = 4096;
 
-/// What a copy of an identity had to leave while it was contested: whatever gossip brought then, its consequences for own
-/// records are drawn now.
+/// Makes the changes to own records that were put off while this copy of the identity was contested, or while its restored
+/// ledger was behind the cluster.
 pub fn resume_writing<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     publish_id(ledger, author)?;
     retire_revoked_credentials(ledger, author)?;
@@ -47,6 +47,8 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
         return Ok(false);
     }
     match ledger.record(&record.key)? {
+        // A rollback brings a deleted service back under its id, which a backup from before it cannot know.
+        Some(_) if record.key.kind == kind::SERVICE && ledger.is_behind()? => Ok(false),
         Some(held) => Ok(held.deleted),
         None => {
             Ok(own_floor(ledger, author)?.is_some_and(|(floor, is_ours)| is_ours && record.version <= floor.version()))

@@ -166,8 +166,8 @@ fn drop_target<L: Ledger>(
     target: PeerId,
     standing: RevocationStatus,
 ) -> Result<(), L::Error> {
-    if ledger.is_contested()? {
-        // The other copy of this identity deletes them, or this one when it is heard again.
+    if ledger.is_contested()? || ledger.is_behind()? {
+        // `resume_writing` does it later, when the services held here are known to be the current ones.
         return Ok(());
     }
     for service in ledger.services()? {

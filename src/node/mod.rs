@@ -34,6 +34,7 @@ mod perf;
 mod recovery;
 mod relay;
 mod removal;
+mod restored;
 mod reverse;
 mod run;
 mod settle;
@@ -133,6 +134,8 @@ pub enum StartError {
     Identity(#[from] IdentityError),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("an interrupted restore cannot be completed: run `arctic backup restore` again")]
+    Restore(#[source] backup::HostBackupError),
     #[error(
         "the database belongs to a cluster, but peer.key is missing: restore it from a backup, or remove the database"
     )]
@@ -151,6 +154,7 @@ impl Node {
     /// Opens the data directory, reads the identity, and verifies the stored license before anything else happens.
     pub async fn start(env: Env, config: Config, trust_roots: TrustRoots) -> Result<Self, StartError> {
         data_dir::create(&config.data_dir)?;
+        backup::complete_restore(&config.data_dir).map_err(StartError::Restore)?;
         let identity = identity::load(&config.data_dir)?;
         let findings = Findings::default();
         let store = Store::open_telling(&config.data_dir.join("arctic.db"), findings.clone())?;
@@ -204,11 +208,11 @@ impl Node {
         }
         let identity = Arc::new(identity.ok_or(StartError::IdentityMissing)?);
         let license = self.verified_license(&license.ok_or(StartError::LicenseMissing)?)?;
-        let own = self.store().read(|v| v.peer(identity.peer_id))?;
-        if own.is_none_or(|row| row.public_key != identity.key.public()) {
+        if !self.store().read(|v| backup::belongs_to(v, &identity))? {
             return Err(StartError::IdentityOfAnother { peer_id: identity.peer_id });
         }
         self.write_start(&identity, license.license_id()).await?;
+        self.report_behind()?;
         let licensed = self.resumed(license, kept);
         self.begin_membership(identity, licensed);
         Ok(())

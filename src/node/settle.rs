@@ -43,6 +43,10 @@ impl Node {
     }
 
     pub(super) async fn drive_store(self, stop: CancellationToken) {
+        tokio::join!(stop.run_until_cancelled(self.catch_up_after_restore()), self.settle_when_quiet(&stop));
+    }
+
+    async fn settle_when_quiet(&self, stop: &CancellationToken) {
         let mut revision = self.store().revision();
         let mut is_settled = false;
         loop {

@@ -1,18 +1,21 @@
-//! A backup: one SQLite file with all that the database of a host holds, and the identity of the host.
+//! A backup: one SQLite file with the whole database of a host, its identity, and the other files that belong to it.
 
 use super::{
-    StoreError, View,
+    StoreError, Tx, View,
     disk::copy_into_memory,
     files::{force, remove_if_present, remove_journals, with_suffix},
     integrity::{self, Flaw},
-    log, meta, migrate,
+    log, migrate,
     services::ParsedServices,
 };
-use crate::model::UnixTime;
-use rusqlite::{Connection, OptionalExtension};
+use crate::{
+    license::LicenseDocument,
+    model::{SigningKey, UnixTime},
+};
+use rusqlite::{Connection, OptionalExtension, params};
 use std::{
     fs,
-    io::ErrorKind,
+    io::{ErrorKind, Read},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
@@ -20,14 +23,25 @@ use zeroize::Zeroizing;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{path} is no sound backup: {reason}")]
+    #[error("cannot read {path}")]
+    Unreadable { path: PathBuf, source: std::io::Error },
+    #[error("{path} is not a valid backup: {reason}")]
     Unsound { path: PathBuf, reason: String },
     #[error("{path} exists")]
     Exists { path: PathBuf },
-    #[error("{path} cannot be written: {source}")]
+    #[error("cannot write {path}")]
     Unwritable { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// What a backup holds from outside the data directory. Older backups have none of it.
+#[derive(Clone, Default)]
+pub struct HostFiles {
+    /// The key that renews a self-made license. It is saved only if it signed the license of this host.
+    pub license_key: Option<SigningKey>,
+    /// The text of the service's settings file.
+    pub settings: Option<String>,
 }
 
 /// What a backup holds, found whole and sound. It lives in memory: the file is not needed any more.
@@ -35,11 +49,18 @@ pub struct Backup {
     content: Connection,
     identity: Zeroizing<String>,
     saved_at: UnixTime,
+    files: HostFiles,
 }
 
 impl Backup {
     /// Writes a new file that only its owner may read. The agent of the database may run, or not.
-    pub fn save(database: &Path, identity: &str, now: UnixTime, to: &Path) -> Result<(), BackupError> {
+    pub fn save(
+        database: &Path,
+        identity: &str,
+        files: &HostFiles,
+        now: UnixTime,
+        to: &Path,
+    ) -> Result<(), BackupError> {
         // SQLite makes it readable for all, unless it is there and empty.
         let made = fs::File::options().write(true).create_new(true).mode(0o600).open(to);
         made.map_err(|source| match source.kind() {
@@ -48,8 +69,15 @@ impl Backup {
         })?;
         let saved = copy(database, to).and_then(|()| {
             let copy = Connection::open(to)?;
-            copy.execute_batch("CREATE TABLE backup (identity TEXT NOT NULL, saved_at TEXT NOT NULL)")?;
-            copy.execute("INSERT INTO backup VALUES (?1, ?2)", [identity, &now.to_string()])?;
+            let owner = license_in(&copy)?.and_then(|license| license.owner_key());
+            let key = files.license_key.as_ref().filter(|key| Some(key.public()) == owner);
+            let seed = key.map(SigningKey::seed);
+            // All in one table: every version drops this table when it restores, so no secret stays in a database.
+            copy.execute_batch(
+                "CREATE TABLE backup (identity TEXT NOT NULL, saved_at TEXT NOT NULL, license_key BLOB, settings TEXT)",
+            )?;
+            let values = params![identity, now.to_string(), seed, files.settings];
+            copy.execute("INSERT INTO backup VALUES (?1, ?2, ?3, ?4)", values)?;
             drop(copy);
             force(to)
         });
@@ -61,6 +89,9 @@ impl Backup {
 
     pub fn open(path: &Path) -> Result<Self, BackupError> {
         let unsound = |reason: String| BackupError::Unsound { path: path.to_owned(), reason };
+        // SQLite would only say that it is unable to open the file. A directory fails at the first read.
+        let readable = fs::File::open(path).and_then(|mut file| file.read(&mut [0]));
+        readable.map_err(|source| BackupError::Unreadable { path: path.to_owned(), source })?;
         let mut content = copy_into_memory(path).map_err(|e| unsound(crate::model::with_causes(&e)))?;
         let row = |row: &rusqlite::Row<'_>| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?));
         let is_backup = content.table_exists(None, "backup").map_err(|e| unsound(e.to_string()))?;
@@ -71,9 +102,10 @@ impl Backup {
         let (identity, saved_at) =
             found.map_err(|e| unsound(e.to_string()))?.ok_or_else(|| unsound("it is empty".into()))?;
         let saved_at = saved_at.parse().map_err(|_| unsound(format!("its time is {saved_at}")))?;
+        let files = host_files(&content).map_err(|e| unsound(e.to_string()))?;
         migrate::upgrade(&mut content, path)?;
         match integrity::check(&content) {
-            Ok(()) => Ok(Self { content, identity: Zeroizing::new(identity), saved_at }),
+            Ok(()) => Ok(Self { content, identity: Zeroizing::new(identity), saved_at, files }),
             Err(Flaw::Damaged(reason)) => Err(unsound(reason)),
             Err(Flaw::Unread(e)) => Err(e.into()),
         }
@@ -91,19 +123,53 @@ impl Backup {
         f(&View { connection: &self.content, parsed: &ParsedServices::default(), kept: None })
     }
 
-    /// Takes the place of the database at `path`, of which no agent may run. What waited to be confirmed then is not undone:
-    /// it may have been confirmed since.
-    pub fn restore(&self, path: &Path) -> Result<(), StoreError> {
-        let new = with_suffix(path, ".restored");
-        remove_if_present(&new)?;
+    pub fn files(&self) -> &HostFiles {
+        &self.files
+    }
+
+    pub fn license(&self) -> Result<Option<LicenseDocument>, StoreError> {
+        license_in(&self.content)
+    }
+
+    /// Changes the copy in memory. The file stays as it is.
+    pub fn write<T>(&self, f: impl FnOnce(&Tx<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
+    }
+
+    /// Writes the database alone to a file of its own, and forces it to disk.
+    pub fn write_database(&self, path: &Path) -> Result<(), StoreError> {
+        remove_if_present(path)?;
+        remove_if_present(&with_suffix(path, "-journal"))?;
         self.content.execute_batch("DROP TABLE IF EXISTS backup")?;
-        self.content.execute("DELETE FROM meta WHERE key = ?1", [meta::PENDING_CONFIRM])?;
-        self.content.execute("VACUUM INTO ?1", [new.to_string_lossy()])?;
-        force(&new)?;
-        remove_journals(path)?;
-        fs::rename(&new, path).map_err(|source| StoreError::Files { path: path.to_owned(), source })?;
+        self.content.execute("VACUUM INTO ?1", [path.to_string_lossy()])?;
         force(path)
     }
+}
+
+fn host_files(backup: &Connection) -> rusqlite::Result<HostFiles> {
+    if !backup.column_exists(None, "backup", "license_key")? {
+        return Ok(HostFiles::default());
+    }
+    backup.query_row("SELECT license_key, settings FROM backup", [], |row| {
+        let seed: Option<[u8; 32]> = row.get(0)?;
+        Ok(HostFiles { license_key: seed.map(SigningKey::from_seed), settings: row.get(1)? })
+    })
+}
+
+fn license_in(connection: &Connection) -> Result<Option<LicenseDocument>, StoreError> {
+    let stored = View { connection, parsed: &ParsedServices::default(), kept: None }.license()?;
+    stored.map(|value| LicenseDocument::from_value(&value).map_err(|e| StoreError::corrupt("license", e))).transpose()
+}
+
+/// The license in the database at `path`. It changes no file, and its signature is not checked.
+pub fn stored_license(path: &Path) -> Result<Option<LicenseDocument>, StoreError> {
+    license_in(&copy_into_memory(path)?)
+}
+
+/// Removes a database that no agent uses. The log goes last: the database without it would be an older state.
+pub fn remove_database(path: &Path) -> Result<(), StoreError> {
+    remove_if_present(path)?;
+    remove_journals(path)
 }
 
 fn copy(database: &Path, to: &Path) -> Result<(), StoreError> {

@@ -80,6 +80,9 @@ macro_rules! reads {
             pub fn is_contested(&self) -> Result<bool, StoreError> {
                 Ok(self.meta(meta::CONTESTED)?.unwrap_or(false))
             }
+            pub fn is_behind(&self) -> Result<bool, StoreError> {
+                Ok(self.restored_from()?.is_some())
+            }
             pub fn starts(&self) -> Result<u64, StoreError> {
                 Ok(self.meta(meta::START_COUNTER)?.unwrap_or(0))
             }

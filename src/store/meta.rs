@@ -3,7 +3,7 @@
 use super::{StoreError, Tx, View};
 use crate::{
     membership::{PendingConfirm, Places},
-    model::ServiceId,
+    model::{ServiceId, UnixTime},
 };
 use rusqlite::OptionalExtension;
 use serde::{Serialize, de::DeserializeOwned};
@@ -17,7 +17,8 @@ pub(super) const OWN_VERSION: &str = "own_version";
 pub(super) const START_COUNTER: &str = "start_counter";
 const LEAVING: &str = "leaving";
 pub(super) const CONTESTED: &str = "contested";
-pub(super) const PENDING_CONFIRM: &str = "pending_confirm";
+const PENDING_CONFIRM: &str = "pending_confirm";
+const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
 
@@ -64,6 +65,16 @@ impl View<'_> {
     /// What is undone unless it is confirmed (compose.md §5).
     pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
+    }
+
+    /// When the backup was saved from which this database comes, until the database has caught up with the cluster.
+    pub fn restored_from(&self) -> Result<Option<UnixTime>, StoreError> {
+        Ok(self.meta::<Option<UnixTime>>(RESTORED_FROM)?.flatten())
+    }
+
+    /// Refuses a change that starts from the content of an own record while peers may hold a newer version of it.
+    pub fn check_caught_up(&self) -> Result<(), StoreError> {
+        self.restored_from()?.map_or(Ok(()), |saved_at| Err(StoreError::Behind { saved_at }))
     }
 
     /// Where this host is and was, as far as that is known.
@@ -130,6 +141,10 @@ impl Tx<'_> {
 
     pub fn set_pending_confirm(&self, pending: Option<&PendingConfirm>) -> Result<(), StoreError> {
         self.set_meta(PENDING_CONFIRM, &pending)
+    }
+
+    pub fn set_restored_from(&self, saved_at: Option<UnixTime>) -> Result<(), StoreError> {
+        self.set_meta(RESTORED_FROM, &saved_at)
     }
 
     pub fn set_places(&self, places: &Places) -> Result<(), StoreError> {

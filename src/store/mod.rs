@@ -15,14 +15,14 @@ mod migrate;
 mod peers;
 mod services;
 
-pub use backup::{Backup, BackupError, drop_foreign_log};
+pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
 pub(crate) use group_commit::allowed_to_block;
 
 pub use crate::membership::{Author, ClusterFacts, PeerRow, Put};
 
 use crate::{
     membership::IdentityConflict,
-    model::{Code, Findings, Refused, lock},
+    model::{Code, Findings, Refused, UnixTime, lock},
 };
 use disk::Disk;
 use group_commit::GroupCommit;
@@ -35,6 +35,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 use tokio::sync::watch;
+
+/// What an operator can do while a restored database is behind the cluster (operations.md §6).
+pub const BEHIND_HINT: &str = "Check that another member runs and can be reached. If none can, and nothing has changed \
+    since the backup, restore it again with --allow-changes.";
 
 /// Counts commits of this process; starts at 0 with each open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -71,6 +75,10 @@ pub enum StoreError {
     NewerFact { what: &'static str, text: String },
     #[error(transparent)]
     IdentityConflict(#[from] IdentityConflict),
+    #[error(
+        "this host was restored from a backup of {saved_at} and has not caught up with a peer yet, so the change could overwrite newer ones"
+    )]
+    Behind { saved_at: UnixTime },
     /// Not yet, or not any more.
     #[error("agent is not bootstrapped")]
     NotAMember,
@@ -129,6 +137,9 @@ impl From<StoreError> for Refused {
         }
         if let StoreError::NotAMember = e {
             return Refused::new(Code::NotBootstrapped, e.to_string());
+        }
+        if let StoreError::Behind { .. } = e {
+            return Refused::new(Code::Conflict, e.to_string()).with_hint(BEHIND_HINT);
         }
         if let StoreError::Locked = e {
             let text = "the change was not saved, nothing has changed: another program holds the database";

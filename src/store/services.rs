@@ -54,11 +54,13 @@ impl View<'_> {
 impl Tx<'_> {
     /// Writes a service of which the author is the source.
     pub fn put_service(&self, author: &Author, id: ServiceId, body: &ServiceBody) -> Result<Service, StoreError> {
+        self.check_caught_up()?;
         let record = self.put_own(author, kind::SERVICE, &id.to_string(), body)?;
         Ok(Service { id, version: record.version, body: body.clone() })
     }
 
     pub fn delete_service(&self, author: &Author, id: ServiceId) -> Result<(), StoreError> {
+        self.check_caught_up()?;
         self.delete_own(author, kind::SERVICE, &id.to_string()).map(drop)
     }
 }

@@ -21,7 +21,7 @@ pub enum AgentCommand {
     },
     /// Run another program as the agent of this host; where it does not start, the old one runs again
     Upgrade {
-        /// The new program [default: the one that runs this command]
+        /// The new program; - is stdin [default: the one that runs this command]
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
     },
@@ -46,8 +46,9 @@ pub enum AgentCommand {
 pub enum BackupCommand {
     /// Save the agent of this host, which may run, to a new file
     Save(BackupSaveArgs),
-    /// Look whether a file is a whole backup, and of which host
+    /// Check a backup, and show its host and the state of its license
     Inspect {
+        /// The backup; - is stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
@@ -57,7 +58,7 @@ pub enum BackupCommand {
 
 #[derive(Args)]
 pub struct BackupSaveArgs {
-    /// The new file [default: arctic-TIME.backup]
+    /// The new file; - is stdout [default: arctic-TIME.backup]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// DATA_DIR of the agent [default: that of its service]
@@ -67,8 +68,12 @@ pub struct BackupSaveArgs {
 
 #[derive(Args)]
 pub struct BackupRestoreArgs {
+    /// The backup; - is stdin
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
+    /// Accept changes before a peer has been reached; they overwrite whatever changed in a service since the backup
+    #[arg(long)]
+    pub allow_changes: bool,
     /// DATA_DIR of the agent [default: that of its service]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
