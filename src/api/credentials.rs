@@ -213,6 +213,7 @@ pub(super) fn rotate_own(
         let text = format!("the credential that the cluster shares has become another one, of {}", current.issuer);
         return Err(Refused::new(Code::Conflict, text).with_hint("nothing was rotated; do it again to rotate that one"));
     }
+    tx.check_caught_up()?;
     Ok(membership::rotate_credential(tx, author, &current.body, secret, by, now)?)
 }
 

@@ -198,7 +198,7 @@ impl Issue {
         };
         let license = LicenseDocument::issue(&key, terms)?;
         let text = format!("{}\n", serde_json::to_string_pretty(license.as_value())?);
-        match self.out {
+        match self.out.filter(|file| file.as_os_str() != "-") {
             None => print(&text),
             Some(file) => fs::write(&file, text).with_context(|| format!("cannot write {}", file.display())),
         }
@@ -264,7 +264,11 @@ fn read_signing_key(file: &Path) -> Result<SigningKey> {
 /// Reads at most one byte more than `max_bytes`, so that the caller's own check of the size can speak.
 fn read_bounded(file: &Path, max_bytes: usize) -> Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::new());
-    fs::File::open(file)
+    let source: io::Result<Box<dyn Read>> = match file.as_os_str() == "-" {
+        true => Ok(Box::new(io::stdin())),
+        false => fs::File::open(file).map(|f| Box::new(f) as Box<dyn Read>),
+    };
+    source
         .and_then(|f| f.take(max_bytes as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", file.display()))?;
     Ok(bytes)

@@ -78,8 +78,12 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(NEW_PACKAGE)?;
+    // Beside the installed program, because the temporary directory may forbid running one.
+    let directory = Path::new(PROGRAM).parent().unwrap_or(Path::new("/"));
+    let piped = from.is_some_and(files::is_stdio).then(|| files::ScratchFile::from_stdin(directory, b"\x7fELF", 0o700));
+    let piped = piped.transpose().map_err(|e| failed("stdin", &e))?;
     let from = match from {
-        Some(file) => file.to_owned(),
+        Some(file) => piped.as_ref().map_or_else(|| file.to_owned(), files::ScratchFile::path),
         None => std::env::current_exe().map_err(|e| failed("this program", &e))?,
     };
     let [old, new] = [Path::new(PROGRAM), &from].map(version_of);

@@ -114,7 +114,8 @@ impl Node {
         ];
         for (noun, used, max) in limits.into_iter().filter(|(_, used, max)| *used >= *max as usize) {
             let cause = format!("{used} {noun} exist, and the license allows {max}: no more can be added");
-            found.push(Finding::new("license.limits", cause, RENEWAL_COMMAND).into());
+            let flag = if noun == "peers" { "--max-nodes" } else { "--max-services" };
+            found.push(Finding::new("license.limits", cause, entitlement.command_to_raise(flag)).into());
         }
         found
     }

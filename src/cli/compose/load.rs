@@ -94,7 +94,7 @@ pub fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     let document = LicenseDocument::parse(license.get().as_bytes());
     let document = document.map_err(|e| bootstrap::unreadable(file, &e.reason()))?;
     let ended = grace_ends_at(document.expires_at());
-    if ended <= SystemClock::new().unix() {
+    if ended <= SystemClock::new().unix() && !document.is_self_made() {
         return Err(CliError::new(Exit::Licensed, LICENSE_EXPIRED, "license has expired")
             .with_fact("file", file.display().to_string())
             .with_fact("grace period ended", ended.to_string()));
