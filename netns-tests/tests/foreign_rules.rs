@@ -408,14 +408,17 @@ fn beside_the_rules_of_a_firewall_with_zones() {
         |_| None,
         |world, _| {
             let (client, london) = (&world.sites.client, &world.sites.london);
-            // The strict check looks up the return path by the packet's mark. It runs before Arctic sets that mark.
+            // The strict check looks up the return path by the packet's mark, before Arctic sets that mark. It drops only the
+            // replies that come out of the tunnel, because the route to their source leads elsewhere.
             let strict = "meta nfproto ipv6 fib saddr . mark . iif oif missing counter drop";
             london.sh(&format!("nft add rule inet firewalld filter_PREROUTING {strict}")).unwrap();
             for server in [SERVER_V6, SERVER_DIRECT_V6] {
                 carries_tcp(client, server);
-                carries_udp(client, server);
+                refuses_udp(client, server);
             }
             carries_tcp(client, SERVER);
+            let counted = london.sh("nft list chain inet firewalld filter_PREROUTING").unwrap();
+            assert!(!counted.contains("packets 0 "), "{counted}");
             london.sh("nft flush chain inet firewalld filter_PREROUTING").unwrap();
 
             // A captured connection is delivered here, with its own destination: the zone's input decides about it.

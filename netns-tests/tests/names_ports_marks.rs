@@ -218,7 +218,7 @@ fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
             counter back {{ }}
             counter datagram {{ }}
             chain entering {{
-                type filter hook prerouting priority -100;
+                type filter hook prerouting priority 300;
                 iifname \"to-client\" tcp dport {MIRROR_PORT} meta mark & {mask:#x} == {mark:#x} counter name opening
                 iifname \"to-client\" tcp dport {MIRROR_PORT} ct mark & {mask:#x} == {mark:#x} counter name there
                 iifname \"to-client\" udp dport {MIRROR_PORT} meta mark & {mask:#x} == {tunnel:#x} counter name datagram
