@@ -8,6 +8,7 @@ Version: %{version}
 Release: 1
 Summary: Carries chosen traffic between sites over encrypted, tuned connections
 License: Apache-2.0
+Requires(post): /usr/sbin/useradd
 
 %description
 An agent for Linux hosts that form a cluster without a coordinator, and its command line.
@@ -20,7 +21,8 @@ rmdir %{buildroot}/usr/share/zsh/vendor-completions
 
 %files
 %dir /etc/arctic
-%config(noreplace) %attr(0600,root,root) /etc/arctic/agent.env
+# `arctic agent prepare` lets the group of the agent read the settings.
+%config(noreplace) %verify(not group mode) %attr(0600,root,root) /etc/arctic/agent.env
 /usr/bin/arctic
 /usr/lib/systemd/system/arctic.service
 /usr/share/bash-completion/completions/arctic
@@ -30,24 +32,38 @@ rmdir %{buildroot}/usr/share/zsh/vendor-completions
 /usr/share/zsh/site-functions/_arctic
 
 %pre
-# The unit of `arctic agent install` would hide that of the package. Its data and settings stay.
-if [ $1 -eq 1 ] && [ -x /usr/local/bin/arctic ] && [ -f /etc/systemd/system/arctic.service ]; then
-    /usr/local/bin/arctic agent uninstall --yes
+# The unit of a program in /usr/local/bin would hide that of the package. Its data and settings stay.
+unit=/etc/systemd/system/arctic.service
+if [ $1 -eq 1 ] && [ -x /usr/local/bin/arctic ] && [ -f $unit ] && ! /usr/local/bin/arctic agent uninstall --yes 2>/dev/null; then
+    # The first release has no such command, and its unit was written by hand.
+    [ ! -d /run/systemd/system ] || systemctl disable --now arctic.service
+    rm -f /etc/systemd/system/*.wants/arctic.service
+    mv $unit $unit.before
+    echo "arctic: the old unit is kept as $unit.before. If it has Environment= lines, copy their settings to /etc/arctic/agent.env." >&2
 fi
 
 %post
-arctic agent prepare
+/usr/bin/arctic agent prepare
+if [ -e /usr/local/bin/arctic ] && [ "$(readlink -f /usr/local/bin/arctic)" != /usr/bin/arctic ]; then
+    echo "arctic: /usr/local/bin/arctic hides the program of this package from your shell. Remove it: rm /usr/local/bin/arctic" >&2
+fi
 [ $1 -ne 1 ] || systemctl enable arctic.service
-if [ -d /run/systemd/system ] && systemctl daemon-reload && systemctl is-enabled --quiet arctic.service; then
-    # An agent that runs hands its connections over. Where the new one does not start, `arctic agent check` says why; the
-    # package is installed all the same.
-    systemctl reload arctic.service 2>/dev/null || systemctl restart arctic.service || true
+if [ -d /run/systemd/system ] && systemctl daemon-reload; then
+    # A running agent hands its connections over. A restart after a failed reload would leave the host without an agent.
+    if systemctl is-active --quiet arctic.service; then
+        systemctl reload arctic.service ||
+            echo "arctic: the new agent did not take over, and the old one keeps running. See 'arctic agent check' and 'journalctl -u arctic', then run 'systemctl reload arctic'." >&2
+    elif systemctl is-enabled --quiet arctic.service; then
+        systemctl restart arctic.service ||
+            echo "arctic: the package is installed, but the agent does not start. See 'arctic agent check' and 'journalctl -u arctic'." >&2
+    fi
 fi
 
 %preun
 if [ $1 -eq 0 ]; then
     systemctl disable --now arctic.service
-    arctic agent clear >/dev/null || true
+    /usr/bin/arctic agent clear >/dev/null ||
+        echo "arctic: the agent's state could not be cleared completely, for the reason above. The package is removed anyway." >&2
 fi
 
 %postun
