@@ -387,19 +387,12 @@ fn an_agent_goes_on_where_none_can_take_over() {
             assert!(!next.process().wait(PATIENCE).unwrap().unwrap().success());
         }
     };
-    fails(("FWMARK_MASK", "0x1"));
-    carried.iter_mut().for_each(|flow| echo(flow).unwrap());
-    assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::TOKYO_LAN);
-    // One that fails once the other has retired: a supervisor is to start one anew.
-    fails(("DATA_DIR", "/dev/null"));
-    assert!(!london.process().wait(RESET_WITHIN).unwrap().unwrap().success());
-    let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
-    within(PATIENCE, "captured again", || {
-        let seen = seen_from(&sites.client, at(SERVER, MIRROR_PORT))?;
-        ensure!(seen == topology::TOKYO_LAN, "{seen}");
-        Ok(())
-    });
-    assert!(agent.stop().unwrap().success());
+    for setting in [("FWMARK_MASK", "0x1"), ("DATA_DIR", "/dev/null")] {
+        fails(setting);
+        carried.iter_mut().for_each(|flow| echo(flow).unwrap());
+        assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::TOKYO_LAN);
+    }
+    assert!(london.stop().unwrap().success());
 }
 
 #[test]

@@ -52,6 +52,7 @@ impl Trio {
             let mut settings = AgentSettings::new(&directory, host.name());
             if internal == Some(host.name()) {
                 settings.environment.insert("API_ACCESS".to_owned(), "internal".to_owned());
+                settings.environment.insert("BOOTSTRAP_FROM".to_owned(), "private".to_owned());
             }
             Agent::start(host, settings).unwrap()
         };

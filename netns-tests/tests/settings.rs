@@ -1,1 +1,348 @@
-//! Settings and reloads do what they say.
+//! Settings and reloads do what they say, and only those who are entitled to can bootstrap a fresh agent.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixStream};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::ensure;
+use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary, http_get};
+use netns_tests::lab::{Host, Lab, Process};
+use netns_tests::probe::{Feature, require};
+use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::wait;
+use serde_json::Value;
+
+const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
+const PATIENCE: Duration = Duration::from_secs(30);
+/// The addresses of the gateway. The first is not private, and exists only in the namespaces of a test.
+const PUBLIC: &str = "198.18.0.1";
+const PRIVATE: &str = "10.70.0.1";
+const INTERNAL: (&str, &str) = ("API_ACCESS", "internal");
+
+/// A gateway, and a workstation that reaches it at both of its addresses.
+struct Site {
+    gateway: Host,
+    workstation: Host,
+    license: String,
+    lab: Lab,
+}
+
+impl Site {
+    fn new(name: &str) -> Site {
+        let mut lab = Lab::new(name).unwrap();
+        let (gateway, workstation) = (lab.host("gateway").unwrap(), lab.host("desk").unwrap());
+        lab.veth(&gateway, &workstation, &["198.18.0.1/24", "10.70.0.1/24"], &["198.18.0.2/24", "10.70.0.2/24"])
+            .unwrap();
+        let license = lab.scratch().join("license.json");
+        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        Site { gateway, workstation, license: license.display().to_string(), lab }
+    }
+
+    fn agent(&self, host: &Host, name: &str, environment: &[(&str, &str)]) -> Agent {
+        let mut settings = AgentSettings::new(self.lab.scratch(), name);
+        settings.environment.extend(environment.iter().map(|(name, value)| (name.to_string(), value.to_string())));
+        Agent::start(host, settings).unwrap()
+    }
+
+    fn operator(&self, host: &Host, name: &str) -> Cli {
+        Cli::new(host, &self.lab.scratch().join(format!("{name}-home"))).unwrap()
+    }
+
+    /// An agent on the gateway that is the first member of a cluster, and its operator.
+    fn member(&self, environment: &[(&str, &str)]) -> (Agent, Cli) {
+        let (agent, operator) =
+            (self.agent(&self.gateway, "member", environment), self.operator(&self.gateway, "root"));
+        operator.ok(&["up", "--license-file", &self.license]).unwrap();
+        (agent, operator)
+    }
+
+    /// A file of the gateway. Its `/etc` is an overlay and its `/opt` is empty, so the real system stays as it is.
+    fn file(&self, path: &str) -> PathBuf {
+        let file = self.lab.scratch().join(path.trim_start_matches('/'));
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        file
+    }
+
+    /// A shell line on the gateway, in which `$0` is the program and the files are those of [`Site::file`].
+    fn shell(&self, line: &str) -> Command {
+        let work = tempfile::tempdir_in(self.lab.scratch()).unwrap().keep();
+        for directory in ["/etc", "/opt"] {
+            fs::create_dir_all(self.file(directory)).unwrap();
+        }
+        // `agent prepare` changes the mode of /dev/net/tun and writes to /var/log through useradd.
+        let mounts = "mount -t overlay overlay -o lowerdir=/etc,upperdir=$1/etc,workdir=$2 /etc && \
+            mount --bind $1/opt /opt && mount -t tmpfs none /var/log && mount -t tmpfs none /dev/net && \
+            mknod /dev/net/tun c 10 200";
+        let mut command = self.gateway.command("unshare");
+        command.args(["--mount", "sh", "-c", &format!("{mounts} && {line}")]);
+        command.arg(arctic_binary().unwrap()).arg(self.lab.scratch()).arg(work);
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", self.lab.scratch());
+        command
+    }
+
+    /// Runs such a line as root, and returns whether it succeeded and all that it printed.
+    fn run(&self, line: &str) -> (bool, String) {
+        let output = self.shell(line).output().unwrap();
+        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    }
+
+    /// Starts an agent with these variables, and waits until it answers at `address`.
+    fn start(&self, variables: &str, address: &str) -> Process {
+        let mut command = self.shell(&format!("{variables} exec $0 agent run"));
+        command.stdout(File::create(self.file("/agent.log")).unwrap());
+        let process = self.gateway.spawn(command).unwrap();
+        wait("the agent answers", PATIENCE, || http_get(&self.gateway, address.parse()?, "/livez").map(drop));
+        process
+    }
+
+    /// Makes the gateway look like a host with the service installed.
+    fn install(&self, settings: &[u8]) {
+        fs::write(self.file("/etc/systemd/system/arctic.service"), "").unwrap();
+        fs::write(self.file("/etc/arctic/agent.env"), settings).unwrap();
+    }
+}
+
+fn local(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+/// Runs a command with the settings of an agent and one more, as its unit would.
+fn with_setting(agent: &Agent, operator: &Cli, arguments: &[&str], (name, value): (&str, &str)) -> Command {
+    let mut command = operator.command(arguments).unwrap();
+    command.env("DATA_DIR", agent.settings().data_dir()).env("RECOVERY_TOKEN_PATH", agent.settings().recovery_token());
+    command.env(name, value);
+    command
+}
+
+/// Checks that both ways to replace the agent fail with `reason`, and that the agent has not retired.
+#[track_caller]
+fn assert_not_replaced(agent: &mut Agent, operator: &Cli, setting: (&str, &str), reason: &str) {
+    let pid = agent.process().pid().to_string();
+    for arguments in [&["agent", "run", "--replace", &pid][..], &["agent", "reload"]] {
+        let errors = agent.settings().directory.join("errors");
+        let mut command = with_setting(agent, operator, arguments, setting);
+        command.env("MAINPID", &pid).stderr(File::create(&errors).unwrap());
+        let status = agent.host().spawn(command).unwrap().wait(PATIENCE).unwrap().expect("the successor gives up");
+        assert!(!agent.log().unwrap().contains("retired"), "the agent retired for {setting:?}");
+        let said = fs::read_to_string(errors).unwrap();
+        assert!(status.code() == Some(1) && said.contains(reason), "{setting:?}: {status}: {said}");
+    }
+    assert_eq!(http_get(agent.host(), local(8080), "/livez").unwrap().0, 200);
+}
+
+#[test]
+fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("reload");
+    let (mut agent, operator) = site.member(&[]);
+    let _taken =
+        site.gateway.run(|| (TcpListener::bind("0.0.0.0:9090").unwrap(), UdpSocket::bind("[::]:9090").unwrap()));
+    let empty = site.file("/empty").display().to_string();
+    for (setting, reason) in [
+        (("API_PORT", "9090"), "tcp port 9090 cannot be bound"),
+        (("KCP_PORT", "9090"), "udp port 9090 cannot be bound"),
+        (("API_BIND", "10.70.0.9"), "API_BIND=10.70.0.9 is not an address of this host"),
+        (("DATA_DIR", "/dev/null/data"), "cannot be used"),
+        (("DATA_DIR", empty.as_str()), "holds none"),
+        (("LOG_LEVEL", "warning"), "LOG_LEVEL=warning"),
+    ] {
+        assert_not_replaced(&mut agent, &operator, setting, reason);
+    }
+
+    // The port is in use, but by the agent that hands it over.
+    let pid = agent.process().pid().to_string();
+    let mut next = with_setting(&agent, &operator, &["agent", "run", "--replace", &pid], ("API_BIND", "127.0.0.1"));
+    next.stdout(Stdio::null());
+    let _next = site.gateway.spawn(next).unwrap();
+    assert!(agent.process().wait(PATIENCE).unwrap().expect("the old agent ends").success());
+    operator.ok(&["peers", "list"]).unwrap();
+}
+
+#[test]
+fn a_program_that_refuses_the_stored_license_does_not_replace_the_agent() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("refused");
+    let (mut agent, operator) = site.member(&[]);
+    // This is how a license looks to a build without the key of its vendor.
+    let key_id = serde_json::from_slice::<Value>(&fs::read(&site.license).unwrap()).unwrap()["key_id"].clone();
+    let database = rusqlite::Connection::open(agent.settings().data_dir().join("arctic.db")).unwrap();
+    let change = "UPDATE meta SET value = replace(value, ?1, '0123456789abcdef') WHERE key = 'license'";
+    assert_eq!(database.execute(change, [key_id.as_str().unwrap()]).unwrap(), 1);
+    drop(database);
+    let unchanged = ("LOG_LEVEL", "info");
+    assert_not_replaced(&mut agent, &operator, unchanged, "the stored license");
+    let check = with_setting(&agent, &operator, &["agent", "check"], unchanged).output().unwrap();
+    assert!(!check.status.success() && String::from_utf8_lossy(&check.stdout).contains("the stored license"));
+}
+
+#[test]
+fn an_agent_whose_successor_dies_after_the_handover_began_starts_again() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("again");
+    let (mut agent, operator) = site.member(&[]);
+    let pid = agent.process().pid();
+    let name = UnixAddr::from_abstract_name(format!("arctic/agent/{pid}")).unwrap();
+    let mut successor = site.gateway.run(|| UnixStream::connect_addr(&name)).unwrap();
+    successor.write_all(b"\"retire\"\n").unwrap();
+    BufReader::new(successor).read_line(&mut String::new()).unwrap();
+
+    wait("the agent serves again", PATIENCE, || operator.ok(&["peers", "list"]).map(drop));
+    assert!(agent.process().ended().unwrap().is_none());
+    assert_eq!(fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), "arctic\n");
+    assert!(agent.stop().unwrap().success());
+}
+
+#[test]
+fn agent_check_tells_the_ports_of_the_agent_from_those_of_other_programs() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("check");
+    let (agent, operator) = site.member(&[]);
+    let _taken = site.gateway.run(|| TcpListener::bind("0.0.0.0:9090")).unwrap();
+    let api_line = |setting| {
+        let output = with_setting(&agent, &operator, &["agent", "check", "-j"], setting).output().unwrap();
+        let lines: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
+        lines.into_iter().find(|line| line["check"] == "API_PORT").unwrap()
+    };
+    assert_eq!(api_line(("API_PORT", "8080"))["text"], "port 8080/tcp is held by the agent that runs");
+    let taken = api_line(("API_PORT", "9090"));
+    assert!(taken["ok"] == false && taken["fix"].as_str().unwrap().contains("API_PORT=9091"), "{taken}");
+    let foreign = api_line(("API_BIND", "10.70.0.9"));
+    assert!(foreign["ok"] == false && foreign["fix"].as_str().unwrap().contains("API_BIND"), "{foreign}");
+}
+
+#[test]
+fn a_line_without_effect_is_named_everywhere_and_does_not_stop_the_agent() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("lines");
+    site.install(b"# Z\xfcrich\nAPI_PROT=9\nexport API_ACCESS=internal\nLOG_LEVEL=in\\\nfo\n");
+    let named = |said: &str| {
+        let lines = ["line 2: the agent has no setting API_PROT; did you mean API_PORT?", "line 3: systemd ignores"];
+        assert!(lines.iter().all(|line| said.contains(line)), "{said}");
+        assert!(!said.contains("line 1") && !said.contains("line 4"), "{said}");
+    };
+    for (command, succeeds) in [("agent check", false), ("doctor", false), ("agent prepare", true)] {
+        let (succeeded, said) = site.run(&format!("$0 {command}"));
+        assert_eq!(succeeded, succeeds, "{command}: {said}");
+        named(&said);
+    }
+    // The unit runs the agent as this user, with the environment that systemd makes of the file.
+    let user = "setpriv --reuid arctic --regid arctic --clear-groups";
+    assert!(site.run(&format!("{user} test -r /etc/arctic/agent.env -a ! -w /etc/arctic/agent.env")).0);
+    let _agent = site.start("API_PROT=9 LOG_LEVEL=info", "127.0.0.1:8080");
+    assert!(site.run(&format!("$0 up --license-file {}", site.license)).0);
+    let (succeeded, said) = site.run("$0 doctor");
+    assert!(!succeeded);
+    named(&said);
+    named(&fs::read_to_string(site.file("/agent.log")).unwrap());
+
+    site.install(b"API_PORT=9090\n");
+    wait("doctor sees the edit", PATIENCE, || {
+        let (_, said) = site.run("$0 doctor");
+        ensure!(said.contains("line 1: API_PORT is not in effect") && !said.contains("API_PROT"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn variables_of_the_shell_are_no_settings_of_an_installed_service() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("shell");
+    site.install(b"DATA_DIR=/opt/arctic\n");
+    let prepare = "mkdir /opt/other && DATA_DIR=/opt/other LOG_LEVEL=warning $0 agent prepare";
+    let owners = site.run(&format!("{prepare} && stat -c %U /opt/other /opt/arctic"));
+    assert_eq!(owners, (true, "root\narctic\n".to_owned()));
+}
+
+#[test]
+fn a_bad_setting_does_not_hide_the_key_from_a_purge() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("purge");
+    site.install(b"LOG_LEVEL=warning\nDATA_DIR=/opt/arctic\nAPI_PORT=none\n");
+    fs::write(site.file("/opt/arctic/peer.key"), "").unwrap();
+    let listed = site.run("$0 agent clear 2>/dev/null");
+    assert_eq!(listed, (true, "/opt/arctic/peer.key\n/opt/arctic\n".to_owned()));
+}
+
+#[test]
+fn up_and_login_find_the_agent_of_their_host_whatever_its_settings_are() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("host");
+    let variables = format!("API_BIND={PUBLIC} API_PORT=9090 RECOVERY_TOKEN_PATH=/opt/token");
+    let _agent = site.start(&variables, &format!("{PUBLIC}:9090"));
+    let (succeeded, said) = site.run(&format!("$0 up --name london --license-file {}", site.license));
+    assert!(succeeded && said.contains("london is the first member"), "{said}");
+    let (succeeded, said) = site.run(&format!("HOME=/opt/home $0 login --url http://{PUBLIC}:9090"));
+    assert!(succeeded, "{said}");
+}
+
+#[test]
+fn up_makes_a_cluster_of_internal_agents() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("internal");
+    let (_first, operator) = site.member(&[INTERNAL]);
+    let invitation = operator.json::<Value>(&["up"]).unwrap()["invitation"].as_str().unwrap().to_owned();
+    let _second = site.agent(&site.workstation, "second", &[INTERNAL]);
+    let joined = site.operator(&site.workstation, "second").ok(&["up", "--name", "tokyo", "--join", &invitation]);
+    assert!(joined.unwrap().starts_with("tokyo is a member of cluster"));
+}
+
+#[test]
+fn a_bootstrap_from_a_public_address_needs_the_recovery_token_or_a_setting() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("claim");
+    let operator = site.operator(&site.workstation, "desk");
+    let bootstrap = |address: &str, more: &[&str]| {
+        let url = format!("http://{address}:8080");
+        operator.run(&[&["bootstrap", "--url", &url, "--license-file", &site.license], more].concat()).unwrap()
+    };
+    let agent = site.agent(&site.gateway, "default", &[]);
+    let refused = bootstrap(PUBLIC, &[]);
+    let words = ["not a loopback or private address", "--recovery-token-file", "BOOTSTRAP_FROM=198.18.0.2"];
+    assert!(refused.exit == 5 && words.iter().all(|word| refused.stderr.contains(word)), "{refused:?}");
+    bootstrap(PRIVATE, &["--dry-run"]).ok().unwrap();
+    bootstrap(PUBLIC, &["--recovery-token-file", agent.settings().recovery_token().to_str().unwrap()]).ok().unwrap();
+    agent.stop().unwrap();
+
+    let _agent = site.agent(&site.gateway, "listed", &[("BOOTSTRAP_FROM", "198.18.0.0/24")]);
+    assert_eq!(bootstrap(PRIVATE, &[]).exit, 5);
+    bootstrap(PUBLIC, &[]).ok().unwrap();
+}
+
+#[test]
+fn an_internal_agent_shows_its_metrics_to_the_listed_addresses_only() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("metrics");
+    let _agent = site.agent(&site.gateway, "internal", &[INTERNAL, ("METRICS_FROM", "10.70.0.2")]);
+    let scrape = |at: &str| http_get(&site.workstation, format!("{at}:8080").parse().unwrap(), "/metrics").unwrap();
+    let (status, page) = scrape(PRIVATE);
+    assert!(status == 200 && page.contains("arctic_build_info"), "{page}");
+    let (status, refusal) = scrape(PUBLIC);
+    assert!(status == 401 && refusal.contains("METRICS_FROM"), "{refusal}");
+}

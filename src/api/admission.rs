@@ -231,7 +231,7 @@ impl Request {
         let is_open = match self.endpoint.access {
             Access::Login => true,
             Access::Public => self.target.is_none(),
-            Access::PublicUnlessInternal => !self.is_internal(),
+            Access::PublicUnlessInternal => self.node().config().may_read_metrics(self.source),
             Access::Peer => {
                 return match self.signed(body).await? {
                     (Claim { sender, on_behalf: None, .. }, body) => Ok((Caller::Peer(sender), body)),
@@ -241,8 +241,15 @@ impl Request {
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
         };
         if is_open || recovery {
-            let caller = if is_open { Caller::Anonymous } else { Caller::Recovery };
+            let caller = if recovery { Caller::Recovery } else { Caller::Anonymous };
             return Ok((caller, body));
+        }
+        if self.endpoint.access == Access::PublicUnlessInternal && !self.headers.contains_key(AUTHORIZATION) {
+            let client = self.source.to_canonical();
+            return Err(unauthorized(format!("a request for the metrics from {client} needs an access token"))
+                .with_hint(format!(
+                    "to admit Prometheus without one, add {client} to the agent's setting METRICS_FROM"
+                )));
         }
         if self.endpoint.is_operators() && signed::is_signed(&self.headers) {
             let (claim, body) = self.signed(body).await?;

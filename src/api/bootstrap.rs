@@ -2,18 +2,20 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
+    caller::Caller,
     fields::Fields,
     request::Request,
     requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
 };
 use crate::{
-    model::{Endpoint, Invitation, Refused},
+    model::{ApiAccess, Code, Endpoint, Invitation, Refused},
     node::BootstrapRequest,
 };
 use hyper::header::HOST;
 use serde_json::json;
 
 pub(super) async fn bootstrap(r: Request) -> ApiResult {
+    check_caller(&r)?;
     r.query.only(&["dry_run"])?;
     let (mut request, invitation) = read(&r.body)?;
     request.called_at = called_at(&r);
@@ -50,6 +52,26 @@ pub(super) async fn bootstrap(r: Request) -> ApiResult {
         "max_services": made.max_services,
     });
     Ok(ApiAnswer::created(&body)?.uncached())
+}
+
+/// Whoever bootstraps an agent becomes its administrator, so a fresh agent on a public address must not accept everybody.
+fn check_caller(r: &Request) -> Result<(), Refused> {
+    let (config, client) = (r.node().config(), r.source.to_canonical());
+    if r.caller == Caller::Recovery || config.may_bootstrap(client) {
+        return Ok(());
+    }
+    // Scripts recognise an agent that is set up already by this answer, from wherever they run.
+    r.node().check_unbootstrapped()?;
+    let reason = match (&config.bootstrap_from, config.api_access) {
+        (Some(_), _) => "the agent's setting BOOTSTRAP_FROM does not list this address",
+        (None, ApiAccess::Internal) => "the agent has API_ACCESS=internal",
+        (None, ApiAccess::Public) => "this is not a loopback or private address",
+    };
+    Err(Refused::new(Code::Forbidden, format!("a bootstrap from {client} needs the recovery token, because {reason}"))
+        .with_details(json!({ "needs": "recovery_token" }))
+        .with_hint(format!(
+            "run `arctic up` as root on the agent's host, give `arctic bootstrap` that host's token with --recovery-token-file (HTTP: X-Arctic-Recovery), or start the agent with BOOTSTRAP_FROM={client}"
+        )))
 }
 
 /// The wrapped form, or the bare content of a license file. Instead of a license there may be an invitation to one.
@@ -110,7 +132,6 @@ pub(super) fn called_at(r: &Request) -> Option<Endpoint> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Code;
 
     // accepts: 000-07
     #[test]

@@ -8,14 +8,12 @@ use super::{
     config::{ClusterEntry, Config, PeerEntry, peer_entry},
     errors::{CliError, Exit},
     exchange::is_of_this_host,
-    files, output,
+    output,
     prompt::{confirm, must_ask},
     session::{CliSession, given, list_of, secret_in},
+    this_host,
 };
-use crate::{
-    model::{PeerId, Secret},
-    node,
-};
+use crate::model::{PeerId, Secret};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use std::{path::PathBuf, slice};
@@ -40,7 +38,7 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
     } else {
         prove_by_host(&mut session).await?;
     }
-    let Login { cluster_id, client_id, peer_id, agent, path } = keep_login(globals, &session).await?;
+    let Login { cluster_id, client_id, peer_id, agent, path } = keep_login(globals, &session, None).await?;
     let text = format!("Logged in to {cluster_id} at {agent}\nConfiguration saved to {}", path.display());
     session.print_result(&text, json!({ "cluster_id": cluster_id, "client_id": client_id, "peer_id": peer_id }))
 }
@@ -63,8 +61,8 @@ pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Stores the credential of the session; where it has another proof, a new one that it gets by that.
-pub async fn keep_login(globals: &Globals, session: &CliSession) -> Result<Login, CliError> {
+/// Stores the credential in `known`, or else that of the session. A session with another proof asks for a new credential.
+pub async fn keep_login(globals: &Globals, session: &CliSession, known: Option<&Value>) -> Result<Login, CliError> {
     let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
     let cluster_id = output::plain(&identity["cluster_id"]);
     if cluster_id.is_empty() {
@@ -79,8 +77,9 @@ pub async fn keep_login(globals: &Globals, session: &CliSession) -> Result<Login
     };
     // The called agent is known to answer here.
     peers.sort_by_key(|p| p["is_local"] != true);
-    let made = match &session.client.auth {
-        Auth::Credential { client_id, client_secret } => {
+    let made = match (known, &session.client.auth) {
+        (Some(known), _) => known.clone(),
+        (None, Auth::Credential { client_id, client_secret }) => {
             json!({ "client_id": client_id, "client_secret": client_secret.reveal() })
         }
         _ => {
@@ -111,10 +110,7 @@ async fn token_of_this_host(session: &CliSession) -> Result<String, CliError> {
         Some(agent) if is_of_this_host(agent).await => {}
         _ => return Err(unproven()),
     }
-    let path = node::Config::default().recovery_token_path;
-    let token =
-        files::read_input(&path).map_err(|e| unproven().with_fact(&path.display().to_string(), e.to_string()))?;
-    Ok(token.trim().to_owned())
+    this_host::recovery_token().await.map_err(|(file, reason)| unproven().with_fact(&file, reason))
 }
 
 /// For a secret that others may know: another credential is stored, then the old one ends with all its tokens.

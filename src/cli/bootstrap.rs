@@ -2,13 +2,15 @@
 
 use super::{
     args::{BootstrapArgs, Globals},
-    client::ApiCall,
+    client::{ApiCall, Client},
     config::{ClusterEntry, Config, peer_entry},
     errors::{CliError, Exit},
+    exchange::is_of_this_host,
     files,
     names::check_name,
     output,
-    session::{CliSession, agent_address, given, print},
+    session::{CliSession, agent_address, given, print, secret_in},
+    this_host,
 };
 use crate::model::{Endpoint, check_peer_name, shell_word};
 use serde::Serialize;
@@ -35,6 +37,34 @@ impl BootstrapRequest<'_> {
     }
 }
 
+/// The recovery token from the command line or the environment.
+pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliError> {
+    match given(&globals.recovery_token) {
+        Some(token) => Ok(Some(token.to_owned())),
+        None => globals.recovery_token_file.as_deref().map(|file| secret_in(file, "recovery token file")).transpose(),
+    }
+}
+
+/// Sends a bootstrap request. If the agent of this host asks for its recovery token and the operator gave none, the
+/// request is repeated with the token from its file.
+pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Value, CliError> {
+    let needs_token = |e: &CliError| {
+        e.answer.as_ref().is_some_and(|a| matches!(a["details"]["needs"].as_str(), Some("recovery_token")))
+    };
+    let refused = match client.json(call().with_recovery_token(token)).await {
+        Err(e) if needs_token(&e) => e,
+        answer => return answer.map_err(with_exact_text),
+    };
+    match client.agent() {
+        Some(agent) if is_of_this_host(agent).await => {}
+        _ => return Err(refused),
+    }
+    match this_host::recovery_token().await {
+        Ok(token) => client.json(call().with_recovery_token(Some(&token))).await.map_err(with_exact_text),
+        Err((file, reason)) => Err(refused.with_fact(&file, reason)),
+    }
+}
+
 pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError> {
     let file = args.license_file.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
     let url = given(&globals.url).ok_or_else(|| {
@@ -53,7 +83,11 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     let request = BootstrapRequest { license: Some(&license), name: given(&args.name), ..Default::default() };
     // A config that cannot be written must be known before the secret is given out for its only time.
     let session = CliSession::for_bootstrap(globals, agent.clone())?;
-    let answer = session.write(request.call()).await.map_err(with_exact_text)?;
+    let token = given_recovery_token(globals)?;
+    let answer = send(&session.client, || session.writing.call(request.call()), token.as_deref()).await?;
+    if session.writing.dry_run {
+        session.log.hint("Dry run: nothing was changed.");
+    }
     show(&session, &answer)?;
     if session.writing.dry_run {
         return Ok(());
@@ -75,7 +109,7 @@ pub(super) fn unreadable(file: &Path, reason: &str) -> CliError {
         .with_fact("reason", reason)
 }
 
-pub fn with_exact_text(error: CliError) -> CliError {
+fn with_exact_text(error: CliError) -> CliError {
     match error.code.as_str() {
         "LICENSE_EXPIRED" => error.with_text("license has expired"),
         "ALREADY_BOOTSTRAPPED" => error.with_text("agent is already bootstrapped"),

@@ -4,26 +4,31 @@
 use super::{
     args::Globals,
     errors::{CliError, Exit},
-    install::{command_to_set, settings_in_force},
+    install::{Settings, command_to_set},
     output::{Column, Noun, cell_plain, render_list},
     session::{output_of, print},
 };
 use crate::{
     dataplane::examine_answers,
-    env::{Clock, Net, SystemClock},
+    env::{Clock, SystemClock},
     kernel::{Expression, Kernel, KernelError},
     model::{Check, Finding, UnixTime, with_causes},
-    node::{Config, check_data_dir, daemon},
-    os::{LinuxKernel, capability, datagram::Datagrams, net::TokioNet, sockets, tun},
+    node::{
+        Config, StartError, check_data_dir,
+        daemon::{
+            self,
+            ports::{Available, Port},
+            preflight::{Obstacle, stored_membership},
+            settings_file,
+        },
+    },
+    os::{LinuxKernel, capability, tun},
     reconcile::lacking,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, io, net::SocketAddr, time::Duration};
 
 const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN"), (capability::NET_RAW, "CAP_NET_RAW")];
-/// Settings that name a port, and its protocol.
-const PORTS: [(&str, &str); 4] =
-    [("API_PORT", "tcp"), ("TPROXY_PORT", "tcp"), ("KCP_PORT", "udp"), ("IPTUN_PORT", "udp")];
 /// Files carry the time of a build machine, whose clock may be a little ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -109,10 +114,15 @@ pub async fn host_checks() -> Vec<Check> {
     examine().await.iter().filter_map(Line::check).collect()
 }
 
+/// What is wrong with the settings of this host. An agent without a cluster cannot be asked for that.
+pub fn settings_checks() -> Vec<Check> {
+    Settings::in_force().iter().flat_map(settings).filter_map(|line| line.check()).collect()
+}
+
 async fn examine() -> Vec<Line> {
-    let (config, mut lines) = match settings_in_force() {
-        Ok(config) => (config, vec![]),
-        Err(e) => (Config::default(), vec![Line::wrong("settings", e.text, "$EDITOR /etc/arctic/agent.env")]),
+    let (config, mut lines) = match Settings::in_force() {
+        Ok(found) => (found.config.clone(), settings(&found)),
+        Err(e) => (Config::default(), vec![Line::wrong("settings", e.text, "sudo arctic agent check")]),
     };
     let runs = matches!(daemon::claim(), Err(daemon::DaemonError::SecondAgent));
     let privileges = privileges(&fs::read_to_string("/proc/self/status").unwrap_or_default());
@@ -128,13 +138,24 @@ async fn examine() -> Vec<Line> {
         });
     }
     lines.push(tunnel(tun::open_clone_device().map(drop)));
-    for (setting, protocol) in PORTS {
-        lines.push(port(setting, protocol, &config, runs).await);
+    for which in Port::ALL {
+        lines.push(port(which, &config, runs).await);
     }
     lines.push(data(&config));
     lines.push(clock(SystemClock::new().unix(), program_made()));
     lines.push(supervisor());
     lines
+}
+
+/// A line for each problem of the settings file, and for each invalid value from the environment.
+fn settings(settings: &Settings) -> Vec<Line> {
+    let edit = format!("$EDITOR {}", settings_file::PATH);
+    let of_file =
+        settings.file.problems().into_iter().map(|problem| Line::wrong("settings", problem.to_string(), &edit));
+    let of_environment = settings.invalid.iter().filter(|e| settings.file.get(e.variable) != Some(&e.value));
+    let of_environment =
+        of_environment.map(|e| Line::wrong("settings", e.to_string(), format!("unset {}", e.variable)));
+    of_file.chain(of_environment).collect()
 }
 
 /// `status`: `/proc/self/status`.
@@ -172,45 +193,45 @@ fn tunnel(opened: io::Result<()>) -> Line {
     }
 }
 
-async fn port(setting: &'static str, protocol: &str, config: &Config, runs: bool) -> Line {
-    let ports = config.data_ports;
-    let number = match setting {
-        "API_PORT" => config.api_bind.port(),
-        "TPROXY_PORT" => ports.tproxy,
-        "KCP_PORT" => ports.kcp,
-        _ => ports.iptun,
+async fn port(port: Port, config: &Config, agent_runs: bool) -> Line {
+    let (setting, address) = (port.setting(), port.address(config));
+    let name = format!("port {}/{}", address.port(), port.protocol());
+    let error = match port.examine(config, agent_runs).await {
+        Ok(Available::Free) => return Line::ok(setting, format!("{name} is free")),
+        Ok(Available::HeldByAgent) => return Line::ok(setting, format!("{name} is held by the agent that runs")),
+        Ok(Available::HolderUnknown) => {
+            return Line::ok(setting, format!("{name} is in use; this user cannot see whether the agent holds it"));
+        }
+        Err(e) => e,
     };
-    match bind(setting, number, config).await {
-        Ok(()) => Line::ok(setting, format!("port {number}/{protocol} is free")),
-        Err(e) if runs && e.kind() == io::ErrorKind::AddrInUse => {
-            Line::ok(setting, format!("port {number}/{protocol} is held by the agent that runs"))
-        }
-        Err(e) => {
-            let mut free = number.saturating_add(1);
-            while free < u16::MAX && bind(setting, free, config).await.is_err() {
-                free += 1;
-            }
-            let who = format!("`ss -tulnp sport = :{number}` shows by whom");
-            let text = format!("port {number}/{protocol} cannot be bound: {e}; {who}");
-            Line::wrong(setting, text, command_to_set(&format!("{setting}={free}")))
+    let show_holder = format!("ss -tulnp sport = :{}", address.port());
+    let text = format!("{name} cannot be bound: {error}; `{show_holder}` shows which program holds it");
+    if let obstacle @ Obstacle::ForeignAddress(_) = Obstacle::of_port(port, address, error) {
+        return Line::wrong(setting, obstacle.to_string(), "set API_BIND to an address of this host, or remove it");
+    }
+    for number in (address.port()..=u16::MAX).skip(1) {
+        if port.try_bind(SocketAddr::new(address.ip(), number)).await.is_ok() {
+            return Line::wrong(setting, text, command_to_set(&format!("{setting}={number}")));
         }
     }
-}
-
-/// As the agent does it, but for the mark, which needs privileges.
-async fn bind(setting: &str, port: u16, config: &Config) -> io::Result<()> {
-    match setting {
-        "API_PORT" => TokioNet::new(None).listen(SocketAddr::new(config.api_bind.ip(), port)).await.map(drop),
-        "TPROXY_PORT" => sockets::wan_listener(port, 0).map(drop),
-        "KCP_PORT" => sockets::wan_datagrams(port, 0).map(drop),
-        _ => Datagrams::bind(port, 0).map(drop),
-    }
+    Line::wrong(setting, text, show_holder)
 }
 
 fn data(config: &Config) -> Line {
-    match check_data_dir(&config.data_dir) {
-        Ok(()) => Line::ok("DATA_DIR", format!("{} can be written", config.data_dir.display())),
-        Err(e) => Line::wrong("DATA_DIR", with_causes(&e), command_to_set("DATA_DIR=/var/lib/arctic")),
+    let directory = config.data_dir.display();
+    if let Err(e) = check_data_dir(&config.data_dir) {
+        return Line::wrong("DATA_DIR", with_causes(&e), command_to_set("DATA_DIR=/var/lib/arctic"));
+    }
+    match stored_membership(&config.data_dir) {
+        Ok(_) => Line::ok("DATA_DIR", format!("{directory} can be written")),
+        Err(e) => {
+            let text = format!("this program cannot start with the data in {directory}: {}", with_causes(&e));
+            let fix = match e {
+                StartError::License { .. } => "install a build of arctic that has the key of this license's vendor",
+                _ => "follow the advice in the message above",
+            };
+            Line::wrong("DATA_DIR", text, fix)
+        }
     }
 }
 

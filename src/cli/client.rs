@@ -48,6 +48,8 @@ pub struct ApiCall {
     path: String,
     body: Option<String>,
     public: bool,
+    /// Sent with this call alone, whatever the client's credential is.
+    recovery_token: Option<String>,
     /// The peer that handles this call, if not that of the client.
     at: Option<PeerId>,
     /// Only the agent that was meant may answer, though it is a read.
@@ -93,6 +95,10 @@ impl ApiCall {
     /// Needs no credential.
     pub fn public(mut self) -> Self {
         self.public = true;
+        self
+    }
+    pub fn with_recovery_token(mut self, token: Option<&str>) -> Self {
+        self.recovery_token = token.map(str::to_owned);
         self
     }
     pub fn patience(mut self, patience: Duration) -> Self {
@@ -366,7 +372,11 @@ impl Client {
             headers.insert(AUTHORIZATION, secret(format!("Bearer {token}"), "the token")?);
         }
         let target = self.target_of(call);
-        if let (Auth::Recovery(token), false) = (&self.auth, call.public && target.is_none()) {
+        let of_client = match &self.auth {
+            Auth::Recovery(token) if !call.public || target.is_some() => Some(token),
+            _ => None,
+        };
+        if let Some(token) = call.recovery_token.as_ref().or(of_client) {
             headers.insert(RECOVERY_HEADER, secret(token.clone(), "the recovery token")?);
         }
         if let Some(peer) = target {

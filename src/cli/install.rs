@@ -4,16 +4,24 @@ use super::{
     args::Globals,
     errors::{CliError, Exit},
     files,
+    log::Log,
     prompt::{confirm, must_ask},
-    running::{Running, anew},
+    running::{Running, reloadable_agent},
     service_user,
     session::{output_of, print, print_result},
     systemd::{SERVICE, failed, started, systemctl},
 };
-use crate::node::{self, Config, daemon, made_in};
+use crate::node::{
+    self, Config, ConfigError,
+    daemon::{
+        self,
+        settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, is_setting},
+    },
+    made_in,
+};
 use serde_json::json;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
@@ -24,40 +32,55 @@ const UNIT: &str = include_str!("arctic.service");
 const UNIT_FILE: &str = "/etc/systemd/system/arctic.service";
 const PROGRAM: &str = "/usr/local/bin/arctic";
 const SETTINGS_DIR: &str = "/etc/arctic";
-const SETTINGS: &str = "/etc/arctic/agent.env";
-/// What it begins with, as in the package.
+/// What the settings file begins with, as in the package.
 const FIRST_SETTINGS: &str = include_str!("agent.env");
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/arctic.service";
 
 /// The settings of the service: what stands in the file, and what is read from it.
-struct Settings {
-    text: String,
-    config: Config,
+pub struct Settings {
+    pub file: SettingsFile,
+    /// Has the default for each invalid setting.
+    pub config: Config,
+    /// An agent does not start with any of these.
+    pub invalid: Vec<ConfigError>,
 }
 
 pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
     let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(NEW_PACKAGE)?;
-    let settings = Settings::read(env)?;
+    let settings = Settings::of_file()?.changed(env)?;
+    settings.warn(log);
     let own = std::env::current_exe().map_err(|e| failed("this program", &e))?;
     let unit = settings.unit();
     let holds = |file: &str, wanted: &[u8]| fs::read(file).is_ok_and(|found| found == wanted);
     let program = fs::read(&own).map_err(|e| failed(&own, &e))?;
-    let same =
-        holds(PROGRAM, &program) && holds(UNIT_FILE, unit.as_bytes()) && holds(SETTINGS, settings.text.as_bytes());
+    let same = holds(PROGRAM, &program) && holds(UNIT_FILE, unit.as_bytes()) && holds(SETTINGS, settings.file.bytes());
     if !globals.dry_run {
         fs::DirBuilder::new().recursive(true).mode(0o755).create(SETTINGS_DIR).map_err(|e| failed(SETTINGS_DIR, &e))?;
         service_user::prepare(&settings.config)?;
+        let before =
+            [(PROGRAM, 0o755), (UNIT_FILE, 0o644), (SETTINGS, 0o600)].map(|(file, mode)| (file, fs::read(file), mode));
         replace(PROGRAM, &program, 0o755)?;
         replace(UNIT_FILE, unit.as_bytes(), 0o644)?;
         // It may hold addresses and names that are nobody else's business.
-        replace(SETTINGS, settings.text.as_bytes(), 0o600)?;
+        replace(SETTINGS, settings.file.bytes(), 0o600)?;
         systemctl(&["daemon-reload"])?;
         systemctl(&["enable", SERVICE])?;
-        match same {
-            true => started(systemctl(&["start", SERVICE]))?,
-            false => anew()?,
+        if same {
+            started(systemctl(&["start", SERVICE]))?;
+        } else if reloadable_agent().is_none() {
+            started(systemctl(&["restart", SERVICE]))?;
+        } else if let Err(e) = started(systemctl(&["reload", SERVICE])) {
+            // The old agent still runs, and the next boot must find files that work.
+            for (file, content, mode) in before {
+                match content {
+                    Ok(content) => replace(file, &content, mode)?,
+                    Err(_) => gone(Path::new(file), fs::remove_file(file))?,
+                }
+            }
+            systemctl(&["daemon-reload"])?;
+            return Err(e.with_text("the new agent cannot start, so the running one continues with the old settings"));
         }
     }
     let port = settings.config.api_bind.port();
@@ -98,8 +121,9 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
             json!({ "from": old, "to": new }),
         );
     }
-    let settings = Settings::read(&[])?;
-    let mut running = Running::find(globals, settings.config.api_bind.port()).await;
+    let settings = Settings::of_file()?.valid()?;
+    settings.warn(log);
+    let mut running = Running::find(globals, &settings.config).await?;
     let cut = running.ending;
     let object = json!({ "from": old, "to": new, "connections_cut": cut });
     if globals.dry_run {
@@ -138,14 +162,15 @@ fn shown(connections: Option<u64>) -> String {
 }
 
 pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
-    let (view, _) = output_of(globals)?;
+    let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(if purge {
         ["apt purge arctic", "rpm -e arctic && rm -r /opt/tillered /etc/arctic && userdel arctic"]
     } else {
         ["apt remove arctic", "rpm -e arctic"]
     })?;
-    let settings = Settings::read(&[])?;
+    let settings = Settings::of_file()?;
+    settings.warn(log);
     let mut goes = vec![format!("the service {SERVICE}, {UNIT_FILE}"), PROGRAM.to_owned()];
     if purge {
         goes.push(format!("{SETTINGS_DIR} with all settings"));
@@ -202,27 +227,25 @@ pub(super) fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Re
 }
 
 /// `arctic agent clear`, for who removes the package: what it prints is what a purge removes.
-pub async fn clear() -> Result<(), CliError> {
-    let settings = Settings::read(&[])?;
+pub async fn clear(globals: &Globals) -> Result<(), CliError> {
+    let settings = Settings::of_file()?;
+    settings.warn(Log::new(globals, None));
     let made = settings.made().into_iter().map(|path| path.display().to_string());
     // One that looks like two would have another file removed.
     print(&made.filter(|path| !path.contains('\n')).map(|path| path + "\n").collect::<String>());
     settings.clear_kernel().await
 }
 
-/// `arctic agent prepare`, for the unit and for who installs the package.
-pub fn prepare() -> Result<(), CliError> {
-    service_user::prepare(&settings_in_force()?)
+/// `arctic agent prepare`, for the unit and for the packages. A bad setting is reported, and does not make it fail.
+pub fn prepare(globals: &Globals) -> Result<(), CliError> {
+    let settings = Settings::in_force()?;
+    settings.warn(Log::new(globals, None));
+    service_user::prepare(&settings.config)
 }
 
-/// The settings of an agent that starts now: from the environment, else from the file.
+/// The valid settings of an agent that starts now.
 pub fn settings_in_force() -> Result<Config, CliError> {
-    let text = settings_text()?;
-    let lines: Vec<&str> = text.lines().collect();
-    let values = values(&lines);
-    let given = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let config = Config::read(|name| given(name).or_else(|| values.get(name).map(|value| (*value).to_owned())));
-    config.map_err(|e| CliError::usage(e.to_string()))
+    Ok(Settings::in_force()?.config)
 }
 
 /// One command that gives the agent of this host another setting.
@@ -230,7 +253,9 @@ pub fn command_to_set(setting: &str) -> String {
     if !sd_notify::booted().unwrap_or(false) {
         format!("{setting} arctic agent run")
     } else if Path::new(PACKAGED_UNIT).exists() {
-        format!("echo {setting} >>{SETTINGS} && systemctl reload-or-restart {SERVICE}")
+        let name = setting.split('=').next().unwrap_or_default();
+        let edit = format!("sed -i '/^{name}=/d' {SETTINGS} && echo {setting} >>{SETTINGS}");
+        format!("{edit} && systemctl reload-or-restart {SERVICE}")
     } else {
         format!("arctic agent install --env {setting}")
     }
@@ -238,7 +263,7 @@ pub fn command_to_set(setting: &str) -> String {
 
 /// One command after which an agent runs on this host.
 pub fn command_to_start() -> &'static str {
-    if [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists()) {
+    if is_installed() {
         "systemctl start arctic"
     } else if sd_notify::booted().unwrap_or(false) {
         "arctic agent install"
@@ -247,62 +272,84 @@ pub fn command_to_start() -> &'static str {
     }
 }
 
-fn settings_text() -> Result<String, CliError> {
-    match fs::read_to_string(SETTINGS) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(FIRST_SETTINGS.to_owned()),
-        found => found.map_err(|e| failed(SETTINGS, &e)),
-    }
+fn is_installed() -> bool {
+    [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists())
+}
+
+/// Whether systemd started this process for the unit, and so with the same environment as the agent.
+fn is_run_by_unit() -> bool {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    groups.split(['/', '\n']).any(|group| group.strip_suffix(".service") == Some(SERVICE))
+}
+
+fn settings_file() -> Result<SettingsFile, CliError> {
+    let file = SettingsFile::read().map_err(|e| failed(SETTINGS, &e))?;
+    Ok(file.unwrap_or_else(|| SettingsFile::parse(FIRST_SETTINGS.into())))
 }
 
 /// The settings file as others may see it: what is no setting of the agent is left out.
 pub fn settings_shown() -> Result<String, CliError> {
-    let text = settings_text()?;
-    let shown = text.lines().filter(|line| name_of(line).is_some_and(is_known));
-    Ok(shown.map(|line| format!("{line}\n")).collect())
-}
-
-fn is_known(setting: &str) -> bool {
-    node::SETTINGS.iter().any(|(known, ..)| *known == setting)
-}
-
-fn values<'a>(lines: &[&'a str]) -> BTreeMap<&'a str, &'a str> {
-    lines.iter().filter_map(|line| Some((name_of(line)?, line.split_once('=')?.1.trim()))).collect()
+    let file = settings_file()?;
+    // After a quote that is not closed, a value holds the following lines as well.
+    let line = |name| Some(format!("{name}={}\n", file.get(name)?.lines().next().unwrap_or_default()));
+    Ok(node::SETTINGS.iter().filter_map(|(name, ..)| line(*name)).collect())
 }
 
 impl Settings {
-    /// Those in the file, changed by `changes`, each `NAME=VALUE`.
-    fn read(changes: &[String]) -> Result<Self, CliError> {
-        Self::changed(&settings_text()?, changes)
+    /// The settings of an agent that starts now. An installed service never sees the variables of the operator's shell,
+    /// where `DATA_DIR` or `LOG_LEVEL` may be meant for another program.
+    pub fn in_force() -> Result<Self, CliError> {
+        let environment_counts = !is_installed() || is_run_by_unit();
+        Ok(Self::new(settings_file()?, |name| std::env::var(name).ok().filter(|_| environment_counts)))
     }
 
-    /// Comments and the order of lines stay.
-    fn changed(old: &str, changes: &[String]) -> Result<Self, CliError> {
-        let mut lines: Vec<String> = old.lines().map(str::to_owned).collect();
+    fn of_file() -> Result<Self, CliError> {
+        Ok(Self::new(settings_file()?, |_| None))
+    }
+
+    fn new(file: SettingsFile, environment: impl Fn(&str) -> Option<String>) -> Self {
+        let of_file = |name: &str| {
+            let value = file.get(name).filter(|value| !value.is_empty())?;
+            // The service runs in the root directory.
+            let is_relative = PATH_SETTINGS.contains(&name) && !value.starts_with('/');
+            Some(if is_relative { format!("/{value}") } else { value.to_owned() })
+        };
+        let (config, invalid) =
+            Config::read_valid(|name| environment(name).filter(|value| !value.is_empty()).or_else(|| of_file(name)));
+        Self { file, config, invalid }
+    }
+
+    fn valid(self) -> Result<Self, CliError> {
+        match self.invalid.first() {
+            Some(e) => Err(CliError::usage(e.to_string())),
+            None => Ok(self),
+        }
+    }
+
+    fn warn(&self, log: Log) {
+        self.file.problems().iter().for_each(|problem| log.warn(&problem.to_string()));
+    }
+
+    /// Applies `changes`, each `NAME=VALUE`. Comments and the order of lines stay.
+    fn changed(&self, changes: &[String]) -> Result<Self, CliError> {
+        let mut file = SettingsFile::parse(self.file.bytes().to_vec());
         for change in changes {
-            let usage = || CliError::usage(format!("--env {change}: expected NAME=VALUE"));
-            let (name, _) = change.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(usage)?;
-            if change.contains(['\n', '\r']) {
-                return Err(usage());
+            let assignment = change.split_once('=').filter(|(name, _)| !name.is_empty());
+            let Some((name, value)) = assignment.filter(|_| !change.contains(['\n', '\r']) && !change.ends_with('\\'))
+            else {
+                return Err(CliError::usage(format!("--env {change}: expected NAME=VALUE")));
+            };
+            if !is_setting(name) {
+                let names = BTreeSet::from(node::SETTINGS.map(|(known, ..)| known));
+                let names = names.into_iter().collect::<Vec<_>>().join(", ");
+                return Err(CliError::usage(format!("the agent has no setting {name}")).with_fact("settings", names));
             }
-            match lines.iter_mut().find(|line| name_of(line) == Some(name)) {
-                Some(line) => line.clone_from(change),
-                None => lines.push(change.clone()),
+            file = file.with(name, value);
+            if let Some(problem) = file.problems().into_iter().find(|p| Some(p.line) == file.line_of(name)) {
+                return Err(CliError::usage(problem.reason));
             }
         }
-        let values = values(&lines.iter().map(String::as_str).collect::<Vec<_>>());
-        let config = Config::read(|name| values.get(name).map(|value| (*value).to_owned()));
-        let config = config.map_err(|e| CliError::usage(e.to_string()))?;
-        let mut changed = changes.iter().map(|change| name_of(change).unwrap_or_default());
-        if let Some(name) = changed.find(|name| !is_known(name)) {
-            let names = BTreeSet::from(node::SETTINGS.map(|(known, ..)| known));
-            let names = names.into_iter().collect::<Vec<_>>().join(", ");
-            return Err(CliError::usage(format!("the agent has no setting {name}")).with_fact("settings", names));
-        }
-        let mut text = lines.join("\n");
-        if !text.is_empty() {
-            text.push('\n');
-        }
-        Ok(Self { text, config })
+        Self::new(file, |_| None).valid()
     }
 
     /// Where the agent writes, besides `/etc/arctic`.
@@ -331,11 +378,6 @@ impl Settings {
         let cleared = daemon::clear_kernel(&self.config.data_dir).await;
         cleared.map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("rules of the agent stay: {e}")))
     }
-}
-
-fn name_of(line: &str) -> Option<&str> {
-    let line = line.trim_start();
-    (!line.starts_with(['#', ';'])).then(|| line.split_once('=').map(|(name, _)| name.trim()))?
 }
 
 /// The files of a stopped agent, as they were before a new program touches them.
@@ -442,17 +484,19 @@ mod tests {
     #[test]
     fn settings_keep_their_lines_and_unknown_ones_are_refused() {
         let old = "# our port\nAPI_PORT=8080\nOTHER=1\n";
+        let of = |text: &str| Settings::new(SettingsFile::parse(text.into()), |_| None);
         let changed = |changes: &[&str]| {
-            Settings::changed(old, &changes.iter().map(|&c| c.to_owned()).collect::<Vec<_>>()).map_err(|e| e.text)
+            of(old).changed(&changes.iter().map(|&c| c.to_owned()).collect::<Vec<_>>()).map_err(|e| e.text)
         };
         let new = changed(&["API_PORT=9090", "DATA_DIR=/srv/a b"]).unwrap();
-        assert_eq!(new.text, "# our port\nAPI_PORT=9090\nOTHER=1\nDATA_DIR=/srv/a b\n");
+        assert_eq!(new.file.bytes(), b"# our port\nAPI_PORT=9090\nOTHER=1\nDATA_DIR=/srv/a b\n");
         assert_eq!(new.config.api_bind.port(), 9090);
         assert!(new.unit().contains("\nReadWritePaths=/etc/arctic \"/srv/a b\" "), "{}", new.unit());
-        assert_eq!(Settings::changed(FIRST_SETTINGS, &[]).unwrap().unit(), UNIT, "that of the package");
+        assert_eq!(of(FIRST_SETTINGS).unit(), UNIT, "that of the package");
         for (bad, why) in [("DATADIR=/x", "no setting DATADIR"), ("API_PORT=0", "API_PORT=0"), ("x", "NAME=VALUE")] {
             let refused = changed(&[bad]).err().unwrap();
             assert!(refused.contains(why), "{refused}");
         }
+        assert!(changed(&["DATA_DIR=~/arctic"]).err().unwrap().contains("absolute path"));
     }
 }

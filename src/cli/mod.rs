@@ -11,6 +11,7 @@
 //! | `screen` | a terminal that one command has for itself |
 //! | `amounts` | bytes and rates for people |
 //! | `access` | the operator's own credential: `login`, and another one before it ends |
+//! | `this_host` | where the agent of this host listens, and its recovery token |
 //! | `together` | several calls at a time |
 //! | `up`, `via` | the short forms: a member by one line, a network by way of a peer |
 //! | `bootstrap`, `peers`, `services`, `routes`, `credentials`, `cluster`, `license`, `license_create`, `install`, `service_user`, `check`, `backup`, `health`, `status`, `doctor`, `ask`, `flows`, `top`, `events`, `config_command` | one file for each noun |
@@ -69,6 +70,7 @@ mod status;
 mod subscription;
 mod support;
 mod systemd;
+mod this_host;
 mod together;
 mod tokens;
 mod top;
@@ -167,8 +169,8 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Agent(AgentCommand::Upgrade { from }) => install::upgrade(globals, from.as_deref()).await,
         Command::Agent(AgentCommand::Uninstall { purge }) => install::uninstall(globals, *purge).await,
         Command::Agent(AgentCommand::Reload) => running::reload().await,
-        Command::Agent(AgentCommand::Prepare) => install::prepare(),
-        Command::Agent(AgentCommand::Clear) => install::clear().await,
+        Command::Agent(AgentCommand::Prepare) => install::prepare(globals),
+        Command::Agent(AgentCommand::Clear) => install::clear(globals).await,
         Command::Agent(AgentCommand::Run { .. }) => {
             Err(CliError::usage("agent run is started by the arctic program itself"))
         }

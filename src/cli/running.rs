@@ -8,7 +8,14 @@ use super::{
     session::{CliSession, agent_address},
     systemd::{SERVICE, failed, started, systemctl},
 };
-use crate::node::handover::Other;
+use crate::{
+    model::with_causes,
+    node::{
+        Config,
+        daemon::preflight,
+        handover::{Other, State},
+    },
+};
 use std::{
     process::{Child, Command},
     time::Duration,
@@ -29,16 +36,15 @@ pub struct Running {
 }
 
 impl Running {
-    pub async fn find(globals: &Globals, port: u16) -> Self {
-        if property("CanReload").as_deref() == Some("yes") {
-            let pid = property("MainPID").and_then(|pid| pid.parse().ok());
-            if let Some(Ok(mut other)) = pid.map(Other::reach)
-                && let Ok(state) = other.state().await
-            {
-                return Self { retires: Some(other), ending: Some(state.ending) };
-            }
+    /// Fails if no program could take over with the settings in `config`.
+    pub async fn find(globals: &Globals, config: &Config) -> Result<Self, CliError> {
+        if let Some(mut other) = reloadable_agent()
+            && let Ok(state) = other.state().await
+        {
+            check_successor(config, &state).await?;
+            return Ok(Self { retires: Some(other), ending: Some(state.ending) });
         }
-        Self { retires: None, ending: open_connections(globals, port).await }
+        Ok(Self { retires: None, ending: open_connections(globals, config.api_bind.port()).await })
     }
 
     /// Its data is free afterwards.
@@ -73,9 +79,20 @@ impl Running {
     }
 }
 
-/// Starts the agent, or starts it anew, with its connections where that can be.
-pub fn anew() -> Result<(), CliError> {
-    systemctl(&["reload", SERVICE]).or_else(|_| started(systemctl(&["restart", SERVICE])))
+/// The agent of the service, if it runs and can hand its connections over.
+pub fn reloadable_agent() -> Option<Other> {
+    let pid = property("MainPID")?.parse().ok().filter(|_| property("CanReload").as_deref() == Some("yes"))?;
+    Other::reach(pid).ok()
+}
+
+async fn check_successor(config: &Config, state: &State) -> Result<(), CliError> {
+    preflight::check(config, state).await.map_err(|e| cannot_take_over(&e))
+}
+
+/// This must not be a usage error, because [`Running::begin`] restarts the service after one.
+fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
+    let text = format!("the new agent cannot start, so the running one continues: {}", with_causes(reason));
+    CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
 }
 
 fn property(name: &str) -> Option<String> {
@@ -102,6 +119,9 @@ pub async fn reload() -> Result<(), CliError> {
         let error = failed("the running agent", &e);
         error.with_hint("systemctl restart arctic")
     })?;
+    // The successor checks this too, but then the reason would not be the error of this command.
+    let config = Config::read(|name| std::env::var(name).ok()).map_err(|e| cannot_take_over(&e))?;
+    check_successor(&config, &state).await?;
     let program = std::env::current_exe().map_err(|e| failed("this program", &e))?;
     let mut next = Command::new(&program);
     next.args(["agent", "run", "--replace", &pid.to_string()]).envs(&state.of_systemd).env_remove("WATCHDOG_PID");

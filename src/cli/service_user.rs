@@ -1,11 +1,11 @@
 //! The user that the unit runs the agent as. It owns what the agent writes, and nothing else.
 
 use super::{errors::CliError, systemd::failed};
-use crate::node::{Config, made_in};
+use crate::node::{Config, daemon::settings_file, made_in};
 use std::{
     fs::{self, DirBuilder, File, Permissions},
     io,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, lchown},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown},
     process::Command,
 };
 
@@ -32,7 +32,21 @@ pub fn prepare(config: &Config) -> Result<(), CliError> {
     for path in made_in(&config.data_dir).iter().chain([token]) {
         lchown(path, Some(user), Some(group)).map_err(|e| failed(path, &e))?;
     }
+    share_settings(group);
     Ok(())
+}
+
+/// Lets the agent read its settings file, so that it can report the lines that have no effect. It gets the values from
+/// systemd in any case. A group that the operator chose stays, and a read-only `/etc` must not prevent a start.
+fn share_settings(group: u32) {
+    let path = settings_file::PATH;
+    if let Ok(found) = fs::metadata(path)
+        && [0, group].contains(&found.gid())
+        // The group may read the file, but never write it.
+        && fs::set_permissions(path, Permissions::from_mode(found.mode() & 0o707 | 0o040)).is_ok()
+    {
+        drop(chown(path, None, Some(group)));
+    }
 }
 
 /// Unless it is a person of that name.

@@ -3,14 +3,15 @@
 use super::{
     access,
     args::{Globals, UpArgs},
-    bootstrap::{BootstrapRequest, read_license, with_exact_text},
+    bootstrap::{self, BootstrapRequest, given_recovery_token, read_license},
     client::{ApiCall, Auth},
     config,
     errors::{CliError, Exit},
     install::command_to_start,
     invitations::{self, NEXT_HOST, too_old},
     license_create, names, output, peers,
-    session::{CliSession, LOCAL_AGENT, agent_address, given},
+    session::{CliSession, agent_address, given},
+    this_host,
     values::agent_url,
 };
 use crate::{
@@ -31,12 +32,17 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         names::check_name(name, check_peer_name)?;
     }
     let invitation = args.join.as_deref().map(read_invitation).transpose()?;
-    let agent = agent_address(given(&globals.url).unwrap_or(LOCAL_AGENT))?;
+    let agent = match given(&globals.url) {
+        Some(url) => agent_address(url)?,
+        None => this_host::agent().await?,
+    };
+    // Several sessions follow, and a token on stdin can be read only once.
+    let globals = &Globals { recovery_token: given_recovery_token(globals)?, ..globals.clone() };
     let new = CliSession::for_bootstrap(globals, agent.clone())?;
     let identity = new.call(ApiCall::get("/v1/cluster/identity").public()).await.map_err(not_running)?;
     let is_new = output::plain(&identity["cluster_id"]).is_empty();
     let session = if is_new {
-        let made = bootstrap(&new, args).await?;
+        let made = bootstrap(&new, args, given(&globals.recovery_token)).await?;
         enter(globals, new, &agent, &made).await?
     } else {
         of_member(globals, &agent, &output::plain(&identity["cluster_id"])).await?
@@ -63,7 +69,7 @@ fn not_running(error: CliError) -> CliError {
 }
 
 /// Makes the agent a member: of the cluster that invites it, or the first one of its own.
-async fn bootstrap(new: &CliSession, args: &UpArgs) -> Result<Value, CliError> {
+async fn bootstrap(new: &CliSession, args: &UpArgs, token: Option<&str>) -> Result<Value, CliError> {
     let license = match &args.join {
         Some(_) => None,
         None => {
@@ -80,7 +86,7 @@ async fn bootstrap(new: &CliSession, args: &UpArgs) -> Result<Value, CliError> {
     };
     let (license, invitation) = (license.as_deref(), args.join.as_deref().map(str::trim));
     let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None };
-    let made = new.call(request.call().patience(BOOTSTRAP_PATIENCE)).await.map_err(with_exact_text);
+    let made = bootstrap::send(&new.client, || request.call().patience(BOOTSTRAP_PATIENCE), token).await;
     made.map_err(|e| match e.text.contains("unknown field `invitation`") {
         true => too_old(e),
         false => e,
@@ -102,8 +108,20 @@ fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result
 async fn enter(globals: &Globals, mut new: CliSession, agent: &Endpoint, made: &Value) -> Result<CliSession, CliError> {
     let [client_id, secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
     new.client.auth = Auth::Credential { client_id, client_secret: Secret::from_input(&secret) };
-    let login = access::keep_login(globals, &new).await?;
+    use_recovery_token_if_internal(globals, &mut new).await?;
+    let login = access::keep_login(globals, &new, Some(made)).await?;
     open(globals, agent, &login.cluster_id).await
+}
+
+/// An agent with `API_ACCESS=internal` accepts no credential. Any other failure is reported by the calls that follow.
+async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSession) -> Result<(), CliError> {
+    if session.client.prove().await.is_err_and(|e| e.code == "API_ACCESS_INTERNAL") {
+        match given(&globals.recovery_token) {
+            Some(token) => session.client.auth = Auth::Recovery(token.to_owned()),
+            None => access::prove_by_host(session).await?,
+        }
+    }
+    Ok(())
 }
 
 /// With the stored credential, else a new one that root on the host gets.
@@ -116,13 +134,15 @@ async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Res
         return open(globals, agent, &key).await;
     }
     access::prove_by_host(&mut session).await?;
-    let login = access::keep_login(globals, &session).await?;
+    let login = access::keep_login(globals, &session, None).await?;
     open(globals, agent, &login.cluster_id).await
 }
 
 async fn open(globals: &Globals, agent: &Endpoint, cluster: &str) -> Result<CliSession, CliError> {
     let (url, cluster) = (Some(agent_url(agent)), Some(cluster.to_owned()));
-    CliSession::open(&Globals { url, cluster, ..globals.clone() }).await
+    let mut session = CliSession::open(&Globals { url, cluster, ..globals.clone() }).await?;
+    use_recovery_token_if_internal(globals, &mut session).await?;
+    Ok(session)
 }
 
 async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliError> {

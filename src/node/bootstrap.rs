@@ -85,7 +85,7 @@ impl Node {
         Ok(license)
     }
 
-    pub(super) fn check_unbootstrapped(&self) -> Result<(), Refused> {
+    pub(crate) fn check_unbootstrapped(&self) -> Result<(), Refused> {
         match self.store().read(|v| v.cluster())? {
             Some(_) => Err(Refused::new(Code::AlreadyBootstrapped, "agent is already bootstrapped")),
             None => Ok(()),

@@ -1,9 +1,12 @@
 //! Settings of the agent (operations.md §1): environment variables, each with its default.
 
+mod sources;
+
 use crate::{
     kernel::MarkMask,
     model::{ApiAccess, DEFAULT_API_PORT, DataPorts, Endpoint, EndpointError, without_quotes},
 };
+use sources::Sources;
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
@@ -19,7 +22,7 @@ pub struct ConfigError {
 }
 
 /// Every setting: its variable, what holds without it, and what it is.
-pub const SETTINGS: [(&str, &str, &str); 14] = [
+pub const SETTINGS: [(&str, &str, &str); 16] = [
     ("API_PORT", "8080", "TCP port of the API"),
     ("API_BIND", "any", "address at which the API listens"),
     ("ADVERTISE_ENDPOINTS", "found out", "host:port,… at which other hosts reach this one"),
@@ -32,6 +35,8 @@ pub const SETTINGS: [(&str, &str, &str); 14] = [
     ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "file with which root of this host logs in"),
     ("PARENT_INTERFACE", "that of the default route", "carries the interfaces of services"),
     ("API_ACCESS", "public", "public, or internal: no operators from outside"),
+    ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
+    ("METRICS_FROM", "any; none if internal", "networks that may read /metrics without a token"),
     ("FWMARK_MASK", "0xfff00000", "bits of packet marks that no one else on the host uses"),
     ("ON_STOP", "clear", "clear or keep: the kernel state after a stop"),
 ];
@@ -56,6 +61,10 @@ pub struct Config {
     pub recovery_token_path: PathBuf,
     pub parent_interface: Option<String>,
     pub api_access: ApiAccess,
+    /// Without a value, `api_access` decides: see [`Config::may_bootstrap`].
+    pub bootstrap_from: Option<Sources>,
+    /// Without a value, `api_access` decides: see [`Config::may_read_metrics`].
+    pub metrics_from: Option<Sources>,
     pub fwmark_mask: MarkMask,
     pub on_stop: OnStop,
     /// The name a peer gives itself where the operator gives none: the host's.
@@ -80,6 +89,8 @@ impl Default for Config {
             recovery_token_path: "/etc/arctic/recovery.token".into(),
             parent_interface: None,
             api_access: ApiAccess::default(),
+            bootstrap_from: None,
+            metrics_from: None,
             fwmark_mask: MarkMask::default(),
             on_stop: OnStop::default(),
             default_name: String::new(),
@@ -142,6 +153,8 @@ impl Config {
         if let Some(s) = set("API_ACCESS") {
             config.api_access = s.choose(&[("public", ApiAccess::Public), ("internal", ApiAccess::Internal)])?;
         }
+        config.bootstrap_from = set("BOOTSTRAP_FROM").map(|s| s.sources()).transpose()?;
+        config.metrics_from = set("METRICS_FROM").map(|s| s.sources()).transpose()?;
         if let Some(s) = set("FWMARK_MASK") {
             config.fwmark_mask = s.mask()?;
         }
@@ -149,6 +162,33 @@ impl Config {
             config.on_stop = s.choose(&[("clear", OnStop::Clear), ("keep", OnStop::Keep)])?;
         }
         Ok(config)
+    }
+
+    /// Reads the valid settings and uses the default for each invalid one, which it also returns. A backup or a purge must
+    /// not fail because of a setting that it does not need.
+    pub fn read_valid(get: impl Fn(&str) -> Option<String>) -> (Self, Vec<ConfigError>) {
+        let mut errors: Vec<ConfigError> = Vec::new();
+        loop {
+            match Self::read(|name| get(name).filter(|_| errors.iter().all(|e| e.variable != name))) {
+                Ok(config) => return (config, errors),
+                Err(e) => errors.push(e),
+            }
+        }
+    }
+
+    /// Whether a client at this address may bootstrap the agent without the recovery token.
+    pub fn may_bootstrap(&self, client: IpAddr) -> bool {
+        self.admits(self.bootstrap_from.as_ref(), &Sources::PRIVATE, client)
+    }
+
+    /// Whether a client at this address may read `/metrics` without a token.
+    pub fn may_read_metrics(&self, client: IpAddr) -> bool {
+        self.admits(self.metrics_from.as_ref(), &Sources::ANY, client)
+    }
+
+    fn admits(&self, setting: Option<&Sources>, if_public: &Sources, client: IpAddr) -> bool {
+        let default = (self.api_access == ApiAccess::Public).then_some(if_public);
+        setting.or(default).is_some_and(|sources| sources.contains(client))
     }
 }
 
@@ -175,6 +215,9 @@ impl Setting {
             .find(|c| c.0.eq_ignore_ascii_case(&self.value))
             .map(|c| c.1)
             .ok_or_else(|| self.error(format!("expected one of {}", names.join(", "))))
+    }
+    fn sources(&self) -> Result<Sources, ConfigError> {
+        self.value.parse().map_err(|reason: String| self.error(reason))
     }
     fn mask(&self) -> Result<MarkMask, ConfigError> {
         let digits = self.value.trim_start_matches("0x");

@@ -1,5 +1,9 @@
 //! `arctic agent run`: the node on the real operating system.
 
+pub mod ports;
+pub mod preflight;
+pub mod settings_file;
+
 use super::{
     Config, ConfigError, DataDirError, LogFormat, Node, RunError, StartError, data_dir, handover::Other, kernel::clear,
     recovery, supervisor,
@@ -9,10 +13,12 @@ use crate::{
     env::{Env, Randomness, SystemClock},
     kernel::KernelError,
     license::TrustRoots,
+    model::{Finding, Findings},
     os::{HostClaim, LinuxKernel, log, net::TokioNet, recent},
 };
 use sd_notify::NotifyState;
-use std::{io::IsTerminal, path::Path, sync::Arc};
+use settings_file::{Problem, SettingsFile};
+use std::{io::IsTerminal, os::unix::process::CommandExt, path::Path, process::Command, sync::Arc, time::Duration};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -22,6 +28,7 @@ use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt, util::Subs
 
 /// Connections of other engines at the port of the API, until the engines take them.
 const STREAMS_WAITING_MAX: usize = 1024;
+const SETTINGS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the agent ends with status 1.
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +45,10 @@ pub enum DaemonError {
     Kernel(#[from] KernelError),
     #[error("the agent that runs as process {pid} cannot be replaced: stop it first")]
     Predecessor { pid: u32, source: std::io::Error },
-    #[error("no other agent took over from this one")]
-    NoSuccessor,
+    #[error("the new agent cannot start, so the running one continues")]
+    Preflight(#[from] preflight::Obstacle),
+    #[error("no other agent took over from this one, and it cannot start again")]
+    NoSuccessor(#[source] std::io::Error),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
@@ -55,12 +64,13 @@ pub enum DaemonError {
 pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
     let mut config = Config::read(|variable| std::env::var(variable).ok())?;
     start_log(&config);
+    restore_process_name();
     crate::os::raise_open_files();
     if config.default_name.is_empty() {
         config.default_name = host_name();
     }
     let (predecessor, retired) = match replaces {
-        Some(pid) => retire(pid).await.map_err(|source| DaemonError::Predecessor { pid, source })?,
+        Some(pid) => retire(pid, &config).await?,
         None => (None, vec![]),
     };
     // Before anything is read or written: two agents would take the tables from each other for ever.
@@ -83,19 +93,22 @@ pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
         tracing::info!("this agent is no member of a cluster yet, and waits for: arctic up --name NAME");
     }
     node.findings().set("recovery", token.as_ref().err().cloned().into_iter().collect());
+    let checking = tokio::spawn(report_settings(node.findings().clone()));
     let handover = node.handover();
+    handover.describes(&node);
     handover.follows(retired);
     if let Err(e) = handover.listen() {
         tracing::warn!(error = %e, "no other agent can take over from this one without an end of its connections");
     }
     let reporting = tokio::spawn(supervisor::report(node.config().api_bind, handover.clone(), predecessor));
     let outcome = node.run(token.ok(), stop.clone()).await;
+    checking.abort();
     if outcome.is_ok() && handover.asked.is_cancelled() {
         // The data, the name and the kernel state of this host are the successor's from here on.
         drop((held, claim));
         tracing::info!("retired: connections that are open go on until they end");
         if !handover.finish(stop).await {
-            return Err(DaemonError::NoSuccessor);
+            return Err(DaemonError::NoSuccessor(start_again()));
         }
     }
     reporting.abort();
@@ -104,10 +117,51 @@ pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
 }
 
 /// The process that has retired, and all that have and can be reached.
-async fn retire(pid: u32) -> std::io::Result<(Option<Other>, Vec<u32>)> {
-    let mut other = Other::reach(pid)?;
-    let retired = other.retire_and_stay(pid).await?;
+async fn retire(pid: u32, config: &Config) -> Result<(Option<Other>, Vec<u32>), DaemonError> {
+    let failed = |source| DaemonError::Predecessor { pid, source };
+    let mut other = Other::reach(pid).map_err(failed)?;
+    preflight::check(config, &other.state().await.map_err(failed)?).await?;
+    let retired = other.retire_and_stay(pid).await.map_err(failed)?;
     Ok((Some(other), retired))
+}
+
+/// Replaces this process by a fresh start of the same program with the same settings, and returns only if that fails. A
+/// supervisor would start the new program with the new settings, which have just failed. `/proc/self/exe` still leads to
+/// this program after an upgrade has replaced its file.
+fn start_again() -> std::io::Error {
+    tracing::error!("the new agent failed after this one had retired; this one starts again with its old settings");
+    log::flush();
+    Command::new("/proc/self/exe").arg0("arctic").args(["agent", "run"]).exec()
+}
+
+/// After [`start_again`] the kernel calls the process `exe`, and operators look for `arctic`.
+fn restore_process_name() {
+    if std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n")
+        && let Err(e) = std::fs::write("/proc/self/comm", "arctic")
+    {
+        tracing::warn!(error = %e, "the name of the process cannot be set, so ps shows it as exe");
+    }
+}
+
+/// Keeps a finding for each line of the settings file that has no effect on this agent.
+async fn report_settings(findings: Findings) {
+    let apply = match std::env::var_os("NOTIFY_SOCKET") {
+        Some(_) => "systemctl reload arctic",
+        None => "only the systemd unit reads this file; put the setting into the environment of `arctic agent run`",
+    };
+    loop {
+        match SettingsFile::read() {
+            Ok(None) => findings.set("settings file", vec![]),
+            Ok(Some(file)) => {
+                let unused = file.not_in_effect(|name| std::env::var(name).ok());
+                let unused = unused.iter().map(|problem| Finding { fix: apply.to_owned(), ..problem.finding() });
+                findings.set("settings file", file.problems().iter().map(Problem::finding).chain(unused).collect());
+            }
+            // `arctic agent prepare` grants access at the next start or reload, and logs the same lines.
+            Err(e) => tracing::debug!(error = %e, "{} cannot be read", settings_file::PATH),
+        }
+        tokio::time::sleep(SETTINGS_CHECK_INTERVAL).await;
+    }
 }
 
 /// Removes what an agent left in the kernel that was killed, or ran with `ON_STOP=keep`.

@@ -4,10 +4,11 @@
 //!
 //! They speak over a socket that each agent has under the number of its process: a line of JSON, and one as answer.
 
-use super::lock;
+use super::{Node, lock};
 use crate::{
     env::{BoxStream, Questions, ReachRetired, RunningEngines},
-    model::{PeerId, PublicKey, ServiceId},
+    license::Entitlement,
+    model::{DataPorts, PeerId, PublicKey, ServiceId},
     reconcile::Publisher,
     routing::Forwarding,
 };
@@ -16,10 +17,12 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Write},
+    net::SocketAddr,
     os::{
         linux::net::SocketAddrExt,
         unix::net::{SocketAddr as UnixAddr, UnixListener as StdListener, UnixStream as StdStream},
     },
+    path::PathBuf,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
@@ -33,11 +36,13 @@ use tokio_util::sync::CancellationToken;
 
 /// Longer than an agent takes to stop.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// A retired agent ends this long after who asked it to has gone without a successor, so that its supervisor starts one.
+/// A retired agent starts again this long after the process that asked it to retire has gone without a successor.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 /// What an agent that systemd has started knows of it, and its successor needs.
 const OF_SYSTEMD: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
+/// The abstract socket of an agent has this name, followed by its process ID.
+const SOCKET_PREFIX: &str = "arctic/agent/";
 
 /// What runs of the data planes, and may outlive the node.
 #[derive(Default)]
@@ -53,6 +58,8 @@ pub struct Handover {
     /// Processes that retired before this one began.
     retired_before: OnceLock<Vec<u32>>,
     serves: CancellationToken,
+    /// The settings of this agent, and its entitlement, which exists as long as it is a member of a cluster.
+    own: OnceLock<(Running, watch::Receiver<Option<Arc<Entitlement>>>)>,
     /// What the engines read; they still hear something after a stop that hands over.
     pub(super) forwarding: Publisher,
     questions: Mutex<Option<Arc<dyn Questions>>>,
@@ -84,6 +91,19 @@ pub struct State {
     /// Processes that retired before it and are still there; absent with one whose engines cannot be reached then.
     #[serde(default)]
     retired_before: Option<Vec<u32>>,
+    /// Agents of earlier releases do not report this.
+    #[serde(default)]
+    pub running: Option<Running>,
+}
+
+/// What a successor and the commands of this host need to know about a running agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Running {
+    pub api_bind: SocketAddr,
+    pub data_ports: DataPorts,
+    pub recovery_token_path: PathBuf,
+    pub is_member: bool,
+    pub is_retired: bool,
 }
 
 /// Whose connections may go on, and how fast.
@@ -115,6 +135,20 @@ impl Trusted {
 impl Handover {
     pub(super) fn carries(&self, engines: &dyn RunningEngines) {
         *lock(&self.questions) = engines.questions();
+    }
+
+    /// Records what [`State::running`] reports. It keeps no handle to the node, whose database closes when it retires.
+    pub(super) fn describes(&self, node: &Node) {
+        let config = node.config();
+        let token = &config.recovery_token_path;
+        let running = Running {
+            api_bind: config.api_bind,
+            data_ports: config.data_ports,
+            recovery_token_path: std::path::absolute(token).unwrap_or_else(|_| token.clone()),
+            is_member: false,
+            is_retired: false,
+        };
+        let _ = self.own.set((running, node.entitlement_watch()));
     }
 
     /// This agent takes over where these processes were.
@@ -197,6 +231,11 @@ impl Handover {
             ending: self.questions().map_or(0, |engines| engines.ending()),
             of_systemd: of_systemd.collect(),
             retired_before: Some(before.filter(|pid| Other::reach(*pid).is_ok()).collect()),
+            running: self.own.get().map(|(running, entitlement)| Running {
+                is_member: entitlement.borrow().is_some(),
+                is_retired: self.asked.is_cancelled(),
+                ..running.clone()
+            }),
         }
     }
 
@@ -219,7 +258,8 @@ impl Handover {
     async fn answer(self: Arc<Self>, stream: UnixStream) {
         let Ok(other) = stream.peer_cred() else { return };
         if ![0, crate::os::own_user()].contains(&other.uid()) {
-            return tracing::warn!("process {:?} of user {} may not ask the agent to retire", other.pid(), other.uid());
+            // The CLI of any user asks where the API listens, so this is no cause for a warning.
+            return tracing::debug!("process {:?} of user {} may not control the agent", other.pid(), other.uid());
         }
         let mut stream = BufStream::new(stream);
         let mut _asking = None;
@@ -276,6 +316,11 @@ impl Other {
     /// The engines of a process that has retired.
     fn reach_engines(pid: u32) -> io::Result<BoxStream> {
         Ok(Box::new(connect(pid, Some(&Ask::Reach))?))
+    }
+
+    /// Whether root or the user of this process runs it. Any user can pose as an agent under their own process ID.
+    pub fn is_of_root_or_own_user(&self) -> bool {
+        self.0.get_ref().peer_cred().is_ok_and(|other| [0, crate::os::own_user()].contains(&other.uid()))
     }
 
     pub async fn state(&mut self) -> io::Result<State> {
@@ -347,7 +392,15 @@ fn connect(pid: u32, first: Option<&Ask>) -> io::Result<UnixStream> {
 }
 
 fn name_of(pid: u32) -> io::Result<UnixAddr> {
-    UnixAddr::from_abstract_name(format!("arctic/agent/{pid}"))
+    UnixAddr::from_abstract_name(format!("{SOCKET_PREFIX}{pid}"))
+}
+
+/// The process IDs of the agents in this network namespace, retired ones included.
+pub fn agent_processes() -> BTreeSet<u32> {
+    let sockets = std::fs::read("/proc/net/unix").unwrap_or_default();
+    let (sockets, prefix) = (String::from_utf8_lossy(&sockets), format!(" @{SOCKET_PREFIX}"));
+    let named: BTreeSet<u32> = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.parse().ok()).collect();
+    named.into_iter().filter(|pid| Other::reach(*pid).is_ok()).collect()
 }
 
 async fn read<T: DeserializeOwned>(stream: &mut BufStream<UnixStream>) -> io::Result<T> {
@@ -373,7 +426,7 @@ fn line_of(message: &impl Serialize) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::{
-        model::{DataPorts, Rng, SigningKey, Transport, UnixTime, X25519Public},
+        model::{Rng, SigningKey, Transport, UnixTime, X25519Public},
         routing::{ForwardedService, PeerPath},
     };
 

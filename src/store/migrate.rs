@@ -1,12 +1,14 @@
 //! Opening and schema migration: forward only, one transaction each, a copy of the file kept before each upgrade.
 
 use super::{
-    StoreError,
+    Store, StoreError, View,
+    disk::copy_into_memory,
     files::{force, remove_if_present, remove_journals, with_suffix},
     integrity::{self, Flaw},
     log,
+    services::ParsedServices,
 };
-use rusqlite::{Connection, config::DbConfig};
+use rusqlite::{Connection, OpenFlags, config::DbConfig};
 use std::{path::Path, time::Duration};
 
 /// In order; the schema version is the number of migrations applied.
@@ -63,6 +65,22 @@ pub(super) fn open_reader(path: &Path) -> Result<Connection, StoreError> {
     Ok(connection)
 }
 
+impl Store {
+    /// Runs `f` on a database that an agent may have open, without migrating it or creating a file beside it.
+    pub fn peek<T>(path: &Path, f: impl FnOnce(&View<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        // A running agent has an index of the write-ahead log, through which a reader gets a consistent state.
+        let connection = if with_suffix(path, "-shm").exists() {
+            let opened = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY);
+            opened.map_err(StoreError::opening(path, "cannot be opened for reading"))?
+        } else {
+            copy_into_memory(path)?
+        };
+        configure(&connection)?;
+        known_schema_of(&connection, path)?;
+        f(&View { connection: &connection, parsed: &ParsedServices::default(), kept: None })
+    }
+}
+
 fn migrate(connection: &mut Connection, path: &Path) -> Result<(), StoreError> {
     let found = schema_of(connection, path)?;
     if found > 0 && (found as usize) < MIGRATIONS.len() {
@@ -76,14 +94,20 @@ fn schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreError> {
     found.map_err(StoreError::opening(path, "has no readable schema version"))
 }
 
-/// Brings it to the newest schema.
-pub(super) fn upgrade(connection: &mut Connection, path: &Path) -> Result<(), StoreError> {
-    let failed = |action| StoreError::opening(path, action);
+/// Fails for a schema that a later version wrote.
+fn known_schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreError> {
     let found = schema_of(connection, path)?;
     let known = u32::try_from(MIGRATIONS.len()).expect("a handful of migrations");
     if found > known {
         return Err(StoreError::NewerSchema { path: path.to_owned(), found, known });
     }
+    Ok(found)
+}
+
+/// Brings it to the newest schema.
+pub(super) fn upgrade(connection: &mut Connection, path: &Path) -> Result<(), StoreError> {
+    let failed = |action| StoreError::opening(path, action);
+    let found = known_schema_of(connection, path)?;
     for (sql, version) in MIGRATIONS.iter().zip(1..).skip(found as usize) {
         let tx = connection.transaction().map_err(failed("cannot be migrated"))?;
         tx.execute_batch(sql).map_err(failed("cannot be migrated"))?;
@@ -107,7 +131,6 @@ mod tests {
     use super::*;
     use crate::{
         model::{PeerId, Rng, SigningKey, UnixTime},
-        store::Store,
         wire::record::Record,
     };
     use serde_json::json;

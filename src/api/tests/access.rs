@@ -261,9 +261,34 @@ async fn checks_come_in_order() {
 }
 
 #[tokio::test]
+async fn bootstrap_needs_the_recovery_token_unless_the_settings_admit_the_caller() {
+    let body = json!({"license": license(terms(1))});
+    let internal = Agent::with(|c| c.api_access = ApiAccess::Internal).await;
+    for path in ["/v1/bootstrap", "/v1/bootstrap?dry_run=true"] {
+        let refused = internal.caller.post(path, body.clone()).await;
+        assert_eq!(refused.refusal(), (403, "FORBIDDEN"));
+        assert!(refused.error().contains("API_ACCESS=internal") && refused.text.contains("BOOTSTRAP_FROM=127."));
+    }
+    let wrong = internal.caller.bootstrap_with_recovery_token("wrong", license(terms(1))).await;
+    assert_eq!(wrong.refusal(), (401, "UNAUTHORIZED"));
+
+    let elsewhere = internal.restarted(|c| c.bootstrap_from = "10.0.0.0/8".parse().ok()).await;
+    let refused = elsewhere.caller.post("/v1/bootstrap", body.clone()).await;
+    assert!(refused.status == 403 && refused.error().contains("BOOTSTRAP_FROM"), "{}", refused.text);
+
+    let admitting = |c: &mut crate::node::Config| {
+        (c.api_access, c.bootstrap_from) = (ApiAccess::Internal, "private".parse().ok());
+    };
+    let agent = elsewhere.restarted(admitting).await;
+    agent.caller.post("/v1/bootstrap", body.clone()).await.expect(201);
+    let agent = agent.restarted(|c| c.api_access = ApiAccess::Internal).await;
+    assert_eq!(agent.caller.post("/v1/bootstrap", body).await.refusal(), (409, "ALREADY_BOOTSTRAPPED"));
+}
+
+#[tokio::test]
 async fn an_internal_agent_takes_only_the_recovery_token() {
     let agent = Agent::with(|c| c.api_access = ApiAccess::Internal).await;
-    let made = agent.caller.post("/v1/bootstrap", json!({"license": license(terms(1))})).await.expect(201);
+    let made = agent.caller.bootstrap_with_recovery_token(RECOVERY, license(terms(1))).await.expect(201);
     let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
     assert_eq!(agent.caller.form("/v1/oauth/token", &form).await.refusal(), (403, "API_ACCESS_INTERNAL"));
     agent.caller.get("/readyz?exclude=network,firewall,tproxy,iptun").await.expect(200);

@@ -271,7 +271,7 @@ impl LiveAgent {
         let license = license(terms_at(now, customer));
         match node.config().api_access {
             ApiAccess::Public => drop(caller.bootstrap(license).await),
-            ApiAccess::Internal => drop(caller.post("/v1/bootstrap", json!({ "license": license })).await.expect(201)),
+            ApiAccess::Internal => drop(caller.bootstrap_with_recovery_token(RECOVERY, license).await.expect(201)),
         }
         Self { caller, node, running, stop, dir, seed }
     }
@@ -405,6 +405,11 @@ impl Caller {
         let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
         self.token = Some(self.token_for(&form).await);
         made
+    }
+
+    pub(super) async fn bootstrap_with_recovery_token(&self, token: &str, license: Value) -> Reply {
+        let headers = [("content-type", "application/json"), ("x-arctic-recovery", token)];
+        self.send(Method::POST, "/v1/bootstrap", &headers, json!({ "license": license }).to_string()).await
     }
 
     pub(super) async fn token_for(&self, form: &str) -> String {

@@ -10,7 +10,7 @@ use crate::{
     cli::{
         access::tell_all,
         args::{Globals, ReachArgs},
-        bootstrap::{BootstrapRequest, entry_of, with_exact_text},
+        bootstrap::{self, BootstrapRequest, entry_of},
         client::{ApiCall, Auth},
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
@@ -423,7 +423,7 @@ impl<'a> Run<'a> {
         let endpoints = Some(peer.endpoints.as_slice());
         let request = BootstrapRequest { license: Some(license), invitation: None, name: Some(name), endpoints };
         let client = survey::public_client(self.session, peer.endpoints.clone());
-        let answer = client.json(request.call()).await.map_err(with_exact_text)?;
+        let answer = bootstrap::send(&client, || request.call(), None).await?;
         let id: PeerId = id_of(&answer["peer_id"])?;
         self.peers.insert(name.to_owned(), id);
         let agent = client.agent().or(peer.endpoints.first());
