@@ -76,7 +76,13 @@ async fn look(session: &CliSession) -> Result<(Vec<Value>, bool), CliError> {
         Err(e) => return Err(e),
     };
     if identity["cluster_id"].as_str().is_none_or(str::is_empty) {
-        return Ok((one("agent.member", "the agent belongs to no cluster yet", "arctic up --name NAME"), true));
+        let mut checks = one("agent.member", "the agent belongs to no cluster yet", "arctic up --name NAME");
+        if let Some(agent) = session.client.agent()
+            && is_of_this_host(agent).await
+        {
+            checks.extend(check::settings_checks().iter().map(|check| json!(check)));
+        }
+        return Ok((checks, true));
     }
     match session.client.json(ApiCall::get("/v1/doctor").here()).await {
         Ok(answer) => Ok((list_of(answer, "checks"), true)),

@@ -28,8 +28,6 @@ use std::{
     time::Duration,
 };
 
-/// The agent of this host, where no config says otherwise.
-pub const LOCAL_AGENT: &str = "http://localhost:8080";
 /// A credential reaches a new member by then, if it does at all.
 const KNOWN_WITHIN: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -130,7 +128,7 @@ impl CliSession {
             session.client.call_at(entry.addresses(), entry.addresses_of_first());
             session.cluster = Some(key);
         } else {
-            session.client.call_at(vec![agent_address(LOCAL_AGENT)?], 1);
+            session.client.call_at(vec![super::this_host::agent().await?], 1);
             session.guessed = true;
         }
         session.client.auth = match operator_auth(globals)? {
