@@ -9,6 +9,7 @@ mod failures;
 mod fake;
 mod files;
 mod host;
+mod inputs;
 mod own_license;
 mod table;
 mod top;

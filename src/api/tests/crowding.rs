@@ -77,6 +77,28 @@ async fn an_address_that_holds_every_connection_locks_nobody_out() {
 }
 
 #[tokio::test]
+async fn an_address_that_stalls_large_bodies_does_not_block_those_of_a_peer() {
+    let agent = Agent::bootstrapped().await;
+    let mut peer = Peer::trusted_by(&agent).await;
+    let (port, own_id) = (Port::of(&agent), agent.node.identity().unwrap().peer_id);
+    let (path, body) = ("/v1/gossip/push", " ".repeat(100_000));
+    let headers = peer.headers((path, &body), own_id, agent.clock.unix(), None);
+    let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    // The agent answers `100 Continue` when it begins to read the body, and so holds a place for it.
+    let head =
+        format!("POST {path} HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 100000\r\n{headers}\r\n");
+    let mut stalled = Vec::new();
+    for source in [[STRANGER; 16].as_slice(), &[PEER]].concat() {
+        let mut stream = port.send(source, &head).await;
+        assert_eq!(status_of(&mut stream).await, "100", "{source}");
+        stalled.push(stream);
+    }
+    let mut answer = String::new();
+    stalled[0].read_to_string(&mut answer).await.unwrap();
+    assert!(answer.contains("HTTP/1.1 429"), "the oldest body made room: {answer}");
+}
+
+#[tokio::test]
 async fn calls_for_clients_never_crowd_out_the_own_calls_of_a_peer() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;

@@ -56,7 +56,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "routes explain",
         &["--src 10.71.1.2 --dst 10.71.2.2 --dport 443", "--src 10.71.1.2 --dst 10.71.2.2 --proto udp --dport 53"],
     ),
-    ("routes delete", &["--service lon-tyo --route 1 --yes"]),
+    ("routes delete", &["10.71.2.0/24", "--service lon-tyo --route 1 --yes"]),
     ("compose init", &["--file new.yaml", "--file -"]),
     ("compose export", &["--file live.yaml", "| head"]),
     ("compose fmt", &["cluster.yaml", "--check"]),
