@@ -104,7 +104,7 @@ fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
     assert!(refused.iter().all(|f| f["reason"] == "destination refused the connection"), "{refused:?}");
     let listed = operator.ok(&["flows", "--state", "refused"]).unwrap();
     println!("{listed}");
-    assert!(listed.lines().nth(1).unwrap().ends_with("destination refused the connection"), "{listed}");
+    assert!(listed.lines().nth(1).unwrap().ends_with("destination refused the connection  tcp"), "{listed}");
 }
 
 #[test]
