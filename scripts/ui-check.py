@@ -230,6 +230,7 @@ FLOW = {
     "service_name": "london-to-tokyo",
     "client": "10.72.0.1:50000",
     "destination": f"{SERVER}:443",
+    "protocol": "tcp",
     "carrier": "tcp",
     "target_peer_id": "peer_1",
     "target_peer_name": MARKUP,
