@@ -375,7 +375,7 @@ impl Settings {
     }
 
     async fn clear_kernel(&self) -> Result<(), CliError> {
-        let cleared = daemon::clear_kernel(&self.config.data_dir).await;
+        let cleared = daemon::clear_kernel_of(&self.config).await;
         cleared.map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("rules of the agent stay: {e}")))
     }
 }

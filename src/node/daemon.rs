@@ -166,9 +166,14 @@ async fn report_settings(findings: Findings) {
 
 /// Removes what an agent left in the kernel that was killed, or ran with `ON_STOP=keep`.
 pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
+    clear_kernel_of(&Config { data_dir: data_dir.to_owned(), ..Config::default() }).await
+}
+
+/// The same for an agent whose other settings, such as `FWMARK_MASK`, are not the defaults.
+pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
-    let kernel = LinuxKernel::open()?.remembering(data_dir.join("host-settings.json"));
-    Ok(clear(&kernel, crate::kernel::MarkMask::default()).await?)
+    let kernel = LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"));
+    Ok(clear(&kernel, config.fwmark_mask).await?)
 }
 
 /// Held by who changes kernel state; one at a time.
