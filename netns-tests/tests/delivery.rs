@@ -1,1 +1,225 @@
-//! What Arctic has acknowledged is delivered.
+//! What Arctic has acknowledged is delivered: to slow readers, before a reset, and before an agent stops.
+
+// Real time is the subject here.
+#![allow(clippy::disallowed_methods)]
+
+use netns_tests::bulk;
+use netns_tests::content::Content;
+use netns_tests::lab::{Host, resident_kib};
+use netns_tests::probe::require;
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually, metric};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use socket2::SockRef;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The server's addresses that are reached by `tcp` and by `kcp`.
+const BY_TCP: IpAddr = SERVER;
+const BY_KCP: IpAddr = SERVER_DIRECT;
+/// A reader's own kernel takes little, so that the data waits in the gateways.
+const READER_BUFFER_BYTES: usize = 16 << 10;
+const NARROW: Profile = Profile { rtt: Duration::from_millis(100), rate_mbps: Some(5), ..Profile::CONTINENT };
+
+struct Transfer {
+    name: String,
+    sender: TcpStream,
+    reader: TcpStream,
+}
+
+fn connect(world: &World, server: IpAddr, is_download: bool) -> Transfer {
+    let listener = world.sites.server.run(|| TcpListener::bind(at(server, 0))).unwrap();
+    let address = listener.local_addr().unwrap();
+    let client = world.sites.client.run(|| TcpStream::connect_timeout(&address, PATIENCE)).unwrap();
+    SockRef::from(&listener).set_read_timeout(Some(PATIENCE)).unwrap();
+    let (accepted, from) = listener.accept().unwrap();
+    assert_ne!(from.ip(), client.local_addr().unwrap().ip(), "the connection is carried");
+    let (sender, reader) = if is_download { (accepted, client) } else { (client, accepted) };
+    sender.set_write_timeout(Some(PATIENCE)).unwrap();
+    reader.set_read_timeout(Some(PATIENCE)).unwrap();
+    Transfer { name: format!("{} {server}", if is_download { "download from" } else { "upload to" }), sender, reader }
+}
+
+/// A download and an upload by each transport.
+fn all_ways(world: &World) -> Vec<Transfer> {
+    let ways = [(BY_TCP, true), (BY_TCP, false), (BY_KCP, true), (BY_KCP, false)];
+    ways.into_iter().map(|(server, is_download)| connect(world, server, is_download)).collect()
+}
+
+fn await_acknowledgement(sender: &TcpStream) {
+    eventually("the gateway acknowledges everything", PATIENCE, || {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the request writes one integer, to a place that outlives the call.
+        assert_eq!(unsafe { libc::ioctl(sender.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) }, 0);
+        bytes == 0
+    });
+}
+
+/// Reads to the end, and expects exactly this data and then this error or a FIN.
+fn expect(name: &str, mut reader: TcpStream, data: &[u8], error: Option<ErrorKind>) {
+    let mut got = vec![];
+    let ended = reader.read_to_end(&mut got).err().map(|e| e.kind());
+    assert_eq!((got.len(), ended), (data.len(), error), "{name}");
+    assert!(got == data, "{name}");
+}
+
+/// Senders reset their connections once everything is acknowledged, and readers begin only long after that.
+fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
+    // Longer than any timeout that follows a reset.
+    const PAUSE: Duration = Duration::from_secs(7);
+    let world = World::prepared(lab, Profile::CLEAN, |sites| {
+        for host in [&sites.client, &sites.server] {
+            host.sysctl("net/ipv4/tcp_rmem", &format!("4096 {READER_BUFFER_BYTES} {READER_BUFFER_BYTES}")).unwrap();
+        }
+    });
+    let data = Content::bytes(1, 300_000);
+    let mut readers = vec![];
+    for Transfer { name, mut sender, reader } in all_ways(&world) {
+        sender.write_all(&data).unwrap();
+        if sends_fin {
+            sender.shutdown(Shutdown::Write).unwrap();
+        }
+        await_acknowledgement(&sender);
+        SockRef::from(&sender).set_linger(Some(Duration::ZERO)).unwrap();
+        readers.push((name, reader));
+    }
+    thread::sleep(PAUSE);
+    for (name, reader) in readers {
+        expect(&name, reader, &data, (!sends_fin).then_some(ErrorKind::ConnectionReset));
+    }
+}
+
+/// The reset stands for a host that has forgotten its closed socket and answers the gateway's keepalive probe.
+#[test]
+fn a_slow_reader_gets_everything_after_the_senders_host_has_forgotten_the_connection() {
+    if require(&PRODUCT) {
+        reset_before_the_reader_begins("slow-reader", true);
+    }
+}
+
+#[test]
+fn a_reset_does_not_overtake_acknowledged_data() {
+    if require(&PRODUCT) {
+        reset_before_the_reader_begins("late-reset", false);
+    }
+}
+
+fn stop_while_finished_transfers_are_under_way(lab: &str, stops_source: bool) {
+    let world = World::new(lab, NARROW);
+    let data = Content::bytes(2, 400_000);
+    let transfers = all_ways(&world);
+    let mut idle = connect(&world, BY_TCP, true);
+    let agent = if stops_source { world.cluster.london } else { world.cluster.tokyo };
+    let log = agent.settings().log();
+    thread::scope(|scope| {
+        let data = &data;
+        let mut senders = vec![];
+        for Transfer { name, mut sender, reader } in transfers {
+            scope.spawn(move || expect(&name, reader, data, None));
+            senders.push(scope.spawn(move || sender.write_all(data).unwrap()));
+        }
+        senders.into_iter().for_each(|sender| sender.join().unwrap());
+        assert!(agent.stop().unwrap().success());
+    });
+    assert_eq!(idle.reader.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    let log = std::fs::read_to_string(log).unwrap();
+    assert!(!log.contains("undelivered"), "the stop waited for the idle connection until its timeout:\n{log}");
+}
+
+#[test]
+fn a_source_that_stops_first_delivers_finished_transfers() {
+    if require(&PRODUCT) {
+        stop_while_finished_transfers_are_under_way("source-stops", true);
+    }
+}
+
+#[test]
+fn a_target_that_stops_first_delivers_finished_transfers() {
+    if require(&PRODUCT) {
+        stop_while_finished_transfers_are_under_way("target-stops", false);
+    }
+}
+
+#[test]
+fn a_stop_ends_in_time_and_logs_what_a_reader_did_not_take() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::prepared("stop-timeout", Profile::CLEAN, |sites| {
+        sites.client.sysctl("net/ipv4/tcp_rmem", &format!("4096 {READER_BUFFER_BYTES} {READER_BUFFER_BYTES}")).unwrap();
+    });
+    let Transfer { mut sender, mut reader, .. } = connect(&world, BY_TCP, true);
+    sender.write_all(&Content::bytes(3, 300_000)).unwrap();
+    sender.shutdown(Shutdown::Write).unwrap();
+    await_acknowledgement(&sender);
+    reader.read_exact(&mut [0]).unwrap();
+    let log = world.cluster.london.settings().log();
+    assert!(world.cluster.london.stop().unwrap().success());
+    let (log, client) = (std::fs::read_to_string(log).unwrap(), reader.local_addr().unwrap().to_string());
+    assert!(log.lines().any(|line| line.contains("undelivered data") && line.contains(&client)), "{log}");
+}
+
+/// What the kernel has charged to the TCP sockets of a host: their receive and send queues.
+fn socket_bytes(host: &Host) -> u64 {
+    let listed = host.sh("ss -tmH").unwrap();
+    let fields = listed.split("skmem:(").skip(1).flat_map(|memory| memory.split([',', ')']).take(9));
+    fields.filter_map(|field| field.strip_prefix(['r', 'w'])?.parse::<u64>().ok()).sum()
+}
+
+fn stall_many_readers(lab: &str, server: IpAddr, is_download: bool) {
+    const READERS: usize = 500;
+    // Several times a reader's part of the limit, and little enough that a failure does not exhaust the machine.
+    const OFFERED_BYTES: usize = 2 << 20;
+    const QUIET: Duration = Duration::from_secs(2);
+    let most = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).unwrap();
+    let mut world = World::new(lab, Profile::CLEAN);
+    let mut stalled: Vec<_> = (0..READERS).map(|_| (connect(&world, server, is_download), 0)).collect();
+    for (transfer, _) in &stalled {
+        transfer.sender.set_nonblocking(true).unwrap();
+        SockRef::from(&transfer.sender).set_send_buffer_size(64 << 10).unwrap();
+    }
+    let (mut before, mut last_change) = ([0; 3], Instant::now());
+    eventually("all buffers are full", 4 * PATIENCE, || {
+        for (transfer, written) in &mut stalled {
+            while *written < OFFERED_BYTES
+                && let Ok(bytes) = transfer.sender.write(&[7; 64 << 10])
+            {
+                *written += bytes;
+            }
+        }
+        let carried = |host| metric(host, "arctic_service_bytes_total", &[]);
+        let written = stalled.iter().map(|(_, written)| *written as u64).sum();
+        let now = [written, carried(&world.sites.london), carried(&world.sites.tokyo)];
+        if std::mem::replace(&mut before, now) != now {
+            last_change = Instant::now();
+        }
+        last_change.elapsed() > QUIET && now.iter().all(|bytes| *bytes > READERS as u64 * (64 << 10))
+    });
+    for agent in [&mut world.cluster.london, &mut world.cluster.tokyo] {
+        let (resident, sockets) =
+            (resident_kib(&[agent.process().pid()]).unwrap() >> 10, socket_bytes(agent.host()) >> 20);
+        println!("{lab}, {}: {resident} MiB resident, {sockets} MiB in sockets", agent.host());
+        assert!(resident + sockets < 256, "{}: {resident} MiB resident, {sockets} MiB in sockets", agent.host());
+    }
+    bulk::fetch_exactly(&world.sites.client, at(server, BULK_PORT), 4, 20_000_000).unwrap();
+    let (transfer, written) = stalled.last_mut().unwrap();
+    transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can go on");
+}
+
+#[test]
+fn five_hundred_stalled_downloads_by_tcp_take_less_than_256_mib_of_each_gateway() {
+    if require(&PRODUCT) {
+        stall_many_readers("stalled-tcp", BY_TCP, true);
+    }
+}
+
+#[test]
+fn five_hundred_stalled_uploads_by_kcp_take_less_than_256_mib_of_each_gateway() {
+    if require(&PRODUCT) {
+        stall_many_readers("stalled-kcp", BY_KCP, false);
+    }
+}

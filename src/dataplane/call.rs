@@ -5,7 +5,10 @@ use super::{
     carrier::{Carrier, Received},
     exit::Permit,
 };
-use crate::model::PeerId;
+use crate::{
+    model::PeerId,
+    os::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES},
+};
 use std::{
     io,
     os::fd::{AsFd, OwnedFd},
@@ -25,7 +28,10 @@ pub struct Called {
 
 impl Called {
     /// `arrived`: what has been read already.
-    pub(super) fn new(carrier: impl Carrier, arrived: Vec<u8>, needed: Option<Permit<PeerId>>) -> Self {
+    pub(super) fn new(mut carrier: impl Carrier, arrived: Vec<u8>, needed: Option<Permit<PeerId>>) -> Self {
+        // Calls are few and their reader is the agent itself, so they are outside the memory budget of flows.
+        carrier.set_window(WAN_BUFFER_BYTES);
+        carrier.set_unsent_max(WAN_UNSENT_BYTES as usize);
         Self { carrier: Box::new(carrier), arrived, taken: 0, _needed: needed }
     }
 

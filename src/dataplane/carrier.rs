@@ -61,21 +61,20 @@ pub(super) trait Carrier: Send + 'static {
         self.undelivered_bytes() == 0
     }
     /// Bytes that were sent and that the other end has not acknowledged.
-    fn undelivered_bytes(&self) -> usize {
-        usize::from(!self.is_delivered())
-    }
+    fn undelivered_bytes(&self) -> usize;
     /// Limits the bytes that wait to be sent for the first time.
-    fn set_unsent_max(&mut self, _bytes: usize) {}
+    fn set_unsent_max(&mut self, bytes: usize);
+    /// The size of the receive buffer, or `None` for a carrier that sizes its own window.
+    fn window(&self) -> Option<usize> {
+        None
+    }
+    fn set_window(&mut self, _bytes: usize) {}
     /// The stream is idle: a carrier that sizes its own receive window returns that memory to the budget.
     fn release_window(&mut self) {}
     /// Reads and forgets until the peer ends or resets.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()>;
     /// Whether the peer has said its last word of the stream, and waits for that of this end.
     fn is_over(&self) -> bool {
-        false
-    }
-    /// Whether the peer has ended its direction in order, behind which it may have cut the stream.
-    fn is_ended(&self) -> bool {
         false
     }
     /// After both directions have ended in order: says the last word, and waits for that of the peer.
@@ -106,6 +105,10 @@ pub(super) trait Carrier: Send + 'static {
     }
     /// The stream ended in order: dropping it is no reset.
     fn let_go(&self);
+    /// Whether the connection can stay open for another stream, and so goes on delivering what it holds of this one.
+    fn may_be_followed(&self) -> bool {
+        false
+    }
     /// For the stream that follows, if one may.
     fn next_stream(self) -> Option<Self>
     where

@@ -6,7 +6,7 @@ use super::{
     carrier::{Carrier, Received, Role},
     counters::Refusal,
     limits::ACCEPT_RETRY,
-    relay::{Relay, Shape, conclude},
+    relay::{self, Shape, Start},
     tls,
     tls_stream::TlsStream,
 };
@@ -267,6 +267,7 @@ async fn open_and_relay<S: Carrier>(
         return refuse(core, carrier, StreamRefusal::Repeated).await;
     }
     core.repeats.begin(peer, &carrier);
+    let delivery = core.deliveries.track(header.source, header.dest);
     let opened = tokio::select! {
         biased;
         // What opening takes is free again while the flow is carried.
@@ -274,36 +275,31 @@ async fn open_and_relay<S: Carrier>(
         // The source gave up while the destination was silent.
         () = carrier.failed() => return None,
     };
-    let (server, taken) = match opened {
+    let (server, _taken) = match opened {
         Ok((server, taken)) => (Arc::new(server), taken),
         Err(refusal) => {
+            drop(delivery);
             report(core, peer, &header, carrier.transport(), refusal);
             return refuse(core, carrier, refusal).await;
         }
     };
     let (ends, counters) = (ends_of(core, &header, carrier.transport()), core.counters.service(service));
-    let mut flow = core.counters.flows.open(ends, Some(counters), carrier.round_trip());
+    let flow = core.counters.flows.open(ends, Some(counters), carrier.round_trip());
     let still_valid =
         |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == core.local);
     let lanes = header.limited.then(|| core.shaper.lanes(core, service));
     let shape = lanes.map(|lanes| Shape { outward: lanes.turns_to_source(), inward: None });
-    let pace = core.paces.begin(peer, &carrier);
-    let relayed = async {
-        let relay = Relay::new(&mut carrier, &server, Role::Exit, &flow, encode_reply(Ok(())).to_vec(), early);
-        relay.shaped(shape).paced(pace).run(core.timing.idle, core.timing.drain).await
-    };
-    let end = tokio::select! {
+    let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
+    let start = Start { role, peer, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
+    tokio::select! {
         biased;
         () = core.until(|f| !still_valid(f)) => {
             tracing::debug!(%service, "flow cut: its service is gone");
-            return None;
+            None
         }
-        end = relayed => end,
-    };
-    flow.relayed(end, Role::Exit);
-    core.repeats.end(peer, &mut carrier);
-    drop((flow, taken));
-    conclude(end, carrier, server, core.timing.idle, core.timing.drain).await
+        // A connection that waits for its next stream does not hold this memory.
+        carrier = Box::pin(relay::carry(core, carrier, server, start)) => carrier,
+    }
 }
 
 fn is_first(core: &Core, peer: PeerId, ticket: u64) -> bool {
@@ -336,6 +332,11 @@ pub(super) type Dialled = (SocketAddr, SocketAddr);
 type Taken = (Option<Permit<Dialled>>, OwnedSemaphorePermit);
 
 async fn open(core: &Core, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken), StreamRefusal> {
+    // An engine that has only retired still serves the streams that reach it.
+    let is_stopping = core.closed.is_cancelled() && core.deliveries.stopping.is_cancelled();
+    if is_stopping || !relay::has_memory(core, header.source, header.dest) {
+        return Err(StreamRefusal::Busy);
+    }
     let permit = core.room.clone().try_acquire_owned().map_err(|_| StreamRefusal::Busy)?;
     let forwarding = permitting(core, peer, header).await?;
     if core.forbids(header.dest) {
@@ -393,6 +394,7 @@ async fn dial(
             sockets::connect_edge(client.port(), dest, mark, begun).await?
         };
         sockets::tune_edge(&server)?;
+        relay::start_small(&server)?;
         Ok((server, permit))
     };
     match timeout(core.timing.exit_connect, connect).await {

@@ -194,7 +194,7 @@ impl OpenFlow {
             (End::EdgeReset, Role::Exit) => "reset by the destination",
             (End::CarrierReset, Role::Source) => "reset by the destination, or on the way to it",
             (End::CarrierReset, Role::Exit) => "reset by the client, or on the way from it",
-            (End::Idle, _) => "idle for too long",
+            (End::WriterBlocked, _) => "reset by one end while the other kept writing without reading",
         });
     }
 }

@@ -47,6 +47,11 @@ pub(super) const TURN_WITHIN: Duration = Duration::from_millis(250);
 /// Bytes of the client that are sent before the exit answers and kept in case the connection was dead. More than a
 /// fresh connection's window lets out in one round trip.
 pub(super) const HELD_MAX_BYTES: usize = 256 << 10;
+/// The receive buffer and the unsent bytes that a flow's sockets have without anything from the memory budget.
+pub(super) const WINDOW_MIN_BYTES: usize = 64 << 10;
+pub(super) const UNSENT_MIN_BYTES: usize = 32 << 10;
+/// The silence before the first keepalive probe to an application that has ended its direction.
+pub(super) const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(3600);
 /// A death sooner than this counts as a failed dial: in TLS 1.3 a client learns of its refusal only after its handshake.
 pub(super) const WARM_PROVEN: Duration = Duration::from_secs(10);
 /// Unacknowledged bytes before the exit's reply; it reads at once, so silence means a dead path.
@@ -88,13 +93,13 @@ pub(super) struct Timing {
     pub exit_connect: Duration,
     /// The source's wait for the exit's reply: its dial and the link.
     pub reply: Duration,
-    /// A stream without a byte (dataplane.md §1).
-    pub idle: Duration,
     /// A ready connection is renewed at this age by its client, and given up by its server a good deal later.
     pub warm: Duration,
     pub unused: Duration,
-    /// After a reset: what is on its way may still arrive.
+    /// How long a refusal, or the cut of a stream that holds no data, may take to reach the other gateway.
     pub drain: Duration,
+    /// How long an orderly stop delivers data. The unit's `TimeoutStopSec` is 20 s, and the rest of the stop needs time too.
+    pub stop: Duration,
 }
 
 impl Default for Timing {
@@ -106,10 +111,10 @@ impl Default for Timing {
             gossip_lag: Duration::from_secs(2),
             exit_connect: Duration::from_secs(10),
             reply: Duration::from_secs(20),
-            idle: Duration::from_secs(2 * 3600),
             warm: Duration::from_secs(300),
             unused: Duration::from_secs(900),
             drain: Duration::from_secs(5),
+            stop: Duration::from_secs(15),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! streams follow each other in `frames`; `tls` says who may speak and seals what is said, `repeats` what leaves twice, `pace`
 //! how fast. `kcp` is the other transport, `carrier` what both have in common, and `choice` says which of them where that is
 //! left to the agent. Bytes pass through `buffers`.
+//! `budget` is the memory that all flows share, and `stop` lets them deliver before the engine stops.
 //! `flows` lists what is carried and what was refused, `meter` counts bytes, `counters` the rest.
 //!
 //! IP tunnel (§3): `iptun` carries what is not TCP. It shares `noise` and `replay` with `kcp`.
@@ -263,6 +264,10 @@ impl RunningEngines for Engine {
         Box::pin(Engine::finished(self, reached))
     }
 
+    fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
+        Box::pin(Engine::finish_deliveries(self))
+    }
+
     fn shutdown(self: Box<Self>) -> BoxFuture<'static, ()> {
         Box::pin(Engine::shutdown(*self))
     }
@@ -473,8 +478,14 @@ impl Engine {
         }
     }
 
-    /// Resets all flows, closes the listeners, and waits until nothing is left.
+    /// Delivers what senders have finished, for a limited time, and logs what is left. No new flows are accepted afterwards.
+    pub async fn finish_deliveries(&self) {
+        self.core.deliveries.finish(&self.core.closed, self.core.timing.stop).await;
+    }
+
+    /// Delivers what senders have finished, resets all other flows, closes the listeners, and waits until nothing is left.
     pub async fn shutdown(self) {
+        self.finish_deliveries().await;
         self.core.stop.cancel();
         self.retire().await;
         self.finished(false).await;

@@ -9,6 +9,7 @@ use super::{
     carrier::Carrier,
     flows::RoundTrip,
     frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES},
+    limits::WINDOW_MIN_BYTES,
     pace::Restart,
     tls::{Records, Secured},
 };
@@ -51,8 +52,10 @@ pub(super) struct TlsStream {
     frames: Option<Frames>,
     knows_tickets: bool,
     closing: Closing,
-    /// The other end may not send far ahead.
-    is_bounded: bool,
+    /// The receive buffer that the memory budget allows. It stays with the connection, like the window that was offered.
+    window: usize,
+    /// How far the other end may send ahead of a reader with a bandwidth limit.
+    ahead: Option<usize>,
     /// Of the present stream.
     sent: u64,
     /// What the connection had carried when its present stream began, and most that one stream did.
@@ -82,21 +85,32 @@ impl TlsStream {
             Some(STREAMS_PROTOCOL) => Some(Frames::new(false)),
             _ => None,
         };
-        Self {
+        let stream = Self {
             tcp: Arc::new(tcp),
             records: Box::new(records),
             unsent: Buffered::default(),
             knows_tickets: frames.is_some() || protocol.as_deref() == Some(TICKETS_PROTOCOL),
             frames,
             closing: Closing::Open,
-            is_bounded: false,
+            window: WINDOW_MIN_BYTES,
+            ahead: None,
             sent: 0,
             carried_before: 0,
             most_carried: 0,
             busy_before: SendingTime::default(),
             restart: Arc::default(),
             segments_before: DataSegments::default(),
-        }
+        };
+        stream.apply_window();
+        stream
+    }
+
+    fn apply_window(&self) {
+        // It fails only on a connection that has failed, and the next read reports that.
+        let _ = match self.ahead.filter(|ahead| *ahead < self.window) {
+            Some(ahead) => sockets::bound_arrivals(&self.tcp, ahead),
+            None => sockets::set_window(&self.tcp, self.window),
+        };
     }
 
     pub fn tcp(&self) -> &Arc<TcpStream> {
@@ -174,13 +188,6 @@ impl TlsStream {
 
     fn is_exit(&self) -> bool {
         self.records.is_server()
-    }
-
-    /// Whether the next stream can begin: the exit is through with this one, or will be when that comes, and its last word is
-    /// passed over.
-    fn may_be_followed(&self) -> bool {
-        let Some(frames) = &self.frames else { return false };
-        frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
     }
 
     fn poll_last_word(&mut self, cx: &mut Context<'_>, word: [u8; HEAD_BYTES]) -> Poll<io::Result<()>> {
@@ -273,10 +280,27 @@ impl Carrier for TlsStream {
         self.finish()
     }
 
-    fn is_delivered(&self) -> bool {
+    fn undelivered_bytes(&self) -> usize {
         // What an exit still sends delays no next stream, for its source says where that begins.
-        // A connection that cannot tell is gone.
-        self.is_exit() && self.is_over() || sockets::unacknowledged_bytes(self.tcp()).map_or(true, |bytes| bytes == 0)
+        if self.is_exit() && self.is_over() {
+            return 0;
+        }
+        self.unsent.rest().len() + sockets::undelivered_bytes(self.tcp())
+    }
+
+    fn set_unsent_max(&mut self, bytes: usize) {
+        // It fails only on a connection that has failed, and the next write reports that.
+        let _ = sockets::set_unsent_max(self.tcp(), bytes);
+    }
+
+    fn window(&self) -> Option<usize> {
+        Some(self.window)
+    }
+
+    fn set_window(&mut self, bytes: usize) {
+        if std::mem::replace(&mut self.window, bytes) != bytes {
+            self.apply_window();
+        }
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -306,10 +330,6 @@ impl Carrier for TlsStream {
 
     fn is_over(&self) -> bool {
         self.has_last_words() && self.frames.as_ref().is_some_and(Frames::is_over)
-    }
-
-    fn is_ended(&self) -> bool {
-        self.frames.as_ref().is_some_and(Frames::is_ended)
     }
 
     fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -344,6 +364,11 @@ impl Carrier for TlsStream {
         // A failure here means the connection is gone already.
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
     }
+    /// The exit is done with this stream, or will be when the next one arrives, and its last word is then skipped.
+    fn may_be_followed(&self) -> bool {
+        let Some(frames) = &self.frames else { return false };
+        frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
+    }
     fn next_stream(mut self) -> Option<Self> {
         let said = if self.has_last_words() { Closing::LastWord } else { Closing::Notified };
         if self.closing != said || !self.unsent.rest().is_empty() || !self.may_be_followed() {
@@ -370,9 +395,8 @@ impl Carrier for TlsStream {
             let round_trip = sockets::shortest_round_trip(self.tcp()).ok().flatten().unwrap_or(AHEAD_UNKNOWN);
             ahead_bytes(bytes_per_s, round_trip)
         });
-        if std::mem::replace(&mut self.is_bounded, room.is_some()) || room.is_some() {
-            // Without it the stream is as exact, with more on its way.
-            let _ = sockets::bound_arrivals(self.tcp(), room);
+        if std::mem::replace(&mut self.ahead, room) != room {
+            self.apply_window();
         }
     }
 }

@@ -1,10 +1,16 @@
 //! Sockets of the data plane: transparent, marked, tuned for long links; and the addresses of this host.
 //!
-//! "WAN" sockets run between two engines; "edge" sockets face clients and servers and keep the kernel's own tuning.
+//! "WAN" sockets run between two engines; "edge" sockets face clients and servers. The buffers of both are resized while
+//! they carry a flow, to fit the memory budget.
 
 mod memory;
+mod queues;
 
 pub use memory::memory_bytes;
+pub use queues::{
+    bound_arrivals, has_peer_ended, set_keepalive_time, set_unsent_max, set_window, unacknowledged_bytes,
+    undelivered_bytes, unread_bytes,
+};
 
 use super::{link, netlink::Netlink, ports};
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -266,15 +272,6 @@ pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The same on a WAN connection that may have had less: the kernel has made the window fit that and widens it no more. `None` =
-/// as at first.
-pub fn bound_arrivals(stream: &TcpStream, bytes: Option<usize>) -> io::Result<()> {
-    set_receive_buffer(stream, bytes.unwrap_or(WAN_BUFFER_BYTES))?;
-    // While the window stands at its clamp the kernel acknowledges every second segment, and not only what has been read.
-    let clamp = bytes.unwrap_or(2 * WAN_BUFFER_BYTES);
-    set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, clamp as i32)
-}
-
 /// As `try_read`, but less than was asked for counts as all, and the kernel is not asked again before more arrives. Not for edge
 /// sockets: a read also ends at an urgent byte.
 pub fn try_read_wan(stream: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
@@ -487,14 +484,6 @@ pub(super) fn read_option<const N: usize>(
     if rc == 0 { Ok((words, length as usize)) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Bytes, and the FIN as one, that the other end has not acknowledged.
-pub fn unacknowledged_bytes(stream: &TcpStream) -> io::Result<usize> {
-    let mut bytes: libc::c_int = 0;
-    // SAFETY: the request writes one integer, to a place that outlives the call.
-    let rc = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
-    if rc == 0 { Ok(usize::try_from(bytes).unwrap_or(0)) } else { Err(io::Error::last_os_error()) }
-}
-
 /// The congestion control in use.
 pub fn congestion(socket: &impl AsFd) -> io::Result<String> {
     let name = SockRef::from(socket).tcp_congestion()?;
@@ -630,14 +619,14 @@ mod tests {
         let dest = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()).into();
         let (connected, accepted) = tokio::join!(connect_wan(dest, 0), listener.accept());
         let (mut sender, (mut reader, _)) = (connected.unwrap(), accepted.unwrap());
-        bound_arrivals(&reader, Some(64 << 10)).unwrap();
+        bound_arrivals(&reader, 64 << 10).unwrap();
         // The kernel fits the window to the buffer as packets of other sizes arrive.
         for bytes in (200..1200).step_by(50) {
             let mut sent = vec![7; bytes];
             sender.write_all(&sent).await.unwrap();
             reader.read_exact(&mut sent).await.unwrap();
         }
-        bound_arrivals(&reader, None).unwrap();
+        set_window(&reader, WAN_BUFFER_BYTES).unwrap();
         let ([window], _) = read_option(&reader, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP).unwrap();
         assert!(window >= 32 << 20, "{window}: less than its buffer, which the kernel has doubled");
     }
@@ -648,7 +637,7 @@ mod tests {
         let dest = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()).into();
         let (connected, accepted) = tokio::join!(connect_wan(dest, 0), listener.accept());
         let (sender, (reader, _)) = (connected.unwrap(), accepted.unwrap());
-        bound_arrivals(&reader, Some(64 << 10)).unwrap();
+        bound_arrivals(&reader, 64 << 10).unwrap();
         let before = SendingTime::of(&sender).unwrap();
         assert!(!before.waited_for_reader());
         let waits = async {

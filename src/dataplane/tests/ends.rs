@@ -189,55 +189,50 @@ async fn a_server_that_hangs_up_behind_its_last_words_stops_a_client_that_still_
     }
 }
 
-#[tokio::test]
-async fn a_reset_of_a_client_that_is_not_read_from_still_reaches_the_server() {
-    let mut pair = Pair::unpublished();
-    let timing = Timing { drain: Duration::from_millis(50), ..Timing::default() };
-    pair.a.start_timed(0, timing.clone());
-    pair.b.start_timed(0, timing);
-    pair.publish_a(|_| {});
-    pair.publish_b(|_| {});
-    let (client, mut server) = pair.flow().await;
-    // The server reads nothing, until no side of the relay takes any more.
-    let stuffed = async {
-        while tokio::time::timeout(Duration::from_millis(500), client.writable()).await.is_ok() {
-            let _ = client.try_write(&[0; 65_536]);
+/// Writes until no buffer on the way takes any more. Returns how much was written.
+async fn fill(sender: &TcpStream) -> usize {
+    let mut written = 0;
+    let filled = async {
+        while tokio::time::timeout(Duration::from_millis(500), sender.writable()).await.is_ok() {
+            written += sender.try_write(&[0; 65_536]).unwrap_or(0);
         }
     };
-    soon("the way is full", stuffed).await;
-    sockets::set_reset_on_drop(&client, true).unwrap();
-    drop(client);
-    let error = async {
-        let ready = server.ready(tokio::io::Interest::ERROR).await.unwrap();
-        assert!(ready.is_error());
-    };
-    soon("the server learns of the reset", error).await;
-    assert_reset(&mut server).await;
+    soon("the way is full", filled).await;
+    written
 }
 
 #[tokio::test]
-async fn an_idle_stream_is_closed_and_a_busy_one_is_not() {
-    let mut pair = Pair::unpublished();
-    pair.a.start_timed(0, Timing { idle: Duration::from_millis(1500), ..Timing::default() });
-    pair.publish_a(|_| {});
-    pair.publish_b(|_| {});
-    let (mut client, mut server) = pair.flow().await;
-    for _ in 0..10 {
-        exchange(&mut client, &mut server).await;
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    exchange(&mut client, &mut server).await;
-    assert_reset(&mut client).await;
-    assert_reset(&mut server).await;
-    for download in [true, false] {
-        let (mut client, mut server) = pair.flow().await;
-        let (from, to) = if download { (&mut server, &mut client) } else { (&mut client, &mut server) };
-        for n in 0..10 {
-            from.write_all(&[n]).await.unwrap();
-            assert_eq!(soon("a byte arrives", to.read_u8()).await.unwrap(), n, "one direction is enough to be busy");
-            tokio::time::sleep(Duration::from_millis(200)).await;
+async fn a_reset_behind_full_buffers_arrives_after_every_acknowledged_byte() {
+    for transport in [Transport::Tcp, Transport::Kcp] {
+        let pair = Pair::over(transport);
+        for download in [true, false] {
+            let (client, server) = pair.flow().await;
+            let (sender, mut reader) = if download { (server, client) } else { (client, server) };
+            let acknowledged = fill(&sender).await - sockets::unacknowledged_bytes(&sender).unwrap();
+            sockets::set_reset_on_drop(&sender, true).unwrap();
+            drop(sender);
+            let mut all = vec![];
+            let ended = soon("the stream ends", reader.read_to_end(&mut all)).await;
+            assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+            assert!(all.len() >= acknowledged, "{transport:?}: {} of {acknowledged} bytes", all.len());
         }
     }
+}
+
+#[tokio::test]
+async fn a_gateway_whose_memory_budget_is_spent_refuses_new_flows_and_keeps_the_open_ones() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    for peer in [&pair.a, &pair.b] {
+        let budget = &peer.engine().core.budget;
+        let mut stalled = budget.share(budget::Pool::Sockets);
+        stalled.set_backlog(budget.total_bytes());
+        assert_reset(&mut pair.connect(Server::new().await.dest()).await).await;
+        assert_eq!(peer.engine().counters().refused()["busy"], 1);
+        exchange(&mut client, &mut server).await;
+    }
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
 }
 
 #[tokio::test]
@@ -363,8 +358,9 @@ async fn what_a_server_has_not_read_yet_is_not_lost_and_delays_no_other_flow() {
         let (mut client, mut server) = pair.flow().await;
         server.shutdown().await.unwrap();
         assert_eq!(read_all(&mut client).await.unwrap(), b"");
-        let sent = pattern(14_000_000, 1);
+        let sent = pattern(700_000, 1);
         soon("all is taken", client.write_all(&sent)).await.unwrap();
+        eventually("all is acknowledged", || sockets::unacknowledged_bytes(&client).unwrap() == 0).await;
         sockets::set_reset_on_drop(&client, resets).unwrap();
         drop(client);
         eventually("the source is done", || pair.a.engine().counters().services()[&pair.service].active == 0).await;
@@ -372,7 +368,7 @@ async fn what_a_server_has_not_read_yet_is_not_lost_and_delays_no_other_flow() {
         exchange(&mut next, &mut other).await;
         let mut all = vec![];
         let read = soon("the server reads", server.read_to_end(&mut all)).await;
-        assert!(if resets { read.is_err() } else { all == sent }, "{} bytes, then {read:?}", all.len());
+        assert!(all == sent && read.is_err() == resets, "{} bytes, then {read:?}", all.len());
     }
 }
 

@@ -1,0 +1,214 @@
+//! How large the buffers of one direction of a flow are. It does no I/O.
+//!
+//! A direction reads from a *source* socket and writes to a *sink* socket. If its reader stalls, data fills the receive
+//! window of the source and the unsent queue of the sink, so those two sizes are what the flow takes from the budget.
+
+use crate::dataplane::{
+    budget::Share,
+    buffers::READ_BYTES,
+    limits::{UNSENT_MIN_BYTES, WINDOW_MIN_BYTES},
+};
+use crate::os::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const UNSENT_MAX_BYTES: usize = WAN_UNSENT_BYTES as usize;
+/// The largest window of an edge socket. It is about the kernel's own default limit.
+const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;
+/// A direction counts as a transfer, and gets an advance, once it has moved this much.
+const TRANSFER_BYTES: u64 = 16 << 10;
+/// An advance is sized for a path of this many bytes a second.
+const ASSUMED_RATE: f64 = 30e6;
+/// An advance of less than this means that the pool is empty.
+const ADVANCE_MIN_BYTES: usize = 128 << 10;
+/// The buffers between a gateway and a reader that never reads take this much. Only what goes beyond it earns memory.
+const UNPROVEN_TO_EDGE_BYTES: u64 = 256 << 10;
+const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
+/// A window holds this many round trips of data: loss recovery needs several, and slow start triples the rate in each.
+const WINDOW_ROUND_TRIPS: f64 = 8.0;
+const UNSENT_ROUND_TRIPS: f64 = 2.0;
+/// On shorter paths, the time until the agent is scheduled matters more than the RTT.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
+/// The kernel exceeds the limit on unsent bytes by up to one packet of this size.
+const PACKET_MAX_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Sizes {
+    /// The receive buffer of the source. The kernel takes up to twice as much memory.
+    pub window: usize,
+    /// The limit on unsent bytes in the sink.
+    pub unsent: usize,
+}
+
+/// What the two sockets of a direction report.
+pub(super) struct Observed {
+    pub source_round_trip: Option<Duration>,
+    pub sink_round_trip: Option<Duration>,
+    /// What the sink holds unacknowledged.
+    pub undelivered: usize,
+    /// The current window of the source, or `None` if the source sizes it by itself.
+    pub window: Option<usize>,
+}
+
+struct Sample {
+    at: Instant,
+    moved: u64,
+    delivered: u64,
+    /// The next sample is taken no sooner than this.
+    next: Instant,
+}
+
+pub(super) struct Sizing {
+    share: Share,
+    sizes: Sizes,
+    window_max: usize,
+    unproven_bytes: u64,
+    /// Bytes of the current transfer. It ends when the direction is idle.
+    moved: u64,
+    sample: Option<Sample>,
+}
+
+impl Sizing {
+    pub fn to_edge(share: Share) -> Self {
+        Self::new(share, WAN_BUFFER_BYTES, UNPROVEN_TO_EDGE_BYTES)
+    }
+
+    pub fn to_carrier(share: Share) -> Self {
+        Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES)
+    }
+
+    fn new(share: Share, window_max: usize, unproven_bytes: u64) -> Self {
+        let sizes = Sizes { window: WINDOW_MIN_BYTES, unsent: UNSENT_MIN_BYTES };
+        Self { share, sizes, window_max, unproven_bytes, moved: 0, sample: None }
+    }
+
+    pub fn window(&self) -> usize {
+        self.sizes.window
+    }
+
+    /// How much one read may take. What the sink refuses stays in the agent's memory.
+    pub fn read_max(&self) -> usize {
+        self.sizes.unsent.min(READ_BYTES)
+    }
+
+    /// Counts bytes that were read. Returns whether it is time to call [`Sizing::resize`].
+    pub fn count(&mut self, now: Instant, bytes: usize) -> bool {
+        self.moved += bytes as u64;
+        match &self.sample {
+            None => self.moved >= TRANSFER_BYTES,
+            Some(last) => now >= last.next && self.moved - last.moved >= self.sizes.window as u64 / 4,
+        }
+    }
+
+    /// Returns the new sizes if they have to be applied to the sockets.
+    pub fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
+        let [source, sink] = [observed.source_round_trip, observed.sink_round_trip]
+            .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
+        let delivered = self.moved.saturating_sub(observed.undelivered as u64);
+        let sample = Sample { at: now, moved: self.moved, delivered, next: now + source };
+        let Some(last) = self.sample.replace(sample) else { return Some(self.begin_transfer(source, observed.window)) };
+        if delivered <= self.unproven_bytes {
+            return None;
+        }
+        let rate = delivered.saturating_sub(last.delivered) as f64 / (now - last.at).as_secs_f64();
+        let window = (rate * source.as_secs_f64() * WINDOW_ROUND_TRIPS) as usize;
+        let unsent = ((rate * sink.as_secs_f64() * UNSENT_ROUND_TRIPS) as usize).min(UNSENT_MAX_BYTES);
+        self.share.earn(if observed.window.is_some() { self.cost_of(window).max(3 * unsent) } else { unsent });
+        let (before, affordable) = (self.sizes, self.affordable(observed.window.is_some()));
+        self.sizes =
+            Sizes { window: before.window.max(affordable.window), unsent: before.unsent.max(affordable.unsent) };
+        (self.sizes != before).then_some(self.sizes)
+    }
+
+    fn begin_transfer(&mut self, round_trip: Duration, window: Option<usize>) -> Sizes {
+        if window.is_some() {
+            let assumed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
+            self.share.advance(self.cost_of(assumed.max(UNSENT_MAX_BYTES)));
+        }
+        self.sizes = self.affordable(window.is_some());
+        // The sender may already have been offered a larger window. Taking that back can cost retransmissions, so it is
+        // done only when many transfers are stalled or starting at once.
+        if let Some(offered) = window.filter(|_| self.share.bytes() >= ADVANCE_MIN_BYTES) {
+            self.sizes.window = self.sizes.window.max(offered);
+        }
+        self.sizes
+    }
+
+    /// The memory for a window and for the unsent queue that goes with it.
+    fn cost_of(&self, window: usize) -> usize {
+        2 * window.min(self.window_max) + window.min(UNSENT_MAX_BYTES)
+    }
+
+    fn affordable(&self, has_window: bool) -> Sizes {
+        let bytes = self.share.bytes();
+        let for_unsent = if has_window { bytes / 3 } else { bytes }.min(UNSENT_MAX_BYTES);
+        Sizes {
+            window: (WINDOW_MIN_BYTES + (bytes - for_unsent) / 2).min(self.window_max),
+            unsent: (UNSENT_MIN_BYTES + for_unsent).min(UNSENT_MAX_BYTES),
+        }
+    }
+
+    /// The sink does not keep up, so the buffers are full.
+    pub fn on_backlog(&mut self) {
+        self.share.set_backlog(2 * self.sizes.window + self.sizes.unsent + PACKET_MAX_BYTES + self.read_max());
+    }
+
+    /// The source has nothing to read, so the buffers are empty. Returns whether that ends a transfer.
+    pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
+        self.share.set_backlog(0);
+        if is_idle || self.moved > self.unproven_bytes {
+            self.share.release_advance();
+        }
+        if !is_idle {
+            return false;
+        }
+        self.share.release_earned();
+        self.moved = 0;
+        self.sample.take().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dataplane::budget::{Budget, Pool};
+    use std::sync::Arc;
+
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+    /// A download that moves at most one window and at most `path_bytes` in each RTT, until its reader has `read_bytes`.
+    fn download(budget: &Arc<Budget>, path_bytes: usize, read_bytes: usize) -> (Sizing, u32) {
+        let mut sizing = Sizing::to_edge(budget.share(Pool::Sockets));
+        let (start, mut left, mut round_trips) = (Instant::now(), read_bytes, 0);
+        while left > 0 {
+            let (now, bytes) = (start + ROUND_TRIP * round_trips, sizing.window().min(path_bytes).min(left));
+            if sizing.count(now, bytes) {
+                let window = Some(sizing.window());
+                let source_round_trip = Some(ROUND_TRIP);
+                sizing.resize(now, &Observed { source_round_trip, sink_round_trip: None, undelivered: 0, window });
+            }
+            (left, round_trips) = (left - bytes, round_trips + 1);
+        }
+        (sizing, round_trips)
+    }
+
+    #[test]
+    fn a_fast_flow_gets_the_largest_window_and_returns_the_memory_when_it_is_idle() {
+        let budget = Budget::for_memory(1 << 30);
+        let (mut sizing, _) = download(&budget, 4 << 20, 20 << 20);
+        assert_eq!(sizing.sizes, Sizes { window: WAN_BUFFER_BYTES, unsent: UNSENT_MAX_BYTES });
+        assert!(sizing.on_caught_up(true));
+        assert_eq!(budget.taken_bytes(), 0);
+    }
+
+    #[test]
+    fn stalled_readers_take_little_and_cost_another_download_only_a_few_round_trips() {
+        let budget = Budget::for_memory(4 << 30);
+        let alone = download(&budget, 2 << 20, 100 << 20).1;
+        let mut stalled: Vec<Sizing> = (0..500).map(|_| download(&budget, 2 << 20, 200 << 10).0).collect();
+        stalled.iter_mut().for_each(Sizing::on_backlog);
+        assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
+        let beside = download(&budget, 2 << 20, 100 << 20).1;
+        assert!(beside <= alone + 6, "{beside} round trips instead of {alone}");
+    }
+}
