@@ -114,7 +114,7 @@ fn refuser(refusal: Refusal) -> &'static str {
 }
 
 /// `by`: none is the IP tunnel.
-async fn echo(core: &Arc<Core>, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
+pub(super) async fn echo(core: &Arc<Core>, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
     let forwarding = core.forwarding.borrow().clone();
     let path = path_to(&forwarding, peer)?;
     let services = forwarding.services.iter().filter(|(_, s)| s.source == core.local && s.target == peer);

@@ -8,8 +8,10 @@ use super::{
     shaper::Turns,
 };
 use crate::wire::stream::{REPLY_BYTES, StreamError, StreamHeader, StreamReply, decode_reply};
+use socket2::SockRef;
 use std::{
     io,
+    mem::MaybeUninit,
     sync::Arc,
     task::{Context, Poll, ready},
 };
@@ -30,23 +32,43 @@ pub(super) struct Opening {
     pub sent: usize,
     /// Reply, and behind it the server's first bytes.
     pub arrived: Vec<u8>,
+    /// Whether the header that was sent last names the ticket.
+    pub has_ticket: bool,
+    /// The client reset its connection after it had sent data. Reading the socket again would show a clean end.
+    pub client_was_reset: bool,
     client_ended: bool,
 }
 
 impl Opening {
     pub fn new(header: StreamHeader, turns: Turns, counters: Arc<ServiceCounters>) -> Self {
         let (held, arrived) = (vec![], vec![]);
-        Self { counters, turns, header, header_bytes: 0, held, sent: 0, arrived, client_ended: false }
+        Self { counters, turns, header, header_bytes: 0, held, sent: 0, arrived, has_ticket: false, client_was_reset: false, client_ended: false }
     }
 
     /// Starts from its first byte, for a session.
     pub fn begin(&mut self, knows_tickets: bool) {
         let ticket = self.header.ticket.filter(|_| knows_tickets);
+        self.has_ticket = ticket.is_some();
         let header = StreamHeader { ticket, ..self.header }.encode();
         let length = header.len();
         self.held.splice(..self.header_bytes, header);
         (self.header_bytes, self.sent) = (length, 0);
         self.arrived.clear();
+    }
+
+    /// Whether the client has sent data that it still expects to arrive. Its kernel counts that data as delivered.
+    pub fn owes_delivery(&self, client: Option<&TcpStream>) -> bool {
+        let Some(client) = client.filter(|_| !self.client_was_reset) else { return false };
+        self.held.len() > self.header_bytes
+            || SockRef::from(client).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|bytes| bytes > 0)
+    }
+
+    /// Ready once the carrier has taken all that is held.
+    pub fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S) -> Poll<io::Result<()>> {
+        while self.sent < self.held.len() {
+            self.sent += ready!(carrier.poll_send(cx, &self.held[self.sent..]))?;
+        }
+        Poll::Ready(Ok(()))
     }
 
     pub fn poll<S: Carrier>(
@@ -57,14 +79,14 @@ impl Opening {
     ) -> Poll<Result<StreamReply, ReplyError>> {
         if let Some(client) = client {
             // Reading first lets the client's first bytes travel in the header's packet.
-            self.read_client(cx, client).map_err(|_| ReplyError::ClientLeft)?;
-        }
-        while self.sent < self.held.len() {
-            match carrier.poll_send(cx, &self.held[self.sent..]) {
-                Poll::Ready(Ok(n)) => self.sent += n,
-                Poll::Ready(Err(e)) => return self.after_error(cx, carrier, e),
-                Poll::Pending => break,
+            match self.read_client(cx, client) {
+                Ok(()) => {}
+                Err(_) if self.held.len() == self.header_bytes => return Poll::Ready(Err(ReplyError::ClientLeft)),
+                Err(_) => (self.client_ended, self.client_was_reset) = (true, true),
             }
+        }
+        if let Poll::Ready(Err(e)) = self.poll_send(cx, carrier) {
+            return self.after_error(cx, carrier, e);
         }
         if let Poll::Ready(Err(e)) = carrier.poll_flush(cx) {
             return self.after_error(cx, carrier, e);

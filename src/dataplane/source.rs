@@ -1,39 +1,46 @@
 //! The source side of a flow: from the captured connection to the reply of the exit.
 
+mod attempt;
+
 use super::{
     Core,
     carrier::{Carrier, Role},
     choice,
     counters::{Refusal, ServiceCounters},
     kcp::KcpStream,
-    limits::{AFTER_CLIENT, SILENT_MIN, SILENT_ROUND_TRIPS, flows_max},
-    opening::{Opening, ReplyError},
-    pool::{DialError, Given, Target},
+    limits::flows_max,
+    opening::Opening,
+    pool::Target,
     relay::{self, Shape, Start, cut},
     tls_stream::TlsStream,
 };
 use crate::{
     env::FlowEnds,
-    model::{PeerId, PublicKey, ServiceId, Transport, X25519Public},
+    model::{PeerId, PublicKey, ServiceId, Transport, X25519Public, lock},
     os::{open_files_max, sockets},
     routing::{ForwardedService, Forwarding},
     wire::{
         ip::TCP,
-        stream::{StreamHeader, StreamRefusal},
+        stream::StreamHeader,
     },
 };
+use attempt::{Attempt, Receipts};
 use std::{
     fmt,
-    future::poll_fn,
-    io,
+    future::{pending, poll_fn},
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep, timeout},
 };
+
+/// How long data that was acknowledged to a client waits for a target. Linux retransmits for about as long.
+const OUTAGE_MAX: Duration = Duration::from_secs(900);
+/// The pause before a target that could not be connected is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Why a flow was not opened.
 enum NotOpened {
@@ -50,6 +57,11 @@ enum NotOpened {
 }
 
 impl NotOpened {
+    /// Whether the target did not answer at all.
+    fn blames_path(&self) -> bool {
+        matches!(self, Self::Refused { refusal: Refusal::TargetUnreachable | Refusal::NoReply, .. })
+    }
+
     /// Whether the connection is as good as before.
     fn leaves_connection(&self) -> bool {
         matches!(self, Self::ClientLeft { .. } | Self::Refused { refusal: Refusal::Exit(_), .. })
@@ -82,21 +94,21 @@ pub(super) async fn carry(core: Arc<Core>, client: TcpStream, source: SocketAddr
                 format_args!("{most} at most: each takes two of the files that the agent may have open"),
             )
         })?;
-        let flow = SourceFlow::new(&core, &forwarding, service, known)?;
         let opened = match opened {
             Some(opened) => opened,
             // What opening takes is free again while the flow is carried.
-            None => Box::pin(flow.while_valid(flow.open(known, source, dest, Some(&client)))).await?,
+            None => Box::pin(open(&core, service, source, dest, Some(&client))).await?,
         };
-        Ok((permit, flow, opened))
+        Ok((permit, opened))
     };
-    let (_permit, flow, opened) = match begun.await {
+    let (_permit, opened) = match begun.await {
         Ok(begun) => begun,
         Err(not_opened) => return report(&core, service, known, not_opened, (source, dest)),
     };
     drop(opening_delivery);
     // Many snapshots may follow this one while the flow goes on.
     drop(forwarding);
+    let flow = SourceFlow::new(&core, service, opened.target, opened.target_key);
     let carried = async {
         flow.relay(Arc::new(client), opened).await;
         Ok(())
@@ -123,21 +135,37 @@ fn report(
     }
 }
 
+/// What became of a stream for a client that has not been answered yet.
+pub(super) enum Ahead {
+    Opened(Box<Opened>),
+    /// The client is to be refused.
+    Refused,
+    /// The target did not answer, so the client gets no answer either and sends its SYN again.
+    Unanswered,
+}
+
+/// The outgoing service with this mark.
+pub(super) fn marked<'a>(core: &Core, forwarding: &'a Forwarding, mark: u32) -> Option<(ServiceId, &'a ForwardedService)> {
+    let found = forwarding.services.iter().find(|(_, s)| s.source == core.local && s.mark == Some(mark));
+    found.map(|(id, service)| (*id, service))
+}
+
 /// Opens the stream of a client that has not been answered yet, for the service with this mark.
-pub(super) async fn open_ahead(core: &Arc<Core>, mark: u32, client: SocketAddr, dest: SocketAddr) -> Option<Opened> {
-    let _permit = core.room.clone().try_acquire_owned().ok()?;
+pub(super) async fn open_ahead(core: &Arc<Core>, mark: u32, client: SocketAddr, dest: SocketAddr) -> Ahead {
     let forwarding = core.forwarding.borrow().clone();
-    let mut services = forwarding.services.iter();
-    let (service, known) = services.find(|(_, s)| s.source == core.local && s.mark == Some(mark))?;
-    let opened = async {
-        let flow = SourceFlow::new(core, &forwarding, *service, known)?;
-        flow.while_valid(flow.open(known, client, dest, None)).await
+    let Some((service, known)) = marked(core, &forwarding, mark) else { return Ahead::Refused };
+    let opened = if core.welcome.reachability.confirm(core, known).await {
+        let Ok(_permit) = core.room.clone().try_acquire_owned() else { return Ahead::Refused };
+        open(core, service, client, dest, None).await
+    } else {
+        Err(refused(Refusal::TargetUnreachable, "the client's SYN is not answered until the target is back"))
     };
-    match opened.await {
-        Ok(opened) => Some(opened),
+    match opened {
+        Ok(opened) => Ahead::Opened(Box::new(opened)),
         Err(not_opened) => {
-            report(core, *service, known, not_opened, (client, dest));
-            None
+            let ahead = if not_opened.blames_path() { Ahead::Unanswered } else { Ahead::Refused };
+            report(core, service, known, not_opened, (client, dest));
+            ahead
         }
     }
 }
@@ -148,14 +176,8 @@ pub(super) async fn try_out(
     client: SocketAddr,
     dest: SocketAddr,
 ) -> Option<Result<(), (Refusal, String)>> {
-    let forwarding = core.forwarding.borrow().clone();
-    let service = forwarding.select(client.ip(), dest.ip(), None)?.service;
-    let known = forwarding.services.get(&service)?;
-    let opened = async {
-        let flow = SourceFlow::new(core, &forwarding, service, known)?;
-        flow.while_valid(flow.open(known, client, dest, None)).await
-    };
-    match opened.await {
+    let service = core.forwarding.borrow().select(client.ip(), dest.ip(), None)?.service;
+    match open(core, service, client, dest, None).await {
         Ok(opened) => {
             opened.leave(core);
             Some(Ok(()))
@@ -163,6 +185,76 @@ pub(super) async fn try_out(
         Err(NotOpened::Refused { refusal, detail }) => Some(Err((refusal, detail))),
         Err(NotOpened::ClientLeft { .. } | NotOpened::Cut) => None,
     }
+}
+
+/// Opens a stream at the target that the service uses. If that target goes down before it has acknowledged any of the
+/// stream, the stream moves on to the next target. If the client has already sent data, it waits for a target.
+async fn open(
+    core: &Arc<Core>,
+    service: ServiceId,
+    source: SocketAddr,
+    dest: SocketAddr,
+    client: Option<&TcpStream>,
+) -> Result<Opened, NotOpened> {
+    let started = Instant::now();
+    let ticket = Some(core.next_ticket.fetch_add(1, Relaxed));
+    let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket };
+    let turns = core.shaper.lanes(core, service).turns_to_target();
+    let mut opening = Opening::new(header, turns, core.counters.service(service));
+    let receipts = Mutex::new(Receipts::default());
+    let mut previous = None;
+    loop {
+        let forwarding = core.forwarding.borrow().clone();
+        let known = forwarding.services.get(&service).ok_or(NotOpened::Cut)?;
+        let target = known.target;
+        if previous.replace(target).is_some_and(|previous| previous != target) && lock(&receipts).is_acknowledged() {
+            return Err(refused(Refusal::NoReply, "the target failed after it had received the start of the stream"));
+        }
+        (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
+        let via = choose(core, &forwarding, known)?;
+        let flow = SourceFlow::new(core, service, target, via.public_key());
+        let can_move = !known.other_targets.is_empty();
+        let mut attempt =
+            Attempt { core, peer: target, client, opening: &mut opening, receipts: can_move.then_some(&receipts) };
+        let opened = tokio::select! {
+            biased;
+            opened = flow.while_valid(attempt.open(&via)) => opened,
+            () = flow.should_move(&receipts), if can_move => continue,
+        };
+        learn(core, known, dest, &opened);
+        let not_opened = match opened {
+            Ok(stream) => return Ok(Opened { service, target, target_key: flow.key, stream, opening }),
+            Err(not_opened) => not_opened,
+        };
+        let patience = match (opening.owes_delivery(client), can_move) {
+            (true, _) => OUTAGE_MAX,
+            // The next target takes over as soon as this one is found to be down.
+            (false, true) if client.is_some() => core.timing.peer_connect,
+            (false, _) => Duration::ZERO,
+        };
+        let may_pass = match &not_opened {
+            NotOpened::Refused { refusal: Refusal::TargetUnreachable, .. } => true,
+            // During an outage, the dials of waiting flows use up the limit on concurrent dials.
+            NotOpened::Refused { refusal: Refusal::Busy, .. } => core.forwarding.borrow().unreachable.contains(&target),
+            _ => false,
+        };
+        if !may_pass || started.elapsed() >= patience {
+            return Err(not_opened);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Records what an attempt says about the path to the target and about the destination.
+fn learn(core: &Core, known: &ForwardedService, dest: SocketAddr, opened: &Result<Stream, NotOpened>) {
+    let answers = match opened {
+        Ok(_) => true,
+        Err(not_opened) if not_opened.blames_path() => return core.welcome.reachability.handle_failure(known),
+        Err(NotOpened::ClientLeft { answers }) => *answers,
+        Err(NotOpened::Refused { refusal, .. }) if !refusal.is_passing() => false,
+        Err(NotOpened::Refused { .. } | NotOpened::Cut) => return,
+    };
+    core.welcome.learn(known, dest, answers, Instant::now());
 }
 
 /// The interface by which the client's packets enter, where it matters.
@@ -188,8 +280,17 @@ enum Via {
     },
 }
 
+impl Via {
+    fn public_key(&self) -> PublicKey {
+        match self {
+            Self::Tcp(target) => target.public_key,
+            Self::Kcp { public_key, .. } => *public_key,
+        }
+    }
+}
+
 /// What new flows of a service go by.
-fn transport_of(core: &Core, known: &ForwardedService) -> Transport {
+pub(super) fn transport_of(core: &Core, known: &ForwardedService) -> Transport {
     if known.transport != Transport::Auto {
         return known.transport;
     }
@@ -216,6 +317,8 @@ fn choose(core: &Arc<Core>, forwarding: &Forwarding, known: &ForwardedService) -
 /// A stream that the exit has opened.
 pub(super) struct Opened {
     service: ServiceId,
+    target: PeerId,
+    target_key: PublicKey,
     stream: Stream,
     opening: Opening,
 }
@@ -244,6 +347,12 @@ fn leave(core: &Core, carrier: TlsStream, target: Arc<Target>) {
     });
 }
 
+/// For a client that sent data and reset its connection before the exit replied: the reset follows the data.
+async fn send_and_cut<S: Carrier>(mut carrier: S, mut opening: Opening, drain: Duration) -> Option<S> {
+    timeout(OUTAGE_MAX, poll_fn(|cx| opening.poll_send(cx, &mut carrier))).await.ok()?.ok()?;
+    cut(carrier, drain).await
+}
+
 fn carried_by(carrier: TlsStream, target: &Arc<Target>) -> Stream {
     // From here the reader at the other end may pause as long as it likes.
     let _ = sockets::set_user_timeout(carrier.tcp(), None);
@@ -254,28 +363,18 @@ struct SourceFlow<'a> {
     core: &'a Arc<Core>,
     service: ServiceId,
     target: PeerId,
-    via: Via,
+    key: PublicKey,
     counters: Arc<ServiceCounters>,
 }
 
 impl<'a> SourceFlow<'a> {
-    fn new(
-        core: &'a Arc<Core>,
-        forwarding: &Forwarding,
-        service: ServiceId,
-        known: &ForwardedService,
-    ) -> Result<Self, NotOpened> {
-        let via = choose(core, forwarding, known)?;
-        Ok(Self { core, service, target: known.target, via, counters: core.counters.service(service) })
+    fn new(core: &'a Arc<Core>, service: ServiceId, target: PeerId, key: PublicKey) -> Self {
+        Self { core, service, target, key, counters: core.counters.service(service) }
     }
 
     /// Does the work unless service or target go.
     async fn while_valid<T>(&self, work: impl Future<Output = Result<T, NotOpened>>) -> Result<T, NotOpened> {
-        let (local, service, target) = (self.core.local, self.service, self.target);
-        let key = match &self.via {
-            Via::Tcp(target) => target.public_key,
-            Via::Kcp { public_key, .. } => *public_key,
-        };
+        let (local, service, target, key) = (self.core.local, self.service, self.target, self.key);
         let still_valid = move |f: &Forwarding| {
             f.services.get(&service).is_some_and(|s| s.source == local && s.targets().any(|t| t == target))
                 && f.peers.get(&target).is_some_and(|p| p.public_key == key)
@@ -290,38 +389,27 @@ impl<'a> SourceFlow<'a> {
         }
     }
 
-    async fn open(
-        &self,
-        known: &ForwardedService,
-        source: SocketAddr,
-        dest: SocketAddr,
-        client: Option<&TcpStream>,
-    ) -> Result<Opened, NotOpened> {
-        let (transparent, limited) = (known.transparent, known.limit_mbps > 0);
-        let ticket = Some(self.core.next_ticket.fetch_add(1, Relaxed));
-        let header = StreamHeader { service: self.service, source, dest, transparent, limited, ticket };
-        let lanes = self.core.shaper.lanes(self.core, self.service);
-        let opening = Opening::new(header, lanes.turns_to_target(), self.counters.clone());
-        let mut attempt = Attempt { core: self.core, peer: self.target, client, opening };
-        let opened = match &self.via {
-            Via::Tcp(target) => attempt.by_tcp(target).await.map(|carrier| carried_by(carrier, target)),
-            Via::Kcp { x25519_key, instead: Some(target), .. } => attempt.by_either(x25519_key, target).await,
-            Via::Kcp { x25519_key, instead: None, .. } => attempt.by_kcp(x25519_key).await.map(Stream::Kcp),
+    /// Ready when the target is down and another one has taken over, unless this one already has part of the stream.
+    async fn should_move(&self, receipts: &Mutex<Receipts>) {
+        let is_replaced = |f: &Forwarding| {
+            f.unreachable.contains(&self.target)
+                && f.services.get(&self.service).is_some_and(|service| !f.unreachable.contains(&service.target))
         };
-        let answers = match &opened {
-            Ok(_) => Some(true),
-            Err(NotOpened::ClientLeft { answers }) => Some(*answers),
-            Err(NotOpened::Refused { refusal, .. }) => (!refusal.is_passing()).then_some(false),
-            Err(NotOpened::Cut) => None,
-        };
-        if let Some(answers) = answers {
-            self.core.welcome.learn(known, dest, answers, Instant::now());
+        self.core.until(is_replaced).await;
+        if lock(receipts).is_acknowledged() {
+            pending::<()>().await;
         }
-        opened.map(|stream| Opened { service: self.service, stream, opening: attempt.opening })
     }
 
     async fn relay(&self, client: Arc<TcpStream>, opened: Opened) {
+        let (was_reset, drain) = (opened.opening.client_was_reset, self.core.timing.drain);
         match opened.stream {
+            Stream::Tcp(carrier, target) if was_reset => {
+                if let Some(carrier) = Box::pin(send_and_cut(carrier, opened.opening, drain)).await {
+                    target.give_back(carrier);
+                }
+            }
+            Stream::Kcp(stream) if was_reset => drop(Box::pin(send_and_cut(stream, opened.opening, drain)).await),
             Stream::Tcp(carrier, target) => {
                 if let Some(carrier) = Box::pin(self.relay_over(carrier, client, opened.opening)).await {
                     target.give_back(carrier);
@@ -357,184 +445,3 @@ impl<'a> SourceFlow<'a> {
     }
 }
 
-/// A stream on its way to the exit.
-struct Attempt<'a> {
-    core: &'a Arc<Core>,
-    peer: PeerId,
-    /// Absent while it has not been answered.
-    client: Option<&'a TcpStream>,
-    opening: Opening,
-}
-
-impl Attempt<'_> {
-    /// Opens the stream in the session with the target, and once more in the next one if that had forgotten it.
-    async fn by_kcp(&mut self, key: &X25519Public) -> Result<KcpStream, NotOpened> {
-        let mut again = false;
-        loop {
-            let opened = self.core.kcp.open(key.0, self.core.timing.peer_connect).await;
-            let mut stream = opened.map_err(|(refusal, detail)| refused(refusal, detail))?;
-            self.opening.begin(false);
-            match self.await_reply(&mut stream).await? {
-                Ok(()) => return Ok(stream),
-                // Nothing of it ever reached the exit.
-                Err(e) if e.kind() == io::ErrorKind::NotConnected && !again => again = true,
-                Err(e) => return Err(refused(Refusal::NoReply, e)),
-            }
-        }
-    }
-
-    /// Opens the stream in the session with the target, and by TCP too where nothing of it gets there: the exit carries it
-    /// once.
-    async fn by_either(&mut self, key: &X25519Public, target: &Arc<Target>) -> Result<Stream, NotOpened> {
-        if let Ok(mut stream) = self.core.kcp.open(key.0, Duration::ZERO).await {
-            let knows_tickets = target.knows_tickets();
-            self.opening.begin(knows_tickets);
-            let silent = stream.silence();
-            let answered = tokio::select! {
-                biased;
-                answered = self.await_reply(&mut stream) => answered?,
-                () = silent, if knows_tickets => {
-                    if let Some(other) = self.by_tcp_too(target).await? {
-                        return Ok(carried_by(other, target));
-                    }
-                    self.await_reply(&mut stream).await?
-                }
-            };
-            match answered {
-                Ok(()) => return Ok(Stream::Kcp(stream)),
-                Err(e) if e.kind() == io::ErrorKind::NotConnected => {}
-                Err(e) => return Err(refused(Refusal::NoReply, e)),
-            };
-        }
-        Ok(carried_by(self.by_tcp(target).await?, target))
-    }
-
-    /// Opens the stream: on a ready connection if there is one, and once more on a fresh one if that was dead.
-    async fn by_tcp(&mut self, target: &Arc<Target>) -> Result<TlsStream, NotOpened> {
-        let unreachable = |e: DialError| refused(e.refusal(), e);
-        let mut carrier = match target.give(self.core).await.map_err(unreachable)? {
-            Given::Dialled(carrier) => carrier,
-            Given::Ready(carrier) => match self.by_ready(target, carrier).await? {
-                Some(carrier) => return Ok(carrier),
-                None => target.dial_for_flow().await.map_err(unreachable)?,
-            },
-        };
-        self.opening.begin(carrier.knows_tickets());
-        self.await_reply(&mut carrier).await?.map_err(|e| refused(Refusal::NoReply, e))?;
-        Ok(carrier)
-    }
-
-    /// Opens the stream on a connection that stood ready; nothing if that was dead.
-    async fn by_ready(&mut self, target: &Arc<Target>, mut ready: TlsStream) -> Result<Option<TlsStream>, NotOpened> {
-        self.core.repeats.begin(self.peer, &ready);
-        self.opening.begin(ready.knows_tickets());
-        let silent = silence(ready.tcp().clone());
-        let answered = tokio::select! {
-            biased;
-            answered = self.await_reply(&mut ready) => answered,
-            () = silent, if ready.knows_tickets() => {
-                if let Some(fresh) = self.by_fresh_too(target).await? {
-                    return Ok(Some(fresh));
-                }
-                self.await_reply(&mut ready).await
-            }
-        };
-        match answered {
-            Ok(Ok(())) => Ok(Some(ready)),
-            Ok(Err(e)) if says_dead(&e) => Ok(None),
-            Ok(Err(e)) => Err(refused(Refusal::NoReply, e)),
-            Err(final_word) => {
-                if final_word.leaves_connection() {
-                    leave(self.core, ready, target.clone());
-                }
-                Err(final_word)
-            }
-        }
-    }
-
-    /// Opens a stream that is not known to have arrived by kcp on a connection that stands ready. Nothing if the exit has it
-    /// already, or is not reached like this either: then kcp is waited for.
-    async fn by_tcp_too(&mut self, target: &Arc<Target>) -> Result<Option<TlsStream>, NotOpened> {
-        let Some(mut ready) = target.take().filter(TlsStream::knows_tickets) else {
-            return self.by_fresh_too(target).await;
-        };
-        self.core.repeats.begin(self.peer, &ready);
-        let (sent, arrived) = (self.opening.sent, std::mem::take(&mut self.opening.arrived));
-        self.opening.begin(true);
-        let silent = silence(ready.tcp().clone());
-        let answered = tokio::select! {
-            biased;
-            answered = self.await_reply(&mut ready) => answered,
-            () = silent => match self.by_fresh_too(target).await? {
-                Some(fresh) => return Ok(Some(fresh)),
-                // The exit has the stream: by this connection, if all of it arrived meanwhile.
-                None if sockets::unacknowledged_bytes(ready.tcp()).is_ok_and(|bytes| bytes == 0) => {
-                    self.await_reply(&mut ready).await
-                }
-                None => Err(refused(Refusal::Exit(StreamRefusal::Repeated), self.peer)),
-            },
-        };
-        let is_dead = match answered {
-            Ok(Ok(())) => return Ok(Some(ready)),
-            Ok(Err(_)) => true,
-            Err(NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Repeated), .. }) => false,
-            Err(final_word) => return Err(final_word),
-        };
-        (self.opening.sent, self.opening.arrived) = (sent, arrived);
-        if is_dead { self.by_fresh_too(target).await } else { Ok(None) }
-    }
-
-    /// Opens the stream by a fresh connection too: a firewall on the way may have forgotten the ready one. Nothing if the
-    /// exit has the stream already, or is not reached like this either: then the ready one is waited for.
-    async fn by_fresh_too(&mut self, target: &Arc<Target>) -> Result<Option<TlsStream>, NotOpened> {
-        let fresh = target.dial_for_flow().await.ok().filter(TlsStream::knows_tickets);
-        let Some(mut fresh) = fresh else { return Ok(None) };
-        let (sent, arrived) = (self.opening.sent, std::mem::take(&mut self.opening.arrived));
-        self.opening.begin(true);
-        match self.await_reply(&mut fresh).await {
-            Ok(Ok(())) => {
-                target.distrust_ready();
-                Ok(Some(fresh))
-            }
-            Ok(Err(_)) | Err(NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Repeated), .. }) => {
-                (self.opening.sent, self.opening.arrived) = (sent, arrived);
-                Ok(None)
-            }
-            Err(final_word) => Err(final_word),
-        }
-    }
-
-    /// The outer error is final; the inner one says that the connection ended without an answer.
-    async fn await_reply<S: Carrier>(&mut self, carrier: &mut S) -> Result<io::Result<()>, NotOpened> {
-        let Self { core, peer, client, opening } = self;
-        match timeout(core.timing.reply, poll_fn(|cx| opening.poll(cx, carrier, *client))).await {
-            Ok(Ok(Ok(()))) => Ok(Ok(())),
-            Ok(Ok(Err(refusal))) => Err(refused(Refusal::Exit(refusal), peer)),
-            Ok(Err(ReplyError::ClientLeft)) => {
-                // Health checks come, see and go; the next one is to see what is there.
-                let answered = timeout(AFTER_CLIENT, poll_fn(|cx| opening.poll(cx, carrier, None))).await;
-                Err(NotOpened::ClientLeft { answers: matches!(answered, Ok(Ok(Ok(())))) })
-            }
-            Ok(Err(ReplyError::Protocol(e))) => Err(refused(Refusal::Protocol, e)),
-            Ok(Err(ReplyError::Carrier(e))) => Ok(Err(e)),
-            Err(_) => Err(refused(Refusal::NoReply, "the exit did not answer in time")),
-        }
-    }
-}
-
-/// Whether the error is the peer's word that it holds no such connection. A time-out is not: bytes may have arrived.
-fn says_dead(e: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
-    matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
-}
-
-/// Ready when nothing has been acknowledged for long of what was sent at the beginning.
-async fn silence(tcp: Arc<TcpStream>) {
-    let round_trip = sockets::shortest_round_trip(&tcp).ok().flatten().unwrap_or_default();
-    let limit = SILENT_MIN + SILENT_ROUND_TRIPS * round_trip;
-    sleep(limit).await;
-    let waits = sockets::unacknowledged_bytes(&tcp).is_ok_and(|bytes| bytes > 0);
-    if !waits || sockets::last_acknowledged(&tcp).is_ok_and(|ago| ago < limit / 2) {
-        std::future::pending::<()>().await;
-    }
-}

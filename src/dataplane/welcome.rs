@@ -8,36 +8,44 @@
 //!
 //! For a destination that takes one connection after the other the engine vouches: the kernel then answers by itself for a
 //! moment, and clients do not wait for the engine.
+//!
+//! Two kinds of SYN-ACK are never passed on, so that the client sends its SYN again: those for a target that is down
+//! (`reachability`), and those whose connection the kernel has forgotten (`freshness`).
+
+mod freshness;
+mod reachability;
 
 use super::{
     Core,
     limits::{CLIENT_WITHIN, MAX_EXCEPTIONS},
     recent::Recent,
-    source::{self, Opened},
+    source::{self, Ahead, Opened},
 };
 use crate::{
     kernel::{ANSWERS_GROUP, MarkMask, VOUCHED_FOR},
     model::{Finding, Findings, lock},
-    os::answers::{Answers, SynAck, other_listener},
+    os::answers::{Answers, Received, SynAck, other_listener},
     routing::ForwardedService,
 };
+use freshness::{ANSWER_GOOD_FOR, Freshness, LOOK_INTERVAL};
+use reachability::Reachability;
 use std::{
     collections::BTreeMap,
     convert::Infallible,
+    io,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::{
     sync::oneshot,
-    time::{Instant, timeout},
+    task::coop::consume_budget,
+    time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
 /// Client and destination.
 type Ends = (SocketAddr, SocketAddr);
 
-/// The kernel gives an opening up a second after its answer was held, and would reset a client that hears it later.
-const ANSWER_GOOD_FOR: Duration = Duration::from_millis(800);
 /// By then a client that was not answered has asked again, for the second time.
 const ASKED_AGAIN_WITHIN: Duration = Duration::from_secs(4);
 /// A destination is in steady use once it has taken so many connections, each within `VOUCHED_FOR` of the one before.
@@ -48,15 +56,23 @@ const MAX_STEADY: usize = 4096;
 pub(super) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
     let opened = MarkMask::new(own_mark).map(Answers::open)?;
     let found = opened.as_ref().err().map(|e| {
-        let (why, first) = match other_listener() {
-            Some(process) => {
-                (format!("process {process} listens to nflog group {ANSWERS_GROUP}"), format!("kill {process}"))
-            }
-            None => (e.to_string(), "modprobe -a nft_log nfnetlink_log".to_owned()),
+        let (why, fix) = match other_listener() {
+            Some(process) => (
+                format!("process {process} listens to nflog group {ANSWERS_GROUP}"),
+                format!("Check what process {process} is. Stop it or give it another group, then restart the agent."),
+            ),
+            None => (
+                e.to_string(),
+                "Check that the kernel has the modules nft_log and nfnetlink_log and that the agent has CAP_NET_RAW, \
+                 then restart the agent."
+                    .to_owned(),
+            ),
         };
-        let cause =
-            format!("closed ports behind a route look open to clients, as answers to them cannot be held: {why}");
-        Finding::new("answers.unheard", cause, format!("{first} && systemctl restart arctic"))
+        let cause = format!(
+            "the agent cannot hold back SYN-ACKs, so clients can connect to closed ports and to targets that are \
+             down: {why}"
+        );
+        Finding::new("answers.unheard", cause, fix)
     });
     findings.set("answers", found.into_iter().collect());
     opened.ok()
@@ -72,6 +88,7 @@ pub(super) struct Welcome {
     /// How many connections a destination has taken in a row, and when the last.
     taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,
     asked: Mutex<BTreeMap<Ends, Asked>>,
+    pub reachability: Reachability,
 }
 
 /// A connection whose client waits for the exit, or has its answer and is about to come.
@@ -86,7 +103,7 @@ struct Asked {
 impl Default for Welcome {
     fn default() -> Self {
         let exceptions = Mutex::new(Recent::new(MAX_EXCEPTIONS));
-        Self { exceptions, promised: Mutex::default(), taken: Mutex::default(), asked: Mutex::default() }
+        Self { exceptions, promised: Mutex::default(), taken: Mutex::default(), asked: Mutex::default(), reachability: Reachability::default() }
     }
 }
 
@@ -149,14 +166,10 @@ impl Welcome {
         lock(&self.asked).remove(&(client, dest))?.opened
     }
 
-    /// Of a client that waits already: whether it may hear this answer. Not what the kernel repeats: it gives the opening up
-    /// right after that.
+    /// Of a client that waits already: whether it may hear this answer.
     fn is_let_in(&self, answer: &SynAck, now: Instant) -> Option<bool> {
         let mut asked = lock(&self.asked);
         let known = asked.get_mut(&(answer.client, answer.dest))?;
-        if answer.repeats(&known.answer.0) {
-            return Some(false);
-        }
         known.answer = (answer.clone(), now);
         Some(known.opened.is_some())
     }
@@ -187,36 +200,64 @@ impl Welcome {
 pub(super) async fn serve(core: Arc<Core>, answers: Answers) {
     let Some(mask) = MarkMask::new(core.own_mark) else { return };
     let answers = Arc::new(answers);
-    while let Some(received) = core.retired.run_until_cancelled(answers.receive()).await {
-        let received = match received {
-            Ok(received) => received,
-            Err(e) => return tracing::error!("answers to clients are heard no more: {e}"),
-        };
-        for answer in received {
-            let (mark, now) = (mask.number(answer.mark), Instant::now());
-            let may_hear = match core.welcome.is_let_in(&answer, now) {
-                Some(false) => continue,
-                Some(true) => true,
-                None => core.welcome.may_promise(mark, answer.dest, now),
-            };
-            if !may_hear {
-                core.spawn(ask(core.clone(), answers.clone(), answer, mark));
-            } else if core.welcome.may_vouch(mark, answer.dest, now) {
-                log_failure(answers.vouch(&answer), &answer);
-            } else {
-                log_failure(answers.pass_on(&answer), &answer);
+    if let Some(Err(e)) = core.retired.run_until_cancelled(decide_all(&core, &answers, mask)).await {
+        tracing::error!("cannot read held SYN-ACKs any more, so new connections fail until the agent restarts: {e}");
+    }
+}
+
+async fn decide_all(core: &Arc<Core>, answers: &Arc<Answers>, mask: MarkMask) -> io::Result<Infallible> {
+    let mut freshness = Freshness::new(Instant::now());
+    let mut look = interval(LOOK_INTERVAL);
+    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        // Taken before the read, so that a pause between the two counts towards the age of what arrives in it.
+        let looked_at = Instant::now();
+        match answers.try_receive()? {
+            Received::Answers(received) => {
+                for answer in received {
+                    if let Some(made_at) = freshness.admit(&answer, Instant::now()) {
+                        decide(core, answers, mask.number(answer.mark), answer, made_at);
+                    }
+                }
+                consume_budget().await;
+            }
+            Received::Overflow => freshness.handle_overflow(Instant::now()),
+            Received::Empty => {
+                freshness.handle_empty(looked_at);
+                tokio::select! {
+                    biased;
+                    arrived = answers.arrival() => arrived?,
+                    _ = look.tick() => {}
+                }
             }
         }
     }
 }
 
+fn decide(core: &Arc<Core>, answers: &Arc<Answers>, mark: u32, answer: SynAck, made_at: Instant) {
+    let (welcome, now) = (&core.welcome, Instant::now());
+    let is_in_doubt = welcome.reachability.is_in_doubt(core, mark);
+    let may_hear = match welcome.is_let_in(&answer, made_at) {
+        Some(false) => return,
+        Some(true) => true,
+        None => !is_in_doubt && welcome.may_promise(mark, answer.dest, now),
+    };
+    if !may_hear {
+        core.spawn(ask(core.clone(), answers.clone(), answer, mark, made_at));
+    } else if !is_in_doubt && welcome.may_vouch(mark, answer.dest, now) {
+        log_failure(answers.vouch(&answer), &answer);
+    } else {
+        log_failure(answers.pass_on(&answer), &answer);
+    }
+}
+
 /// Answers a client as the destination does.
-async fn ask(core: Arc<Core>, answers: Arc<Answers>, answer: SynAck, mark: u32) {
+async fn ask(core: Arc<Core>, answers: Arc<Answers>, answer: SynAck, mark: u32, made_at: Instant) {
     let ends = (answer.client, answer.dest);
-    let Some(free) = core.welcome.begin(&answer, Instant::now()) else { return };
+    let Some(free) = core.welcome.begin(&answer, made_at) else { return };
     match source::open_ahead(&core, mark, answer.client, answer.dest).await {
-        Some(opened) => {
-            let good = core.welcome.put(ends, opened, Instant::now());
+        Ahead::Opened(opened) => {
+            let good = core.welcome.put(ends, *opened, Instant::now());
             if let Some(answer) = &good {
                 log_failure(answers.pass_on(answer), answer);
             }
@@ -226,15 +267,16 @@ async fn ask(core: Arc<Core>, answers: Arc<Answers>, answer: SynAck, mark: u32) 
                 opened.leave(&core);
             }
         }
-        None => {
+        Ahead::Unanswered => drop(core.welcome.take(answer.client, answer.dest)),
+        Ahead::Refused => {
             core.welcome.take(answer.client, answer.dest);
             log_failure(answers.deny(&answer), &answer);
         }
     }
 }
 
-/// A client that is not told hears the kernel's next answer, a second later.
-fn log_failure(sent: std::io::Result<()>, answer: &SynAck) {
+/// A client that gets no answer sends its SYN again a second later.
+fn log_failure(sent: io::Result<()>, answer: &SynAck) {
     if let Err(e) = sent {
         tracing::debug!("cannot answer {} for {}: {e}", answer.client, answer.dest);
     }

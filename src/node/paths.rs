@@ -23,6 +23,8 @@ use tokio_util::task::AbortOnDropHandle;
 const QUESTION: &str = "/livez";
 const ANSWER_MAX_BYTES: usize = 4096;
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The loop wakes at least once in each `INTERVAL`. A gap of this length means that the agent did not run.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Questions without an answer at one time, each on a connection of its own: a packet that got lost holds up one.
 const OPEN_MAX: usize = 3;
 
@@ -66,6 +68,7 @@ impl Node {
         // Connections begun since the last answer: each goes to the next endpoint.
         let mut begun = 0;
         let mut chosen = None;
+        let mut ran_at = clock.mono();
         loop {
             let choice = self.choice_for(peer).map(|choice| choice.transport);
             if std::mem::replace(&mut chosen, choice) != choice {
@@ -87,6 +90,7 @@ impl Node {
             tokio::pin!(next_question);
             loop {
                 let due = path.poll_timeout();
+                let (mut is_due, mut is_next) = (false, false);
                 tokio::select! {
                     biased;
                     Some(done) = open.join_next() => if let Ok(Ok(Ok((line, round_trip)))) = done {
@@ -94,12 +98,17 @@ impl Node {
                         begun = 0;
                         idle.push(line);
                     },
-                    () = sleep(due.map_or(INTERVAL, |due| due - clock.mono())), if due.is_some() => {
-                        path.handle_timeout(self.peer_health(peer).status == PeerStatus::Healthy, clock.mono());
-                    }
-                    () = &mut next_question => break,
+                    () = sleep(due.map_or(INTERVAL, |due| due - clock.mono())), if due.is_some() => is_due = true,
+                    () = &mut next_question => is_next = true,
                 }
-                if path.state() != state {
+                let now = clock.mono();
+                if now - std::mem::replace(&mut ran_at, now) >= PAUSE_MIN {
+                    path.handle_pause(now);
+                }
+                if is_due {
+                    path.handle_timeout(self.peer_health(peer).status == PeerStatus::Healthy, now);
+                }
+                if is_next || path.state() != state {
                     break;
                 }
             }

@@ -62,15 +62,23 @@ impl SynAck {
         Self { client, dest, mark: 0, segment: vec![0; TCP_HEADER_BYTES] }
     }
 
-    /// Whether the kernel says the same once more; else it has begun anew with this client.
-    pub fn repeats(&self, earlier: &Self) -> bool {
-        self.segment[4..8] == earlier.segment[4..8]
+    /// A retransmission has the same number. A new attempt of the same client gets another one.
+    pub fn sequence_number(&self) -> [u8; 4] {
+        [self.segment[4], self.segment[5], self.segment[6], self.segment[7]]
     }
 
     /// The number that the client expects to be acknowledged, by which it knows a denial as an answer to its opening.
     fn acknowledged(&self) -> [u8; 4] {
         [self.segment[8], self.segment[9], self.segment[10], self.segment[11]]
     }
+}
+
+/// What the queue of held SYN-ACKs gave.
+pub enum Received {
+    Answers(Vec<SynAck>),
+    Empty,
+    /// The queue overflowed, and the kernel discarded some.
+    Overflow,
 }
 
 /// Another process that listens to the group of answers; the kernel gives each group to one.
@@ -120,21 +128,22 @@ impl Answers {
         })
     }
 
-    /// The next ones. Cancel-safe.
-    pub async fn receive(&self) -> io::Result<Vec<SynAck>> {
-        loop {
-            let mut ready = self.netlink.readable().await?;
-            match self.netlink.get_ref().receive() {
-                Ok(Some(datagram)) => {
-                    let packets = messages(&datagram).filter(|m| m.kind == (SUBSYSTEM << 8) | PACKET);
-                    return Ok(packets.filter_map(|m| parse(m.payload.get(NFGENMSG_BYTES..)?)).collect());
-                }
-                Ok(None) => ready.clear_ready(),
-                // More came than fits: the kernel repeats an answer that is not heard.
-                Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => {}
-                Err(e) => return Err(e),
+    /// The next ones, without waiting.
+    pub fn try_receive(&self) -> io::Result<Received> {
+        match self.netlink.get_ref().receive() {
+            Ok(Some(datagram)) => {
+                let packets = messages(&datagram).filter(|m| m.kind == (SUBSYSTEM << 8) | PACKET);
+                Ok(Received::Answers(packets.filter_map(|m| parse(m.payload.get(NFGENMSG_BYTES..)?)).collect()))
             }
+            Ok(None) => Ok(Received::Empty),
+            Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(Received::Overflow),
+            Err(e) => Err(e),
         }
+    }
+
+    /// Waits for something new to arrive. The caller must then read until the queue is empty. Cancel-safe.
+    pub async fn arrival(&self) -> io::Result<()> {
+        self.netlink.readable().await.map(|mut ready| ready.clear_ready())
     }
 
     /// The client hears that its connection is open.

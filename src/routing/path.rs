@@ -66,6 +66,11 @@ impl PathMonitor {
         }
     }
 
+    /// This agent did not run for a while and sent no probes, so the silence says nothing about the path.
+    pub fn handle_pause(&mut self, now: Mono) {
+        self.heard_at = now;
+    }
+
     /// When silence, or none, changes the state.
     pub fn poll_timeout(&self) -> Option<Mono> {
         let silent = self.heard_at + self.patience();
@@ -115,6 +120,14 @@ mod tests {
         assert_eq!((path.state(), path.poll_timeout()), (PathState::Down, None));
         path.handle_answer(Duration::from_millis(1), at(9000));
         assert_eq!(path.state(), PathState::Recovering);
+    }
+
+    #[test]
+    fn a_pause_of_this_agent_does_not_count_as_silence() {
+        let mut path = answering(Duration::ZERO);
+        path.handle_pause(at(3000));
+        path.handle_timeout(false, at(3000));
+        assert_eq!((path.state(), path.poll_timeout()), (PathState::Up, Some(at(4500))));
     }
 
     #[test]

@@ -104,6 +104,12 @@ impl View {
 }
 
 impl KcpStream {
+    /// A check whether the exit has acknowledged any of the stream. It says yes if the session no longer knows.
+    pub fn acknowledgement_check(&self) -> impl Fn() -> bool + Send + 'static {
+        let view = self.0.clone();
+        move || view.look(|session| session.is_untouched(view.stream)) != Some(true)
+    }
+
     /// Ready when nothing of the stream has reached the exit in time, as far as known. It may have: only an acknowledgement
     /// says so.
     pub fn silence(&self) -> impl Future<Output = ()> + Send + 'static {
