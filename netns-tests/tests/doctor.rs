@@ -1,7 +1,9 @@
-//! `arctic doctor`: a real fault is named, with a command that mends it, and gone when the fault is.
+//! `arctic doctor`: a real fault is named, with its fix or what to check, and gone when the fault is.
 
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
+
+mod truth;
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +16,7 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk, arctic_binary};
 use netns_tests::clock;
 use netns_tests::cluster::{Cluster, bootstrap_and_join, serve_through_tokyo, up_and_join};
 use netns_tests::datagram::ask_udp;
-use netns_tests::lab::{Host, Lab};
+use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{Profile, SERVER, SERVER_NET, ThreeSites, TwoSites, at};
@@ -47,7 +49,7 @@ fn found(operator: &Cli, id: &str, words: &str) -> String {
         Ok(())
     });
     assert!(!cure.is_empty());
-    println!("{id} named after {took:?}; to mend it: {cure}");
+    println!("{id} named after {took:?}; {cure}");
     cure
 }
 
@@ -67,10 +69,10 @@ fn found_and_mended(operator: &Cli, id: &str, words: &str, mend: impl FnOnce(&st
     mended(operator, id);
 }
 
-/// A cure for another host is typed there.
-fn type_there(host: &Host, cure: &str) {
-    let (_, command) = cure.split_once(" sudo ").unwrap();
-    host.sh(command).unwrap();
+/// The agent cannot know the cure, so it says what to check and offers no command to copy.
+#[track_caller]
+fn assert_is_advice(fix: &str) {
+    assert!(fix.starts_with("Check ") && !fix.contains("ssh "), "{fix}");
 }
 
 #[test]
@@ -85,8 +87,14 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
     });
     let (operator, london, tokyo) = (&world.cluster.operator, &world.sites.london, &world.sites.tokyo);
 
-    found_and_mended(operator, "path.kcp", "61000/udp", |cure| type_there(tokyo, cure));
-    found_and_mended(operator, "path.tunnel", "10.71.0.2:51840/udp", |cure| type_there(tokyo, cure));
+    for (id, words) in [("path.kcp", "does not answer over UDP"), ("path.tunnel", "10.71.0.2:51840/udp")] {
+        let advice = found(operator, id, words);
+        assert_is_advice(&advice);
+        assert!(advice.contains("UDP port 51840"), "{advice}");
+    }
+    tokyo.sh("nft insert rule inet filter input udp dport 51840 accept").unwrap();
+    mended(operator, "path.kcp");
+    mended(operator, "path.tunnel");
 
     london.sh("ip rule add priority 5 lookup 52").unwrap();
     found_and_mended(operator, "rule.before", "5: from all lookup 52", |cure| drop(london.sh(cure).unwrap()));
@@ -110,13 +118,13 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
         let words: Vec<&str> = line.split(' ').skip(1).collect();
         operator.ok(&words).unwrap();
     });
-    found_and_mended(operator, "route.shadowed", "has the same networks", |cure| {
-        let words: Vec<&str> = cure.split(' ').skip(1).chain(["--yes"]).collect();
-        operator.ok(&words).unwrap();
+    found_and_mended(operator, "route.shadowed", "has the same networks", |advice| {
+        assert_is_advice(advice);
+        operator.ok(&["routes", "delete", "--service", "idle", "--route", "1", "--yes"]).unwrap();
     });
 
     let screen = operator.run(&["status"]).unwrap();
-    assert!(screen.stdout.contains("Worst     service idle has no route"), "{}", screen.stdout);
+    assert!(screen.stdout.contains("Problem   service idle has no route"), "{}", screen.stdout);
 }
 
 #[test]
@@ -142,8 +150,9 @@ fn names_secrets_and_networks_that_are_not_in_order_are_named() {
 
     assert!(wrong(operator, "name.resolve").unwrap().is_empty());
     fs::write(&hosts, "").unwrap();
-    found_and_mended(operator, "name.resolve", "tokyo.test", |cure| {
-        type_here(&cure.replace("ADDRESS", "10.71.0.2").replace("/etc/hosts", hosts.to_str().unwrap()));
+    found_and_mended(operator, "name.resolve", "tokyo.test", |advice| {
+        assert_is_advice(advice);
+        fs::write(&hosts, "10.71.0.2 tokyo.test\n").unwrap();
     });
 
     type_here(&format!("chmod 644 {}", key.display()));
@@ -151,9 +160,9 @@ fn names_secrets_and_networks_that_are_not_in_order_are_named() {
 
     let service = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
     operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.71.1.0/24"]).unwrap();
-    found_and_mended(operator, "route.overlap", "10.71.1.0/24", |cure| {
-        let words: Vec<&str> = cure.split(' ').skip(1).chain(["--yes"]).collect();
-        operator.ok(&words).unwrap();
+    found_and_mended(operator, "route.overlap", "10.71.1.0/24", |advice| {
+        assert_is_advice(advice);
+        operator.ok(&["routes", "delete", "--service", &service, "--route", "2", "--yes"]).unwrap();
     });
 
     let rotated: Value = operator.json(&["credentials", "rotate"]).unwrap();
@@ -161,7 +170,7 @@ fn names_secrets_and_networks_that_are_not_in_order_are_named() {
     found_and_mended(operator, "credential.rotation", "with the old secret", |cure| {
         let secret = scratch.join("secret");
         fs::write(&secret, rotated["client_secret"].as_str().unwrap()).unwrap();
-        let line = cure.replace(", there", "").replace("FILE", secret.to_str().unwrap());
+        let line = cure.split('`').nth(1).unwrap().replace("FILE", secret.to_str().unwrap());
         operator.ok(&line.split(' ').skip(1).collect::<Vec<_>>()).unwrap();
     });
 }
@@ -308,9 +317,9 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
     let database = rusqlite::Connection::open(settings("tokyo").data_dir().join("arctic.db")).unwrap();
     database.execute_batch("BEGIN IMMEDIATE").unwrap();
     at_london.ok(&["services", "update", "lon-osl", "--name", "renamed"]).unwrap();
-    found_and_mended(at_london, "gossip.convergence", "tokyo", |cure| {
+    found_and_mended(at_london, "gossip.convergence", "tokyo", |advice| {
         database.execute_batch("ROLLBACK").unwrap();
-        type_it(cure);
+        type_it(advice.split('`').nth(1).unwrap());
     });
 
     at_london.ok(&["peers", "delete", "oslo", "--yes"]).unwrap();
@@ -324,8 +333,7 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
     let (from, to) = (settings("tokyo").data_dir(), copy.data_dir());
     sites.oslo.sh(&format!("mkdir -p {0} && cp -a {1}/. {0}", to.display(), from.display())).unwrap();
     let copy = Agent::start(&sites.oslo, copy).unwrap();
-    let cure = found(at_london, "identity.duplicate", "two live copies of peer tokyo");
-    assert!(cure.ends_with("sudo systemctl stop arctic"), "{cure}");
+    assert_is_advice(&found(at_london, "identity.duplicate", "two live copies of peer tokyo"));
     let clone = Cli::new(&sites.oslo, &scratch.join("operator-tokyo")).unwrap();
     found(&clone, "identity.duplicate", "another live copy of this peer's identity");
     assert!(copy.stop().unwrap().success());
@@ -345,11 +353,8 @@ fn who_else_listens_to_answers_for_clients_is_named() {
     BufReader::new(listener.child().stderr.take().unwrap()).read_line(&mut said).unwrap();
     let mut cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     let process = format!("process {} listens to nflog group 61000", listener.pid());
-    let cure = found(&cluster.operator, "answers.unheard", &process);
-    let (end_it, restart) = cure.split_once(" && ").unwrap();
-    assert_eq!(restart, "systemctl restart arctic");
-    sites.london.sh(end_it).unwrap();
-    assert!(listener.wait(PATIENCE).unwrap().is_some());
+    assert_is_advice(&found(&cluster.operator, "answers.unheard", &process));
+    listener.kill().unwrap();
     let settings = AgentSettings::new(sites.lab.scratch(), "london");
     assert!(cluster.london.stop().unwrap().success());
     cluster.london = Agent::start(&sites.london, settings).unwrap();

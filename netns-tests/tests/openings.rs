@@ -1,1 +1,159 @@
-//! A connection is accepted only if it can be carried.
+//! New connections while a target is down or the agent is paused: they are delayed, and nothing that they send is lost.
+
+// Real time is the subject here.
+#![allow(clippy::disallowed_methods)]
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::ensure;
+use netns_tests::agent::{Agent, AgentSettings, Cli};
+use netns_tests::cluster::up_and_join;
+use netns_tests::lab::{Host, Lab};
+use netns_tests::probe::require;
+use netns_tests::service::{TcpService, seen_from};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
+use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, exit_towards, wait};
+use rustix::process::Signal;
+
+/// The servers behind the services with the transports `tcp` and `kcp`.
+const SERVERS: [IpAddr; 2] = [SERVER, SERVER_DIRECT];
+const INBOX_PORT: u16 = 514;
+/// Long enough for a client to retransmit its SYN.
+const TWO_SYNS: Duration = Duration::from_millis(1500);
+
+/// Reports each connection: where it came from, and what it brought or how it failed.
+type Inbox = mpsc::Receiver<(IpAddr, String)>;
+
+fn inbox(server: &Host) -> (TcpService, Inbox) {
+    let (tell, told) = mpsc::channel();
+    let serve = move |mut stream: &TcpStream| {
+        let (from, mut text) = (stream.peer_addr()?.ip().to_canonical(), String::new());
+        let text = stream.read_to_string(&mut text).map_or_else(|e| e.to_string(), |_| text);
+        tell.send((from, text)).map_err(io::Error::other)
+    };
+    (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), INBOX_PORT), serve).unwrap(), told)
+}
+
+/// Sends the server's address as a message and closes, without waiting for an answer.
+fn post(client: &Host, server: IpAddr, limit: Duration) -> io::Result<()> {
+    let to = SocketAddr::new(server, INBOX_PORT);
+    client.run(|| TcpStream::connect_timeout(&to, limit))?.write_all(server.to_string().as_bytes())
+}
+
+/// The inbox gets one message for each of these servers and nothing else. Returns where they came from.
+#[track_caller]
+fn assert_delivered(inbox: &Inbox, servers: &[IpAddr]) -> Vec<IpAddr> {
+    let received = servers.iter().map(|_| inbox.recv_timeout(PATIENCE).expect("a message arrives"));
+    let (exits, mut texts): (Vec<IpAddr>, Vec<String>) = received.unzip();
+    texts.sort();
+    assert_eq!(texts, servers.iter().map(IpAddr::to_string).collect::<Vec<_>>());
+    assert_eq!(inbox.try_recv().ok(), None);
+    exits
+}
+
+fn drop_input(host: &Host, matching: &str) {
+    let chain = format!("chain input {{ type filter hook input priority -300; iifname != lo {matching} drop; }}");
+    host.sh(&format!("nft 'table inet outage {{ {chain}; }}'")).unwrap();
+}
+
+fn wait_until_down(operator: &Cli) {
+    wait("the target is known to be down", PATIENCE, || {
+        let services = operator.ok(&["services", "list", "-j"])?;
+        ensure!(services.matches("TARGET_UNREACHABLE").count() == 2, "{services}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_client_is_not_accepted_while_the_target_is_down_and_connects_when_it_is_back() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("outage", Profile::CLEAN);
+    let client = &world.sites.client;
+    world.wait_until_carried(PATIENCE);
+    let (_service, inbox) = inbox(&world.sites.server);
+    drop_input(&world.sites.tokyo, "");
+    wait_until_down(&world.cluster.operator);
+    thread::scope(|scope| {
+        let patient = SERVERS.map(|server| scope.spawn(move || post(client, server, PATIENCE)));
+        let impatient = SERVERS.map(|server| scope.spawn(move || post(client, server, TWO_SYNS)));
+        for ended in impatient {
+            assert_eq!(ended.join().unwrap().map_err(|e| e.kind()), Err(ErrorKind::TimedOut));
+        }
+        world.sites.tokyo.sh("nft delete table inet outage").unwrap();
+        patient.into_iter().for_each(|ended| ended.join().unwrap().unwrap());
+    });
+    assert_delivered(&inbox, &SERVERS);
+}
+
+#[test]
+fn clients_are_served_while_only_the_probes_of_the_path_are_blocked() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("probes", Profile::CLEAN);
+    world.wait_until_carried(PATIENCE);
+    drop_input(&world.sites.tokyo, "tcp dport 8080");
+    wait_until_down(&world.cluster.operator);
+    for server in SERVERS {
+        assert_eq!(seen_from(&world.sites.client, at(server, MIRROR_PORT)).unwrap(), exit_towards(server));
+    }
+}
+
+#[test]
+fn a_connection_that_is_being_opened_moves_on_to_the_next_target() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = ThreeSites::build(Lab::new("moving").unwrap()).unwrap();
+    let (scratch, hosts) = (sites.lab.scratch(), [&sites.london, &sites.tokyo, &sites.oslo]);
+    let license = scratch.join("license.json");
+    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
+    let [operator, at_tokyo, at_oslo] =
+        hosts.map(|host| Cli::new(host, &scratch.join(format!("operator-{}", host.name()))).unwrap());
+    up_and_join((&operator, "london"), &[(&at_tokyo, "tokyo"), (&at_oslo, "oslo")], &license).unwrap();
+    let (_service, inbox) = inbox(&sites.exchange);
+    let servers = [("tcp", "10.71.20.1"), ("kcp", "10.71.21.1"), ("auto", "10.71.22.1")].map(|(transport, server)| {
+        sites.exchange.ip(&format!("addr add {server}/32 dev lo")).unwrap();
+        let create = ["services", "create", "--target-peer", "tokyo", "--or", "oslo", "--transport", transport];
+        operator.ok(&[&create[..], &["--name", transport]].concat()).unwrap();
+        operator
+            .ok(&["routes", "add", "--service", transport, "--dest-cidr", &format!("{server}/32"), "--wait"])
+            .unwrap();
+        server.parse::<IpAddr>().unwrap()
+    });
+    let post_all = || servers.into_iter().for_each(|server| post(&sites.london, server, PATIENCE).unwrap());
+    post_all();
+    assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::TOKYO; 3]);
+
+    drop_input(&sites.tokyo, "");
+    post_all();
+    assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::OSLO; 3]);
+}
+
+#[test]
+fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut world = World::new("paused", Profile::CLEAN);
+    world.wait_until_carried(PATIENCE);
+    let (_service, inbox) = inbox(&world.sites.server);
+    let (client, agent) = (&world.sites.client, world.cluster.london.process());
+    agent.signal(Signal::STOP).unwrap();
+    thread::scope(|scope| {
+        let waiting = SERVERS.map(|server| scope.spawn(move || post(client, server, PATIENCE)));
+        // The length of the pause is the subject: the kernel forgets a half-open connection after a second.
+        thread::sleep(Duration::from_millis(2500));
+        agent.signal(Signal::CONT).unwrap();
+        waiting.into_iter().for_each(|ended| ended.join().unwrap().unwrap());
+    });
+    assert_delivered(&inbox, &SERVERS);
+}

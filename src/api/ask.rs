@@ -61,9 +61,15 @@ pub(super) async fn test(r: Request) -> ApiResult {
     let route = explain::explanation(&r, &flow).await?;
     let (client, dest) = (SocketAddr::new(source, 0), SocketAddr::new(ip, dest.port()));
     let dialled = if route["result"] == "captured" { r.node().dial_as_client(client, dest).await } else { None };
-    let (result, by, reason, message) = match &dialled {
-        None => ("not_carried", Some("route"), None, route["message"].as_str().unwrap_or_default().to_owned()),
-        Some(dialled) => match &dialled.refused {
+    // The agent dials from inside the host, so the dial has not passed the firewall that a client's packets meet.
+    let blocked = match route["service_id"].as_str().and_then(|id| id.parse().ok()).filter(|_| dialled.is_some()) {
+        Some(service) => r.node().firewall_against(service, source, dest).await,
+        None => None,
+    };
+    let (result, by, reason, message) = match (&dialled, blocked) {
+        (_, Some(finding)) => ("refused", Some("firewall"), Some("host_firewall"), finding.cause),
+        (None, None) => ("not_carried", Some("route"), None, route["message"].as_str().unwrap_or_default().to_owned()),
+        (Some(dialled), None) => match &dialled.refused {
             None => ("open", None, None, "the server answers".to_owned()),
             Some(refused) => ("refused", Some(refused.by), Some(refused.reason), with_name(&refused.message, &route)),
         },

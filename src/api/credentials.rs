@@ -54,7 +54,9 @@ impl OldSecrets {
         self.0.retain(|_, ends| *ends > now);
         let finding = |((client, source), ends): (&(ClientId, IpAddr), &UnixTime)| {
             let cause = format!("{source} signs in as {client} with the old secret, which ends at {ends}");
-            let fix = format!("arctic login --client-id {client} --client-secret-file FILE, there");
+            let fix = format!(
+                "Give the new secret to {source}. There, run `arctic login --client-id {client} --client-secret-file FILE`."
+            );
             Finding::new("credential.rotation", cause, fix)
         };
         self.0.iter().map(finding).collect()

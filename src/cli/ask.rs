@@ -136,6 +136,15 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
             let hint = format!("arctic routes explain --src {} --dst {}", text("source"), host_of(&text("dest")));
             error(Exit::General, format!("no service carries it: {}", text("message"))).with_hint(hint)
         }
+        (_, Some("firewall")) => {
+            let text = format!(
+                "the firewall of the agent's host drops connections from {} to {}",
+                text("source"),
+                text("dest")
+            );
+            error(Exit::General, text)
+                .with_hint("allow them in the chain named above; `arctic doctor` checks the whole route")
+        }
         (_, Some("path")) => error(Exit::Unreachable, format!("{} cannot be reached", text("target_peer_name"))),
         (_, Some("server")) => error(Exit::General, format!("the server at {} refused it", text("dest"))),
         (_, Some("target")) => error(Exit::General, format!("{} refused it", text("target_peer_name"))),

@@ -63,12 +63,17 @@ async fn look(session: &CliSession) -> Result<(Vec<Value>, bool), CliError> {
             };
             if !is_here {
                 let host = agent.map_or("HOST", |agent| agent.host());
-                return Ok((
-                    one("agent.answers", &e.text, &format!("ssh {host} sudo systemctl restart arctic")),
-                    false,
-                ));
+                let advice = format!(
+                    "Check that {host} is up, that its agent runs, and that the network from here passes the API port."
+                );
+                return Ok((one("agent.answers", &e.text, &advice), false));
             }
-            let mut checks = one("agent.answers", &e.text, command_to_start());
+            let advice = format!(
+                "Check whether the agent runs, and what its log says. If it is stopped and no other check fails, start \
+                 it with `{}`.",
+                command_to_start()
+            );
+            let mut checks = one("agent.answers", &e.text, &advice);
             checks.extend(check::host_checks().await.iter().map(|check| json!(check)));
             checks.sort_by_key(|check| check["status"] != "fail");
             return Ok((checks, false));
@@ -97,7 +102,7 @@ async fn look(session: &CliSession) -> Result<(Vec<Value>, bool), CliError> {
     }
 }
 
-/// What does not hold, each with the command that mends it, and how much does.
+/// What does not hold, each with its fix or what to check, and how many checks pass.
 fn screen(checks: &[Value]) -> String {
     let (well, wrong): (Vec<&Value>, Vec<&Value>) = checks.iter().partition(|check| check["status"] == "pass");
     let width = wrong.iter().map(|check| output::plain(&check["id"]).chars().count()).max().unwrap_or(0);
@@ -107,7 +112,7 @@ fn screen(checks: &[Value]) -> String {
             ["status", "id", "cause", "fix"].map(|key| output::visible(&output::plain(&check[key])));
         out.push_str(&format!("{}  {id:width$}  {cause}\n", status.to_uppercase()));
         if !fix.is_empty() {
-            out.push_str(&format!("      to mend it: {fix}\n"));
+            out.push_str(&format!("      {}\n", Finding::labelled(&fix)));
         }
     }
     let noun = if well.len() == 1 { "check" } else { "checks" };
@@ -121,14 +126,21 @@ mod tests {
     use crate::model::examined;
 
     #[test]
-    fn what_is_wrong_comes_with_its_cure_and_the_rest_in_a_line() {
-        let found = Finding::new("path.api", "peer tokyo is unhealthy", "ssh tokyo sudo systemctl restart arctic");
-        let checks: Vec<Value> = examined(vec![found.into()]).iter().map(|check| json!(check)).collect();
+    fn a_command_is_labelled_as_the_fix_and_advice_is_not() {
+        let found = [
+            Finding::new("path.api", "peer tokyo is unhealthy", "Check that tokyo is up."),
+            Finding::new("kernel.cc", "the kernel has no BBR", "modprobe tcp_bbr"),
+        ];
+        let checks: Vec<Value> = examined(found.map(Check::from).into()).iter().map(|check| json!(check)).collect();
         let screen = screen(&checks);
         let lines: Vec<&str> = screen.lines().collect();
-        assert_eq!(lines.len(), 3, "{screen}");
-        assert_eq!(lines[0], "FAIL  path.api  peer tokyo is unhealthy");
-        assert_eq!(lines[1], "      to mend it: ssh tokyo sudo systemctl restart arctic");
-        assert!(lines[2].starts_with("PASS  "), "{screen}");
+        let expected = [
+            "FAIL  path.api   peer tokyo is unhealthy",
+            "      Check that tokyo is up.",
+            "WARN  kernel.cc  the kernel has no BBR",
+            "      Fix: modprobe tcp_bbr",
+        ];
+        assert_eq!(lines[..4], expected);
+        assert!(lines.len() == 5 && lines[4].starts_with("PASS  "), "{screen}");
     }
 }

@@ -1,5 +1,7 @@
 //! One run of the CLI: config, credential, agent and view, put together from flags, environment and config.
 
+mod joining;
+
 use super::{
     args::{Format, Globals},
     client::{ApiCall, Auth, Client},
@@ -221,7 +223,15 @@ impl CliSession {
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
         }
+        self.show_notices(&answer);
         Ok(answer)
+    }
+
+    /// Shows what else a write changes on a host, such as IP forwarding.
+    pub fn show_notices(&self, answer: &Value) {
+        for notice in answer["notices"].as_array().into_iter().flatten() {
+            self.log.warn(&output::plain(notice));
+        }
     }
 
     pub fn explain_guess(&self, error: CliError) -> CliError {
@@ -254,18 +264,18 @@ impl CliSession {
 
     /// The id of the peer that `argument` names; `kind` begins the error text.
     pub async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(ApiCall::get("/v1/peers"), kind, argument).await
+        self.peer_id_by(|| ApiCall::get("/v1/peers"), kind, argument).await
     }
 
     /// The same for a write: each agent has names of its own for its peers.
     pub async fn peer_id_here(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(ApiCall::get("/v1/peers").here(), kind, argument).await
+        self.peer_id_by(|| ApiCall::get("/v1/peers").here(), kind, argument).await
     }
 
-    async fn peer_id_by(&self, list: ApiCall, kind: &str, argument: &str) -> Result<String, CliError> {
+    async fn peer_id_by(&self, list: fn() -> ApiCall, kind: &str, argument: &str) -> Result<String, CliError> {
         match names::as_id::<PeerId>(argument) {
             Some(id) => Ok(id),
-            None => names::pick(kind, PeerId::PREFIX, argument, &list_of(self.call(list).await?, "peers")),
+            None => joining::find_peer(self, list, kind, argument).await,
         }
     }
 

@@ -7,7 +7,7 @@ use super::{
     output,
     session::CliSession,
 };
-use crate::api::NO_PASS_YET;
+use crate::{api::NO_PASS_YET, model::Finding};
 use serde_json::{Value, json};
 
 /// Of what is wrong, so that the screen has 24.
@@ -89,6 +89,7 @@ fn state_of(object: &Value, ready: bool) -> &'static str {
         Some("suspended") => SUSPENDED,
         _ if !ready && is_starting(&object["checks"]) => STARTING,
         _ if !ready || !all("peers", "healthy") || !all("services", "active") => DEGRADED,
+        _ if object["worst"]["status"] == "fail" => DEGRADED,
         _ => READY,
     }
 }
@@ -136,6 +137,7 @@ async fn add_cluster(session: &CliSession, object: &mut Value) -> Result<(), Cli
         let worst = doctor["checks"].as_array().and_then(|checks| checks.first());
         object["worst"] =
             worst.filter(|check| ["fail", "warn"].iter().any(|bad| check["status"] == *bad)).cloned().into();
+        add_failed_checks(object, &doctor);
     }
     let peers = session.peers().await?;
     let local = peers.iter().find(|p| p["is_local"] == true);
@@ -147,6 +149,21 @@ async fn add_cluster(session: &CliSession, object: &mut Value) -> Result<(), Cli
     object["services"] = json!({"active": services.len() - troubles.len(), "total": services.len()});
     troubles.iter().for_each(|trouble| push_warning(object, trouble));
     Ok(())
+}
+
+/// Lists what fails in `doctor` among the findings, so that the screen says why the state is not `ready`.
+fn add_failed_checks(object: &mut Value, doctor: &Value) {
+    for check in doctor["checks"].as_array().into_iter().flatten().filter(|check| check["status"] == "fail") {
+        let is_warning = object["warnings"].as_array().is_some_and(|warnings| warnings.contains(&check["cause"]));
+        // Silent targets and failed conditions are listed with their services.
+        let is_listed = is_warning || ["path.api", "path.tunnel"].iter().any(|id| check["id"] == *id);
+        if let Some(findings) = object["findings"].as_array_mut()
+            && !is_listed
+            && !findings.iter().any(|finding| finding["cause"] == check["cause"])
+        {
+            findings.push(json!({"id": check["id"], "cause": check["cause"], "fix": check["fix"]}));
+        }
+    }
 }
 
 /// Why a service does not carry, as far as the called agent knows.
@@ -161,7 +178,7 @@ fn trouble_of(service: &Value) -> Option<String> {
 
 fn screen(object: &Value) -> String {
     let text = |value: &Value| output::plain(value);
-    let mut rows = vec![("State", text(&object["state"])), ("Worst", text(&object["worst"]["cause"]))];
+    let mut rows = vec![("State", text(&object["state"])), ("Problem", text(&object["worst"]["cause"]))];
     let license = &object["license"];
     let days = license["days_left"].as_i64().map(|d| format!(", {d} days left")).unwrap_or_default();
     let of = |key: &str, good: &str| match &object[key] {
@@ -184,8 +201,13 @@ fn screen(object: &Value) -> String {
     let list = |key: &str| object[key].as_array().map(Vec::as_slice).unwrap_or_default();
     let findings = list("findings").iter().map(|finding| {
         let mut lines = wrapped(&text(&finding["cause"]));
-        // A command is copied from here: it stays whole.
-        lines.push(format!("    {}", text(&finding["fix"])));
+        let fix = text(&finding["fix"]);
+        if Finding::is_command(&fix) {
+            // A command is copied from here: it stays whole.
+            lines.push(format!("    {fix}"));
+        } else {
+            lines.extend(wrapped(&fix));
+        }
         lines
     });
     let entries: Vec<_> = findings.chain(list("warnings").iter().map(|warning| wrapped(&text(warning)))).collect();
@@ -199,7 +221,7 @@ fn screen(object: &Value) -> String {
         lines.iter().for_each(|line| out.push_str(&format!("{line}\n")));
     }
     if shown < entries.len() {
-        out.push_str(&format!("  and {} more: arctic cluster status\n", entries.len() - shown));
+        out.push_str(&format!("  and {} more: arctic doctor\n", entries.len() - shown));
     }
     out
 }
@@ -274,6 +296,11 @@ mod tests {
         assert_eq!(state_of(&object("active", 1), true), DEGRADED);
         assert_eq!(state_of(&object("active", 2), false), DEGRADED);
         assert_eq!(state_of(&object("suspended", 2), true), SUSPENDED);
+        for (worst, state) in [("warn", READY), ("fail", DEGRADED)] {
+            let mut examined = object("active", 2);
+            examined["worst"] = json!({ "status": worst });
+            assert_eq!(state_of(&examined, true), state);
+        }
         let checked = |messages: [&str; 2]| {
             let mut object = object("active", 2);
             object["checks"] =

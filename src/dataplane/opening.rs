@@ -42,7 +42,18 @@ pub(super) struct Opening {
 impl Opening {
     pub fn new(header: StreamHeader, turns: Turns, counters: Arc<ServiceCounters>) -> Self {
         let (held, arrived) = (vec![], vec![]);
-        Self { counters, turns, header, header_bytes: 0, held, sent: 0, arrived, has_ticket: false, client_was_reset: false, client_ended: false }
+        Self {
+            counters,
+            turns,
+            header,
+            header_bytes: 0,
+            held,
+            sent: 0,
+            arrived,
+            has_ticket: false,
+            client_was_reset: false,
+            client_ended: false,
+        }
     }
 
     /// Starts from its first byte, for a session.

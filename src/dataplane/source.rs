@@ -19,10 +19,7 @@ use crate::{
     model::{PeerId, PublicKey, ServiceId, Transport, X25519Public, lock},
     os::{open_files_max, sockets},
     routing::{ForwardedService, Forwarding},
-    wire::{
-        ip::TCP,
-        stream::StreamHeader,
-    },
+    wire::{ip::TCP, stream::StreamHeader},
 };
 use attempt::{Attempt, Receipts};
 use std::{
@@ -145,7 +142,11 @@ pub(super) enum Ahead {
 }
 
 /// The outgoing service with this mark.
-pub(super) fn marked<'a>(core: &Core, forwarding: &'a Forwarding, mark: u32) -> Option<(ServiceId, &'a ForwardedService)> {
+pub(super) fn marked<'a>(
+    core: &Core,
+    forwarding: &'a Forwarding,
+    mark: u32,
+) -> Option<(ServiceId, &'a ForwardedService)> {
     let found = forwarding.services.iter().find(|(_, s)| s.source == core.local && s.mark == Some(mark));
     found.map(|(id, service)| (*id, service))
 }
@@ -444,4 +445,3 @@ impl<'a> SourceFlow<'a> {
         relay::carry(self.core, carrier, client, start).await
     }
 }
-

@@ -103,7 +103,13 @@ struct Asked {
 impl Default for Welcome {
     fn default() -> Self {
         let exceptions = Mutex::new(Recent::new(MAX_EXCEPTIONS));
-        Self { exceptions, promised: Mutex::default(), taken: Mutex::default(), asked: Mutex::default(), reachability: Reachability::default() }
+        Self {
+            exceptions,
+            promised: Mutex::default(),
+            taken: Mutex::default(),
+            asked: Mutex::default(),
+            reachability: Reachability::default(),
+        }
     }
 }
 

@@ -91,29 +91,27 @@ pub struct SamplePacket {
     pub leaves_by: Vec<(u32, String)>,
 }
 
-/// What a filter of others might drop.
+/// The packets to check the host's firewall with.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Taken {
-    /// Of a captured connection.
-    pub mark: Option<u32>,
-    /// Of the IP tunnel.
-    pub device: Option<String>,
+    pub packets: Vec<SamplePacket>,
 }
 
-/// A chain of others that drops it, but for single ports.
+/// A base chain of the host's firewall that is certain to drop a sample packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Barrier {
     pub family: &'static str,
     pub table: String,
     pub chain: String,
     pub hook: BarrierHook,
+    /// The index of the packet in `Taken::packets`.
+    pub packet: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BarrierHook {
-    /// Captured connections are meant.
+    Prerouting,
     Input,
-    /// What the tunnel carries.
     Forward,
 }
 

@@ -13,13 +13,23 @@ pub struct Finding {
     pub id: &'static str,
     /// One line: what is so, whose it is, and what it does to whom.
     pub cause: String,
-    /// One command that mends it, or the setting to change.
+    /// A command, but only if it is known to cure the cause. Otherwise a full sentence that says what to check or do.
+    /// Such a sentence starts with a capital letter, and a command never does.
     pub fix: String,
 }
 
 impl Finding {
     pub fn new(id: &'static str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { id, cause: cause.into(), fix: fix.into() }
+    }
+
+    pub fn is_command(fix: &str) -> bool {
+        !fix.starts_with(char::is_uppercase)
+    }
+
+    /// How a fix is shown: a command with a label, a sentence as it is.
+    pub fn labelled(fix: &str) -> String {
+        if Self::is_command(fix) { format!("Fix: {fix}") } else { fix.to_owned() }
     }
 }
 
@@ -34,10 +44,10 @@ impl Findings {
         let before = all.insert(looker, found).unwrap_or_default();
         let now = &all[looker];
         for Finding { id, cause, fix } in now.iter().filter(|finding| !before.contains(finding)) {
-            tracing::warn!(finding = id, "{cause}; to mend it: {fix}");
+            tracing::warn!(finding = id, "{cause}. {}", Finding::labelled(fix));
         }
         for gone in before.iter().filter(|finding| !now.iter().any(|f| f.id == finding.id)) {
-            tracing::info!(finding = gone.id, "mended: {}", gone.cause);
+            tracing::info!(finding = gone.id, "resolved: {}", gone.cause);
         }
     }
 

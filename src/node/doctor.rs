@@ -1,13 +1,14 @@
 //! `arctic doctor` at the agent: what it knows to be wrong with its host, its peers and its services (operations.md §4).
 
-use super::{Node, identity::FILE_NAME as KEY_FILE, recovery::is_private};
+mod firewall;
+
+use super::{Node, PeerHealth, identity::FILE_NAME as KEY_FILE, recovery::is_private};
 use crate::{
     env::{Carried, Traffic},
     gossip::SILENCE_LIMIT,
-    kernel::{Barrier, BarrierHook, Taken},
     license::{RENEWAL_COMMAND, State},
     membership::{IDENTITY_CONFLICT_HINT, PeerRow},
-    model::{Check, Finding, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined},
+    model::{Check, Finding, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined, shell_word},
     os::{free_bytes, names::look_up_anew},
     reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status, TARGET_UNREACHABLE},
     routing::{CompiledRoute, sort_routes},
@@ -32,10 +33,12 @@ const LIMIT_REACHED: f64 = 0.9;
 /// Answers by UDP that are lost now and then are no fault.
 const UDP_SILENT: Duration = Duration::from_secs(10);
 const NAMED_WITHIN: Duration = Duration::from_secs(2);
-/// A change is at all members sooner.
+/// A change reaches all members within this time, also those that are far away.
+const SPREAD_WITHIN: Duration = Duration::from_secs(3);
+/// How long the check waits for a change that a peer has and that is still on its way here.
 const NEWS_UNDER_WAY: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-const SET_CLOCK: &str = "timedatectl set-ntp true";
+const DUPLICATE_ADVICE: &str = "Check which hosts run with this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
 
 impl Node {
     /// A line for each check, worst first, with what the API has `seen`. It tells what is known, and asks no other host but
@@ -58,10 +61,15 @@ impl Node {
         found.extend(self.overlap_checks(&ours).await);
         found.extend(self.bypass_checks(&services).await);
         found.extend(self.kcp_checks(&status, &ours, &peers));
-        let conditions = Conditions { status: &status, services: &services, peers: &peers, own };
+        let conditions = Conditions { node: self, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));
-        found.extend(self.firewall_checks(&status).await);
+        let revocations = self.store().read(|v| v.revocations())?;
+        let ends = services.iter().flat_map(|s| s.body.targets().chain([s.body.source_peer_id]));
+        let departed = ends.filter(|peer| revocations.left_at(*peer).is_some()).collect();
+        found.extend(orphan_checks(&services, &peers, &departed));
+        let incoming: Vec<_> = services.iter().filter(|s| s.body.targets().any(|t| Some(t) == own)).collect();
+        found.extend(self.firewall_checks(&status, &incoming).await);
         Ok(examined(found))
     }
 
@@ -81,7 +89,7 @@ impl Node {
             let cause = format!(
                 "another live copy of this peer's identity is heard, and this one is refused: {IDENTITY_CONFLICT_HINT}"
             );
-            found.push(Finding::new("identity.duplicate", cause, "systemctl stop arctic"));
+            found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
         }
         // Who has just started has heard nobody yet.
         let has_listened = self.env().clock.mono().since_start() >= SILENCE_LIMIT;
@@ -91,11 +99,11 @@ impl Node {
             if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
                 let cause = format!("peer {name} is {}{reason}", health.status.text());
-                found.push(Finding::new("path.api", cause, at(peer, "systemctl restart arctic")));
+                found.push(Finding::new("path.api", cause, silent_peer_advice(peer, &health)));
             }
             if health.has_two_copies {
                 let cause = format!("two live copies of peer {name} are heard: {IDENTITY_CONFLICT_HINT}");
-                found.push(Finding::new("identity.duplicate", cause, at(peer, "systemctl stop arctic")));
+                found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
             }
         }
         Ok(found)
@@ -129,56 +137,49 @@ impl Node {
                 .map(|(theirs, ours)| (theirs, ours, theirs.saturating_since(ours).max(ours.saturating_since(theirs))));
             if let Some((theirs, ours, apart)) = clocks.filter(|(.., apart)| *apart > CLOCKS_APART) {
                 let cause = format!("the clock of {name} says {theirs}, and this one {ours}");
-                // Nobody can tell which of the two is wrong.
-                let fix = format!("{SET_CLOCK}; {}", at(peer, "timedatectl set-ntp true"));
+                let fix = clock_advice(&name);
                 let status = if apart > CLOCKS_FAR_APART { Verdict::Fail } else { Verdict::Warn };
                 found.push(Check::from(Finding::new("clock.skew", cause, fix)).as_bad_as(status));
             }
             let version = self.peer_health(peer.peer_id).version;
             if let Some(version) = version.filter(|version| version != VERSION) {
                 let cause = format!("{name} runs {version}, and this host {VERSION}");
-                let upgrade = "arctic agent upgrade --from ./arctic";
-                let fix = if is_older(&version, VERSION) { at(peer, upgrade) } else { upgrade.to_owned() };
+                let (host, newer) =
+                    if is_older(&version, VERSION) { (&*name, VERSION) } else { ("this host", &*version) };
+                let fix = format!("Upgrade the agent on {host} to {newer}.");
                 found.push(Finding::new("version.skew", cause, fix).into());
             }
         }
         found
     }
 
-    /// Healthy peers that report other records than this one holds, for longer than news is under way.
+    /// Healthy peers that still hold other records. A peer reports its records with each heartbeat, so a report from
+    /// before the last event here, or from just after it, says nothing.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
-        let news_arrives = async {
-            while !self.cluster_view().converged {
+        let out_of_sync = || {
+            let ours = self.cluster_view().registries;
+            let settled_at = self.events().newest_at().map(|at| at.plus(SPREAD_WITHIN));
+            let differs = |peer: &&PeerRow| {
+                let health = self.peer_health(peer.peer_id);
+                let differs =
+                    |(name, (_, digest)): (&String, &(usize, String))| health.registries.get(name) != Some(digest);
+                let is_current = health.status == PeerStatus::Healthy && health.last_seen > settled_at;
+                is_current && !health.registries.is_empty() && ours.iter().any(differs)
+            };
+            peers.iter().filter(differs).map(PeerRow::display_name).collect::<Vec<_>>()
+        };
+        let catches_up = async {
+            while !out_of_sync().is_empty() {
                 sleep(LOOK_AGAIN).await;
             }
         };
-        if timeout(NEWS_UNDER_WAY, news_arrives).await.is_ok() {
-            return None;
-        }
-        let ours = self.cluster_view().registries;
-        let differs = |peer: &&PeerRow| {
-            let health = self.peer_health(peer.peer_id);
-            let differs =
-                |(name, (_, digest)): (&String, &(usize, String))| health.registries.get(name) != Some(digest);
-            health.status == PeerStatus::Healthy && !health.registries.is_empty() && ours.iter().any(differs)
-        };
-        let names: Vec<String> = peers.iter().filter(differs).map(PeerRow::display_name).collect();
-        let cause = format!("{} and this host hold different records", names.join(", "));
-        (!names.is_empty()).then(|| Finding::new("gossip.convergence", cause, "arctic cluster sync").into())
-    }
-
-    async fn firewall_checks(&self, status: &Status) -> Vec<Check> {
-        let mark = status.fwmarks.values().next().copied();
-        let taken = Taken { mark, device: status.ruleset.tunnel.as_ref().map(|tunnel| tunnel.device.clone()) };
-        if taken == Taken::default() {
-            return vec![];
-        }
-        match self.env().kernel.read_barriers(&taken).await {
-            Ok(barriers) => {
-                barriers.iter().map(|barrier| open(barrier, self.config().fwmark_mask.bits()).into()).collect()
-            }
-            Err(e) => ["fw.input_drop", "fw.forward_drop"].map(|id| Check::skipped(id, e.to_string())).into(),
-        }
+        timeout(NEWS_UNDER_WAY, catches_up).await.err()?;
+        let names = Some(out_of_sync().join(", ")).filter(|names| !names.is_empty())?;
+        let fix = format!(
+            "Check whether it lasts after `arctic cluster sync`. If it does, run `arctic doctor` on {names} and look \
+             for a database that cannot be written."
+        );
+        Some(Finding::new("gossip.convergence", format!("{names} and this host are not in sync"), fix).into())
     }
 
     /// Routes whose destination is a network of this host: two sites with the same addresses, mostly.
@@ -192,8 +193,12 @@ impl Node {
         let taken = routes.filter_map(|(name, route)| Some((name, route.id, route.dest_cidr?)));
         let taken = taken.filter(|(_, _, dest)| networks.contains(dest));
         let finding = |(name, id, dest): (&String, _, _)| {
-            let cause = format!("this host is in {dest} itself, and route {id} of {name} takes what it sends there");
-            Finding::new("route.overlap", cause, format!("arctic routes delete --service {name} --route {id}")).into()
+            let cause = format!("route {id} of service {name} captures {dest}, which is a local network of this host");
+            let fix = format!(
+                "Check whether two sites use the same addresses, or whether the route is a mistake: `arctic routes \
+                 list --service {name}`."
+            );
+            Finding::new("route.overlap", cause, fix).into()
         };
         taken.map(finding).collect()
     }
@@ -208,12 +213,13 @@ impl Node {
             if self.peer_health(target).status != PeerStatus::Healthy {
                 continue;
             }
-            let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().kcp;
+            // kcp also uses the port of the IP tunnel, so that one is enough.
+            let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
             let goes_on = service.body.transport_type == Transport::Auto;
-            let so = if goes_on { "goes by TCP" } else { "carries no TCP" };
+            let so = if goes_on { "falls back to TCP" } else { "cannot carry TCP connections" };
             let name = (&service.body.name, peer.display_name());
-            let cause = format!("{} does not answer at {port}/udp: service {} {so}", name.1, name.0);
-            let fix = at(peer, &format!("nft insert rule inet filter input udp dport {port} accept"));
+            let cause = format!("{} does not answer over UDP, so service {} {so}", name.1, name.0);
+            let fix = udp_advice(&name.1, port);
             let status = if goes_on { Verdict::Warn } else { Verdict::Fail };
             found.push(Check::from(Finding::new("path.kcp", cause, fix)).as_bad_as(status));
         }
@@ -226,7 +232,9 @@ impl Node {
             Ok(free) if free >= FREE_MIN_BYTES => None,
             Ok(free) => {
                 let cause = format!("{} has {} MB left on its disk", directory.display(), free / 1_000_000);
-                Some(Finding::new("disk.free", cause, format!("df -h {}", directory.display())).into())
+                let fix =
+                    format!("Free some space on that disk. `df -h {}` shows which one it is.", directory.display());
+                Some(Finding::new("disk.free", cause, fix).into())
             }
             Err(e) => Some(Check::skipped("disk.free", format!("{}: {e}", directory.display()))),
         }
@@ -257,8 +265,9 @@ async fn nameless(peers: &[PeerRow], own: Option<PeerId>) -> Vec<Check> {
                 Ok(Err(e)) => e.to_string(),
                 Err(_) => "no name server answers in time".to_owned(),
             };
-            let cause = format!("{host}, by which peer {name} is called, has no address: {why}");
-            Some(Finding::new("name.resolve", cause, format!("echo ADDRESS {host} >> /etc/hosts")))
+            let cause = format!("cannot resolve {host}, the host name of peer {name}: {why}");
+            let fix = format!("Check the DNS record of {host}, and the name servers that this host uses.");
+            Some(Finding::new("name.resolve", cause, fix))
         });
     }
     let mut found: Vec<Finding> = asked.join_all().await.into_iter().flatten().collect();
@@ -273,41 +282,52 @@ fn is_older(version: &str, than: &str) -> bool {
     numbers(version) < numbers(than)
 }
 
-/// A command for the host of a peer.
-fn at(peer: &PeerRow, command: &str) -> String {
-    let host = peer.all_endpoints().first().map(|endpoint| endpoint.host().to_owned());
-    format!("ssh {} sudo {command}", host.unwrap_or_else(|| peer.peer_id.to_string()))
+/// What to do about a peer that does not answer. Only a peer that announced its stop is known to be stopped.
+fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
+    let name = peer.display_name();
+    if health.reason.as_deref() == Some("stopped") {
+        return format!("Start the agent on {name}, which was shut down cleanly.");
+    }
+    if health.reason.is_some() {
+        return clock_advice(&name);
+    }
+    format!(
+        "Check that {name} is up, that its agent runs, and that the network between the two hosts passes the API \
+         port. `arctic ping {}` tries every transport.",
+        shell_word(&name)
+    )
 }
 
-/// What to open in the firewall of the host.
-fn open(barrier: &Barrier, mask: u32) -> Finding {
-    let Barrier { family, table, chain, hook } = barrier;
-    let of_iptables = match *family {
-        "ip" => Some("iptables"),
-        "ip6" => Some("ip6tables"),
-        _ => None,
+/// This host cannot tell which of the two clocks is wrong.
+fn clock_advice(peer: &str) -> String {
+    format!("Check the time and its synchronisation on this host and on {peer}, for example with `timedatectl`.")
+}
+
+/// This host cannot tell where on the path the packets are dropped.
+fn udp_advice(peer: &str, port: u16) -> String {
+    format!("Check that the firewalls of both hosts, and any between this host and {peer}, pass UDP port {port}.")
+}
+
+/// Services that stay inactive because their source, or every target, is not a member.
+fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<PeerId>) -> Vec<Check> {
+    let members: BTreeSet<PeerId> = peers.iter().filter(|peer| peer.trusted).map(|peer| peer.peer_id).collect();
+    let orphaned = |service: &Service| {
+        let (body, name) = (&service.body, &service.body.name);
+        let (end, missing): (&str, Vec<PeerId>) = if !members.contains(&body.source_peer_id) {
+            ("source", vec![body.source_peer_id])
+        } else if !body.targets().any(|target| members.contains(&target)) {
+            ("target", body.targets().collect())
+        } else {
+            return None;
+        };
+        let (why, fix) = if missing.iter().all(|peer| departed.contains(peer)) {
+            ("has left the cluster", format!("arctic services delete {}", service.id))
+        } else {
+            ("is not a trusted peer of this host", format!("Check the state of {} in `arctic peers list`.", missing[0]))
+        };
+        Some(Finding::new("service.state", format!("service {name} is inactive because its {end} {why}"), fix).into())
     };
-    // Its own tools do not read rules that nft has put there.
-    let of_iptables = of_iptables.filter(|_| table == "filter" && ["INPUT", "FORWARD"].contains(&chain.as_str()));
-    let (id, what, fix) = match (hook, of_iptables) {
-        (BarrierHook::Input, Some(tool)) => {
-            ("fw.input_drop", "captured connections", format!("{tool} -I INPUT -m mark ! --mark 0/{mask:#x} -j ACCEPT"))
-        }
-        (BarrierHook::Input, None) => {
-            let rule = format!("{family} {table} {chain} meta mark and {mask:#x} != 0 accept");
-            ("fw.input_drop", "captured connections", format!("nft insert rule {rule}"))
-        }
-        (BarrierHook::Forward, Some(tool)) => {
-            let rule = |side| format!("{tool} -I FORWARD {side} arctic-tun+ -j ACCEPT");
-            ("fw.forward_drop", "what the IP tunnel carries", format!("{} && {}", rule("-i"), rule("-o")))
-        }
-        (BarrierHook::Forward, None) => {
-            let rule = |side| format!("insert rule {family} {table} {chain} {side} \"arctic-tun*\" accept");
-            let rules = format!("{}; {}", rule("iifname"), rule("oifname"));
-            ("fw.forward_drop", "what the IP tunnel carries", format!("nft '{rules}'"))
-        }
-    };
-    Finding::new(id, format!("chain {chain} of table {family} {table} drops {what}"), fix)
+    services.iter().filter_map(orphaned).collect()
 }
 
 /// `ours`: services from here.
@@ -332,8 +352,8 @@ fn route_checks(ours: &[&Service]) -> Vec<Check> {
         {
             let (name, winning) = (name(route), name(before));
             let cause =
-                format!("route {id} of {name} takes nothing: route {winner} of {winning} has the same networks");
-            let fix = format!("arctic routes delete --service {name} --route {id}");
+                format!("route {id} of {name} never matches: route {winner} of {winning} has the same networks");
+            let fix = "Check in `arctic routes list` which of the two routes you want, and delete the other.";
             found.push(Finding::new("route.shadowed", cause, fix).into());
         }
     }
@@ -348,9 +368,14 @@ fn limit_checks(ours: &[&Service], traffic: &Traffic) -> Vec<Check> {
         let mbps = bps_to_target.max(bps_to_source) as f64 / 1e6;
         (limit > 0 && mbps >= f64::from(limit) * LIMIT_REACHED).then(|| {
             let name = &service.body.name;
-            let cause = format!("service {name} carries {mbps:.1} Mbit/s and may carry {limit}: its clients wait");
-            let more = limit.saturating_mul(2);
-            Finding::new("service.limit", cause, format!("arctic services update {name} --bandwidth-limit {more}Mbit"))
+            let cause = format!(
+                "service {name} carries {mbps:.1} Mbit/s and may carry {limit}, so its clients are slowed down"
+            );
+            let fix = format!(
+                "Check who uses it with `arctic top`. If the limit is too low, change it with `arctic services update \
+                 {name} --bandwidth-limit RATE`."
+            );
+            Finding::new("service.limit", cause, fix)
         })
     });
     full.map(Check::from).collect()
@@ -361,7 +386,8 @@ fn reconciler_checks(status: &Status, found: &[Check]) -> Vec<Check> {
         status.reconcilers().into_iter().filter_map(|(reconciler, state)| Some((reconciler, state.failure.as_ref()?)));
     let news = failed.filter(|(_, failure)| !is_told(found, failure));
     let cause = |(reconciler, failure): (Reconciler, &String)| format!("{}: {failure}", reconciler.text());
-    news.map(|told| Finding::new("reconcile.state", cause(told), "journalctl -u arctic -n 50").into()).collect()
+    let fix = "Check the agent's log for details: `arctic logs --level warn`.";
+    news.map(|told| Finding::new("reconcile.state", cause(told), fix).into()).collect()
 }
 
 fn is_told(found: &[Check], message: &str) -> bool {
@@ -370,6 +396,7 @@ fn is_told(found: &[Check], message: &str) -> bool {
 
 /// What the reconcilers say of services.
 struct Conditions<'a> {
+    node: &'a Node,
     status: &'a Status,
     services: &'a [Service],
     peers: &'a [PeerRow],
@@ -384,8 +411,8 @@ impl Conditions<'_> {
             let conditions = self.status.conditions.get(&service.id).into_iter().flatten();
             for condition in conditions.filter(|c| c.status == ConditionStatus::Failed) {
                 let finding = self.finding(service, condition);
-                let is_known =
-                    is_told(found, &condition.message) || found.iter().any(|c| c.fix.as_ref() == Some(&finding.fix));
+                let is_same = |check: &Check| check.id == finding.id && check.fix.as_ref() == Some(&finding.fix);
+                let is_known = is_told(found, &condition.message) || found.iter().any(is_same);
                 if !is_known && told.insert(finding.clone()) {
                     checks.push(finding.into());
                 }
@@ -399,22 +426,20 @@ impl Conditions<'_> {
         let target = self.status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
         let other = if Some(target) == self.own { service.body.source_peer_id } else { target };
         let peer = self.peers.iter().find(|peer| peer.peer_id == other);
-        let there = |command: &str| peer.map_or_else(|| command.to_owned(), |peer| at(peer, command));
-        match condition.reason.as_str() {
-            TARGET_UNREACHABLE => {
-                let cause = format!("service {name}: {message}");
-                Finding::new("path.api", cause, there("systemctl restart arctic"))
+        match (condition.reason.as_str(), peer) {
+            (TARGET_UNREACHABLE, Some(peer)) => {
+                let advice = silent_peer_advice(peer, &self.node.peer_health(other));
+                Finding::new("path.api", format!("service {name}: {message}"), advice)
             }
-            PEER_UNREACHABLE => {
-                let ports = peer.and_then(|peer| peer.body.as_ref()).map(|body| body.data_ports).unwrap_or_default();
-                let rule = format!("nft insert rule inet filter input udp dport {} accept", ports.iptun);
-                Finding::new("path.tunnel", message, there(&rule))
+            (PEER_UNREACHABLE, Some(peer)) => {
+                let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
+                Finding::new("path.tunnel", message, udp_advice(&peer.display_name(), port))
             }
-            "LICENSE_FEATURE_DISABLED" => Finding::new("license.features", message, RENEWAL_COMMAND),
+            ("LICENSE_FEATURE_DISABLED", _) => Finding::new("license.features", message, RENEWAL_COMMAND),
             _ => Finding::new(
                 "service.state",
                 format!("service {name}: {message}"),
-                format!("arctic services get {name}"),
+                format!("Check the conditions that `arctic services get {name}` lists."),
             ),
         }
     }

@@ -8,7 +8,7 @@ use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 
 /// Every type there is.
-pub const EVENT_TYPES: [&str; 23] = [
+pub const EVENT_TYPES: [&str; 24] = [
     "peer.added",
     "peer.removed",
     "peer.healthy",
@@ -27,6 +27,7 @@ pub const EVENT_TYPES: [&str; 23] = [
     "credential.revoked",
     "credential.rotated",
     "drift.repaired",
+    "forwarding.enabled",
     "cluster.merged",
     "cluster.locked",
     "cluster.unlocked",
@@ -97,6 +98,11 @@ impl EventLog {
     /// The number of the last event; changes with each.
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.history.newest()
+    }
+
+    /// When the last event happened.
+    pub fn newest_at(&self) -> Option<UnixTime> {
+        self.history.kept().back().map(|event| event.entry.at)
     }
 
     pub fn after(&self, number: u64) -> Vec<Arc<Numbered<Event>>> {

@@ -4,6 +4,7 @@
 use super::{Node, PeerHealth, STORE_RETRY, events::News};
 use crate::{
     env::Choice,
+    kernel::{HostSetting, IpForwarding},
     license::State,
     model::{ClientId, ClusterId, Mono, PeerId, PeerStatus, Service, ServiceId, Transport, UnixTime},
     reconcile::{Condition, ConditionStatus, Reconciler},
@@ -64,6 +65,7 @@ struct Seen {
     choices: BTreeMap<ServiceId, Choice>,
     /// Of each reconciler.
     drift_repairs: BTreeMap<Reconciler, u64>,
+    ip_forwarding: IpForwarding,
 }
 
 impl Seen {
@@ -115,6 +117,16 @@ impl Seen {
             }
         }
         news
+    }
+
+    /// `told`: how many of the changes of this process have been reported.
+    fn forwarding_news(&self, told: u64) -> Option<News> {
+        let IpForwarding { turned_on, changes, .. } = &self.ip_forwarding;
+        (*changes > told).then(|| {
+            let settings: Vec<_> =
+                turned_on.iter().map(|family| HostSetting::forwarding(*family).assignment()).collect();
+            News::new("forwarding.enabled", json!({ "settings": settings.join(" ") }))
+        })
     }
 
     fn condition_news(&self, id: ServiceId, old: &[Condition], new: &[Condition]) -> Vec<News> {
@@ -378,6 +390,7 @@ impl Node {
         };
         let now = self.look(held)?;
         let mut news = seen.as_ref().map(|before| now.news_since(before)).unwrap_or_default();
+        news.extend(now.forwarding_news(seen.as_ref().map_or(0, |before| before.ip_forwarding.changes)));
         let mono = self.env().clock.mono();
         let (of_peers, next) = healths.news(mono, &self.healths(&now.held));
         news.extend(of_peers);
@@ -426,6 +439,7 @@ impl Node {
             conditions: status.conditions,
             targets: status.targets,
             drift_repairs: drift_repairs.into(),
+            ip_forwarding: status.ip_forwarding,
         })
     }
 

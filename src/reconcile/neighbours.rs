@@ -65,7 +65,10 @@ pub fn lacking(expression: Expression) -> Finding {
     };
     let module = format!("nft_{}", expression.text());
     let cause = format!("the kernel has no nftables expression `{}` (module {module}): {loss}", expression.text());
-    Finding::new("kernel.expression", cause, format!("modprobe {module}"))
+    // The kernel loads modules on demand, so the module is more likely missing than not loaded.
+    let fix =
+        format!("Check whether `modprobe {module}` succeeds. If not, install the module or a kernel that has it.");
+    Finding::new("kernel.expression", cause, fix)
 }
 
 fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId>) -> Finding {
@@ -117,7 +120,12 @@ fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Findin
         settings.join("=1, "),
     );
     skip(compiled, hidden, Reconciler::Firewall, "HIDDEN_BY_BRIDGE", &cause);
-    Some(Finding::new("bridge.netfilter", cause, format!("sysctl -w {}=0", settings.join("=0 "))))
+    let fix = format!(
+        "Check whether other software, such as Docker or Kubernetes, needs this setting. If not, turn it off with \
+         `sysctl -w {}=0`.",
+        settings.join("=0 ")
+    );
+    Some(Finding::new("bridge.netfilter", cause, fix))
 }
 
 fn skip(

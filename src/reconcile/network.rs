@@ -400,8 +400,8 @@ fn obstacle(
             "the network of {parent} delivers to one MAC only: {gateway} answers {parent}, and not the service's interface"
         );
         let fix = format!(
-            "allow several MACs at {parent} (VMware: forged transmits, Hyper-V: MAC address spoofing); in a cloud that \
-             cannot, use a service without an interface"
+            "Check that the network of {parent} allows several MAC addresses (VMware: forged transmits, Hyper-V: MAC \
+             address spoofing). If it cannot, as in most clouds, use a service without an interface."
         );
         return Some(found("ONE_MAC_ONLY", "network.one_mac", cause, fix));
     }

@@ -549,7 +549,7 @@ fn a_peer_that_does_not_answer_the_tunnel_is_named_with_address_and_port() {
     let state = TunnelState::Ready { device: "arctic-tun0".into(), index: 3, silent: silent_at };
     iptun::complete(&mut compiled, &desired, &state);
     let skipped = compiled.skipped.get(&(silent.id, Reconciler::Iptun)).unwrap();
-    assert_eq!(skipped.message, "no answer from 192.0.2.2:51840/udp: what is not TCP is lost");
+    assert_eq!(skipped.message, "no answer from 192.0.2.2:51840/udp: UDP and ICMP are being dropped");
     assert!(compiled.ruleset.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));
 }
 

@@ -56,7 +56,7 @@ impl Disk {
             let path = self.path.display();
             let cause =
                 format!("the file system of {path} takes no write-ahead log: reads and writes hold each other up");
-            let fix = "set DATA_DIR to a directory on a local disk";
+            let fix = "Move the data directory to a local disk and set DATA_DIR to it.";
             self.findings.set("journal", vec![Finding::new("database.journal", cause, fix)]);
         }
     }
@@ -143,11 +143,16 @@ impl Disk {
         let (path, directory) = (self.path.display(), self.path.parent().unwrap_or(&self.path).display());
         if let StoreError::Locked = failure {
             let cause = format!("another program holds {path} locked: changes are refused");
-            return Some(Finding::new("database.locked", cause, format!("fuser -v {path}")));
+            return Some(Finding::new(
+                "database.locked",
+                cause,
+                format!("Check which program it is: `fuser -v {path}`."),
+            ));
         }
         let reason = failure.disk_refused()?;
         let cause = format!("{path} cannot be written ({reason}): changes are refused, what is configured goes on");
-        Some(Finding::new("database.disk", cause, format!("free space, or mount it writable: df -h {directory}")))
+        let fix = format!("Check that the disk has free space and is mounted read-write: `df -h {directory}`.");
+        Some(Finding::new("database.disk", cause, fix))
     }
 }
 

@@ -1,6 +1,6 @@
 import { h } from "./dom.js";
 import { count } from "./format.js";
-import { code, headAt, instead, mark, verdict } from "./parts.js";
+import { headAt, instead, mark, remedy, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const GROUPS = [
@@ -20,7 +20,7 @@ function check(level, { id, summary, cause, fix }) {
             null,
             h("p", null, h("strong", null, summary), " ", h("code", { class: "quiet" }, id)),
             cause && h("p", null, cause),
-            fix && code(fix),
+            fix && remedy(fix),
         ),
     );
 }
@@ -40,7 +40,7 @@ export default {
         return [
             headAt(page, "Doctor", error?.status === 404 ? null : ["doctor"]),
             instead(page.loaded, "a doctor", "Examining the host …"),
-            isWell && verdict("ok", `${count(of("pass").length, "check")} passed: nothing to mend on this host.`, null),
+            isWell && verdict("ok", `${count(of("pass").length, "check")} passed: nothing to fix on this host.`, null),
             GROUPS.filter(([status]) => of(status).length).map(([status, level, title]) => {
                 const list = h(
                     "ul",

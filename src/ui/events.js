@@ -18,6 +18,7 @@ export function happening(event, cluster) {
             license: "The license",
             credential: `Credential ${event.description || event.client_id}`,
             drift: "Rules in the kernel",
+            forwarding: "IP forwarding",
             cluster: "The cluster",
             agent: `The agent ${event.version ?? ""}`.trim(),
         }[kind] ?? kind;
@@ -27,6 +28,7 @@ export function happening(event, cluster) {
         "service.applied": "is applied",
         "service.switched": `now leads to ${event.current_target_peer_name ?? cluster.peerName(event.current_target_peer_id)}`,
         "drift.repaired": `were put back (${event.reconciler})`,
+        "forwarding.enabled": `was turned on (${event.settings})`,
         "cluster.merged": `merged with ${event.alias}`,
         "cluster.locked": `is locked${event.lock ? ` for ${event.lock.purpose}` : ""}`,
         "agent.stopping": "stops",

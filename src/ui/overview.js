@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import { happening } from "./events.js";
 import { clock, count, date, rate } from "./format.js";
 import { sentence, troubles } from "./health.js";
-import { code, head, mark, quiet, section, state, verdict } from "./parts.js";
+import { head, mark, quiet, remedy, section, state, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const TROUBLES_MAX = 12;
@@ -28,7 +28,7 @@ function facts(cluster) {
 }
 
 function trouble({ level, text, fix }) {
-    return h("li", { key: text }, mark(level), h("div", null, h("p", null, text), fix && code(fix)));
+    return h("li", { key: text }, mark(level), h("div", null, h("p", null, text), fix && remedy(fix)));
 }
 
 export default {

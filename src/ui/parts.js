@@ -29,6 +29,9 @@ export const command = (...words) => ["arctic", ...words.filter(Boolean).map(quo
 
 export const code = (text) => h("code", { class: "command" }, text);
 
+/** The fix of a finding: a sentence, which starts with a capital letter, or else a command. */
+export const remedy = (fix) => (/^[A-Z]/.test(fix) ? h("p", { class: "quiet" }, fix) : code(fix));
+
 /** Title, what is beside it, and the command that prints the same. */
 export function head(title, line, ...beside) {
     return h(

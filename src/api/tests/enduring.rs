@@ -151,7 +151,7 @@ async fn clocks_that_differ_are_named_before_requests_are_refused_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_of_another_version_or_with_other_records_is_named_with_its_cure() {
+async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_not() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let mut peer = Peer::trusted_at(&agent.node, SystemClock::new().unix()).await;
     // From its start on it talks with the peer.
@@ -161,7 +161,7 @@ async fn a_peer_of_another_version_or_with_other_records_is_named_with_its_cure(
     let nothing = format!("{}=", "A".repeat(43));
     let registries = ["peers", "services", "credentials", "revocations", "cluster"];
     let mut digests = json!(BTreeMap::from(registries.map(|registry| (registry, &nothing))));
-    for (version, knows_less) in [("v0.0.9", true), ("v99.0.0", false), (VERSION, false)] {
+    for version in ["v0.0.9", "v99.0.0", VERSION] {
         let now = SystemClock::new().unix();
         let heartbeat = json!({"instance": "a", "starts": 1, "time": now, "version": version, "endpoints": [],
             "digests": digests});
@@ -171,16 +171,13 @@ async fn a_peer_of_another_version_or_with_other_records_is_named_with_its_cure(
         digests = post(&agent.caller, path, &headers, body).await.expect(200)["digests"].take();
         let doctor = agent.caller.get("/v1/doctor").await.expect(200);
         let check = |id: &str| doctor["checks"].as_array().unwrap().iter().find(|check| check["id"] == id).unwrap();
-        let upgrade = "arctic agent upgrade --from ./arctic";
         let expected = match version {
-            "v0.0.9" => json!(format!("ssh {} sudo {upgrade}", peer.id)),
+            "v0.0.9" => json!(format!("Upgrade the agent on {} to {VERSION}.", peer.id)),
             VERSION => Value::Null,
-            _ => json!(upgrade),
+            _ => json!(format!("Upgrade the agent on this host to {version}.")),
         };
         assert_eq!(check("version.skew")["fix"], expected, "the older one is upgraded");
-        let differs = check("gossip.convergence");
-        let names_it = differs["cause"].as_str().is_some_and(|cause| cause.starts_with(&peer.id.to_string()));
-        assert!(names_it || !knows_less, "{differs}");
+        assert_eq!(check("gossip.convergence")["status"], "pass");
     }
 }
 

@@ -289,3 +289,51 @@ async fn silence(tcp: Arc<TcpStream>) {
         std::future::pending::<()>().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dataplane::{
+        limits::Timing,
+        tests::{Pair, Server, eventually, lasting_port, read_all},
+    };
+    use tokio::io::AsyncWriteExt;
+
+    #[tokio::test]
+    async fn what_a_client_has_sent_waits_for_a_target_that_cannot_be_connected() {
+        let (mut pair, port) = (Pair::unpublished(), lasting_port());
+        pair.b.start(port);
+        let snapshot = pair.snapshot(|_| {});
+        pair.publish_b(|_| {});
+        pair.b.engine.take().unwrap().shutdown().await;
+        pair.a.snapshot.send_replace(snapshot);
+        let server = Server::new().await;
+        pair.connect(server.dest()).await.write_all(b"message").await.unwrap();
+        let core = pair.a.engine().core.clone();
+        eventually("an attempt has failed", || core.welcome.reachability.is_in_doubt(&core, 1)).await;
+        pair.b.start(port);
+        assert_eq!(read_all(&mut server.accept().await).await.unwrap(), b"message");
+    }
+
+    #[tokio::test]
+    async fn what_a_client_has_sent_outlasts_the_timeout_for_the_reply() {
+        for transport in [Transport::Tcp, Transport::Kcp] {
+            let mut pair = Pair::unpublished();
+            pair.forwarded.transport = transport;
+            pair.a.start_timed(0, Timing { reply: Duration::from_millis(100), ..Timing::default() });
+            pair.b.start_timed(0, Timing { gossip_lag: Duration::from_secs(60), ..Timing::default() });
+            pair.publish_a(|_| {});
+            // The exit does not reply until it knows the service.
+            pair.publish_b(|f| f.services.clear());
+            let server = Server::new().await;
+            let mut sender = pair.connect(server.dest()).await;
+            sender.write_all(b"message").await.unwrap();
+            drop(sender);
+            let _silent = pair.connect("198.18.0.9:9".parse().unwrap()).await;
+            eventually("a client without data is given up", || pair.refused_a(Refusal::NoReply) > 0).await;
+            pair.publish_b(|_| {});
+            assert_eq!(read_all(&mut server.accept().await).await.unwrap(), b"message", "{transport:?}");
+            assert_eq!(pair.refused_a(Refusal::NoReply), 1);
+        }
+    }
+}

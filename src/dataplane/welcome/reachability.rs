@@ -48,7 +48,7 @@ impl Reachability {
     }
 
     /// Whether the target of the service with this mark may be down.
-    pub(super) fn is_in_doubt(&self, core: &Core, mark: u32) -> bool {
+    pub fn is_in_doubt(&self, core: &Core, mark: u32) -> bool {
         let forwarding = core.forwarding.borrow();
         if forwarding.unreachable.is_empty() && lock(&self.failed).is_empty() {
             return false;

@@ -49,7 +49,7 @@ async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
         let found = Neighbours { lacks: BTreeSet::from([lacking]), ..Neighbours::default() };
         let (compiled, findings) = beside(&kernel, found, vec![outgoing(10, "10.1.0.0/16"), incoming(11)]).await;
         assert_eq!(reasons(&compiled), conditions, "{lacking:?}");
-        assert_eq!(findings[0].fix, format!("modprobe nft_{}", lacking.text()));
+        assert!(findings[0].fix.contains(&format!("`modprobe nft_{}`", lacking.text())));
         kernel.replace_tables(&compiled.ruleset).await.expect("nothing else needs it");
         let is_captured = |protocol| {
             let packet = Packet { protocol, ..packet("192.0.2.9", "10.1.0.1") };
