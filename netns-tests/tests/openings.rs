@@ -17,7 +17,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, exit_towards, wait};
+use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, exit_towards, metric, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -133,6 +133,11 @@ fn a_connection_that_is_being_opened_moves_on_to_the_next_target() {
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::TOKYO; 3]);
 
+    // Bytes that tokyo still sends on a reused connection would count as a sign that it has the next stream.
+    wait("the first connections have ended", PATIENCE, || {
+        ensure!(metric(&sites.london, "arctic_service_connections{", &[]) == 0);
+        Ok(())
+    });
     drop_input(&sites.tokyo, "");
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::OSLO; 3]);

@@ -75,7 +75,7 @@ impl Opening {
     }
 
     /// Ready once the carrier has taken all that is held.
-    pub fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S) -> Poll<io::Result<()>> {
+    fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S) -> Poll<io::Result<()>> {
         while self.sent < self.held.len() {
             self.sent += ready!(carrier.poll_send(cx, &self.held[self.sent..]))?;
         }

@@ -24,14 +24,14 @@ use crate::{
 use attempt::{Attempt, Receipts};
 use std::{
     fmt,
-    future::{pending, poll_fn},
+    future::pending,
     net::SocketAddr,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
     net::TcpStream,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 /// How long data that was acknowledged to a client waits for a target. Linux retransmits for about as long.
@@ -220,7 +220,11 @@ async fn open(
         let opened = tokio::select! {
             biased;
             opened = flow.while_valid(attempt.open(&via)) => opened,
-            () = flow.should_move(&receipts), if can_move => continue,
+            () = flow.should_move(&receipts), if can_move => {
+                // The abandoned carriers are gone, and their checks would now give wrong answers.
+                *lock(&receipts) = Receipts::default();
+                continue;
+            }
         };
         learn(core, known, dest, &opened);
         let not_opened = match opened {
@@ -348,12 +352,6 @@ fn leave(core: &Core, carrier: TlsStream, target: Arc<Target>) {
     });
 }
 
-/// For a client that sent data and reset its connection before the exit replied: the reset follows the data.
-async fn send_and_cut<S: Carrier>(mut carrier: S, mut opening: Opening, drain: Duration) -> Option<S> {
-    timeout(OUTAGE_MAX, poll_fn(|cx| opening.poll_send(cx, &mut carrier))).await.ok()?.ok()?;
-    cut(carrier, drain).await
-}
-
 fn carried_by(carrier: TlsStream, target: &Arc<Target>) -> Stream {
     // From here the reader at the other end may pause as long as it likes.
     let _ = sockets::set_user_timeout(carrier.tcp(), None);
@@ -403,14 +401,7 @@ impl<'a> SourceFlow<'a> {
     }
 
     async fn relay(&self, client: Arc<TcpStream>, opened: Opened) {
-        let (was_reset, drain) = (opened.opening.client_was_reset, self.core.timing.drain);
         match opened.stream {
-            Stream::Tcp(carrier, target) if was_reset => {
-                if let Some(carrier) = Box::pin(send_and_cut(carrier, opened.opening, drain)).await {
-                    target.give_back(carrier);
-                }
-            }
-            Stream::Kcp(stream) if was_reset => drop(Box::pin(send_and_cut(stream, opened.opening, drain)).await),
             Stream::Tcp(carrier, target) => {
                 if let Some(carrier) = Box::pin(self.relay_over(carrier, client, opened.opening)).await {
                     target.give_back(carrier);
@@ -440,7 +431,7 @@ impl<'a> SourceFlow<'a> {
             to_carrier: unsent,
             to_edge: opening.arrived,
             shape: Some(Shape { outward: opening.turns, inward: Some(inward) }),
-            edge_was_reset: false,
+            edge_was_reset: opening.client_was_reset,
         };
         relay::carry(self.core, carrier, client, start).await
     }

@@ -5,7 +5,7 @@ mod firewall;
 use super::{Node, PeerHealth, identity::FILE_NAME as KEY_FILE, recovery::is_private};
 use crate::{
     env::{Carried, Traffic},
-    gossip::SILENCE_LIMIT,
+    gossip::{HEARTBEAT_INTERVAL, SILENCE_LIMIT},
     license::{RENEWAL_COMMAND, State},
     membership::{IDENTITY_CONFLICT_HINT, PeerRow},
     model::{Check, Finding, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined, shell_word},
@@ -154,16 +154,17 @@ impl Node {
     }
 
     /// Healthy peers that still hold other records. A peer reports its records with each heartbeat, so a report from
-    /// before the last event here, or from just after it, says nothing.
+    /// before the last event here, or from just after it, counts only once the next one is overdue.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.cluster_view().registries;
             let settled_at = self.events().newest_at().map(|at| at.plus(SPREAD_WITHIN));
+            let is_overdue = settled_at.is_none_or(|at| self.env().clock.unix() > at.plus(HEARTBEAT_INTERVAL));
             let differs = |peer: &&PeerRow| {
                 let health = self.peer_health(peer.peer_id);
                 let differs =
                     |(name, (_, digest)): (&String, &(usize, String))| health.registries.get(name) != Some(digest);
-                let is_current = health.status == PeerStatus::Healthy && health.last_seen > settled_at;
+                let is_current = health.status == PeerStatus::Healthy && (is_overdue || health.last_seen > settled_at);
                 is_current && !health.registries.is_empty() && ours.iter().any(differs)
             };
             peers.iter().filter(differs).map(PeerRow::display_name).collect::<Vec<_>>()

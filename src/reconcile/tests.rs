@@ -256,7 +256,9 @@ fn a_service_whose_target_is_silent_says_so_and_keeps_its_rules() {
     let silent = compiled(&Desired { paths: Paths::from([(peer_id(THERE), PathState::Down)]), ..input });
     let told: Vec<_> = silent.skipped.iter().map(|((id, by), skipped)| (*id, *by, skipped.reason)).collect();
     assert_eq!(told, [(service_id(10), Reconciler::Tproxy, TARGET_UNREACHABLE)]);
-    assert_eq!((silent.ruleset, silent.forwarding), (works.ruleset, works.forwarding));
+    let mut expected = works.forwarding;
+    expected.unreachable.insert(peer_id(THERE));
+    assert_eq!((silent.ruleset, silent.forwarding), (works.ruleset, expected));
 }
 
 #[test]
