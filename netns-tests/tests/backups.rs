@@ -144,7 +144,7 @@ fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
 
     let update = "services update s --bandwidth-limit 50";
     let add = "routes add --service s --dest-cidr 10.9.0.0/24";
-    for line in [update, add, "services delete s --yes"] {
+    for line in [update, add, "services delete s --yes", "credentials rotate --yes"] {
         let refused = london.run(line);
         assert!(refused.exit != 0 && refused.stderr.contains("restored from a backup"), "{refused:?}");
     }

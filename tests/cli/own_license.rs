@@ -1,12 +1,13 @@
 //! `arctic license create`: the key and license of an open build.
 
-use crate::fake::{Ran, Workstation, mode, ran};
+use crate::fake::{CLUSTER, Ran, Workstation, mode, ran};
 use arctic::{
-    license::{LicenseDocument, OWN_RENEWAL_COMMAND, TrustRoots},
+    license::{Features, LicenseDocument, OWN_RENEWAL_COMMAND, Terms, TrustRoots},
+    model::{CustomerId, LicenseId, SigningKey, UnixTime},
     store::{Store, StoreError},
 };
 use serde_json::json;
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 /// Runs a line in the home directory, where relative names lie.
 fn at_home(station: &Workstation, line: &str) -> Ran {
@@ -122,4 +123,55 @@ async fn a_restore_brings_the_license_key_back_and_overwrites_no_other() {
     assert_eq!((mode(&key_file), license_in(&key_file.with_file_name("license.json"))), (0o600, license.clone()));
     at_home(&new, "license create --renew").ok();
     assert_eq!(license_in(&new.path("license.json")).customer_id(), license.customer_id());
+}
+
+#[test]
+fn a_cluster_file_may_name_a_self_made_license_that_expired_long_ago() {
+    let station = Workstation::new();
+    let terms = Terms {
+        license_id: LicenseId::from_bytes([1; 16]),
+        customer_id: CustomerId::from_bytes([1; 16]),
+        customer_name: None,
+        issued_at: UnixTime::from_secs(1),
+        expires_at: UnixTime::from_secs(2),
+        max_nodes: 2,
+        max_services: 2,
+        features: Features::every(),
+    };
+    let key = SigningKey::from_seed([1; 32]);
+    station.file(
+        "cluster.yaml",
+        "version: v1\nlicense: license.json\npeers:\n  - { name: london, endpoints: [10.0.0.1] }\n",
+    );
+    let is_called_expired = |license: LicenseDocument| {
+        station.file("license.json", &license.as_value().to_string());
+        let checked = at_home(&station, "compose validate");
+        format!("{}{}", checked.out, checked.err).contains("expired")
+    };
+    assert!(is_called_expired(LicenseDocument::issue(&key, terms.clone()).unwrap()));
+    assert!(!is_called_expired(LicenseDocument::certify(&key, terms).unwrap()));
+}
+
+#[test]
+fn the_vendors_tool_takes_a_dash_for_stdin_and_stdout() {
+    let station = Workstation::new();
+    let tool = |line: &str, stdin: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_arctic-license"));
+        command.args(line.split(' ')).current_dir(station.path(""));
+        ran(command.stdin(fs::File::open(station.file("stdin", stdin)).unwrap()).output().unwrap()).ok().out
+    };
+    let key = format!("{}=\n", "A".repeat(43));
+    let license = tool("issue --key - --max-nodes 3 --max-services 9 --features kcp --days 90 --out -", &key);
+    let id = LicenseDocument::parse(license.as_bytes()).unwrap().license_id();
+    assert!(tool("inspect -", &license).contains(&id.to_string()));
+    assert!(!station.path("-").exists());
+}
+
+#[test]
+fn a_config_file_from_stdin_is_not_written_back_to_a_file_named_dash() {
+    let station = Workstation::with_cluster(&[]);
+    let mut command = station.command(&["config", "use-cluster", CLUSTER, "--config", "-"]);
+    command.current_dir(station.path("")).stdin(fs::File::open(station.config()).unwrap());
+    ran(command.output().unwrap()).says("- is stdin, which cannot be changed");
+    assert!(!station.path("-").exists() && !station.path("-.lock").exists());
 }
