@@ -46,7 +46,7 @@ const NOUN: Noun = Noun {
 struct Line {
     check: &'static str,
     text: String,
-    /// One command that mends it; absent where nothing is wrong.
+    /// As `Finding::fix`. Absent if nothing is wrong.
     fix: Option<String>,
 }
 
@@ -83,7 +83,7 @@ impl Line {
     fn for_people(&self) -> String {
         match &self.fix {
             None => format!("ok     {}\n", self.text),
-            Some(fix) => format!("WRONG  {}\n       to mend it: {fix}\n", self.text),
+            Some(fix) => format!("WRONG  {}\n       {}\n", self.text, Finding::labelled(fix)),
         }
     }
 
@@ -122,7 +122,10 @@ pub fn settings_checks() -> Vec<Check> {
 async fn examine() -> Vec<Line> {
     let (config, mut lines) = match Settings::in_force() {
         Ok(found) => (found.config.clone(), settings(&found)),
-        Err(e) => (Config::default(), vec![Line::wrong("settings", e.text, "sudo arctic agent check")]),
+        Err(e) => (
+            Config::default(),
+            vec![Line::wrong("settings", e.text, "Run the check again as root: `sudo arctic agent check`.")],
+        ),
     };
     let runs = matches!(daemon::claim(), Err(daemon::DaemonError::SecondAgent));
     let privileges = privileges(&fs::read_to_string("/proc/self/status").unwrap_or_default());
@@ -180,7 +183,10 @@ async fn lacks() -> Result<BTreeSet<Expression>, KernelError> {
 
 fn expressions(lacks: Result<BTreeSet<Expression>, KernelError>) -> Vec<Line> {
     match lacks {
-        Err(e) => vec![Line::wrong("kernel", format!("nftables cannot be asked: {e}"), "modprobe nf_tables")],
+        Err(e) => {
+            let fix = "Check that the kernel supports nftables: `modprobe nf_tables` must succeed.";
+            vec![Line::wrong("kernel", format!("nftables cannot be read: {e}"), fix)]
+        }
         Ok(lacks) if lacks.is_empty() => vec![Line::ok("kernel", "the kernel has every nftables expression it needs")],
         Ok(lacks) => lacks.into_iter().map(lacking).map(|f| Line::wrong("kernel", f.cause, f.fix)).collect(),
     }
@@ -189,7 +195,11 @@ fn expressions(lacks: Result<BTreeSet<Expression>, KernelError>) -> Vec<Line> {
 fn tunnel(opened: io::Result<()>) -> Line {
     match opened {
         Ok(()) => Line::ok("tunnel", "/dev/net/tun can be opened"),
-        Err(e) => Line::wrong("tunnel", format!("/dev/net/tun: {e}; what is not TCP is not carried"), "modprobe tun"),
+        Err(e) => Line::wrong(
+            "tunnel",
+            format!("cannot open /dev/net/tun, so UDP and ICMP cannot be carried: {e}"),
+            "Check that `modprobe tun` succeeds and that this user may open the device. A container needs `--device /dev/net/tun`.",
+        ),
     }
 }
 
@@ -207,28 +217,32 @@ async fn port(port: Port, config: &Config, agent_runs: bool) -> Line {
     let show_holder = format!("ss -tulnp sport = :{}", address.port());
     let text = format!("{name} cannot be bound: {error}; `{show_holder}` shows which program holds it");
     if let obstacle @ Obstacle::ForeignAddress(_) = Obstacle::of_port(port, address, error) {
-        return Line::wrong(setting, obstacle.to_string(), "set API_BIND to an address of this host, or remove it");
+        return Line::wrong(setting, obstacle.to_string(), "Set API_BIND to an address of this host, or remove it.");
     }
     for number in (address.port()..=u16::MAX).skip(1) {
         if port.try_bind(SocketAddr::new(address.ip(), number)).await.is_ok() {
             return Line::wrong(setting, text, command_to_set(&format!("{setting}={number}")));
         }
     }
-    Line::wrong(setting, text, show_holder)
+    Line::wrong(setting, text, format!("Check which program holds the port: `{show_holder}`."))
 }
 
 fn data(config: &Config) -> Line {
     let directory = config.data_dir.display();
     if let Err(e) = check_data_dir(&config.data_dir) {
-        return Line::wrong("DATA_DIR", with_causes(&e), command_to_set("DATA_DIR=/var/lib/arctic"));
+        return Line::wrong(
+            "DATA_DIR",
+            with_causes(&e),
+            "Check that DATA_DIR names the right directory, that the agent's user may write to it, and that its disk is mounted read-write.",
+        );
     }
     match stored_membership(&config.data_dir) {
         Ok(_) => Line::ok("DATA_DIR", format!("{directory} can be written")),
         Err(e) => {
             let text = format!("this program cannot start with the data in {directory}: {}", with_causes(&e));
             let fix = match e {
-                StartError::License { .. } => "install a build of arctic that has the key of this license's vendor",
-                _ => "follow the advice in the message above",
+                StartError::License { .. } => "Install a build of arctic that has the key of this license's vendor.",
+                _ => "Follow the advice in the message above.",
             };
             Line::wrong("DATA_DIR", text, fix)
         }
@@ -247,7 +261,7 @@ fn clock(now: UnixTime, made: UnixTime) -> Line {
         return Line::ok("clock", format!("the clock says {now}"));
     }
     let text = format!("the clock says {now}, but this program is of {made}: peers refuse calls that are 60 s off");
-    Line::wrong("clock", text, "timedatectl set-ntp true")
+    Line::wrong("clock", text, "Check the time and its synchronisation, for example with `timedatectl`.")
 }
 
 fn supervisor() -> Line {
@@ -279,8 +293,11 @@ mod tests {
         let fixes = |lacks| expressions(lacks).into_iter().map(|line| line.fix).collect::<Vec<_>>();
         assert_eq!(fixes(Ok(BTreeSet::new())), [None]);
         let lacks = [Expression::Socket, Expression::Tproxy].into();
-        assert_eq!(fixes(Ok(lacks)), ["modprobe nft_socket", "modprobe nft_tproxy"].map(|fix| Some(fix.to_owned())));
-        assert_eq!(fixes(Err(KernelError::new("asking", "no"))), [Some("modprobe nf_tables".to_owned())]);
+        let commands = |lacks| -> Vec<String> {
+            fixes(lacks).iter().flatten().map(|fix| fix.split('`').nth(1).unwrap().to_owned()).collect()
+        };
+        assert_eq!(commands(Ok(lacks)), ["modprobe nft_socket", "modprobe nft_tproxy"]);
+        assert_eq!(commands(Err(KernelError::new("asking", "no"))), ["modprobe nf_tables"]);
     }
 
     #[test]

@@ -511,7 +511,7 @@ fn report_congestion(listener: &TcpListener, findings: &Findings) {
 /// Where connections between engines send by another congestion control.
 fn without_bbr(name: &str) -> Option<Finding> {
     let cause = format!("the kernel has no BBR: `tcp` sends by {name}, which is slow where packets get lost");
-    (name != "bbr").then(|| Finding::new("kernel.cc", cause, "modprobe tcp_bbr && systemctl reload arctic"))
+    (name != "bbr").then(|| Finding::new("kernel.cc", cause, "Check whether `modprobe tcp_bbr` succeeds, and then reload the agent. If it fails, install a kernel that has BBR."))
 }
 
 /// Keeps what there is for peers and services to what the snapshots name.

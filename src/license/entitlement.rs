@@ -116,7 +116,13 @@ impl Entitlement {
             )),
             State::Suspended => Some(format!("license is suspended since {}", self.state_since)),
         };
-        let clock = |cause: String| Finding::new("clock.suspect", cause, "timedatectl set-ntp true");
+        let clock = |cause: String| {
+            Finding::new(
+                "clock.suspect",
+                cause,
+                "Check the time and its synchronisation, for example with `timedatectl`.",
+            )
+        };
         let jumped = self.clock_suspect.then(|| clock("the clock of this host jumped ahead".to_owned()));
         let issued_at = self.document.issued_at();
         let future = self.issued_in_future.then(|| {
@@ -128,7 +134,10 @@ impl Entitlement {
 
     /// The same in sentences.
     pub fn warnings(&self) -> Vec<String> {
-        let verb = |id| if id == "license.state" { "renew it" } else { "set it" };
-        self.findings().into_iter().map(|Finding { id, cause, fix }| format!("{cause}; {}: {fix}", verb(id))).collect()
+        let sentence = |Finding { id, cause, fix }| match id {
+            "license.state" => format!("{cause}; renew it: {fix}"),
+            _ => format!("{cause}. {fix}"),
+        };
+        self.findings().into_iter().map(sentence).collect()
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn renew(path: &Path, rng: &mut Rng) -> Result<RecoveryToken, Finding
     Err(Finding::new(
         "recovery.token",
         cause,
-        "set RECOVERY_TOKEN_PATH to a file that the agent can write, and start it again",
+        "Set RECOVERY_TOKEN_PATH to a file that the agent can write, and restart the agent.",
     ))
 }
 

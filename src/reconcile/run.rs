@@ -410,5 +410,9 @@ impl<S: Source> Reconcile<S> {
 fn read_only(setting: &HostSetting) -> Finding {
     let cause =
         format!("{} has to be {}, and may not be set from here", setting.key().replace('/', "."), setting.value());
-    Finding::new("setting.read_only", cause, format!("start the container with --sysctl {}", setting.assignment()))
+    Finding::new(
+        "setting.read_only",
+        cause,
+        format!("Set it from outside the agent. For a container, start it with --sysctl {}", setting.assignment()),
+    )
 }

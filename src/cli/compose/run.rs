@@ -352,6 +352,7 @@ impl<'a> Run<'a> {
 
     async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
         let answer = self.session.call(self.session.writing.call(call.applied())).await?;
+        self.session.show_notices(&answer);
         if let Err(e) = self.session.writing.check(&answer) {
             self.not_applied.borrow_mut().get_or_insert(e);
         }
