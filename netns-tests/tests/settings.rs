@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixStream};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -98,6 +99,29 @@ impl Site {
         let process = self.gateway.spawn(command).unwrap();
         wait("the agent answers", PATIENCE, || http_get(&self.gateway, address.parse()?, "/livez").map(drop));
         process
+    }
+
+    /// Runs the maintainer scripts of a first installation of the .deb. Stand-ins for systemd's commands write their
+    /// arguments to `/opt/calls`; they report an active service, whose reload fails.
+    fn install_package(&self) -> (bool, String) {
+        for name in ["systemctl", "deb-systemd-helper", "deb-systemd-invoke"] {
+            self.local_program(name, "echo \"$@\" >>/opt/calls; [ $1 != reload ]");
+        }
+        symlink(arctic_binary().unwrap(), self.file("/bin/arctic")).unwrap();
+        let mounts = "mount -t overlay overlay -o lowerdir=$1/bin:/usr/bin /usr/bin && \
+            mount --bind $1/local /usr/local/bin && mount -t tmpfs none /run && mkdir -p /run/systemd/system";
+        fs::write(self.file("/opt/preinst"), include_str!("../../packaging/deb/preinst")).unwrap();
+        fs::write(self.file("/opt/postinst"), include_str!("../../packaging/deb/postinst")).unwrap();
+        self.run(&format!(
+            "{mounts} && PATH=/usr/local/bin:$PATH && sh /opt/preinst install && sh /opt/postinst configure"
+        ))
+    }
+
+    /// A shell script that [`Site::install_package`] finds in `/usr/local/bin`.
+    fn local_program(&self, name: &str, script: &str) {
+        let file = self.file(&format!("/local/{name}"));
+        fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
     /// Makes the gateway look like a host with the service installed.
@@ -244,6 +268,7 @@ fn a_line_without_effect_is_named_everywhere_and_does_not_stop_the_agent() {
     let user = "setpriv --reuid arctic --regid arctic --clear-groups";
     assert!(site.run(&format!("{user} test -r /etc/arctic/agent.env -a ! -w /etc/arctic/agent.env")).0);
     let _agent = site.start("API_PROT=9 LOG_LEVEL=info", "127.0.0.1:8080");
+    named(&site.run("$0 doctor").1);
     assert!(site.run(&format!("$0 up --license-file {}", site.license)).0);
     let (succeeded, said) = site.run("$0 doctor");
     assert!(!succeeded);
@@ -283,6 +308,34 @@ fn a_bad_setting_does_not_hide_the_key_from_a_purge() {
 }
 
 #[test]
+fn the_package_installs_over_the_first_release() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("over");
+    site.install(b"API_PORT=9090\n");
+    site.local_program("arctic", "echo 'Error: unrecognized subcommand' >&2; exit 2");
+    let (succeeded, said) = site.install_package();
+    assert!(succeeded && said.contains("/usr/local/bin/arctic hides"), "{said}");
+    let unit = site.file("/etc/systemd/system/arctic.service");
+    assert!(!unit.is_file() && unit.with_extension("service.before").is_file());
+    assert_eq!(fs::read(site.file("/etc/arctic/agent.env")).unwrap(), b"API_PORT=9090\n");
+    assert!(fs::read_to_string(site.file("/opt/calls")).unwrap().starts_with("disable --now arctic.service\n"));
+}
+
+#[test]
+fn the_package_does_not_restart_an_agent_whose_reload_failed() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let site = Site::new("package");
+    let (succeeded, said) = site.install_package();
+    let calls = fs::read_to_string(site.file("/opt/calls")).unwrap();
+    assert!(calls.ends_with("\nreload arctic.service\n"), "{calls}");
+    assert!(succeeded && said.contains("the old one keeps running"), "{said}");
+}
+
+#[test]
 fn up_and_login_find_the_agent_of_their_host_whatever_its_settings_are() {
     if !require(&PRODUCT) {
         return;
@@ -290,6 +343,7 @@ fn up_and_login_find_the_agent_of_their_host_whatever_its_settings_are() {
     let site = Site::new("host");
     let variables = format!("API_BIND={PUBLIC} API_PORT=9090 RECOVERY_TOKEN_PATH=/opt/token");
     let _agent = site.start(&variables, &format!("{PUBLIC}:9090"));
+    assert!(site.run("$0 health").0);
     let (succeeded, said) = site.run(&format!("$0 up --name london --license-file {}", site.license));
     assert!(succeeded && said.contains("london is the first member"), "{said}");
     let (succeeded, said) = site.run(&format!("HOME=/opt/home $0 login --url http://{PUBLIC}:9090"));
