@@ -41,6 +41,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic agent upgrade *", "needs systemd: scripts/systemd-check"),
     ("arctic agent uninstall *", "needs systemd: scripts/systemd-check"),
     ("arctic backup *", "of the service of a host: scripts/systemd-check"),
+    ("arctic peers approve *", "needs a waiting host: tests/admission.rs"),
+    ("arctic peers reject *", "needs a waiting host: tests/admission.rs"),
     ("arctic test *", "needs a server: tests/ping.rs"),
     ("systemctl *", "needs systemd"),
     ("journalctl *", "needs systemd's journal"),

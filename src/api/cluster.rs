@@ -4,6 +4,7 @@ use super::{
     answer::{ApiAnswer, ApiResult},
     fields::Fields,
     lock,
+    peers::approval,
     request::Request,
 };
 use crate::model::VERSION;
@@ -35,6 +36,8 @@ pub(super) async fn status(r: Request) -> ApiResult {
     let peers = r.node().store().read(|v| v.peers())?;
     let mut warnings = entitlement.warnings();
     warnings.extend(r.node().member_findings(&peers)?.into_iter().map(|finding| finding.cause));
+    let (admission_mode, admission_warnings) = approval::summary(&r)?;
+    warnings.extend(admission_warnings);
     let mut lines = Vec::with_capacity(peers.len());
     for peer in &peers {
         let health = r.node().peer_health(peer.peer_id);
@@ -58,6 +61,7 @@ pub(super) async fn status(r: Request) -> ApiResult {
         "registries": registries,
         "peers": lines,
         "license_state": entitlement.state,
+        "admission_mode": admission_mode,
         "lock": r.node().lock_view()?.map(|view| lock::shown(&view, None)),
         "warnings": warnings,
         "findings": r.node().findings().all(),

@@ -8,7 +8,9 @@ use super::{
         Content::{Json, Nothing, Text},
         Endpoint, GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, PATIENT_DEADLINE, WAITING_DEADLINE,
     },
-    events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi, peers, perf,
+    events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi,
+    peers::{self, approval},
+    perf,
     rate::RateClass,
     request::{Handler, Request},
     routes, services, ui,
@@ -235,7 +237,22 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             DELETE "/v1/peers/self", LeaveCluster, Scoped(Admin), peers::remove_self;
                 removeSelf "The called agent leaves its cluster and stops." [200 Json("Departure")] query: DRY;
             DELETE "/v1/peers/{id}", Administer, Scoped(PeersWrite), peers::delete;
-                deletePeer "Removes a peer from the cluster, with its services." [204 Nothing] query: DRY;
+                deletePeer "Removes a peer with its services, and sets the admission mode to approval."
+                [204 Nothing] query: DRY;
+            GET "/v1/admission", Read, Scoped(PeersRead), approval::get_mode;
+                getAdmission "The admission mode of the cluster, and the members that cannot enforce it."
+                [200 Json("Admission")];
+            PUT "/v1/admission", Administer, Scoped(Admin), approval::set_mode;
+                setAdmission "Sets the admission mode of the cluster." [200 Json("Admission")]
+                query: DRY, request: Some("SetAdmission");
+            GET "/v1/admission/hosts", Read, Scoped(PeersRead), approval::list;
+                listWaitingHosts "The hosts that called this agent and need approval." [200 Json("WaitingHostList")];
+            POST "/v1/admission/hosts/{id}/approve", CreateOrUpdate, Scoped(PeersWrite), approval::approve;
+                approveHost "Lets a waiting host in, and adds it at once if it can be reached."
+                [200 Json("WaitingHost")] deadline: PATIENT_DEADLINE, query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
+            POST "/v1/admission/hosts/{id}/reject", Administer, Scoped(PeersWrite), approval::reject;
+                rejectHost "Refuses a waiting host." [200 Json("WaitingHost")]
+                query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
         }
         "services" {
             GET "/v1/services", Read, Scoped(ServicesRead), services::list;
@@ -282,7 +299,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
         }
         "license" {
             GET "/v1/license", License, Client, license::get;
-                getLicense "The license, its state and what of it is used." [200 Json("LicenseState")];
+                getLicense "The license, its state and its use. Only the admin scope gets the signature." [200 Json("LicenseState")];
             PUT "/v1/license", License, Scoped(Admin), license::put;
                 updateLicense "Another license of the same customer; counts at once." [200 Json("LicenseState")]
                 query: DRY, request: Some("UpdateLicense"),

@@ -18,6 +18,6 @@ pub(super) async fn create(r: Request) -> ApiResult {
 
 /// Of a host that is no peer yet: the invitation is its proof.
 pub(super) async fn redeem(r: Request) -> ApiResult {
-    let answer: Value = r.node().redeem(&r.body)?;
+    let answer: Value = r.node().redeem(&r.body).await?;
     Ok(ApiAnswer::ok(&answer)?.uncached())
 }

@@ -6,7 +6,11 @@ use super::{
     fields::Fields,
     request::Request,
 };
-use crate::{license::Entitlement, model::Refused};
+use crate::{
+    license::Entitlement,
+    model::{Refused, Scope, ScopeSet},
+};
+use bytes::Bytes;
 use serde_json::{Value, json};
 
 pub(super) async fn get(r: Request) -> ApiResult {
@@ -35,8 +39,10 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     let mut warnings = e.warnings();
     warnings.extend(over_limit("nodes", nodes, e.document.max_nodes()));
     warnings.extend(over_limit("services", services, e.document.max_services()));
-    ApiAnswer::ok(&json!({
-        "license": e.document.as_value(),
+    let mut license = e.document.as_value().clone();
+    hide_signature(&r.caller.scopes(), &mut license);
+    let answer = ApiAnswer::ok(&json!({
+        "license": license,
         "state": e.state,
         "state_since": e.state_since,
         "effective_time": e.effective_time,
@@ -49,11 +55,43 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
         "services": {"used": services, "max": e.document.max_services()},
         "features": e.document.features(),
         "warnings": warnings,
-    }))
+    }))?;
+    Ok(answer.uncached())
+}
+
+/// With its signature, the document lets a host join the cluster (cluster.md §13).
+fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
+    if let Some(fields) = license.as_object_mut().filter(|_| !scopes.grants(Scope::Admin)) {
+        fields.remove("signature");
+    }
+}
+
+/// What a caller with `scopes` may see of the answer that another peer gave to `GET /v1/license`. An older release
+/// shows the signature to every client.
+pub(super) fn filter_proxied(scopes: &ScopeSet, body: Bytes) -> Bytes {
+    let Ok(mut answer) = serde_json::from_slice::<Value>(&body) else { return body };
+    let Some(license) = answer.get_mut("license") else { return body };
+    hide_signature(scopes, license);
+    answer.to_string().into()
 }
 
 /// Limits may have been lowered by an update.
 fn over_limit(noun: &str, used: usize, max: u32) -> Option<String> {
     (used > max as usize)
         .then(|| format!("{used} {noun} exist and the license allows {max}: they stay, no more can be added"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_signature_in_the_answer_of_an_older_peer_reaches_only_the_admin_scope() {
+        let answer = json!({"license": {"license_id": "lic_1", "signature": "c2ln"}, "state": "valid"});
+        let seen = |scopes: &str| -> Value {
+            serde_json::from_slice(&filter_proxied(&scopes.parse().unwrap(), answer.to_string().into())).unwrap()
+        };
+        assert_eq!(seen("admin"), answer);
+        assert_eq!(seen("peers.write"), json!({"license": {"license_id": "lic_1"}, "state": "valid"}));
+    }
 }

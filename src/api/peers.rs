@@ -1,5 +1,7 @@
 //! Peers (api.md §4).
 
+pub(super) mod approval;
+
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     applied::settled_here,
@@ -11,7 +13,7 @@ use super::{
 };
 use crate::{
     membership::Detour,
-    model::{ApiAccess, Endpoint, LicenseId, PeerId, PeerSettings, PeerStatus, PublicKey, Refused, UnixTime},
+    model::{ApiAccess, Endpoint, LicenseId, PeerId, PeerSettings, PeerStatus, PublicKey, Refused, Scope, UnixTime},
     node::{AddPeer, Added, Examined, PeerHealth},
     store::PeerRow,
 };
@@ -86,7 +88,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
     }
-    let Added { peer, warnings } = r.node().add_peer(wanted).await?;
+    let Added { peer, warnings } = r.node().add_peer_with(wanted, r.caller.scopes().grants(Scope::Admin)).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
     let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was added")))?;
     Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))

@@ -1,10 +1,12 @@
 //! The command line itself (cli.md §1 and §3). Every command that is listed here works.
 
+mod admission;
 mod compose;
 mod examples;
 mod host;
 mod more;
 
+pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
 pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
 pub use more::{
@@ -299,9 +301,15 @@ pub enum PeersCommand {
     Add(PeersAddArgs),
     /// Print the line by which one more host joins; it is good for an hour
     Invite,
+    /// List the hosts that called this agent and are waiting for approval
+    Pending,
+    /// Let a waiting host join the cluster
+    Approve(WaitingHostArgument),
+    /// Refuse a waiting host
+    Reject(WaitingHostArgument),
     /// Change the name or QoS that the called agent gives a peer
     Update(PeersUpdateArgs),
-    /// Remove a peer with its services and routes
+    /// Remove a peer with its services and routes, and set the admission mode to approval
     #[command(visible_alias = "rm")]
     Delete(PeerArgument),
     /// Take the called agent out of its cluster for good
@@ -545,6 +553,8 @@ pub enum ClusterCommand {
     Status,
     /// Run a gossip round with every peer now and wake all reconcilers
     Sync,
+    /// Show or set whether a host that has the license can join without approval
+    Admission(AdmissionArgs),
     /// Make the agent a cluster of its own
     Init {
         /// Although it belongs to one: a new cluster id, and everything of other peers goes

@@ -6,6 +6,7 @@ use super::{
     client::ApiCall,
     errors::CliError,
     output::{self, Noun},
+    peers::approval,
     prompt::{confirm, must_ask},
     session::CliSession,
 };
@@ -35,6 +36,7 @@ pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliE
         }
         ClusterCommand::Status => status(&session).await,
         ClusterCommand::Sync => sync(&session).await,
+        ClusterCommand::Admission(args) => approval::mode(&session, args.mode.as_deref()).await,
         ClusterCommand::Init { force } => init(globals, &session, *force).await,
         ClusterCommand::Lock(LockCommand::Status) => lock_status(&session).await,
         ClusterCommand::Lock(LockCommand::Clear { force }) => lock_clear(globals, &session, *force).await,

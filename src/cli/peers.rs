@@ -1,5 +1,7 @@
 //! `arctic peers …` (api.md §4).
 
+pub(super) mod approval;
+
 use super::{
     access::{Ending, listed},
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
@@ -65,6 +67,9 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
         PeersCommand::Get(PeerArgument { peer }) => get(&CliSession::open(globals).await?, peer).await,
         PeersCommand::Add(args) => add(globals, args).await,
         PeersCommand::Invite => invitations::invite(globals).await,
+        PeersCommand::Pending => approval::pending(&CliSession::open(globals).await?).await,
+        PeersCommand::Approve(args) => approval::approve(&CliSession::open(globals).await?, &args.host).await,
+        PeersCommand::Reject(args) => approval::reject(&CliSession::open(globals).await?, &args.host).await,
         PeersCommand::Update(args) => update(globals, args).await,
         PeersCommand::Delete(PeerArgument { peer }) => delete(globals, peer).await,
         PeersCommand::RemoveSelf => remove_self(globals).await,
@@ -196,6 +201,8 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_here("peer", peer).await?;
     let gone = session.doomed("/v1/peers", &id).await?;
+    // This is read first, because the credential of this session may end with the peer.
+    let admission = approval::read_mode(&session).await;
     // The agent itself refuses to delete its own peer, and one that it does not know.
     if gone["is_local"] == false {
         let ending = Ending::with(&session, &id).await?;
@@ -209,7 +216,9 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let answer = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
     forget_in_config(&session, &id);
     session.tell_name(&gone);
-    session.print_deleted("Peer", &id, &answer)
+    session.print_deleted("Peer", &id, &answer)?;
+    approval::tell_mode_after_delete(&session, &id, admission);
+    Ok(())
 }
 
 /// A peer that went is not called any more.

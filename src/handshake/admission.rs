@@ -3,9 +3,10 @@
 use super::failure::{Reason, Refusal};
 use super::{Accepted, Here};
 use crate::license::State;
-use crate::model::{ClusterId, CustomerId, Endpoint, LicenseId, PeerId, PublicKey, SigningKey};
+use crate::model::{ClusterId, CustomerId, Endpoint, LicenseId, PeerId, PublicKey, SigningKey, words};
 use crate::wire::handshake::{Identity, Init, InitiatorPart};
 use crate::wire::record::{PeerBody, Record, Voucher, kind};
+use crate::wire::sign::{Domain, Transcript};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,6 +25,29 @@ pub struct PeerLicense {
 pub trait LicenseCheck {
     /// The claims of a genuine document, or why it is not one.
     fn verify(&self, document: &Value) -> Result<PeerLicense, String>;
+    /// The document with its signature replaced by an object that proves knowledge of the signature for `challenge`.
+    fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String>;
+    /// The claims of what [`Self::prove`] made from a genuine document for `challenge`, or why it is not that.
+    fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String>;
+}
+
+/// Binds a proof of the license to the handshake that `session` describes, so that it cannot be passed on.
+pub(super) fn proof_challenge(session: &Transcript) -> Transcript {
+    Transcript::new(Domain::LicenseProof).field(session.as_bytes())
+}
+
+words! {
+    /// Why a host was let in, with the verb of its entry in the audit list.
+    pub enum Ground {
+        /// It called in with the license, in the admission mode `license`.
+        License, "joinByLicense";
+        Invitation, "joinByInvitation";
+        Approval, "joinByApproval";
+        /// Another member let it in before.
+        Voucher, "joinByVoucher";
+        /// An operator of this agent added it.
+        Operator, "joinByOperator";
+    }
 }
 
 /// What this side presents. Has no `Debug`: it holds the private key.
@@ -69,6 +93,8 @@ pub struct KnownPeers {
     vouched: BTreeSet<PeerId>,
     revoked: BTreeMap<PeerId, PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
+    approved: BTreeMap<PublicKey, Ground>,
+    requires_approval: bool,
 }
 
 impl KnownPeers {
@@ -98,6 +124,22 @@ impl KnownPeers {
         self.revoked_keys.insert(key);
     }
 
+    /// The admission mode is `approval`.
+    pub fn require_approval(&mut self) {
+        self.requires_approval = true;
+    }
+
+    /// The holder of `key` redeemed an invitation here, or an operator approved it.
+    pub fn approve(&mut self, key: PublicKey, ground: Ground) {
+        self.approved.insert(key, ground);
+    }
+
+    /// What speaks for this host besides its license. A voucher counts only for the key that it names.
+    pub fn ground_for(&self, peer: &PeerId, key: &PublicKey) -> Option<Ground> {
+        let is_vouched = self.vouched.contains(peer) && self.key_of(peer) == Some(key);
+        self.approved.get(key).copied().or(is_vouched.then_some(Ground::Voucher))
+    }
+
     pub fn key_of(&self, peer: &PeerId) -> Option<&PublicKey> {
         self.keys.get(peer)
     }
@@ -115,7 +157,7 @@ impl KnownPeers {
         self.keys.get(peer).is_some_and(|k| k != key) || self.owners.get(key).is_some_and(|p| p != peer)
     }
 
-    fn revocation_names(&self, peer: &PeerId, key: &PublicKey) -> bool {
+    pub(super) fn revocation_names(&self, peer: &PeerId, key: &PublicKey) -> bool {
         self.revoked.get(peer) == Some(key)
     }
 }
@@ -154,6 +196,14 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
         State::ReadOnly if !standing.trusted => Err(Reason::LicenseReadOnly),
         _ => Ok(standing),
     }
+}
+
+/// Whether the admission mode lets in a host that has called and proved its key and its license (cluster.md §13).
+pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
+    let Here { local, held, .. } = here;
+    // A removed agent has forgotten every member, and any of them must be able to take it back.
+    let is_removed = held.is_revoked(&local.peer_id, &local.key.public());
+    !held.requires_approval || is_removed || held.trusts(peer) || held.ground_for(peer, key).is_some()
 }
 
 /// Refuses one more stranger where there is no room for any.
@@ -224,8 +274,13 @@ pub(super) struct Licensed {
 }
 
 /// Judges the sealed license. The verification is spent only where the document names this customer and differs from
-/// the own document, which is already known to be genuine.
-pub(super) fn license(here: Here<'_>, claim: Claim, part: InitiatorPart) -> Result<Licensed, Refusal> {
+/// the own document, which is already known to be genuine. With a `session`, a proof may stand for the signature.
+pub(super) fn license(
+    here: Here<'_>,
+    claim: Claim,
+    part: InitiatorPart,
+    session: Option<&Transcript>,
+) -> Result<Licensed, Refusal> {
     let local = here.local;
     let customer = part.license.get("customer_id").and_then(Value::as_str).map(str::parse::<CustomerId>);
     match customer {
@@ -239,7 +294,10 @@ pub(super) fn license(here: Here<'_>, claim: Claim, part: InitiatorPart) -> Resu
         }
         local.max_nodes
     } else {
-        let verified = here.licenses.verify(&part.license);
+        let verified = match session.filter(|_| part.license["signature"].is_object()) {
+            Some(session) => here.licenses.verify_proof(&part.license, proof_challenge(session).as_bytes()),
+            None => here.licenses.verify(&part.license),
+        };
         let verified = verified.map_err(|cause| Refusal::because(Reason::LicenseInvalid, cause))?;
         if verified.customer_id != local.customer_id {
             return Err(Reason::LicenseMismatch.into());

@@ -1,7 +1,7 @@
 //! Why a handshake fails: texts, codes, and the form in which a refusal travels (cluster.md §4, api.md §1).
 
-use crate::model::{Code, Endpoint, Refused, words};
-use crate::wire::handshake::{ErrorBody, MessageError};
+use crate::model::{Code, Endpoint, Refused, Signature, SigningKey, words};
+use crate::wire::handshake::{ErrorBody, Init, MessageError, REFUSAL_SIGNATURE, refusal_transcript};
 use serde_json::{Value, json};
 
 words! {
@@ -41,6 +41,10 @@ words! {
         LicenseSuspended, "handshake failed: license suspended";
         OwnId, "handshake failed: the endpoint is this agent itself";
         Revoked, "handshake failed: peer has been removed from the cluster";
+        AwaitingApproval, "handshake failed: this host is waiting for approval by an operator of the other cluster";
+        Rejected, "handshake failed: an operator of the other cluster has rejected this host";
+        /// The responder understands no proof of the license, and nothing shows that it may have the license itself.
+        OlderRelease, "handshake failed: the peer runs an older release, which must be sent the secret license first";
         InvitationUnknown, "the invitation is unknown: it is of another cluster, or the member was restarted since";
         InvitationUsed, "the invitation was used by another host: each is good for one";
         InvitationExpired, "the invitation has expired: it is good for 1 hour";
@@ -66,14 +70,18 @@ impl Reason {
         }
     }
 
-    /// Whether a handshake with a trusted peer that ends so ends trust in it as well: it does not trust this agent, and
-    /// will not by itself. `was_heard`: the peer has spoken as a member, so that a full cluster or another license says
-    /// nothing about the trust that it had.
-    pub fn ends_trust(self, was_heard: bool) -> bool {
+    /// What the operator who tried to add a peer can do about it.
+    fn hint(self) -> Option<&'static str> {
         match self {
-            Reason::Revoked => true,
-            Reason::NodeLimitExceeded | Reason::LicenseMismatch => !was_heard,
-            _ => false,
+            Reason::AwaitingApproval => Some(
+                "at the member that was called, run `arctic peers pending` and then `arctic peers approve` for this host",
+            ),
+            Reason::Rejected => Some("ask an operator of that cluster for an invitation: arctic peers invite"),
+            Reason::OlderRelease => Some(
+                "upgrade the peer, or add it with the admin scope and --public-key; `arctic cluster identity` on that \
+                 host shows its key",
+            ),
+            _ => None,
         }
     }
 
@@ -149,6 +157,8 @@ pub struct Refusal {
     pub endpoint: Option<Endpoint>,
     /// For the local log; never sent.
     pub cause: Option<String>,
+    /// The responder's signature, if it knows which handshake it refuses.
+    pub signature: Option<Box<Signature>>,
 }
 
 impl Refusal {
@@ -157,7 +167,20 @@ impl Refusal {
     }
 
     pub(super) fn reverse(reason: Reason, endpoint: Endpoint) -> Self {
-        Self { reason, direction: Direction::Reverse, endpoint: Some(endpoint), cause: None }
+        Self { direction: Direction::Reverse, endpoint: Some(endpoint), ..reason.into() }
+    }
+
+    /// Signs the refusal of the handshake that `init` began.
+    pub(super) fn signed(self, key: &SigningKey, init: &Init) -> Self {
+        Self { signature: Some(Box::new(refusal_transcript(init, self.reason.text()).sign(key))), ..self }
+    }
+
+    fn details(&self) -> Value {
+        let mut details = place(self.endpoint.as_ref(), self.direction);
+        if let Some(signature) = &self.signature {
+            details[REFUSAL_SIGNATURE] = json!(signature);
+        }
+        details
     }
 
     /// The form in which it travels, with the status of its code.
@@ -165,20 +188,20 @@ impl Refusal {
         ErrorBody {
             error: self.reason.text().into(),
             code: self.reason.code().text().into(),
-            details: Some(place(self.endpoint.as_ref(), self.direction)),
+            details: Some(self.details()),
         }
     }
 }
 
 impl From<Refusal> for Refused {
     fn from(r: Refusal) -> Self {
-        Refused::new(r.reason.code(), r.reason.text()).with_details(place(r.endpoint.as_ref(), r.direction))
+        Refused::new(r.reason.code(), r.reason.text()).with_details(r.details())
     }
 }
 
 impl From<Reason> for Refusal {
     fn from(reason: Reason) -> Self {
-        Self { reason, direction: Direction::Forward, endpoint: None, cause: None }
+        Self { reason, direction: Direction::Forward, endpoint: None, cause: None, signature: None }
     }
 }
 
@@ -209,11 +232,19 @@ pub struct Tried {
     pub reason: Reason,
     /// For the local log.
     pub cause: Option<String>,
+    /// The reason rests on a message that the peer signed or sealed. Anybody on the path can cause the other failures.
+    pub is_authentic: bool,
 }
 
 impl Tried {
     pub(super) fn forward(endpoint: Endpoint, refusal: Refusal) -> Self {
-        Self { endpoint, direction: Direction::Forward, reason: refusal.reason, cause: refusal.cause }
+        Self {
+            endpoint,
+            direction: Direction::Forward,
+            reason: refusal.reason,
+            cause: refusal.cause,
+            is_authentic: false,
+        }
     }
 
     /// A refusal by the peer behind `called`. An endpoint named in it is kept only if it reads as one.
@@ -227,6 +258,7 @@ impl Tried {
             direction,
             reason: Reason::from_remote(body, direction),
             cause: Some("refused by the peer".into()),
+            is_authentic: false,
         }
     }
 
@@ -267,6 +299,19 @@ impl Failure {
         }
     }
 
+    /// Whether this failure of a handshake with a trusted peer ends the trust in it: the peer itself has stated that it
+    /// does not trust this agent. `was_heard`: the peer has spoken as a member, so a full cluster, another license or a
+    /// missing approval says nothing about the trust that it had.
+    pub fn ends_trust(&self, was_heard: bool) -> bool {
+        self.tried.iter().filter(|tried| tried.is_authentic).any(|tried| match tried.reason {
+            Reason::Revoked => true,
+            Reason::NodeLimitExceeded | Reason::LicenseMismatch | Reason::AwaitingApproval | Reason::Rejected => {
+                !was_heard
+            }
+            _ => false,
+        })
+    }
+
     /// `details` of the API error: the endpoint, the direction, and each endpoint of the last attempt.
     pub fn details(&self) -> Value {
         let mut details = place(self.endpoint.as_ref(), self.direction);
@@ -284,7 +329,8 @@ impl From<&Failure> for Refused {
     fn from(f: &Failure) -> Self {
         // A busy peer is no limit on the operator who called here.
         let code = if f.reason == Reason::Busy { Code::HandshakeFailed } else { f.reason.code() };
-        Refused::new(code, f.reason.text()).with_details(f.details())
+        let refused = Refused::new(code, f.reason.text()).with_details(f.details());
+        Refused { hint: f.reason.hint().map(str::to_owned), ..refused }
     }
 }
 

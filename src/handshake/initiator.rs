@@ -8,7 +8,8 @@ use super::{Accepted, Here};
 use crate::model::{Endpoint, Mono, PeerId, PublicKey, Rng};
 use crate::wire::handshake::{
     Challenge, ErrorBody, FINISH_PATH, Finish, FinishResponse, IDENTITY_PATH, INIT_PATH, Identity, Init, InitResponse,
-    PROTOCOL, ResponderPart, SessionId, bounded_endpoints, decode, initiator_transcript, responder_transcript,
+    PROTOCOL, ResponderPart, SessionId, bounded_endpoints, decode, initiator_transcript, refusal_transcript,
+    responder_transcript,
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -116,7 +117,7 @@ enum Step {
     Waiting { due: Mono },
     Identity,
     Init { ephemeral: Ephemeral, claim: Claim, init: Box<Init> },
-    Finish { key: DirectionKey, session: SessionId, claim: Claim },
+    Finish { key: DirectionKey, session: SessionId, claim: Claim, init: Box<Init>, sent_proof: bool },
     Over,
 }
 
@@ -126,6 +127,13 @@ pub struct Initiator {
     moved: BTreeSet<PeerId>,
     /// Whoever answers is trusted already.
     is_renewal: bool,
+    /// The operator may read the license, and so may decide who gets it.
+    may_reveal_license: bool,
+    /// The endpoint that is being called is on a private network.
+    is_private_network: bool,
+    /// The key of a responder that understands no proof and is sent the license itself.
+    reveals_to: Option<PublicKey>,
+    revealed_blindly: bool,
     started: Mono,
     attempt: usize,
     endpoint: usize,
@@ -144,6 +152,10 @@ impl Initiator {
             target,
             moved: BTreeSet::new(),
             is_renewal: false,
+            may_reveal_license: false,
+            is_private_network: false,
+            reveals_to: None,
+            revealed_blindly: false,
             started: now,
             attempt: 0,
             endpoint: 0,
@@ -161,6 +173,22 @@ impl Initiator {
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
+    }
+
+    /// Allows sending the license to an agent of an older release whose key is pinned or which is on a private network.
+    pub fn with_license_fallback(mut self, is_allowed: bool) -> Self {
+        self.may_reveal_license = is_allowed;
+        self
+    }
+
+    /// Tells whether the endpoint of the call that is out is on a private network. Only the driver can resolve names.
+    pub fn set_private_network(&mut self, is_private: bool) {
+        self.is_private_network = is_private;
+    }
+
+    /// Whether the license went to a responder whose key nobody had confirmed.
+    pub fn has_revealed_license_blindly(&self) -> bool {
+        self.revealed_blindly
     }
 
     /// Whether the key of the responder was known before it answered.
@@ -206,20 +234,48 @@ impl Initiator {
         let step = std::mem::replace(&mut self.step, Step::Over);
         let outcome = match (step, reply) {
             (_, Err(failure)) => Err(self.dial_reason(failure).into()),
-            (_, Ok(Reply::Refused(body))) => return self.fail(Tried::remote(endpoint, &body), now),
+            (step, Ok(Reply::Refused(body))) => return self.take_refusal(here, &step, endpoint, &body, now),
             (Step::Identity, Ok(Reply::Identity(identity))) => self.take_identity(here, &identity, rng),
             (Step::Init { ephemeral, claim, init }, Ok(Reply::Init(response))) => {
                 self.take_init(here, ephemeral, claim, &init, &response, rng)
             }
-            (Step::Finish { key, session, claim }, Ok(Reply::Finish(response))) => {
-                let plain = key.open(&response.sealed, &session.0).ok_or_else(|| Reason::InvalidSignature.into());
-                plain.and_then(|plain| self.take_finish(here, claim, &plain))
+            (Step::Finish { key, session, claim, .. }, Ok(Reply::Finish(response))) => {
+                match key.open(&response.sealed, &session.0).map(|plain| self.take_finish(here, claim, &plain)) {
+                    Some(Ok(())) => Ok(()),
+                    Some(Err(refusal)) => {
+                        return self.fail(Tried { is_authentic: true, ..Tried::forward(endpoint, refusal) }, now);
+                    }
+                    None => Err(Reason::InvalidSignature.into()),
+                }
             }
             _ => Err(Reason::UnexpectedAnswer.into()),
         };
         if let Err(rejection) = outcome {
             self.fail(Tried::forward(endpoint, rejection), now);
         }
+    }
+
+    fn take_refusal(&mut self, here: Here<'_>, step: &Step, endpoint: Endpoint, body: &ErrorBody, now: Mono) {
+        let mut tried = Tried::remote(endpoint, body);
+        if let Step::Init { claim, init, .. } | Step::Finish { claim, init, .. } = step {
+            tried.is_authentic = body.is_signed(&refusal_transcript(init, tried.reason.text()), &claim.public_key);
+        }
+        // An older release takes the proof for a malformed license, and signs no refusals. Anybody can imitate that.
+        if let Step::Finish { claim, sent_proof: true, .. } = step
+            && tried.reason == Reason::LicenseInvalid
+            && !tried.is_authentic
+        {
+            let was_member = here.held.revocation_names(&claim.peer_id, &claim.public_key);
+            let is_confirmed = self.target.pinned_key.is_some() || self.is_private_network;
+            // Once only, so that changing keys cannot keep the handshake going.
+            if self.reveals_to.is_none() && (was_member || (self.may_reveal_license && is_confirmed)) {
+                self.reveals_to = Some(claim.public_key);
+                self.revealed_blindly = !was_member && self.target.pinned_key.is_none();
+                return self.begin_endpoint();
+            }
+            tried.reason = Reason::OlderRelease;
+        }
+        self.fail(tried, now);
     }
 
     fn begin_endpoint(&mut self) {
@@ -319,7 +375,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// Step 1r: the responder has proven its key; now this side proves its own and shows its license, under seal.
+    /// Step 1r: the responder has proven its key; now this side proves its own key and its license, under seal.
     fn take_init(
         &mut self,
         here: Here<'_>,
@@ -342,11 +398,20 @@ impl Initiator {
             return Err(Reason::InvalidSignature.into());
         }
         let keys = ephemeral.agree(&response.ephemeral, init, response).ok_or(Reason::InvalidSignature)?;
-        let signature = initiator_transcript(init, response).sign(&here.local.key);
-        let bound = bound_to_finish(&response.session, &signature);
-        let sealed = keys.to_responder.seal(&here.local.sealed_part(), &bound, rng)?;
-        let finish = Box::new(Finish { session: response.session, signature, sealed });
-        self.call(Step::Finish { key: keys.to_initiator, session: response.session, claim }, Request::Finish(finish));
+        let transcript = initiator_transcript(init, response);
+        let signature = transcript.sign(&here.local.key);
+        let mut part = here.local.sealed_part();
+        // A key that is held has proved the license before, here or to a member that vouches for it.
+        let has_right = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
+        let sent_proof = !has_right && self.reveals_to != Some(claim.public_key);
+        if sent_proof {
+            let proof = here.licenses.prove(&part.license, admission::proof_challenge(&transcript).as_bytes());
+            part.license = proof.map_err(|cause| Refusal::because(Reason::LicenseInvalid, cause))?;
+        }
+        let sealed = keys.to_responder.seal(&part, &bound_to_finish(&response.session, &signature), rng)?;
+        let (session, init) = (response.session, Box::new(init.clone()));
+        let finish = Box::new(Finish { session, signature, sealed });
+        self.call(Step::Finish { key: keys.to_initiator, session, claim, init, sent_proof }, Request::Finish(finish));
         Ok(())
     }
 
@@ -354,7 +419,7 @@ impl Initiator {
     fn take_finish(&mut self, here: Here<'_>, claim: Claim, plain: &[u8]) -> Result<(), Refusal> {
         let ResponderPart { common, voucher } = decode(plain)?;
         let standing = admission::identity(here, &claim.peer_id, &claim.public_key, self.is_wished())?;
-        let responder = admission::license(here, claim, common)?;
+        let responder = admission::license(here, claim, common, None)?;
         responder.node_limit(here, standing)?;
         let body = responder.record()?;
         let about_me = voucher.subject_peer_id == here.local.peer_id

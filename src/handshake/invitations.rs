@@ -4,16 +4,21 @@ use super::failure::Reason;
 use super::seal::{DirectionKey, Ephemeral};
 use crate::model::{ClusterId, Invitation, Mono, PublicKey, Rng, SigningKey};
 use crate::wire::handshake::{InvitationId, decode};
-use crate::wire::invitation::{LicensePart, Redeem, Redeemed, transcript};
+use crate::wire::invitation::{LicensePart, Redeem, Redeemed, request_transcript, transcript};
 use hkdf::Hkdf;
 use serde_json::Value;
 use sha2::Sha256;
 use std::{collections::BTreeMap, time::Duration};
+use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// A member remembers so many; the oldest goes first.
 pub const INVITATIONS_MAX: usize = 64;
+
+/// The last bytes of the secret if the member that made the invitation accepts signed requests. The mark is in the
+/// secret because older releases must still be able to read the word. It leaves 96 random bits.
+const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
 
 /// Who invites, and to what.
 pub struct Inviter<'a> {
@@ -25,7 +30,7 @@ pub struct Inviter<'a> {
 struct Made {
     proof: Zeroizing<[u8; 32]>,
     until: Mono,
-    /// The host that has redeemed it. It may ask again: the answer may have been lost.
+    /// The host that has redeemed it. It may ask again with a signed request, because the answer may have been lost.
     taken_by: Option<PublicKey>,
 }
 
@@ -34,7 +39,10 @@ struct Made {
 pub struct Invitations(BTreeMap<InvitationId, Made>);
 
 impl Invitations {
-    pub fn add(&mut self, invitation: &Invitation, now: Mono) {
+    /// Marks the invitation as one for signed requests, and remembers it.
+    pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
+        let mark_at = invitation.secret.len() - SIGNED_REQUESTS_MARK.len();
+        invitation.secret[mark_at..].copy_from_slice(SIGNED_REQUESTS_MARK);
         while self.0.len() >= INVITATIONS_MAX {
             let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
             oldest.map(|id| self.0.remove(&id));
@@ -50,8 +58,9 @@ impl Invitations {
         now: Mono,
         rng: &mut Rng,
     ) -> Result<Redeemed, Reason> {
-        let made = self.0.get_mut(&ask.invitation).ok_or(Reason::InvitationUnknown)?;
-        if made.taken_by.is_some_and(|key| key != ask.public_key) {
+        let made = self.find(ask)?;
+        // An unsigned request only claims its key, and the key of the first host is public.
+        if made.taken_by.is_some_and(|key| key != ask.public_key || ask.signature.is_none()) {
             return Err(Reason::InvitationUsed);
         }
         if now >= made.until {
@@ -67,6 +76,19 @@ impl Invitations {
         made.taken_by = Some(ask.public_key);
         Ok(Redeemed { ephemeral, sealed, signature })
     }
+
+    fn find(&mut self, ask: &Redeem) -> Result<&mut Made, Reason> {
+        let Some(signature) = &ask.signature else {
+            return self.0.get_mut(&ask.invitation).ok_or(Reason::InvitationUnknown);
+        };
+        let fits = |made: &&mut Made| bool::from(mac_of(&made.proof, ask).0.ct_eq(&ask.invitation.0));
+        let made = self.0.values_mut().find(fits).ok_or(Reason::InvitationUnknown)?;
+        if request_transcript(ask).verify(&ask.public_key, signature) {
+            Ok(made)
+        } else {
+            Err(Reason::InvalidSignature)
+        }
+    }
 }
 
 /// A new host that redeems an invitation.
@@ -78,9 +100,19 @@ pub struct Asking<'a> {
 
 impl<'a> Asking<'a> {
     /// `own`: the key of the new host.
-    pub fn new(invitation: &'a Invitation, own: PublicKey, rng: &mut Rng) -> Self {
+    pub fn new(invitation: &'a Invitation, own: &SigningKey, rng: &mut Rng) -> Self {
         let ephemeral = Ephemeral::mint(rng);
-        let ask = Redeem { invitation: id_of(invitation), public_key: own, ephemeral: ephemeral.public() };
+        let mut ask = Redeem {
+            invitation: id_of(invitation),
+            public_key: own.public(),
+            ephemeral: ephemeral.public(),
+            signature: None,
+        };
+        if invitation.secret.ends_with(SIGNED_REQUESTS_MARK) {
+            // The fixed id is not sent, so a listener learns nothing with which it could spend the invitation.
+            ask.invitation = mac_of(&proof_of(invitation), &ask);
+            ask.signature = Some(request_transcript(&ask).sign(own));
+        }
         Self { invitation, ask, ephemeral }
     }
 
@@ -99,6 +131,16 @@ impl<'a> Asking<'a> {
 
 fn id_of(invitation: &Invitation) -> InvitationId {
     InvitationId(*digest(invitation, b"arctic/invitation/id/v1"))
+}
+
+/// Shows that the sender of `ask` knows the secret, and fits no request with other keys.
+fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
+    let mut mac = [0; 32];
+    let info: [&[u8]; 3] = [b"arctic/invitation/mac/v1", ask.public_key.as_bytes(), ask.ephemeral.as_bytes()];
+    Hkdf::<Sha256>::new(None, proof)
+        .expand_multi_info(&info, &mut mac)
+        .expect("32 bytes is a valid HKDF-SHA256 length");
+    InvitationId(mac)
 }
 
 /// Never sent.
@@ -143,8 +185,8 @@ mod tests {
         }
         fn invite(&mut self, now: Mono) -> Invitation {
             let at = vec!["10.0.0.1".parse().unwrap()];
-            let invitation = Invitation::mint(self.cluster_id, self.key.public(), at, &mut self.rng);
-            self.made.add(&invitation, now);
+            let mut invitation = Invitation::mint(self.cluster_id, self.key.public(), at, &mut self.rng);
+            self.made.add(&mut invitation, now);
             invitation
         }
         fn answer(&mut self, ask: &Redeem, now: Mono) -> Result<Redeemed, Reason> {
@@ -155,8 +197,52 @@ mod tests {
 
     /// The host of this seed, which has the invitation.
     fn host(seed: u8, invitation: &Invitation) -> Asking<'_> {
-        let key = SigningKey::from_seed([seed; 32]).public();
-        Asking::new(invitation, key, &mut Rng::from_seed([seed; 32]))
+        Asking::new(invitation, &SigningKey::from_seed([seed; 32]), &mut Rng::from_seed([seed; 32]))
+    }
+
+    /// The same host when it runs an older release.
+    fn older_host(seed: u8, invitation: &Invitation) -> Asking<'_> {
+        let mut asking = host(seed, invitation);
+        (asking.ask.invitation, asking.ask.signature) = (id_of(invitation), None);
+        asking
+    }
+
+    #[test]
+    fn a_used_invitation_gives_nothing_to_a_host_that_names_the_key_of_the_first() {
+        for first in [host, older_host] {
+            let mut member = Member::new(1);
+            let invitation = member.invite(NOW);
+            let asking = first(7, &invitation);
+            let public_key = asking.ask.public_key;
+            let answer = member.answer(&asking.ask, NOW).unwrap();
+            assert_eq!(asking.license_in(&answer), Some(member.license.clone()));
+
+            let unsigned = Redeem { public_key, ..older_host(8, &invitation).ask };
+            assert_eq!(member.answer(&unsigned, NOW), Err(Reason::InvitationUsed));
+            let mut signed = Redeem { public_key, ..host(8, &invitation).ask };
+            signed.invitation = mac_of(&proof_of(&invitation), &signed);
+            signed.signature = Some(request_transcript(&signed).sign(&SigningKey::from_seed([8; 32])));
+            assert_eq!(member.answer(&signed, NOW), Err(Reason::InvalidSignature));
+        }
+    }
+
+    #[test]
+    fn an_overheard_request_does_not_let_another_host_spend_the_invitation() {
+        let mut member = Member::new(1);
+        let invitation = member.invite(NOW);
+        let (overheard, key) = (host(7, &invitation).ask, SigningKey::from_seed([8; 32]));
+        let mut copy = Redeem { public_key: key.public(), signature: None, ..overheard.clone() };
+        assert_eq!(member.answer(&copy, NOW), Err(Reason::InvitationUnknown));
+        copy.signature = Some(request_transcript(&copy).sign(&key));
+        assert_eq!(member.answer(&copy, NOW), Err(Reason::InvitationUnknown));
+        assert!(member.answer(&overheard, NOW).is_ok());
+    }
+
+    #[test]
+    fn an_invitation_of_an_older_release_is_redeemed_by_its_fixed_id() {
+        let Member { cluster_id, key, mut rng, .. } = Member::new(1);
+        let invitation = Invitation::mint(cluster_id, key.public(), Vec::new(), &mut rng);
+        assert_eq!(host(7, &invitation).ask, older_host(7, &invitation).ask);
     }
 
     #[test]
@@ -184,9 +270,9 @@ mod tests {
     #[test]
     fn an_answer_of_somebody_else_or_for_somebody_else_holds_no_license() {
         let (mut member, mut other) = (Member::new(1), Member::new(2));
-        let invitation = member.invite(NOW);
+        let mut invitation = member.invite(NOW);
         // Who has read the word knows its secret, but has not the member's key.
-        other.made.add(&invitation, NOW);
+        other.made.add(&mut invitation, NOW);
         let asking = host(7, &invitation);
         let forged = other.answer(&asking.ask, NOW).unwrap();
         assert_eq!(asking.license_in(&forged), None);

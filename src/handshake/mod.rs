@@ -12,11 +12,12 @@ mod responder;
 mod seal;
 mod sessions;
 mod voucher;
+mod waiting;
 
 #[cfg(test)]
 mod tests;
 
-pub use admission::{KnownPeers, LicenseCheck, Local, PeerLicense, judge_again};
+pub use admission::{Ground, KnownPeers, LicenseCheck, Local, PeerLicense, is_let_in, judge_again};
 pub use failure::{Direction, Failure, Reason, Refusal, Tried};
 pub use initiator::{
     ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Event, HandshakeCall, Initiator, Purpose, Reply, Request, Target,
@@ -28,6 +29,7 @@ pub use sessions::{
     SourcePrefix,
 };
 pub use voucher::{VOUCHER_LIFETIME, accept_voucher, issue as issue_voucher};
+pub use waiting::{WaitingHost, WaitingHosts};
 
 use crate::model::{ClusterId, Endpoint, LicenseId, PeerId, PublicKey};
 use crate::wire::record::{Record, Voucher};

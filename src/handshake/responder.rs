@@ -4,13 +4,13 @@ use super::admission::{self, Licensed};
 use super::failure::{Reason, Refusal};
 use super::seal::{DirectionKey, Ephemeral, SessionKeys};
 use super::sessions::{OpenHandshake, Responder};
-use super::{Accepted, Here, voucher};
-use crate::model::{Endpoint, Mono, PeerId, PublicKey, Rng, Signature, UnixTime};
+use super::{Accepted, Here, WaitingHost, voucher};
+use crate::model::{Endpoint, Mono, PeerId, PublicKey, Rng, Signature, UnixTime, check_peer_name};
 use crate::wire::handshake::{
     Challenge, Finish, FinishResponse, Identity, Init, InitResponse, InitiatorPart, Message, ResponderPart, SessionId,
     decode, initiator_transcript, responder_transcript,
 };
-use crate::wire::sign::Transcript;
+use crate::wire::{record::PeerBody, sign::Transcript};
 use std::{net::IpAddr, time::Duration};
 
 /// Time for the whole call back, over all endpoints: the initiator waits 5 s for the answer to step 2.
@@ -92,8 +92,9 @@ impl Responder {
     ) -> Result<InitResponse, Refusal> {
         self.handle_timeout(now);
         init.check()?;
-        let standing = admission::identity(here, &init.peer_id, &init.public_key, false)?;
-        admission::room_for_one(here, init.peer_id, standing)?;
+        let signed = |reason: Reason| Refusal::from(reason).signed(&here.local.key, init);
+        let standing = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
+        admission::room_for_one(here, init.peer_id, standing).map_err(signed)?;
         if self.is_repeated(&init.challenge) {
             return Err(Reason::SessionExpired.into());
         }
@@ -134,9 +135,22 @@ impl Responder {
 
         let session = self.take(&finish.session, now).ok_or(Reason::SessionExpired)?;
         let Phase::Opened { keys, transcript } = session.phase else { return Err(Reason::SessionExpired.into()) };
-        let initiator = prove(here, &session.init, &transcript, &finish.signature, decode(&plain)?)?;
-
         let (init, source) = (&session.init, session.address);
+        let signed = |refusal: Refusal| refusal.signed(&here.local.key, init);
+        let (initiator, body) = prove(here, init, &transcript, &finish.signature, decode(&plain)?).map_err(signed)?;
+        if !admission::is_let_in(here, &init.peer_id, &init.public_key) {
+            let is_rejected = self.waiting.handle_call(WaitingHost {
+                peer_id: init.peer_id,
+                public_key: init.public_key,
+                name: Some(body.name).filter(|name| check_peer_name(name).is_ok()),
+                source,
+                endpoints: dial_back(init, source)?,
+                last_call: now,
+                is_rejected: false,
+            });
+            return Err(signed(if is_rejected { Reason::Rejected } else { Reason::AwaitingApproval }.into()));
+        }
+
         let pending = PendingReverse {
             session: finish.session,
             peer_id: init.peer_id,
@@ -167,8 +181,9 @@ impl Responder {
         let Phase::Reversing { reply_key, initiator } = phase else { return Err(Reason::SessionExpired.into()) };
 
         check_answer(&init, answer).map_err(|reason| Refusal::reverse(reason, answer.endpoint.clone()))?;
-        let standing = admission::identity(here, &init.peer_id, &init.public_key, false)?;
-        initiator.node_limit(here, standing)?;
+        let signed = |reason: Reason| Refusal::from(reason).signed(&here.local.key, &init);
+        let standing = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
+        initiator.node_limit(here, standing).map_err(signed)?;
 
         let mut endpoints = dial_back(&init, address)?;
         if !endpoints.contains(&answer.endpoint) {
@@ -189,15 +204,15 @@ fn prove(
     transcript: &Transcript,
     signature: &Signature,
     part: InitiatorPart,
-) -> Result<Licensed, Refusal> {
+) -> Result<(Licensed, PeerBody), Refusal> {
     let standing = admission::identity(here, &init.peer_id, &init.public_key, false)?;
-    let initiator = admission::license(here, init.into(), part)?;
+    let initiator = admission::license(here, init.into(), part, Some(transcript))?;
     initiator.node_limit(here, standing)?;
     if !transcript.verify(&init.public_key, signature) {
         return Err(Reason::InvalidSignature.into());
     }
-    initiator.record()?;
-    Ok(initiator)
+    let body = initiator.record()?;
+    Ok((initiator, body))
 }
 
 fn check_answer(init: &Init, answer: &ReverseAnswer) -> Result<(), Reason> {

@@ -1,6 +1,6 @@
 //! The responder's open sessions and who loses one when there are too many (cluster.md §4, §6; security.md §2).
 
-use super::responder::Phase;
+use super::{WaitingHosts, responder::Phase};
 use crate::model::Mono;
 use crate::wire::handshake::{Challenge, Init, SessionId};
 use std::{
@@ -57,6 +57,8 @@ impl OpenHandshake {
 pub struct Responder {
     pub(super) open: BTreeMap<SessionId, OpenHandshake>,
     spent: BTreeMap<Challenge, Mono>,
+    /// The hosts that were refused because they need approval.
+    pub waiting: WaitingHosts,
 }
 
 impl Responder {

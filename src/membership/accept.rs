@@ -1,8 +1,8 @@
 //! Taking peers in: after a handshake as trusted ones, after a voucher as candidates for one (cluster.md §3, §4).
 
-use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context};
+use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval};
 use crate::{
-    handshake::{self, Accepted},
+    handshake::{self, Accepted, Reason},
     model::{Code, Endpoint, PeerId, Refused, UnixTime},
     wire::{
         handshake::bounded_endpoints,
@@ -38,13 +38,17 @@ pub enum By {
 /// Stores a proven peer: trust, its record, our voucher for it, and what the two clusters become. Gives the records that
 /// the gossip machine has to know before it is told of the trust.
 ///
-/// Revocations, the license and the node limits are judged once more: they may have changed since the handshake did,
-/// and two handshakes may have passed the limit at the same time.
+/// Revocations, the license, the admission mode and the node limits are judged once more: they may have changed since
+/// the handshake did, and two handshakes may have passed the limit at the same time.
 pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<Record>, Refused> {
     let context = handshake_context(ledger, own).map_err(Into::into)?;
     let context = context.ok_or_else(|| Refused::new(Code::NotBootstrapped, "agent is not bootstrapped"))?;
-    handshake::judge_again(context.here(own), &acceptance.accepted)
-        .map_err(|reason| Refused::new(reason.code(), reason.text()))?;
+    let (here, accepted) = (context.here(own), &acceptance.accepted);
+    let refused = |reason: Reason| Refused::new(reason.code(), reason.text());
+    handshake::judge_again(here, accepted).map_err(refused)?;
+    if acceptance.begun == By::Peer && !handshake::is_let_in(here, &accepted.peer_id, &accepted.public_key) {
+        return Err(refused(Reason::AwaitingApproval));
+    }
     store(ledger, own, &context.local, acceptance).map_err(Into::into)
 }
 
@@ -70,6 +74,7 @@ fn store<L: Ledger>(
     }
     ledger.put_peer(&row)?;
     ledger.put_verified(&accepted.record)?;
+    end_approval(ledger, author, key)?;
     let voucher = if we_answered {
         accepted.voucher.clone()
     } else {

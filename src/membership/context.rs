@@ -1,13 +1,13 @@
 //! What a handshake is judged against on this side, as of one state of the ledger.
 
-use super::{Author, LedgerView, PeerRow};
+use super::{Author, LedgerView, PeerRow, admission_mode, approval::approved_keys};
 use crate::{
     handshake::{Here, KnownPeers, LicenseCheck, Local, PeerLicense},
     license::{Entitlement, LicenseDocument, TrustRoots},
-    model::PeerId,
-    wire::record::{RecordKey, kind},
+    model::{PeerId, SIGNATURE_BYTES, Signature},
+    wire::record::{AdmissionMode, RecordKey, kind},
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::num::NonZeroU16;
 
 /// This agent, as far as it is not in the ledger.
@@ -38,11 +38,36 @@ impl LicenseCheck for TrustRoots {
     fn verify(&self, document: &Value) -> Result<PeerLicense, String> {
         let document = LicenseDocument::from_value(document).map_err(|e| e.to_string())?;
         document.verify(self).map_err(|e| e.to_string())?;
-        Ok(PeerLicense {
-            license_id: document.license_id(),
-            customer_id: document.customer_id(),
-            max_nodes: document.max_nodes(),
-        })
+        Ok(claims(&document))
+    }
+
+    fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String> {
+        let signature: Signature = serde_json::from_value(document["signature"].clone()).map_err(|e| e.to_string())?;
+        let mut proof = document.clone();
+        proof["signature"] = json!(signature.prove_knowledge(challenge));
+        Ok(proof)
+    }
+
+    fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String> {
+        let knowledge = serde_json::from_value(proof["signature"].clone()).map_err(|e| e.to_string())?;
+        // The form of the other fields is checked as in any license. The placeholder is never verified.
+        let mut document = proof.clone();
+        document["signature"] = json!(Signature([0; SIGNATURE_BYTES]));
+        let document = LicenseDocument::from_value(&document).map_err(|e| e.to_string())?;
+        let issuer = document.issuer(self).map_err(|e| e.to_string())?;
+        let message = document.signed_message().map_err(|e| e.to_string())?;
+        if !issuer.verify_knowledge(message.as_bytes(), &knowledge, challenge) {
+            return Err(format!("the peer did not prove that it has license {}", document.license_id()));
+        }
+        Ok(claims(&document))
+    }
+}
+
+fn claims(document: &LicenseDocument) -> PeerLicense {
+    PeerLicense {
+        license_id: document.license_id(),
+        customer_id: document.customer_id(),
+        max_nodes: document.max_nodes(),
     }
 }
 
@@ -84,5 +109,9 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
         held.revoke(peer, key);
     }
     ledger.vouched()?.into_iter().for_each(|peer| held.count_in(peer));
+    approved_keys(ledger, own)?.into_iter().for_each(|(key, ground)| held.approve(key, ground));
+    if admission_mode(ledger)? == AdmissionMode::Approval {
+        held.require_approval();
+    }
     Ok(held)
 }

@@ -9,16 +9,16 @@
 //! What fails has led to nothing: an event of the gossip machine stays the next one until it is done.
 
 use super::{
-    Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, discovered, forget,
-    forget_unvouched, merge_records, peer_was_revoked, remove_peer, renew_vouchers, resume_writing,
+    Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, approval, discovered,
+    forget, forget_unvouched, merge_records, peer_was_revoked, remove_peer, renew_vouchers, resume_writing,
     retire_revoked_credentials, take_grounds, trim_tombstones, withdraw_trust, write_anew,
 };
 use crate::{
     gossip::{Event, Facts, Gossip, Local, Reject},
-    handshake::Reason,
+    handshake::Failure,
     license::median_time,
-    model::{Code, Endpoint, Mono, PeerId, Refused, Rng, UnixTime, VERSION},
-    wire::record::{Record, RevocationBody, kind},
+    model::{Code, Endpoint, Mono, PeerId, Refused, Rng, UnixTime, VERSION, clip},
+    wire::record::{AdmissionMode, Record, RevocationBody, kind},
 };
 use serde_json::json;
 use std::{collections::BTreeSet, sync::Arc};
@@ -81,9 +81,11 @@ impl Member {
                 }
             }
             Event::Revoked { peer, void } => {
+                let mode = approval::mode_change(ledger)?.filter(|_| *peer != author.peer_id);
                 if peer_was_revoked(ledger, author, *peer, void)? {
                     tracing::warn!(%peer, local = *peer == author.peer_id, "peer was removed from the cluster");
                 }
+                approval::keep_mode(ledger, author, mode)?;
                 return end_of_trust(ledger, own, now);
             }
             Event::Vouched(voucher) => {
@@ -125,15 +127,20 @@ impl Member {
         Ok(vec![Then::Accepted(peer), Then::Trust(brought)])
     }
 
-    /// `peers delete` of a remote peer. None if it is not known.
+    /// `peers delete` of a remote peer. None if it is not known. The host keeps the license, so the cluster switches to
+    /// the admission mode `approval`.
     pub fn remove_peer<L: Ledger>(
         ledger: &L,
         own: Own<'_>,
         peer: PeerId,
         now: UnixTime,
     ) -> Result<Option<Vec<Then>>, L::Error> {
-        let removal = remove_peer(ledger, own.author, peer, now)?;
-        removal.map(|_| end_of_trust(ledger, own, now)).transpose()
+        let name = ledger.peer(peer)?.map(|row| clip(&row.display_name()));
+        if remove_peer(ledger, own.author, peer, now)?.is_none() {
+            return Ok(None);
+        }
+        approval::set_admission_mode(ledger, own.author, AdmissionMode::Approval, name, now)?;
+        end_of_trust(ledger, own, now).map(Some)
     }
 
     /// A trusted peer will not have this agent: trust in it ends here too, until one is added to the other again.
@@ -168,6 +175,7 @@ impl Member {
         if count > 0 {
             tracing::debug!(count, "vouchers for peers were renewed");
         }
+        approval::expire_approvals(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
         forget_strangers(ledger, own, now)
     }
@@ -269,9 +277,9 @@ impl Member {
         Ok(())
     }
 
-    /// Whether a handshake of the own accord that failed for this reason ends the trust in the peer.
-    pub fn ends_trust(&self, peer: PeerId, why: Reason) -> bool {
-        why.ends_trust(self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()))
+    /// Whether a handshake of the own accord that failed in this way ends the trust in the peer.
+    pub fn ends_trust(&self, peer: PeerId, failure: &Failure) -> bool {
+        failure.ends_trust(self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()))
     }
 
     /// The median of the healthy peers' clocks, brought forward to now; None without any.

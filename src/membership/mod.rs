@@ -7,6 +7,7 @@
 
 mod accept;
 mod anew;
+mod approval;
 mod attempts;
 mod birth;
 mod cluster;
@@ -26,6 +27,9 @@ pub use accept::{
     Acceptance, By, VOUCHER_CHECK_INTERVAL, accept, discovered, forget_unvouched, learn_own_endpoints, renew_vouchers,
 };
 pub use anew::{begin_anew, creator_of};
+pub use approval::{
+    APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, end_approval, mode_change, set_admission_mode,
+};
 pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
 pub use birth::{Birth, FirstWords, OwnSettings, publish_settings};
 pub use cluster::{ClusterFacts, merge_records};

@@ -1,5 +1,7 @@
 //! Ed25519 identities and signatures over `domain || 0x00 || lp(f1) || lp(f2) …` live in `wire::sign`; here are the keys.
 
+mod knowledge;
+
 use super::text::as_text;
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use ed25519_dalek::Signer;

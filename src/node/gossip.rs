@@ -2,14 +2,14 @@
 
 use super::{CallError, Node, PeerAnswer, PeerCall, STORE_RETRY, join::Participant, peer_client::Connection};
 use crate::{
-    gossip::{self, CallFailed, Event, Transmit},
+    gossip::{self, CallFailed, Event, Reject, Transmit},
     license::{Entitlement, State},
     membership::{self, JOINS_AT_ONCE_MAX, Member, Own, Reached, Then},
     model::{Code, LicenseId, Mono, PeerId, Refused, UnixTime},
     store::{StoreError, Tx},
     wire::{
         gossip::{Op, Reply, Request},
-        handshake::{ErrorBody, decode},
+        handshake::{ErrorBody, REFUSAL_SIGNATURE, conflict_transcript, decode},
         record::{Record, RecordKey, kind},
         request::{OnBehalf, REVOCATIONS},
     },
@@ -68,7 +68,13 @@ impl Node {
             Err(reject) => {
                 // The refused copy may be the reason for a call to the other one.
                 self.inner.gossip.wake.notify_one();
-                return Err(reject.into());
+                if !matches!(reject, Reject::IdentityConflict) {
+                    return Err(reject.into());
+                }
+                // This refusal can make the caller deactivate its services, so the caller believes only a signed one.
+                let signature =
+                    conflict_transcript(from, body).sign(&self.identity().ok_or_else(not_bootstrapped)?.key);
+                return Err(Refused::from(reject).with_details(json!({ REFUSAL_SIGNATURE: signature })));
             }
         };
         self.commit_events().await?;
@@ -370,7 +376,7 @@ impl Node {
             Ok(answer) => {
                 if answer.status == Code::Unauthorized.http_status() {
                     self.take_unauthorized(to, &answer.body).await;
-                } else if code_of(&answer.body) == Some(Code::IdentityConflict) {
+                } else if self.is_signed_conflict(to, &call.body, &answer.body) {
                     self.with_member(|member, now| member.gossip.handle_identity_refusal(to, now));
                 }
                 Err(format!("status {}", answer.status))
@@ -386,6 +392,14 @@ impl Node {
             CallFailed { op }
         });
         (to, reply)
+    }
+
+    /// Whether `peer` itself has refused `request` because it hears another copy of this identity (cluster.md §7).
+    pub(crate) fn is_signed_conflict(&self, peer: PeerId, request: &[u8], answer: &[u8]) -> bool {
+        let refusal = decode::<ErrorBody>(answer).ok().filter(|body| body.code == Code::IdentityConflict.text());
+        let (Some(refusal), Some(own)) = (refusal, self.identity()) else { return false };
+        let known = self.store().read(|v| v.peer(peer)).ok().flatten();
+        known.is_some_and(|row| refusal.is_signed(&conflict_transcript(own.peer_id, request), &row.public_key))
     }
 
     /// A suspended agent neither gossips nor is gossiped with (licensing.md §3).
@@ -480,15 +494,6 @@ impl Node {
 /// What a refused handshake may have been refused for.
 fn terms(entitlement: &Entitlement) -> (LicenseId, State) {
     (entitlement.document.license_id(), entitlement.state)
-}
-
-/// The code of an error answer.
-fn code_of(body: &[u8]) -> Option<Code> {
-    #[derive(serde::Deserialize)]
-    struct Error {
-        code: Code,
-    }
-    serde_json::from_slice::<Error>(body).ok().map(|e| e.code)
 }
 
 pub(super) fn not_bootstrapped() -> Refused {

@@ -4,6 +4,7 @@ use super::{Node, PeerCall};
 use crate::{
     handshake::{Asking, INVITATION_LIFETIME, Inviter, Reason},
     kernel::{DefaultRoute, HostFacts, Link},
+    membership,
     model::{Code, Endpoint, Invitation, Refused, UnixTime},
     wire::{
         handshake::decode,
@@ -28,9 +29,9 @@ impl Node {
         let cluster = self.store().read(|v| v.cluster())?.ok_or_else(super::gossip::not_bootstrapped)?;
         let endpoints = self.reached_at(called_at).await?;
         let mut rng = self.fork_rng();
-        let invitation = Invitation::mint(cluster.cluster_id, identity.key.public(), endpoints, &mut rng);
+        let mut invitation = Invitation::mint(cluster.cluster_id, identity.key.public(), endpoints, &mut rng);
         let clock = &self.env().clock;
-        self.invitations().add(&invitation, clock.mono());
+        self.invitations().add(&mut invitation, clock.mono());
         let expires_at = UnixTime::from_secs(clock.unix().plus(INVITATION_LIFETIME).as_secs());
         Ok(Invited { invitation, expires_at })
     }
@@ -61,7 +62,7 @@ impl Node {
     }
 
     /// `POST /v1/handshake/invitation`.
-    pub fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
+    pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
         let ask: Redeem = decode(body).map_err(super::join::malformed)?;
         let participant = self.participant()?;
         let (cluster, trusted) = self.store().read::<_, Refused>(|v| Ok((v.cluster()?, v.trusted_peers()?)))?;
@@ -75,6 +76,11 @@ impl Node {
             Inviter { cluster_id: cluster.cluster_id, key: &participant.identity.key, license: license.as_value() };
         let now = self.env().clock.mono();
         let answer = self.invitations().redeem(&inviter, &ask, now, &mut self.fork_rng()).map_err(refused)?;
+        if !is_known {
+            let key = ask.public_key;
+            self.decide(move |tx, own, now| membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]))
+                .await?;
+        }
         tracing::info!(key = %ask.public_key, "an invitation was redeemed");
         serde_json::to_value(answer).map_err(Refused::internal)
     }
@@ -84,12 +90,12 @@ impl Node {
         let own = {
             let _turn = self.inner.membership_turn.lock().await;
             self.check_unbootstrapped()?;
-            self.identity_or_mint(self.env().clock.unix())?.key.public()
+            self.identity_or_mint(self.env().clock.unix())?
         };
         let mut rng = self.fork_rng();
         let (mut refusal, mut tried) = (None, Vec::new());
         for endpoint in &invitation.endpoints {
-            let asking = Asking::new(invitation, own, &mut rng);
+            let asking = Asking::new(invitation, &own.key, &mut rng);
             let call = PeerCall::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
             let reason = match self.client().call(endpoint, &call).await {
                 Err(e) => super::join::dial_failure(e),

@@ -1,5 +1,7 @@
 //! Drives the handshake machines: as initiator for `peers add` and for discovered peers, as responder for others.
 
+mod approval;
+
 use super::{
     CallError, Identity, Node, PeerAnswer, PeerCall,
     peer_client::{Connection, PeerClient},
@@ -7,8 +9,8 @@ use super::{
 use crate::{
     env::Env,
     handshake::{
-        self, Accepted, Event, Initiator, Invitations, PendingReverse, Purpose, REVERSE_BUDGET, Reason, Reply, Request,
-        Responder, ReverseAnswer, Target,
+        self, Accepted, Event, Ground, Initiator, Invitations, PendingReverse, Purpose, REVERSE_BUDGET, Reason, Reply,
+        Request, Responder, ReverseAnswer, Target,
     },
     license::Entitlement,
     membership::{self, Acceptance, By, HandshakeContext, Member, Own, Then, VOUCHER_CHECK_INTERVAL},
@@ -30,6 +32,9 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// Of [`REVERSE_BUDGET`], for the address of one name.
 const NAME_WITHIN: Duration = Duration::from_secs(1);
+
+const LICENSE_REVEALED: &str = "the peer answered like an older release, so it was sent the license before it had proved its \
+    own. This was allowed because it is on a private network. Use --public-key to be sure which host receives it.";
 
 /// An operator's wish to join another agent to the cluster.
 #[derive(Debug, Clone)]
@@ -81,10 +86,16 @@ pub(super) struct Handshakes {
 impl Node {
     /// `peers add`: returns when the handshake succeeded or finally failed.
     pub async fn add_peer(&self, wish: AddPeer) -> Result<Added, Refused> {
+        self.add_peer_with(wish, false).await
+    }
+
+    /// As [`Self::add_peer`]. `may_reveal_license`: the caller may read the license, so this agent may also send it to an
+    /// agent of an older release (cluster.md §4).
+    pub async fn add_peer_with(&self, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         let target = self.wished(&wish, Purpose::Add).await?;
         // Who had no peers yet told nobody that it has moved.
         self.follow_host(&wish.endpoints).await;
-        self.handshake(target, wish.name).await
+        self.handshake(target, wish.name, may_reveal_license).await
     }
 
     /// Whom an operator named; this agent itself is refused.
@@ -141,7 +152,7 @@ impl Node {
         let target = Target { endpoints, pinned_key: None, expected_peer: Some(peer), purpose: Purpose::Join };
         let node = self.clone();
         // Its end is noted also where it ends by a defect of ours: otherwise it would run for ever.
-        let handshake = AbortOnDropHandle::new(tokio::spawn(async move { node.handshake(target, None).await }));
+        let handshake = AbortOnDropHandle::new(tokio::spawn(async move { node.handshake(target, None, false).await }));
         let outcome = handshake.await.map_err(Refused::internal).and_then(|ended| ended);
         // The peer may have begun one as well, which succeeded.
         let failed = outcome.is_err() && !self.trusts(peer);
@@ -150,30 +161,45 @@ impl Node {
         self.inner.gossip.wake.notify_one();
     }
 
-    async fn handshake(&self, target: Target, name: Option<String>) -> Result<Added, Refused> {
+    async fn handshake(
+        &self,
+        target: Target,
+        name: Option<String>,
+        may_reveal_license: bool,
+    ) -> Result<Added, Refused> {
         let clock = &self.env().clock;
         let mut rng = self.fork_rng();
         let initiator_id = self.participant()?.identity.peer_id;
         let joined = target.expected_peer.filter(|_| target.purpose == Purpose::Join);
-        let mut machine = self.initiator(target)?;
+        let mut machine = self.initiator(target)?.with_license_fallback(may_reveal_license);
+        let mut called_host = String::new();
         loop {
             if let Some(event) = machine.poll_event() {
+                let revealed = machine.has_revealed_license_blindly().then(|| LICENSE_REVEALED.to_owned());
+                if revealed.is_some() {
+                    tracing::warn!(host = called_host, "{LICENSE_REVEALED}");
+                }
                 return match event {
                     Event::Done(accepted) => {
-                        let (peer, warnings) = (accepted.peer_id, self.warnings(&accepted));
-                        self.accept(*accepted, if joined.is_some() { By::Agent } else { By::Operator(name) }).await?;
+                        let (peer, mut warnings) = (accepted.peer_id, self.warnings(&accepted));
+                        warnings.extend(revealed);
+                        let begun = if joined.is_some() { By::Agent } else { By::Operator(name) };
+                        self.accept(*accepted, begun, called_host).await?;
                         Ok(Added { peer, warnings })
                     }
                     Event::Failed(failure) => {
                         tracing::warn!(initiator = %initiator_id, attempts = failure.attempts, details = %failure.details(),
                             tried = ?failure.tried, "{failure}");
-                        let why = failure.reason;
-                        let ends_trust =
-                            |peer: &PeerId| self.with_member(|member, _| member.ends_trust(*peer, why)) == Some(true);
+                        let ends_trust = |peer: &PeerId| {
+                            self.with_member(|member, _| member.ends_trust(*peer, &failure)) == Some(true)
+                        };
                         if let Some(peer) = joined.filter(ends_trust) {
                             self.decide(move |tx, own, now| Member::withdraw_trust(tx, own, peer, now)).await?;
                         }
-                        Err(Refused::from(&failure))
+                        let refused = Refused::from(&failure);
+                        let hints =
+                            refused.hint.iter().cloned().chain(revealed).reduce(|a, b| format!("{a}. Note: {b}"));
+                        Err(Refused { hint: hints, ..refused })
                     }
                 };
             }
@@ -193,6 +219,10 @@ impl Node {
                     }
                     _ => self.make_call(&call, joined).await,
                 };
+                if matches!((&call.request, &reply), (Request::Finish(_), Ok(Reply::Refused(_)))) {
+                    machine.set_private_network(is_on_private_network(self.env(), &call.endpoint).await);
+                }
+                call.endpoint.host().clone_into(&mut called_host);
                 self.take_handshake_reply(&mut machine, reply, &mut rng)?;
             } else if let Some((due, _)) = machine.poll_timeout() {
                 tokio::time::sleep(due - clock.mono()).await;
@@ -299,7 +329,7 @@ impl Node {
             )
             .inspect_err(log)?;
         let peer = accepted.peer_id;
-        self.accept(accepted, By::Peer).await?;
+        self.accept(accepted, By::Peer, source.to_string()).await?;
         if is_reverse {
             // From the next answer on it opens connections to this host.
             self.reached().handle_silence(peer, clock.mono());
@@ -382,15 +412,30 @@ impl Node {
         super::lock(&self.inner.handshakes.context)
     }
 
-    /// Takes a proven peer in.
-    async fn accept(&self, accepted: Accepted, begun: By) -> Result<(), Refused> {
+    /// Takes a proven peer in. `address` is the other end of the handshake.
+    async fn accept(&self, accepted: Accepted, begun: By, address: String) -> Result<(), Refused> {
         let (own_id, peer) = (self.participant()?.identity.peer_id, accepted.peer_id);
         let (initiator, responder) = if begun == By::Peer { (peer, own_id) } else { (own_id, peer) };
         if accepted.license_differs {
             tracing::warn!(%peer, license = %accepted.license_id, "peer runs on another issue of the license");
         }
-        let accepting = self.decide(move |tx, own, now| Member::accept(tx, own, &Acceptance { accepted, begun, now }));
-        accepting.await?;
+        let (node, participant, now) = (self.clone(), self.participant()?, self.env().clock.unix());
+        let known = self.handshake_context(&participant)?.held.ground_for(&peer, &accepted.public_key);
+        let ground = match begun {
+            By::Peer => known.unwrap_or(Ground::License),
+            By::Operator(_) => known.filter(|ground| *ground == Ground::Approval).unwrap_or(Ground::Operator),
+            By::Agent => Ground::Voucher,
+        };
+        let accepting = self.store().write_as_member(move |tx| -> Result<_, Refused> {
+            let is_renewal = tx.peer(peer)?.is_some_and(|row| row.trusted);
+            Ok((is_renewal, Member::accept(tx, node.own(&participant), &Acceptance { accepted, begun, now })?))
+        });
+        let (is_renewal, steps) = accepting.await?;
+        self.responder().waiting.forget(peer);
+        if !is_renewal {
+            self.audit_join(peer, ground, address);
+        }
+        self.follow(steps)?;
         tracing::info!(%initiator, %responder, "handshake succeeded");
         Ok(())
     }
@@ -414,6 +459,19 @@ async fn has_address(env: &Env, endpoint: &Endpoint) -> bool {
     }
     let found = timeout(NAME_WITHIN, env.net.resolve(endpoint.host())).await;
     found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty()))
+}
+
+/// Whether every address of the endpoint is a private or loopback address.
+async fn is_on_private_network(env: &Env, endpoint: &Endpoint) -> bool {
+    let is_private = |ip: &IpAddr| match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_private() || ip.is_loopback(),
+        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_loopback(),
+    };
+    if let Some(ip) = endpoint.ip() {
+        return is_private(&ip);
+    }
+    let found = timeout(NAME_WITHIN, env.net.resolve(endpoint.host())).await;
+    found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty() && addresses.iter().all(is_private)))
 }
 
 fn identity_in(answer: Result<PeerAnswer, CallError>) -> Result<PeerIdentity, Reason> {

@@ -45,6 +45,7 @@ impl Node {
         }
         self.decide(move |tx, own, now| Member::remove_peer(tx, own, peer, now)?.ok_or_else(not_found)).await?;
         tracing::info!(%peer, "peer removed from the cluster");
+        tracing::info!("the admission mode is now approval, because the removed host still has the license");
         Ok(())
     }
 

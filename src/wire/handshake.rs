@@ -194,7 +194,7 @@ pub struct FinishResponse {
 /// What the initiator says under seal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InitiatorPart {
-    /// The license document, unchanged.
+    /// The license document. For a responder that has not proved its right to it, a proof replaces the signature.
     pub license: Value,
     /// Everyone the sender trusts, itself included.
     pub members: Vec<PeerId>,
@@ -313,6 +313,17 @@ fn transcript(domain: Domain, license_id: LicenseId, init: &Init, response: &Ini
         .field(response.ephemeral.as_bytes())
 }
 
+/// What a responder signs when it refuses the handshake that `init` began. It covers all of step 1, so the refusal
+/// fits no other handshake.
+pub fn refusal_transcript(init: &Init, error: &str) -> Transcript {
+    Transcript::new(Domain::HandshakeRefusal).field(canonical_bytes(init)).field(error)
+}
+
+/// What an agent signs when it refuses the gossip `request` of `refused` as that of a second copy (cluster.md §7).
+pub fn conflict_transcript(refused: PeerId, request: &[u8]) -> Transcript {
+    Transcript::new(Domain::IdentityConflict).field(refused.to_string()).field(Sha256::digest(request))
+}
+
 /// SHA-256 of steps 1 and 1r: the canonical JSON of the one, then of the other, in the fields named here.
 pub fn exchange_digest(init: &Init, response: &InitResponse) -> [u8; 32] {
     let mut hash = Sha256::new();
@@ -333,6 +344,18 @@ pub struct ErrorBody {
     pub code: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Value>,
+}
+
+/// The key in the details of a refusal that holds the signature of the refusing agent.
+pub const REFUSAL_SIGNATURE: &str = "signature";
+
+impl ErrorBody {
+    /// Whether the holder of `key` made this refusal, and signed `transcript` for it.
+    pub fn is_signed(&self, transcript: &Transcript, key: &PublicKey) -> bool {
+        let signature =
+            self.details.as_ref().and_then(|details| details.get(REFUSAL_SIGNATURE)?.as_str()?.parse().ok());
+        signature.is_some_and(|signature| transcript.verify(key, &signature))
+    }
 }
 
 impl Message for ErrorBody {}

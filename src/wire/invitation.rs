@@ -11,10 +11,14 @@ pub const REDEEM_PATH: &str = "/v1/handshake/invitation";
 /// What the new host asks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeem {
+    /// In a signed request, a MAC over the two keys under the secret. Otherwise, the fixed id of the invitation.
     pub invitation: InvitationId,
     /// Of the new host: an invitation is good for one.
     pub public_key: PublicKey,
     pub ephemeral: X25519Public,
+    /// By `public_key`, over [`request_transcript`]. Older releases neither send nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signature: Option<Signature>,
 }
 
 /// What the member answers. Seals a [`LicensePart`].
@@ -42,6 +46,14 @@ impl Message for Redeemed {
 }
 
 impl Message for LicensePart {}
+
+/// What the new host signs.
+pub fn request_transcript(ask: &Redeem) -> Transcript {
+    Transcript::new(Domain::InvitationRequest)
+        .field(ask.invitation.0)
+        .field(ask.public_key.as_bytes())
+        .field(ask.ephemeral.as_bytes())
+}
 
 /// What the member signs.
 pub fn transcript(ask: &Redeem, cluster_id: ClusterId, ephemeral: &X25519Public, sealed: &Sealed) -> Transcript {

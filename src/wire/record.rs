@@ -4,7 +4,7 @@ use super::canonical::{self, CanonicalError};
 use super::sign::{Domain, Transcript};
 use crate::model::{
     ApiAccess, ClientId, ClusterId, DataPorts, Endpoint, LicenseId, PeerId, PublicKey, ScopeSet, Signature, SigningKey,
-    UnixTime, X25519Public,
+    UnixTime, X25519Public, json_words,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -29,6 +29,8 @@ pub mod kind {
     pub const CLUSTER: &str = "cluster";
     pub const LOCK: &str = "lock";
     pub const FLOOR: &str = "floor";
+    pub const ADMISSION: &str = "admission";
+    pub const APPROVAL: &str = "approval";
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -252,6 +254,42 @@ pub struct ClusterBody {
     /// The ids that its creator's cluster went by later, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<ClusterId>,
+}
+
+json_words! {
+    /// What a host that calls in needs to become a member (cluster.md §13).
+    pub enum AdmissionMode {
+        /// A license of the cluster's customer is enough.
+        License, "license";
+        /// It also needs an invitation, a voucher or an operator's approval.
+        Approval, "approval";
+    }
+}
+
+/// Body of an `admission` record: the last change of the mode that its owner made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdmissionBody {
+    pub mode: AdmissionMode,
+    /// The name of the peer whose deletion caused the change.
+    pub removed_peer: Option<String>,
+    pub changed_at: UnixTime,
+    /// The `admission` records of other members that no longer count.
+    pub lifts: Vec<LiftedRecord>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiftedRecord {
+    pub owner: PeerId,
+    pub version: u64,
+}
+
+/// Body of an `approval` record, whose id is the key: its owner lets the holder of that key in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApprovalBody {
+    pub public_key: PublicKey,
+    /// The host redeemed an invitation. Otherwise an operator approved it.
+    pub is_invited: bool,
+    pub expires_at: UnixTime,
 }
 
 /// Body of a `floor` record; its id is the owner's peer id. The owner's tombstones up to a version are gone (cluster.md §7).

@@ -13,6 +13,10 @@ words! {
         Deactivate, "arctic/deactivate/v1";
         Request, "arctic/request/v1";
         Invitation, "arctic/invitation/v1";
+        InvitationRequest, "arctic/invitation/request/v1";
+        LicenseProof, "arctic/license/proof/v1";
+        HandshakeRefusal, "arctic/handshake/refusal/v1";
+        IdentityConflict, "arctic/identity-conflict/v1";
     }
 }
 
@@ -41,6 +45,10 @@ impl Transcript {
     pub fn rest(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
     }
 
     pub fn sign(&self, key: &SigningKey) -> Signature {

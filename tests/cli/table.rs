@@ -17,6 +17,9 @@ const LINES: &[&str] = &[
     "peers get tokyo",
     "peers add 10.0.0.2",
     "peers invite",
+    "peers pending",
+    "peers approve lima",
+    "peers reject lima",
     "peers update tokyo --name t --no-qos",
     "peers delete tokyo --yes",
     "peers remove-self --yes",
@@ -39,6 +42,8 @@ const LINES: &[&str] = &[
     "cluster identity",
     "cluster status",
     "cluster sync",
+    "cluster admission",
+    "cluster admission approval",
     "cluster init",
     "cluster lock status",
     "cluster lock clear",
@@ -101,6 +106,8 @@ fn lab() -> (FakeAgent, Workstation) {
     let license = json!({"license":document,"state":"warning","warnings":["expires soon"],"days_left":3,
         "services":{"used":1,"max":9},"nodes":{"used":2,"max":3}});
     let lease = json!({"holder_name":"london","purpose":"x"});
+    let admission = json!({"mode":"approval","reason":"an operator chose this mode","not_enforced_by":[]});
+    let lima = json!({"id":"peer_1","name":"lima","status":"waiting"});
     agent
         .on("GET /v1/peers", 200, json!({"peers":[london, tokyo]}))
         .on("GET /v1/services", 200, json!({"services":[service]}))
@@ -120,6 +127,11 @@ fn lab() -> (FakeAgent, Workstation) {
             json!({"peer_id":LONDON,"cluster_id":CLUSTER,"client_id":"cli_2","client_secret":"sec_2"}),
         )
         .on("POST /v1/invitations", 201, json!({"invitation":"inv_1","expires_at":"2026-01-01T00:00:00Z"}))
+        .on("GET /v1/admission", 200, admission.clone())
+        .on("PUT /v1/admission", 200, admission)
+        .on("GET /v1/admission/hosts", 200, json!({"hosts":[lima]}))
+        .on("POST /v1/admission/hosts/peer_1/approve", 200, lima.clone())
+        .on("POST /v1/admission/hosts/peer_1/reject", 200, lima)
         .on("DELETE /v1/peers/self", 200, json!({"peer_id":LONDON}))
         .on("GET /v1/credentials", 200, json!({"credentials":[{"client_id":CREDENTIAL,"scopes":["admin"]}]}))
         .on(

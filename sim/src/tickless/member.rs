@@ -396,7 +396,7 @@ impl World {
                 sometimes!(failure.attempts >= 3, "three attempts at a handshake fail");
                 self.mark_failure(&failure);
                 if let Why::Join(peer) = ended.why
-                    && self.nodes[n].member().is_some_and(|member| member.ends_trust(peer, failure.reason))
+                    && self.nodes[n].member().is_some_and(|member| member.ends_trust(peer, &failure))
                 {
                     self.withdraw_trust(n, peer);
                 }

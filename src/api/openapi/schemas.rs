@@ -16,7 +16,10 @@ use crate::{
     },
     node::EVENT_TYPES,
     routing::Mismatch,
-    wire::perf::{MBPS_MAX, SECONDS_MAX},
+    wire::{
+        perf::{MBPS_MAX, SECONDS_MAX},
+        record::AdmissionMode,
+    },
 };
 use serde_json::{Value, json};
 
@@ -72,6 +75,10 @@ fn number() -> Value {
     Option::<f64>::schema()
 }
 
+fn admission_mode() -> Value {
+    one_of(AdmissionMode::ALL.map(AdmissionMode::text))
+}
+
 fn waited() -> [(&'static str, Value); 2] {
     let unapplied = answer(fields! {
         peer_id: id(), peer_name: text(),
@@ -117,6 +124,10 @@ fn peers() -> Schemas {
         rtt_min_ms: number(), rtt_avg_ms: number(), rtt_p99_ms: number(),
         endpoint: nullable(text()), mtu: nullable(count()), reason: nullable(text()),
     });
+    let waiting_host = answer(fields! {
+        id: id(), name: nullable(text()), status: one_of(["waiting", "approved", "rejected", "joined"]),
+        source: text(), endpoints: list(text()), public_key: text(), last_call: at(),
+    });
     let way = answer(fields! {
         way: one_of(ways()), status: one_of(["ok", "failed"]), congestion: nullable(text()),
         mbps: number(), segments: nullable(count()), retransmits: nullable(count()), rtt_loaded_ms: number(),
@@ -128,6 +139,13 @@ fn peers() -> Schemas {
         AddPeer: add_peer,
         AddedPeer: PeerView::object(),
         UpdatePeer: request(&[], PeerSettings::properties()),
+        Admission: answer(fields! {
+            mode: admission_mode(), reason: text(), changed_by: nullable(id()), changed_at: nullable(at()),
+            waiting: count(), not_enforced_by: list(id()), warnings: list(text()),
+        }),
+        SetAdmission: request(&["mode"], fields! { mode: admission_mode() }),
+        WaitingHost: and_maybe(waiting_host, fields! { warnings: list(text()) }),
+        WaitingHostList: answer(fields! { hosts: list(refer("WaitingHost")) }),
         NewInvitation: answer(fields! { invitation: nullable(text()), expires_at: nullable(at()) }),
         Departure: answer(fields! {
             action: json!({"const": "deactivated"}),
@@ -280,7 +298,7 @@ fn cluster() -> Schemas {
             cluster_id: id(), aliases: list(id()), local_peer_id: id(),
             converged: flag(), registries: by_name(answer(fields! { count: count(), digest: text() })),
             peers: list(peer),
-            license_state: State::schema(),
+            license_state: State::schema(), admission_mode: admission_mode(),
             lock: nullable(refer("Lock")),
             warnings: list(text()), findings: list(answer(fields! { id: text(), cause: text(), fix: text() })),
         }),

@@ -35,8 +35,8 @@ async fn an_invitation_brings_the_license_to_one_new_host() {
     let license = member.caller.get("/v1/license").await.expect(200);
     assert_eq!(made["license_id"], license["license"]["license_id"]);
     assert_eq!(bootstrap(&newcomer, &invitation).await.refusal(), (409, "ALREADY_BOOTSTRAPPED"));
-    let stranger = SigningKey::from_seed([9; 32]).public();
-    let stranger = Asking::new(&read, stranger, &mut Rng::from_seed([9; 32]));
+    let stranger = SigningKey::from_seed([9; 32]);
+    let stranger = Asking::new(&read, &stranger, &mut Rng::from_seed([9; 32]));
     let refused = member.caller.post("/v1/handshake/invitation", json!(stranger.ask)).await;
     assert_eq!(refused.refusal(), (403, "FORBIDDEN"), "{}", refused.text);
 }

@@ -111,7 +111,9 @@ const ASKED: &[(&str, &[&str])] = &[
     ("admin", &["GET /v1/cluster/credentials", "GET /v1/audit", "GET /v1/logs", "PUT /v1/license"]),
     ("admin", &["GET /v1/cluster/pending-confirm", "POST /v1/cluster/pending-confirm"]),
     ("admin", &["DELETE /v1/cluster/pending-confirm", "POST /v1/invitations", "POST /v1/test"]),
-    ("admin", &["POST /v1/peers/{id}/perf"]),
+    ("admin", &["POST /v1/peers/{id}/perf", "PUT /v1/admission"]),
+    ("peers.read", &["GET /v1/admission", "GET /v1/admission/hosts"]),
+    ("peers.write", &["POST /v1/admission/hosts/{id}/approve", "POST /v1/admission/hosts/{id}/reject"]),
 ];
 
 fn expected(endpoint: &Endpoint, caller: &Caller) -> Verdict {

@@ -7,6 +7,7 @@ mod honest;
 mod hostile;
 mod machine;
 mod refusal;
+mod secrecy;
 
 use super::*;
 use crate::license::State;
@@ -66,6 +67,20 @@ impl LicenseCheck for Vendor {
             customer_id: text("customer_id")?.parse().map_err(|_| "customer id")?,
             max_nodes: document["max_nodes"].as_u64().and_then(|n| n.try_into().ok()).ok_or("max_nodes")?,
         })
+    }
+
+    fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String> {
+        let mut proof = document.clone();
+        let digest = canonical::digest(&json!([document["signature"], BASE64.encode(challenge)])).unwrap();
+        proof["signature"] = json!({"proof": BASE64.encode(digest)});
+        Ok(proof)
+    }
+
+    fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String> {
+        let mut document = proof.clone();
+        document["signature"] = json!(self.seal(proof));
+        let claims = self.verify(&document)?;
+        if self.prove(&document, challenge)? == *proof { Ok(claims) } else { Err("proof does not verify".into()) }
     }
 }
 

@@ -2,6 +2,7 @@
 //! from another.
 
 mod accept;
+mod approval;
 mod contest;
 mod departure;
 mod member;

@@ -4,11 +4,11 @@ use super::super::world::World;
 use arctic::{
     gossip::{HEARTBEAT_INTERVAL, RevocationStatus, SILENCE_LIMIT},
     license::State,
-    membership::{LedgerView, RENEWAL_PAUSE_MAX},
+    membership::{LedgerView, RENEWAL_PAUSE_MAX, admission_mode},
     model::{Mono, PeerId, PeerStatus},
     wire::{
         gossip::Registry,
-        record::{RecordHead, RecordKey},
+        record::{AdmissionMode, RecordHead, RecordKey},
     },
 };
 use std::{
@@ -88,7 +88,7 @@ impl World {
             // What it trusts is switched off for ever, and cannot tell it that the other one removed it.
             return None;
         }
-        if !self.trusts(b, a) && self.has_filled_up(b) {
+        if (!self.trusts(b, a) && self.has_filled_up(b)) || self.needs_approval(a, b) {
             return None;
         }
         if !self.trusts(b, a) {
@@ -138,6 +138,12 @@ impl World {
     /// A node that trusts as many as its license allows, and so not those whom another one took that had lost its database.
     pub(super) fn has_filled_up(&self, n: usize) -> bool {
         !self.witness.wiped.is_empty() && self.nodes[n].disk.trusted_keys().len() >= self.options.max_nodes as usize
+    }
+
+    /// Node `b` lost the disk on which it trusted `a`, and its admission mode now leaves `a` to an operator.
+    fn needs_approval(&self, a: usize, b: usize) -> bool {
+        let requires_it = || admission_mode(&self.nodes[b].disk).is_ok_and(|mode| mode == AdmissionMode::Approval);
+        self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
     }
 
     /// Whether all that `a` has been told of `b` is where copies of it ran.
@@ -208,7 +214,7 @@ impl World {
                 let unknown = core.iter().copied().find(|c| {
                     *c != a && self.trusts(b, *c) && !self.trusts(a, *c) && !removed.contains(&self.nodes[*c].id())
                 });
-                if let Some(c) = unknown.filter(|c| open(*c)) {
+                if let Some(c) = unknown.filter(|c| open(*c) && !self.needs_approval(b, *c)) {
                     let what = format!("n{} trusts n{}, who trusts n{}, whom n{} does not", a + 1, b + 1, c + 1, a + 1);
                     return Some(("H1", what));
                 }

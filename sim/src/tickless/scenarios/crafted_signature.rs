@@ -51,6 +51,14 @@ impl LicenseCheck for Genuine {
         let (license_id, customer_id) = (self.0.license_id(), self.0.customer_id());
         Ok(PeerLicense { license_id, customer_id, max_nodes: self.0.max_nodes() })
     }
+
+    fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String> {
+        arctic::license::TrustRoots::default().prove(document, challenge)
+    }
+
+    fn verify_proof(&self, _proof: &Value, _challenge: &[u8]) -> Result<PeerLicense, String> {
+        Err("the crafted initiator sends the document itself".to_owned())
+    }
 }
 
 /// Signatures are always real here, whatever the sweep is about.
