@@ -80,6 +80,12 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
         let text = format!("peer {target} gave no answer within {} s", patience.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)
     })??;
+    let answer = match r.endpoint.id {
+        "getLicense" => {
+            crate::node::PeerAnswer { body: super::license::filter_proxied(&client.scopes, answer.body), ..answer }
+        }
+        _ => answer,
+    };
     Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
 }
 
