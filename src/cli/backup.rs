@@ -16,16 +16,13 @@ use crate::{
     license::{LicenseDocument, RENEWAL_COMMAND, State, TrustRoots},
     model::{UnixTime, shell_word, with_causes},
     node::backup::{self, BackupSummary, HostBackup, HostBackupError, RestoreOutcome},
-    store::{BackupError, HostFiles},
+    store::{Backup, BackupError, HostFiles},
 };
 use serde_json::{Value, json};
 use std::{
     env, fs, io,
     path::{Path, PathBuf},
 };
-
-/// The first bytes of every SQLite database, and so of every backup.
-const MAGIC: &[u8] = b"SQLite format 3\0";
 
 pub fn run(globals: &Globals, command: &BackupCommand) -> Result<(), CliError> {
     match command {
@@ -76,7 +73,7 @@ fn open(file: &Path) -> Result<HostBackup, CliError> {
     if !files::is_stdio(file) {
         return backup::inspect(file).map_err(failed);
     }
-    let scratch = ScratchFile::from_stdin(&env::temp_dir(), MAGIC, 0o600);
+    let scratch = ScratchFile::from_stdin(&env::temp_dir(), Backup::MAGIC, 0o600);
     let scratch = scratch.map_err(|e| io_failed("cannot read the backup from stdin", &e))?;
     backup::inspect(&scratch.path()).map_err(|e| {
         let error = failed(e);

@@ -53,6 +53,9 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// The first bytes of every SQLite database, and so of every backup.
+    pub const MAGIC: &[u8] = b"SQLite format 3\0";
+
     /// Writes a new file that only its owner may read. The agent of the database may run, or not.
     pub fn save(
         database: &Path,
@@ -89,14 +92,20 @@ impl Backup {
 
     pub fn open(path: &Path) -> Result<Self, BackupError> {
         let unsound = |reason: String| BackupError::Unsound { path: path.to_owned(), reason };
-        // SQLite would only say that it is unable to open the file. A directory fails at the first read.
-        let readable = fs::File::open(path).and_then(|mut file| file.read(&mut [0]));
+        let foreign = || unsound("`arctic backup save` did not write it".into());
+        // SQLite's own errors for a missing or foreign file do not help an operator.
+        let mut beginning = Vec::new();
+        let length = Self::MAGIC.len() as u64;
+        let readable = fs::File::open(path).and_then(|file| file.take(length).read_to_end(&mut beginning));
         readable.map_err(|source| BackupError::Unreadable { path: path.to_owned(), source })?;
+        if beginning != Self::MAGIC {
+            return Err(foreign());
+        }
         let mut content = copy_into_memory(path).map_err(|e| unsound(crate::model::with_causes(&e)))?;
         let row = |row: &rusqlite::Row<'_>| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?));
         let is_backup = content.table_exists(None, "backup").map_err(|e| unsound(e.to_string()))?;
         if !is_backup {
-            return Err(unsound("`arctic backup save` did not write it".into()));
+            return Err(foreign());
         }
         let found = content.query_row("SELECT identity, saved_at FROM backup", [], row).optional();
         let (identity, saved_at) =

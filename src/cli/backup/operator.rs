@@ -13,7 +13,7 @@ use crate::{
     },
     license::LicenseDocument,
     model::{Endpoint, Rng, SigningKey, UnixTime},
-    node::backup::HostBackup,
+    node::{backup::HostBackup, daemon::settings_file::PATH as SETTINGS},
     store::HostFiles,
 };
 use std::{
@@ -21,8 +21,6 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
 };
-
-const SETTINGS: &str = "/etc/arctic/agent.env";
 
 /// The settings file belongs to the backup only where the agent is the service of this host.
 pub fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError> {
