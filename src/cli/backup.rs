@@ -44,7 +44,7 @@ fn save(globals: &Globals, args: &BackupSaveArgs) -> Result<(), CliError> {
     let host_files = operator::files_to_save(args.data_dir.is_none(), &log)?;
     let saved = match files::is_stdio(&file) {
         true => save_to_stdout(&data_dir, &host_files)?,
-        false => backup::save(&data_dir, &host_files, now(), &file).map_err(failed)?,
+        false => backup::save_with(&data_dir, &host_files, now(), &file).map_err(failed)?,
     };
     let text = contents(&name_of(&file, "The backup"), &saved);
     match files::is_stdio(&file) {
@@ -61,7 +61,7 @@ fn save(globals: &Globals, args: &BackupSaveArgs) -> Result<(), CliError> {
 fn save_to_stdout(data_dir: &Path, host_files: &HostFiles) -> Result<HostBackup, CliError> {
     let cannot = |e| io_failed("cannot write the backup to stdout", &e);
     let scratch = ScratchFile::new(&env::temp_dir()).map_err(|e| io_failed("cannot make a temporary file", &e))?;
-    let saved = backup::save(data_dir, host_files, now(), &scratch.path()).map_err(failed)?;
+    let saved = backup::save_with(data_dir, host_files, now(), &scratch.path()).map_err(failed)?;
     let content = fs::File::open(scratch.path()).map_err(cannot)?;
     // Removed before the copy, which may be interrupted while it waits for a slow reader.
     drop(scratch);
@@ -71,11 +71,11 @@ fn save_to_stdout(data_dir: &Path, host_files: &HostFiles) -> Result<HostBackup,
 
 fn open(file: &Path) -> Result<HostBackup, CliError> {
     if !files::is_stdio(file) {
-        return backup::inspect(file).map_err(failed);
+        return backup::open(file).map_err(failed);
     }
     let scratch = ScratchFile::from_stdin(&env::temp_dir(), Backup::MAGIC, 0o600);
     let scratch = scratch.map_err(|e| io_failed("cannot read the backup from stdin", &e))?;
-    backup::inspect(&scratch.path()).map_err(|e| {
+    backup::open(&scratch.path()).map_err(|e| {
         let error = failed(e);
         CliError { text: error.text.replace(&*scratch.path().to_string_lossy(), "stdin"), ..error }
     })
@@ -111,7 +111,7 @@ fn restore(globals: &Globals, args: &BackupRestoreArgs) -> Result<(), CliError> 
     let login = operator::Login::prepare(globals, &found, now(), &log)?;
     let mut kept = None;
     let restored = install::while_stopped(|| {
-        let outcome = backup::restore(&found, &data_dir, &roots, args.allow_changes).map_err(failed)?;
+        let outcome = backup::restore_from(&found, &data_dir, &roots, args.allow_changes).map_err(failed)?;
         kept.clone_from(&outcome.kept);
         // Before the start, so that the operator has these files even if the agent does not come up.
         let license = outcome.newer_license.as_ref().or(found.license.as_ref());

@@ -70,6 +70,17 @@ impl Reason {
         }
     }
 
+    /// Whether this reason ends the trust in a peer that has signed it. See [`Failure::ends_trust`].
+    pub fn ends_trust(self, was_heard: bool) -> bool {
+        match self {
+            Reason::Revoked => true,
+            Reason::NodeLimitExceeded | Reason::LicenseMismatch | Reason::AwaitingApproval | Reason::Rejected => {
+                !was_heard
+            }
+            _ => false,
+        }
+    }
+
     /// What the operator who tried to add a peer can do about it.
     fn hint(self) -> Option<&'static str> {
         match self {
@@ -303,13 +314,7 @@ impl Failure {
     /// does not trust this agent. `was_heard`: the peer has spoken as a member, so a full cluster, another license or a
     /// missing approval says nothing about the trust that it had.
     pub fn ends_trust(&self, was_heard: bool) -> bool {
-        self.tried.iter().filter(|tried| tried.is_authentic).any(|tried| match tried.reason {
-            Reason::Revoked => true,
-            Reason::NodeLimitExceeded | Reason::LicenseMismatch | Reason::AwaitingApproval | Reason::Rejected => {
-                !was_heard
-            }
-            _ => false,
-        })
+        self.tried.iter().any(|tried| tried.is_authentic && tried.reason.ends_trust(was_heard))
     }
 
     /// `details` of the API error: the endpoint, the direction, and each endpoint of the last attempt.

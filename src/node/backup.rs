@@ -79,7 +79,7 @@ pub struct RestoreOutcome {
 }
 
 /// Saves a host, whose agent may run, to a new file.
-pub fn save(data_dir: &Path, files: &HostFiles, now: UnixTime, to: &Path) -> Result<HostBackup, HostBackupError> {
+pub fn save_with(data_dir: &Path, files: &HostFiles, now: UnixTime, to: &Path) -> Result<HostBackup, HostBackupError> {
     let database = data_dir.join(DATABASE);
     let nothing = || HostBackupError::Nothing(data_dir.to_owned());
     if !database.exists() && !data_dir.join(STAGED_KEY).exists() {
@@ -92,11 +92,11 @@ pub fn save(data_dir: &Path, files: &HostFiles, now: UnixTime, to: &Path) -> Res
         drop_foreign_log(&database)?;
     }
     let identity = identity::read_text(data_dir)?.ok_or_else(nothing)?;
-    Backup::save(&database, &identity, files, now, to)?;
-    inspect(to)
+    Backup::save_with(&database, &identity, files, now, to)?;
+    open(to)
 }
 
-pub fn inspect(file: &Path) -> Result<HostBackup, HostBackupError> {
+pub fn open(file: &Path) -> Result<HostBackup, HostBackupError> {
     let content = Backup::open(file)?;
     let identity = identity::parse(file, content.identity())?;
     let (members, cluster, services) =
@@ -161,7 +161,7 @@ impl HostBackup {
 
 /// Makes this host the one of the backup; its agent has to be stopped. With `allow_changes` the agent does not wait for a
 /// peer before it accepts changes.
-pub fn restore(
+pub fn restore_from(
     backup: &HostBackup,
     data_dir: &Path,
     roots: &TrustRoots,
@@ -184,6 +184,22 @@ pub fn restore(
     stage(backup, data_dir)?;
     complete_restore(data_dir)?;
     Ok(RestoreOutcome { kept, newer_license, is_behind })
+}
+
+/// [`save_with`] without files from outside the data directory.
+pub fn save(data_dir: &Path, now: UnixTime, to: &Path) -> Result<BackupSummary, HostBackupError> {
+    save_with(data_dir, &HostFiles::default(), now, to).map(|saved| saved.summary)
+}
+
+pub fn inspect(file: &Path) -> Result<BackupSummary, HostBackupError> {
+    open(file).map(|backup| backup.summary)
+}
+
+/// [`restore_from`] with the defaults. It also returns the directory with the replaced files, if there were any.
+pub fn restore(file: &Path, data_dir: &Path) -> Result<(BackupSummary, Option<PathBuf>), HostBackupError> {
+    let backup = open(file)?;
+    let outcome = restore_from(&backup, data_dir, &TrustRoots::embedded(), false)?;
+    Ok((backup.summary, outcome.kept))
 }
 
 fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
@@ -295,16 +311,6 @@ mod tests {
         (dir, id, store)
     }
 
-    fn save(data_dir: &Path, now: UnixTime, to: &Path) -> Result<BackupSummary, HostBackupError> {
-        super::save(data_dir, &HostFiles::default(), now, to).map(|saved| saved.summary)
-    }
-
-    fn restore(file: &Path, data_dir: &Path) -> Result<(BackupSummary, Option<PathBuf>), HostBackupError> {
-        let backup = inspect(file)?;
-        let outcome = super::restore(&backup, data_dir, &TrustRoots::default(), false)?;
-        Ok((backup.summary, outcome.kept))
-    }
-
     fn version(data_dir: &Path) -> u64 {
         Store::open(&data_dir.join(DATABASE)).unwrap().read::<_, StoreError>(|v| v.own_version()).unwrap()
     }
@@ -353,7 +359,7 @@ mod tests {
             let (dir, old_id, store) = host(2, 9).await;
             drop(store);
             let dir = dir.path();
-            stage(&inspect(&file).unwrap(), dir).unwrap();
+            stage(&open(&file).unwrap(), dir).unwrap();
             COMPLETION[..done].iter().try_for_each(|step| step(dir)).unwrap();
             if dir.join(DATABASE).exists() && dir.join(identity::FILE_NAME).exists() {
                 assert!([(9, old_id), (7, first_id)].contains(&(version(dir), peer(dir))), "after {done} steps");
@@ -390,7 +396,7 @@ mod tests {
         let saved = licensed_host(license(5, 20)).await;
         let file = saved.path().join("london.backup");
         save(saved.path(), UnixTime::from_secs(21), &file).unwrap();
-        let backup = inspect(&file).unwrap();
+        let backup = open(&file).unwrap();
         for (owner, issued_s, is_kept) in [(5, 30, true), (5, 20, false), (5, 10, false), (6, 30, false)] {
             let present = licensed_host(license(owner, issued_s)).await;
             let kept = backup.newer_license(present.path(), &TrustRoots::default());
@@ -404,7 +410,7 @@ mod tests {
         for (owner, is_saved) in [(5, true), (6, false)] {
             let file = dir.path().join(format!("{owner}.backup"));
             let files = HostFiles { license_key: Some(SigningKey::from_seed([owner; 32])), settings: None };
-            let backup = super::save(dir.path(), &files, UnixTime::from_secs(21), &file).unwrap();
+            let backup = save_with(dir.path(), &files, UnixTime::from_secs(21), &file).unwrap();
             assert_eq!(backup.files().license_key.is_some(), is_saved);
             let restored = tempfile::tempdir().unwrap();
             restore(&file, restored.path()).unwrap();

@@ -67,6 +67,11 @@ impl SynAck {
         [self.segment[4], self.segment[5], self.segment[6], self.segment[7]]
     }
 
+    #[deprecated(note = "compare `sequence_number`")]
+    pub fn repeats(&self, earlier: &Self) -> bool {
+        self.sequence_number() == earlier.sequence_number()
+    }
+
     /// The number that the client expects to be acknowledged, by which it knows a denial as an answer to its opening.
     fn acknowledged(&self) -> [u8; 4] {
         [self.segment[8], self.segment[9], self.segment[10], self.segment[11]]
@@ -144,6 +149,17 @@ impl Answers {
     /// Waits for something new to arrive. The caller must then read until the queue is empty. Cancel-safe.
     pub async fn arrival(&self) -> io::Result<()> {
         self.netlink.readable().await.map(|mut ready| ready.clear_ready())
+    }
+
+    #[deprecated(note = "use `try_receive` and `arrival`, which let the caller tell how old an answer may be")]
+    pub async fn receive(&self) -> io::Result<Vec<SynAck>> {
+        loop {
+            match self.try_receive()? {
+                Received::Answers(answers) => return Ok(answers),
+                Received::Empty => self.arrival().await?,
+                Received::Overflow => {}
+            }
+        }
     }
 
     /// The client hears that its connection is open.

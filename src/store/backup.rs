@@ -56,8 +56,13 @@ impl Backup {
     /// The first bytes of every SQLite database, and so of every backup.
     pub const MAGIC: &[u8] = b"SQLite format 3\0";
 
+    /// [`Backup::save_with`] without files from outside the data directory.
+    pub fn save(database: &Path, identity: &str, now: UnixTime, to: &Path) -> Result<(), BackupError> {
+        Self::save_with(database, identity, &HostFiles::default(), now, to)
+    }
+
     /// Writes a new file that only its owner may read. The agent of the database may run, or not.
-    pub fn save(
+    pub fn save_with(
         database: &Path,
         identity: &str,
         files: &HostFiles,
@@ -143,6 +148,17 @@ impl Backup {
     /// Changes the copy in memory. The file stays as it is.
     pub fn write<T>(&self, f: impl FnOnce(&Tx<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
         f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
+    }
+
+    /// Replaces the database at `path`, whose agent must not run.
+    #[deprecated(note = "use node::backup::restore, which replaces the database and the key together")]
+    pub fn restore(&self, path: &Path) -> Result<(), StoreError> {
+        let staged = with_suffix(path, ".restored");
+        self.write(|tx| tx.set_pending_confirm(None))?;
+        self.write_database(&staged)?;
+        remove_journals(path)?;
+        fs::rename(&staged, path).map_err(|source| StoreError::Files { path: path.to_owned(), source })?;
+        force(path)
     }
 
     /// Writes the database alone to a file of its own, and forces it to disk.

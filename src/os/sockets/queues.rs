@@ -53,7 +53,9 @@ pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
 }
 
 /// Limits how far the other end may send ahead of a reader that reads at a fixed rate.
-pub fn bound_arrivals(stream: &TcpStream, bytes: usize) -> io::Result<()> {
+/// `None` lifts the limit.
+pub fn bound_arrivals(stream: &TcpStream, bytes: impl Into<Option<usize>>) -> io::Result<()> {
+    let Some(bytes) = bytes.into() else { return set_window(stream, super::WAN_BUFFER_BYTES) };
     set_receive_buffer(stream, bytes)?;
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes as i32)
 }
