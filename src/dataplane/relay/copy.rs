@@ -8,7 +8,7 @@ use super::{
     Shape, Start,
     edge::Edge,
     linger::{Backoff, Discard},
-    sizing::{Observed, Sizing},
+    sizing::{Observed, Sizing, TRANSFER_BYTES},
 };
 use crate::dataplane::{
     budget::{Budget, Pool},
@@ -114,7 +114,8 @@ impl Direction {
 
     /// Tells the budget what the buffers hold. Returns whether a transfer has ended.
     fn check_buffers(&mut self) -> bool {
-        let is_idle = self.is_idle();
+        // A flow that was fast once and now only trickles must not keep its memory.
+        let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
         self.bytes_at_check = self.bytes;
         if self.has_backlog() {
             self.sizing.on_backlog();

@@ -16,7 +16,7 @@ const UNSENT_MAX_BYTES: usize = WAN_UNSENT_BYTES as usize;
 /// The largest window of an edge socket. It is about the kernel's own default limit.
 const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;
 /// A direction counts as a transfer, and gets an advance, once it has moved this much.
-const TRANSFER_BYTES: u64 = 16 << 10;
+pub(super) const TRANSFER_BYTES: u64 = 16 << 10;
 /// An advance is sized for a path of this many bytes a second.
 const ASSUMED_RATE: f64 = 30e6;
 /// An advance of less than this means that the pool is empty.
@@ -125,12 +125,13 @@ impl Sizing {
             let assumed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
             self.share.advance(self.cost_of(assumed.max(UNSENT_MAX_BYTES)));
         }
-        self.sizes = self.affordable(window.is_some());
         // The sender may already have been offered a larger window. Taking that back can cost retransmissions, so it is
-        // done only when many transfers are stalled or starting at once.
-        if let Some(offered) = window.filter(|_| self.share.bytes() >= ADVANCE_MIN_BYTES) {
-            self.sizes.window = self.sizes.window.max(offered);
+        // done only when many transfers are stalled or starting at once, or when the budget cannot cover the window.
+        let is_inherited = |offered: &usize| *offered > self.affordable(true).window;
+        if let Some(offered) = window.filter(is_inherited).filter(|_| self.share.bytes() >= ADVANCE_MIN_BYTES) {
+            self.share.earn(self.cost_of(offered));
         }
+        self.sizes = self.affordable(window.is_some());
         self.sizes
     }
 
@@ -199,6 +200,19 @@ mod tests {
         assert_eq!(sizing.sizes, Sizes { window: WAN_BUFFER_BYTES, unsent: UNSENT_MAX_BYTES });
         assert!(sizing.on_caught_up(true));
         assert_eq!(budget.taken_bytes(), 0);
+    }
+
+    #[test]
+    fn slow_readers_that_inherit_the_windows_of_pooled_connections_do_not_spend_the_budget() {
+        let (budget, window) = (Budget::for_memory(512 << 20), Some(WAN_BUFFER_BYTES));
+        let observed = Observed { source_round_trip: Some(ROUND_TRIP), sink_round_trip: None, undelivered: 0, window };
+        let mut stalled: Vec<Sizing> = (0..30).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
+        for sizing in &mut stalled {
+            sizing.resize(Instant::now(), &observed);
+            sizing.on_backlog();
+        }
+        assert_eq!(stalled[0].window(), WAN_BUFFER_BYTES, "a warm connection keeps its window while there is room");
+        assert!(!budget.is_spent(), "{}", budget.taken_bytes());
     }
 
     #[test]
