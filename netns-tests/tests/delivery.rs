@@ -3,6 +3,7 @@
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
 
+use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::bulk;
 use netns_tests::content::Content;
 use netns_tests::lab::{Host, resident_kib};
@@ -222,4 +223,31 @@ fn five_hundred_stalled_uploads_by_kcp_take_less_than_256_mib_of_each_gateway() 
     if require(&PRODUCT) {
         stall_many_readers("stalled-kcp", BY_KCP, false);
     }
+}
+
+#[test]
+fn a_stop_after_a_reload_lets_the_retired_process_deliver_too() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("reload-stop", NARROW);
+    let data = Content::bytes(3, 400_000);
+    let transfers = all_ways(&world);
+    let mut old = world.cluster.london;
+    let replaces = Some(old.process().pid());
+    let settings = AgentSettings { replaces, ..AgentSettings::new(world.sites.lab.scratch(), "london") };
+    let new = Agent::start(&world.sites.london, settings).unwrap();
+    eventually("the new process serves", PATIENCE, || new.log().unwrap().contains("retired: "));
+    thread::scope(|scope| {
+        let data = &data;
+        let mut senders = vec![];
+        for Transfer { name, mut sender, reader } in transfers {
+            scope.spawn(move || expect(&name, reader, data, None));
+            senders.push(scope.spawn(move || sender.write_all(data).unwrap()));
+        }
+        senders.into_iter().for_each(|sender| sender.join().unwrap());
+        // systemd signals all processes of the unit at once.
+        scope.spawn(move || assert!(old.stop().unwrap().success()));
+        assert!(new.stop().unwrap().success());
+    });
 }

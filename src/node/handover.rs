@@ -165,6 +165,14 @@ impl Handover {
         }
     }
 
+    /// Waits until the retired processes have exited. They need this agent's kernel rules to deliver their data.
+    pub(super) async fn retired_processes_ended(&self) {
+        for mut other in self.retired_before.get().into_iter().flatten().filter_map(|pid| Other::reach(*pid).ok()) {
+            // An agent sends nothing unless it is asked, so this returns when the connection closes.
+            let _ = other.0.fill_buf().await;
+        }
+    }
+
     /// By which the engines here reach those that are retired.
     pub(super) fn retired_engines(&self) -> ReachRetired {
         let processes = self.retired_before.get().cloned().unwrap_or_default();

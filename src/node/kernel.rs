@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Host names in endpoints are resolved again so often.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
+/// How long a stop waits for processes that retired at a reload. systemd stops them together with this one.
+const RETIRED_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pauses between tries to start the engines (operations.md §2).
 const ENGINE_RETRY_FIRST: Duration = Duration::from_secs(1);
 const ENGINE_RETRY_LONGEST: Duration = Duration::from_secs(60);
@@ -65,7 +67,8 @@ impl Node {
     /// The first step of an orderly stop. Kernel rules, relays and the other drivers must still run, because flows need them.
     pub(super) async fn finish_deliveries(&self) {
         self.inner.reconciling.stopping.cancel();
-        self.inner.reconciling.delivered.cancelled().await;
+        let retired = tokio::time::timeout(RETIRED_STOP_TIMEOUT, self.inner.handover.retired_processes_ended());
+        let _ = tokio::join!(self.inner.reconciling.delivered.cancelled(), retired);
     }
 
     /// From the start of the agent: the tables exist before the first service, and before there is a cluster.
