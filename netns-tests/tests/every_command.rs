@@ -37,6 +37,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic agent run", "every agent of this test was started by it"),
     ("arctic license create *", "for builds without a vendor's keys; the demo types it"),
     ("arctic agent check *", "looks at the host, not at a cluster: scripts/systemd-check, tests/cli/host.rs"),
+    ("arctic agent clear", "needs a stopped agent: tests/leaks.rs"),
     ("arctic agent install *", "needs systemd: scripts/systemd-check"),
     ("arctic agent upgrade *", "needs systemd: scripts/systemd-check"),
     ("arctic agent uninstall *", "needs systemd: scripts/systemd-check"),

@@ -180,6 +180,31 @@ fn a_connection_first_seen_in_its_middle_is_reset_unless_it_is_the_reply_of_a_se
 }
 
 #[test]
+fn a_routed_segment_that_conntrack_calls_invalid_neither_leaves_in_clear_nor_resets_its_connection() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let untracked = "table inet bypass { chain raw { type filter hook prerouting priority raw; \
+                     tcp dport 7 notrack; tcp sport 7 notrack; }; }";
+    let world = carrying("invalid", untracked);
+    let TwoSites { client, london, tokyo, .. } = &world.sites;
+    let mut session = connect(client, at(SERVER, ECHO_PORT));
+    pass(&session, &session).unwrap();
+    // With this setting, every segment of a connection that conntrack has not seen from its start is invalid.
+    london.sysctl("net/netfilter/nf_conntrack_tcp_loose", "0").unwrap();
+    london.sh("nft delete table inet bypass").unwrap();
+    let clear = Clear::watch(tokyo, "to-london");
+    session.write_all(b"x").unwrap();
+    wait("the client retransmits", PATIENCE, || {
+        ensure!(client.sh("ss -Htni dport = :7")?.contains("backoff:"));
+        Ok(())
+    });
+    assert_eq!(clear.packets(), 0);
+    nft(london, untracked);
+    session.read_exact(&mut [0]).unwrap();
+}
+
+#[test]
 fn a_connection_of_the_source_stays_encrypted_when_its_route_is_deleted() {
     if !require(&PRODUCT) {
         return;
@@ -258,6 +283,12 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
         world.cluster.london = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
         world.wait_until_carried(PATIENCE);
     }
+    assert!(world.cluster.london.stop().unwrap().success());
+    world.cluster.operator.ok(&["agent", "clear"]).unwrap();
+    assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
+    world.cluster.london = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
+    world.wait_until_carried(PATIENCE);
+
     let clear = Clear::watch(tokyo, "to-london");
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
     assert!(world.cluster.london.stop().unwrap().success());

@@ -40,6 +40,12 @@ pub(super) fn deliver_without_route(mask: MarkMask) -> Rule {
     Rule::new(matches, deliver_here(mask), "captured connection without its route")
 }
 
+/// Keeps an invalid segment from the listener. It may be a late retransmission on a plain connection, which a reset would end.
+pub(super) fn drop_invalid(mask: MarkMask) -> Rule {
+    let matches = [Match::Invalid, Match::MarkOfService { mask: mask.bits() }, Match::Protocol(TCP), Match::NotOpening];
+    Rule::new(matches, Action::Drop, "routed segment that fits no connection")
+}
+
 fn deliver_here(mask: MarkMask) -> Action {
     Action::SetMark { value: mask.established(), mask: mask.bits() }
 }

@@ -190,6 +190,12 @@ pub enum Match {
     /// The host's rules exempt the packet from connection tracking. Matches that ask about its connection fail then, and
     /// so do their negations.
     Untracked,
+    /// Conntrack cannot fit the packet into any connection.
+    Invalid,
+    /// The packet has the mark of some service.
+    MarkOfService {
+        mask: u32,
+    },
     /// Conntrack has seen both directions of the packet's connection.
     Established,
     /// Conntrack has seen no reply on the packet's connection, or cannot fit the packet into any connection.

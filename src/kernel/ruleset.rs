@@ -276,10 +276,12 @@ impl Ruleset {
             output.extend(starting.rules);
             output.extend(own.last);
         }
+        let mut input = self.direct_dials();
+        input.extend((!captures.is_empty()).then(|| midstream::drop_invalid(self.mask)));
         let mut chains = vec![
             Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TCP, prerouting),
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TCP, output),
-            Chain::base("input", ChainKind::Filter, Hook::Input, 0, self.direct_dials()),
+            Chain::base("input", ChainKind::Filter, Hook::Input, 0, input),
         ];
         if !captures.is_empty() && !self.lacks.contains(&Expression::SourceNat) {
             // If other rules masqueraded a connection of this host on its way to the engine, its route might not match.

@@ -25,6 +25,7 @@ const META_IIFKIND: u32 = 26;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_MARK: u32 = 3;
+const CT_INVALID: u32 = 0x01;
 const CT_INVALID_OR_NEW: u32 = 0x09;
 const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
 const CT_UNTRACKED: u32 = 0x40;
@@ -341,6 +342,12 @@ impl Expressions {
             Match::Captured { mask } => self.captured(*mask, false),
             Match::NotCaptured { mask } => self.captured(*mask, true),
             Match::Untracked => self.connection_state(CT_UNTRACKED),
+            Match::Invalid => self.connection_state(CT_INVALID),
+            Match::MarkOfService { mask } => {
+                self.meta(META_MARK, REG_1);
+                self.mask(&mask.to_ne_bytes(), &[0; 4]);
+                self.lookup(sets::MARKS, false);
+            }
             Match::Established => self.connection_state(CT_ESTABLISHED_OR_RELATED),
             Match::FirstSeen => self.connection_state(CT_INVALID_OR_NEW),
             Match::TransparentSocket => {
