@@ -5,9 +5,9 @@ use super::{
     stage::{Casting, Stage, agree, all_trust, id, services, trusts},
 };
 use arctic::{
-    membership::{Ledger, LedgerView},
-    model::{ClusterId, PeerId, ServiceId},
-    wire::record::kind,
+    membership::{Ledger, LedgerView, set_admission_mode},
+    model::{ClusterId, PeerId, ServiceId, UnixTime},
+    wire::record::{AdmissionMode, kind},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -45,6 +45,12 @@ pub fn merge_in_any_order_with_crashes(casting: Casting) -> World {
         stage.serve(gone, half[0]);
         stage.world.run_for(Duration::from_secs(15));
         stage.remove(half[1], gone);
+        // The removal made the cluster require approval. Its operator opens it again for the merge.
+        let reopened = stage.world.write(half[1], |tx, own| {
+            Ok(set_admission_mode(tx, own.author, AdmissionMode::License, None, UnixTime::default())?)
+        });
+        stage.demand("C2", reopened.is_ok(), || format!("n{} cannot set the admission mode", half[1] + 1));
+        stage.world.settle(half[1]);
     }
     stage.world.run_for(Duration::from_secs(30));
     let known: BTreeSet<ServiceId> = services(&stage.world, 0).union(&services(&stage.world, 7)).copied().collect();
