@@ -9,10 +9,14 @@ use crate::{
     wire::{
         detour::{Datagrams, HEADER_FOR_CALL, HandshakeReverse, Relay},
         gossip::Op,
-        handshake::{MessageError, decode},
+        handshake::{MessageError, decode, heartbeat_answer_transcript},
+        request::HEADER_SIGNATURE,
     },
 };
-use hyper::upgrade::OnUpgrade;
+use hyper::{
+    header::{HeaderName, HeaderValue},
+    upgrade::OnUpgrade,
+};
 
 pub(super) async fn handshake_init(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
@@ -23,7 +27,11 @@ pub(super) async fn handshake_finish(r: Request) -> ApiResult {
 }
 
 pub(super) async fn heartbeat(r: Request) -> ApiResult {
-    gossip(r, Op::Heartbeat).await
+    let caller = r.peer()?;
+    let answer = r.node().gossip_message(caller, Op::Heartbeat, &r.body).await?;
+    let signature = heartbeat_answer_transcript(caller, &r.body, &answer).sign(&r.identity()?.key);
+    let signature = HeaderValue::try_from(signature.to_string()).map_err(Refused::internal)?;
+    Ok(ApiAnswer::encoded(answer).with(HeaderName::from_static(HEADER_SIGNATURE), signature))
 }
 
 pub(super) async fn reconcile(r: Request) -> ApiResult {

@@ -117,6 +117,12 @@ impl Gossip {
         }
     }
 
+    /// Whether `instance` is the believed copy of the peer, and no other copy claims to be it.
+    pub fn is_only_copy(&self, peer: PeerId, instance: &str) -> bool {
+        let believed = self.links.get(&peer).and_then(|link| link.heard());
+        believed.is_some_and(|heard| heard.facts.instance == instance) && !self.copies.rivals.contains_key(&peer)
+    }
+
     /// A peer refused this copy with IDENTITY_CONFLICT. That its call failed is told as well.
     pub fn handle_identity_refusal(&mut self, from: PeerId, now: Mono) {
         self.now = now;

@@ -9,9 +9,9 @@ use crate::{
     store::{StoreError, Tx},
     wire::{
         gossip::{Op, Reply, Request},
-        handshake::{ErrorBody, REFUSAL_SIGNATURE, conflict_transcript, decode},
+        handshake::{ErrorBody, REFUSAL_SIGNATURE, conflict_transcript, decode, heartbeat_answer_transcript},
         record::{Record, RecordKey, kind},
-        request::{OnBehalf, REVOCATIONS},
+        request::{HEADER_SIGNATURE, OnBehalf, REVOCATIONS},
     },
 };
 use bytes::Bytes;
@@ -372,7 +372,12 @@ impl Node {
         }
         let call = PeerCall::post(op.path(), request.encode());
         let reply = match self.call_member(to, &call, None).await {
-            Ok(answer) if answer.status == 200 => Reply::decode(op, &answer.body).map_err(|e| e.to_string()),
+            Ok(answer) if answer.status == 200 => match Reply::decode(op, &answer.body) {
+                Ok(Reply::Heartbeat(heard)) if !self.believes(to, &call.body, &answer, &heard.facts.instance) => {
+                    Err("the answer lacks the peer's signature".to_owned())
+                }
+                reply => reply.map_err(|e| e.to_string()),
+            },
             Ok(answer) => {
                 if answer.status == Code::Unauthorized.http_status() {
                     self.take_unauthorized(to, &answer.body).await;
@@ -392,6 +397,18 @@ impl Node {
             CallFailed { op }
         });
         (to, reply)
+    }
+
+    /// Whether the answer to a heartbeat counts. It decides which copy of `peer` is believed, so a forged one could get the
+    /// real copy refused. A peer that was downgraded no longer signs, so an unsigned answer may confirm what is known.
+    pub(crate) fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
+        let (Ok(Some(row)), Some(own)) = (self.store().read(|v| v.peer(peer)), self.identity()) else { return true };
+        let signature = answer.headers.get(HEADER_SIGNATURE).and_then(|text| text.to_str().ok()?.parse().ok());
+        let transcript = heartbeat_answer_transcript(own.peer_id, request, &answer.body);
+        let can_sign = row.body.is_some_and(|body| body.enforces_admission);
+        !can_sign
+            || signature.is_some_and(|signature| transcript.verify(&row.public_key, &signature))
+            || self.with_member(|member, _| member.gossip.is_only_copy(peer, instance)) == Some(true)
     }
 
     /// Whether `peer` itself has refused `request` because it hears another copy of this identity (cluster.md §7).

@@ -324,6 +324,12 @@ pub fn conflict_transcript(refused: PeerId, request: &[u8]) -> Transcript {
     Transcript::new(Domain::IdentityConflict).field(refused.to_string()).field(Sha256::digest(request))
 }
 
+/// What an agent signs when it answers the heartbeat `request` of `caller` (cluster.md §7).
+pub fn heartbeat_answer_transcript(caller: PeerId, request: &[u8], answer: &[u8]) -> Transcript {
+    let transcript = Transcript::new(Domain::HeartbeatAnswer).field(caller.to_string());
+    transcript.field(Sha256::digest(request)).field(Sha256::digest(answer))
+}
+
 /// SHA-256 of steps 1 and 1r: the canonical JSON of the one, then of the other, in the fields named here.
 pub fn exchange_digest(init: &Init, response: &InitResponse) -> [u8; 32] {
     let mut hash = Sha256::new();

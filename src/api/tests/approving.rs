@@ -177,3 +177,25 @@ async fn an_identity_conflict_counts_only_if_the_peer_signed_it_for_this_request
     assert!(!counts(signed(&key, b"an earlier heartbeat")));
     assert!(!counts(signed(&SigningKey::from_seed([9; 32]), b"heartbeat")));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_signed_answer_to_a_heartbeat_can_name_a_new_copy_of_a_peer() {
+    use crate::wire::{handshake::heartbeat_answer_transcript, request::HEADER_SIGNATURE};
+    let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
+    add(&a, &b).await.expect(201);
+    let counts = |signed: Option<(&SigningKey, &[u8])>| {
+        let mut headers = hyper::HeaderMap::new();
+        if let Some((key, request)) = signed {
+            let signature = heartbeat_answer_transcript(a.id(), request, b"answer").sign(key);
+            headers.insert(HEADER_SIGNATURE, signature.to_string().parse().unwrap());
+        }
+        let answer =
+            crate::node::PeerAnswer { status: 200, headers, body: "answer".into(), round_trip: Default::default() };
+        a.node.believes(b.id(), b"heartbeat", &answer, "another instance")
+    };
+    let key = b.node.identity().unwrap().key.clone();
+    assert!(counts(Some((&key, b"heartbeat"))));
+    assert!(!counts(None));
+    assert!(!counts(Some((&key, b"an earlier heartbeat"))));
+    assert!(!counts(Some((&SigningKey::from_seed([9; 32]), b"heartbeat"))));
+}
