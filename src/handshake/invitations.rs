@@ -77,6 +77,11 @@ impl Invitations {
         Ok(Redeemed { ephemeral, sealed, signature })
     }
 
+    /// Whether this request asks for an invitation that has been redeemed already.
+    pub fn is_repeated(&mut self, ask: &Redeem) -> bool {
+        self.find(ask).is_ok_and(|made| made.taken_by.is_some())
+    }
+
     fn find(&mut self, ask: &Redeem) -> Result<&mut Made, Reason> {
         let Some(signature) = &ask.signature else {
             return self.0.get_mut(&ask.invitation).ok_or(Reason::InvitationUnknown);

@@ -66,7 +66,9 @@ pub fn set_admission_mode<L: Ledger>(
 /// The records of a peer go when it leaves or is removed. If the mode rested on one of them, this member repeats it.
 pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<ModeChange>) -> Result<(), L::Error> {
     let Some(ModeChange { body, .. }) = before else { return Ok(()) };
-    if admission_mode(ledger)? == body.mode || ledger.is_contested()? {
+    // A removed peer may have lifted its own removal's record in advance, so a removal is never overruled here.
+    let is_closed_by_removal = mode_change(ledger)?.is_some_and(|now| now.body.removed_peer.is_some());
+    if admission_mode(ledger)? == body.mode || is_closed_by_removal || ledger.is_contested()? {
         return Ok(());
     }
     set_admission_mode(ledger, author, body.mode, body.removed_peer, body.changed_at)

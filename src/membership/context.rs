@@ -110,7 +110,8 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
     }
     ledger.vouched()?.into_iter().for_each(|peer| held.count_in(peer));
     approved_keys(ledger, own)?.into_iter().for_each(|(key, ground)| held.approve(key, ground));
-    if admission_mode(ledger)? == AdmissionMode::Approval {
+    // A restored database may be older than a change of the mode.
+    if admission_mode(ledger)? == AdmissionMode::Approval || ledger.is_behind()? {
         held.require_approval();
     }
     Ok(held)

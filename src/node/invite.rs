@@ -75,8 +75,10 @@ impl Node {
         let inviter =
             Inviter { cluster_id: cluster.cluster_id, key: &participant.identity.key, license: license.as_value() };
         let now = self.env().clock.mono();
+        // A repeated request must not undo a rejection.
+        let is_repeated = self.invitations().is_repeated(&ask);
         let answer = self.invitations().redeem(&inviter, &ask, now, &mut self.fork_rng()).map_err(refused)?;
-        if !is_known {
+        if !is_known && !is_repeated {
             let key = ask.public_key;
             self.decide(move |tx, own, now| membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]))
                 .await?;

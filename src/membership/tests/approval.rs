@@ -64,6 +64,20 @@ fn the_mode_outlives_the_member_that_set_it() {
 }
 
 #[test]
+fn the_word_of_a_removed_peer_does_not_reopen_the_cluster() {
+    let world = cluster(2, 2);
+    let [stays, goes] = [0, 1].map(|n| &world.agents[n]);
+    set_admission_mode(&stays.ledger, &stays.author, Approval, Some("goes".to_owned()), NOW).unwrap();
+    world.gossip();
+    set(goes, License);
+    world.take(stays, goes);
+    assert_eq!(admission_mode(&stays.ledger).unwrap(), License);
+    let void = stays.ledger.records_since(goes.id(), 0).unwrap().into_iter().map(|record| record.key).collect();
+    Member::commit(&stays.ledger, stays.own(), &gossip::Event::Revoked { peer: goes.id(), void }, NOW).unwrap();
+    assert_eq!(admission_mode(&stays.ledger).unwrap(), Approval);
+}
+
+#[test]
 fn an_approval_is_for_one_key_and_ends_when_it_is_used_or_expires() {
     let world = cluster(1, 4);
     let member = &world.agents[0];
