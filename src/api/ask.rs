@@ -19,6 +19,7 @@ pub(super) async fn ping(r: Request) -> ApiResult {
     let count = r.query.get("count").map_or(Some(COUNT_DEFAULT), |text| text.parse().ok());
     let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
     let count = count.ok_or_else(|| invalid(format!("parameter `count` is not a number from 1 to {COUNT_MAX}")))?;
+    let _place = r.caller.client_id().map(|client| r.api.proxied.enter(client)).transpose()?;
     let planes = r.node().ping(peer.peer_id, count).await;
     ApiAnswer::ok(&json!({ "peer_id": peer.peer_id, "peer_name": peer.display_name(), "planes": planes }))
 }

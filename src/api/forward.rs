@@ -47,6 +47,7 @@ pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
 /// The same, and what the write left there.
 pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer, Option<Written>), Refused> {
     let client = r.caller.on_behalf(false)?;
+    let _place = r.api.proxied.enter(client.client_id)?;
     let answer = r.node().call_peer(owner, &call(r, OWNER_TIMEOUT), Some(&client)).await?;
     let written = answer.headers.get(HEADER_WRITTEN).and_then(|value| Written::parse(value.to_str().ok()?));
     if let Some(written) = &written

@@ -36,7 +36,7 @@ const IN_FLIGHT_PER_CLIENT_MAX: usize = 256;
 pub(super) struct InFlight(Mutex<BTreeMap<ClientId, Arc<Semaphore>>>);
 
 impl InFlight {
-    fn enter(&self, client: ClientId) -> Result<OwnedSemaphorePermit, Refused> {
+    pub(super) fn enter(&self, client: ClientId) -> Result<OwnedSemaphorePermit, Refused> {
         let mut clients = lock(&self.0);
         clients.retain(|_, places| places.available_permits() < IN_FLIGHT_PER_CLIENT_MAX);
         let places = clients.entry(client).or_insert_with(|| Arc::new(Semaphore::new(IN_FLIGHT_PER_CLIENT_MAX)));
