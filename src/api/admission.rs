@@ -241,7 +241,9 @@ impl Request {
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
         };
         if is_open || recovery {
-            let caller = if recovery { Caller::Recovery } else { Caller::Anonymous };
+            // Of the open endpoints, only bootstrap asks who calls.
+            let is_known = recovery && (!is_open || self.endpoint.id == "bootstrap");
+            let caller = if is_known { Caller::Recovery } else { Caller::Anonymous };
             return Ok((caller, body));
         }
         if self.endpoint.access == Access::PublicUnlessInternal && !self.headers.contains_key(AUTHORIZATION) {

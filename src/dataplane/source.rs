@@ -328,6 +328,7 @@ pub(super) struct Opened {
     opening: Opening,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a box would cost every TCP flow an allocation")]
 enum Stream {
     Tcp(TlsStream, Arc<Target>),
     Kcp(KcpStream),

@@ -216,7 +216,8 @@ fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
 
 /// The steps from a committed restore to a finished one. Each can be repeated, and none leaves a key beside the database
 /// of another host, so an agent of a version that does not know them finds no mixture either.
-const COMPLETION: [fn(&Path) -> Result<(), HostBackupError>; 3] = [remove_replaced, place_database, place_key];
+const COMPLETION: [Step; 3] = [remove_replaced, place_database, place_key];
+type Step = fn(&Path) -> Result<(), HostBackupError>;
 
 /// Finishes a restore that was committed, if there is one. The caller holds the lock of the data directory.
 pub(super) fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
