@@ -289,7 +289,7 @@ fn the_kernel_answers_for_a_destination_in_steady_use_until_that_is_closed() {
     world.wait_until_carried(PATIENCE);
     // Answers of the listeners that our rules have let pass; those of the engine come of no transparent socket.
     let counting =
-        "type filter hook output priority 0; tcp sport 8 tcp flags syn,ack / syn,ack socket transparent 1 counter;";
+        "type filter hook output priority 300; tcp sport 8 tcp flags syn,ack / syn,ack socket transparent 1 counter;";
     london.sh(&format!("nft 'table inet count {{ chain passed {{ {counting} }}; }}'")).unwrap();
     let passed = || london.sh("nft list table inet count | grep -o 'packets [0-9]*'").unwrap();
     for server in [SERVER, SERVER_V6].map(|ip| at(ip, 8)) {

@@ -153,6 +153,13 @@ fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
     let (_service, inbox) = inbox(&world.sites.server);
     let (client, agent) = (&world.sites.client, world.cluster.london.process());
     agent.signal(Signal::STOP).unwrap();
+    // The signal takes a moment. A thread that stops between checking a SYN-ACK and sending it would send it too late.
+    wait("every thread has stopped", PATIENCE, || {
+        for task in std::fs::read_dir(format!("/proc/{}/task", agent.pid()))? {
+            ensure!(std::fs::read_to_string(task?.path().join("status"))?.contains("State:\tT"));
+        }
+        Ok(())
+    });
     thread::scope(|scope| {
         let waiting = SERVERS.map(|server| scope.spawn(move || post(client, server, PATIENCE)));
         // The length of the pause is the subject: the kernel forgets a half-open connection after a second.
