@@ -241,8 +241,8 @@ impl Request {
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
         };
         if is_open || recovery {
-            // Of the open endpoints, only bootstrap asks who calls.
-            let is_known = recovery && (!is_open || self.endpoint.id == "bootstrap");
+            // Of the open endpoints, only the bootstrap of a fresh agent asks who calls.
+            let is_known = recovery && (!is_open || self.node().entitlement().is_none());
             let caller = if is_known { Caller::Recovery } else { Caller::Anonymous };
             return Ok((caller, body));
         }

@@ -72,6 +72,7 @@ fn the_word_of_a_removed_peer_does_not_reopen_the_cluster() {
     set(goes, License);
     world.take(stays, goes);
     assert_eq!(admission_mode(&stays.ledger).unwrap(), License);
+    remove_peer(&stays.ledger, &stays.author, goes.id(), NOW).unwrap();
     let void = stays.ledger.records_since(goes.id(), 0).unwrap().into_iter().map(|record| record.key).collect();
     Member::commit(&stays.ledger, stays.own(), &gossip::Event::Revoked { peer: goes.id(), void }, NOW).unwrap();
     assert_eq!(admission_mode(&stays.ledger).unwrap(), Approval);
