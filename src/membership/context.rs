@@ -2,10 +2,10 @@
 
 use super::{Author, LedgerView, PeerRow, admission_mode, approval::approved_keys};
 use crate::{
-    handshake::{Here, KnownPeers, LicenseCheck, Local, PeerLicense},
+    handshake::{Ground, Here, KnownPeers, LicenseCheck, Local, PeerLicense},
     license::{Entitlement, LicenseDocument, TrustRoots},
     model::{PeerId, SIGNATURE_BYTES, Signature},
-    wire::record::{AdmissionMode, RecordKey, kind},
+    wire::record::{AdmissionMode, Record, RecordKey, Voucher, kind},
 };
 use serde_json::{Value, json};
 use std::num::NonZeroU16;
@@ -113,6 +113,13 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
     // A restored database may be older than a change of the mode.
     if admission_mode(ledger)? == AdmissionMode::Approval || ledger.is_behind()? {
         held.require_approval();
+        // A voucher is withdrawn when trust ends, so an expired one still shows that a member let the host in. It may look
+        // expired only because its issuer's clock was wrong.
+        let is_of_stranger = |record: &&Record| record.key.id.parse().is_ok_and(|id| held.key_of(&id).is_none());
+        let vouchers = ledger.records_of(kind::VOUCHER)?;
+        let live = vouchers.iter().filter(|record| !record.deleted && held.trusts(&record.key.owner));
+        let expired: Vec<Voucher> = live.filter(is_of_stranger).filter_map(|record| record.body_as().ok()).collect();
+        expired.into_iter().for_each(|voucher| held.approve(voucher.subject_public_key, Ground::Voucher));
     }
     Ok(held)
 }

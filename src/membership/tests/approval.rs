@@ -106,6 +106,19 @@ fn a_voucher_for_an_id_does_not_admit_another_key() {
 }
 
 #[test]
+fn a_host_that_a_member_let_in_is_admitted_although_its_voucher_has_expired() {
+    let world = cluster(2, 3);
+    let [member, issuer, newcomer] = [0, 1, 2].map(|n| &world.agents[n]);
+    set(member, Approval);
+    let (local, key) = (issuer.handshake_context().local, newcomer.author.key.public());
+    let voucher = handshake::issue_voucher(&local, newcomer.id(), key, vec![], UnixTime::default());
+    issuer.ledger.put_own(&issuer.author, kind::VOUCHER, &newcomer.id().to_string(), &voucher).unwrap();
+    assert_eq!(world.add(2, 0), Err(Reason::AwaitingApproval));
+    world.take(member, issuer);
+    world.add(2, 0).unwrap();
+}
+
+#[test]
 fn a_handshake_that_began_before_the_mode_changed_is_not_stored() {
     let world = cluster(1, 2);
     let proven = world.prove(1, 0, Purpose::Add).unwrap();
