@@ -49,6 +49,9 @@ pub(super) const TURN_WITHIN: Duration = Duration::from_millis(250);
 pub(super) const HELD_MAX_BYTES: usize = 256 << 10;
 /// The receive buffer and the unsent bytes that a flow's sockets have without anything from the memory budget.
 pub(super) const WINDOW_MIN_BYTES: usize = 64 << 10;
+/// The receive buffer of a new connection between gateways, until its first transfer sizes it. It holds what arrives behind a
+/// loss in the first flights, when nothing can be read yet. A smaller one would end the sender's slow start.
+pub(super) const FIRST_WINDOW_BYTES: usize = 512 << 10;
 pub(super) const UNSENT_MIN_BYTES: usize = 32 << 10;
 /// The silence before the first keepalive probe to an application that has ended its direction.
 pub(super) const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(3600);

@@ -9,7 +9,7 @@ use super::{
     carrier::Carrier,
     flows::RoundTrip,
     frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES},
-    limits::WINDOW_MIN_BYTES,
+    limits::{FIRST_WINDOW_BYTES, WINDOW_MIN_BYTES},
     pace::Restart,
     tls::{Records, Secured},
 };
@@ -101,7 +101,8 @@ impl TlsStream {
             restart: Arc::default(),
             segments_before: DataSegments::default(),
         };
-        stream.apply_window();
+        // It fails only on a connection that has failed, and the next read reports that.
+        let _ = sockets::set_window(&stream.tcp, FIRST_WINDOW_BYTES);
         stream
     }
 
@@ -298,9 +299,8 @@ impl Carrier for TlsStream {
     }
 
     fn set_window(&mut self, bytes: usize) {
-        if std::mem::replace(&mut self.window, bytes) != bytes {
-            self.apply_window();
-        }
+        self.window = bytes;
+        self.apply_window();
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -354,7 +354,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         let observed = Observed {
             source_round_trip: self.edge.round_trip(),
             sink_round_trip: self.carrier.round_trip()(),
-            undelivered: self.carrier.undelivered_bytes() + bytes,
+            undelivered: self.carrier.undelivered_bytes(),
+            just_read: bytes,
             window: Some(self.outward.sizing.window()),
         };
         if let Some(sizes) = self.outward.sizing.resize(self.now, &observed) {
@@ -454,7 +455,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         let observed = Observed {
             source_round_trip: self.carrier.round_trip()(),
             sink_round_trip: self.edge.round_trip(),
-            undelivered: self.edge.undelivered_bytes() + bytes,
+            undelivered: self.edge.undelivered_bytes(),
+            just_read: bytes,
             window: self.carrier.window(),
         };
         if let Some(sizes) = self.inward.sizing.resize(self.now, &observed) {

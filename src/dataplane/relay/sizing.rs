@@ -26,6 +26,8 @@ const UNPROVEN_TO_EDGE_BYTES: u64 = 256 << 10;
 const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
 /// A window holds this many round trips of data: loss recovery needs several, and slow start triples the rate in each.
 const WINDOW_ROUND_TRIPS: f64 = 8.0;
+/// The same at the assumed rate, for a reader that takes everything at once.
+const ASSUMED_ROUND_TRIPS: f64 = 2.0;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
 /// On shorter paths, the time until the agent is scheduled matters more than the RTT.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
@@ -44,8 +46,9 @@ pub(super) struct Sizes {
 pub(super) struct Observed {
     pub source_round_trip: Option<Duration>,
     pub sink_round_trip: Option<Duration>,
-    /// What the sink holds unacknowledged.
+    /// What the sink holds unacknowledged, and what was read just now and is about to go there.
     pub undelivered: usize,
+    pub just_read: usize,
     /// The current window of the source, or `None` if the source sizes it by itself.
     pub window: Option<usize>,
 }
@@ -96,7 +99,7 @@ impl Sizing {
         self.moved += bytes as u64;
         match &self.sample {
             None => self.moved >= TRANSFER_BYTES,
-            Some(last) => now >= last.next && self.moved - last.moved >= self.sizes.window as u64 / 4,
+            Some(last) => now >= last.next && self.moved - last.moved >= (self.sizes.window / 4).min(READ_BYTES) as u64,
         }
     }
 
@@ -104,14 +107,19 @@ impl Sizing {
     pub fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
         let [source, sink] = [observed.source_round_trip, observed.sink_round_trip]
             .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
-        let delivered = self.moved.saturating_sub(observed.undelivered as u64);
+        let delivered = self.moved.saturating_sub((observed.undelivered + observed.just_read) as u64);
         let sample = Sample { at: now, moved: self.moved, delivered, next: now + source };
         let Some(last) = self.sample.replace(sample) else { return Some(self.begin_transfer(source, observed.window)) };
         if delivered <= self.unproven_bytes {
             return None;
         }
         let rate = delivered.saturating_sub(last.delivered) as f64 / (now - last.at).as_secs_f64();
-        let window = (rate * source.as_secs_f64() * WINDOW_ROUND_TRIPS) as usize;
+        // A reader that keeps up is limited by the path, whose rate may still be rising. Under loss, what is delivered lags
+        // several RTTs behind the sender, which leaves slow start for good if it runs into the window.
+        let keeps_up = observed.undelivered < UNSENT_MIN_BYTES;
+        let in_flight =
+            (rate * WINDOW_ROUND_TRIPS).max(if keeps_up { ASSUMED_RATE * ASSUMED_ROUND_TRIPS } else { 0.0 });
+        let window = (in_flight * source.as_secs_f64()) as usize;
         let unsent = ((rate * sink.as_secs_f64() * UNSENT_ROUND_TRIPS) as usize).min(UNSENT_MAX_BYTES);
         self.share.earn(if observed.window.is_some() { self.cost_of(window).max(3 * unsent) } else { unsent });
         let (before, affordable) = (self.sizes, self.affordable(observed.window.is_some()));
@@ -186,7 +194,10 @@ mod tests {
             if sizing.count(now, bytes) {
                 let window = Some(sizing.window());
                 let source_round_trip = Some(ROUND_TRIP);
-                sizing.resize(now, &Observed { source_round_trip, sink_round_trip: None, undelivered: 0, window });
+                sizing.resize(
+                    now,
+                    &Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window },
+                );
             }
             (left, round_trips) = (left - bytes, round_trips + 1);
         }
@@ -203,9 +214,32 @@ mod tests {
     }
 
     #[test]
+    fn a_reader_that_keeps_up_gets_room_for_the_rest_of_slow_start_and_one_that_lags_does_not() {
+        for (undelivered, gets_room) in [(0, true), (UNSENT_MAX_BYTES, false)] {
+            let mut sizing = Sizing::to_edge(Budget::for_memory(4 << 30).share(Pool::Sockets));
+            let (start, source_round_trip) = (Instant::now(), Some(ROUND_TRIP));
+            for second in 0..10 {
+                let (now, window) = (start + Duration::from_secs(second), Some(sizing.window()));
+                sizing.count(now, 128 << 10);
+                sizing.resize(
+                    now,
+                    &Observed { source_round_trip, sink_round_trip: None, undelivered, just_read: 0, window },
+                );
+            }
+            assert_eq!(sizing.window() >= 6_000_000, gets_room, "{:?}", sizing.sizes);
+        }
+    }
+
+    #[test]
     fn slow_readers_that_inherit_the_windows_of_pooled_connections_do_not_spend_the_budget() {
         let (budget, window) = (Budget::for_memory(512 << 20), Some(WAN_BUFFER_BYTES));
-        let observed = Observed { source_round_trip: Some(ROUND_TRIP), sink_round_trip: None, undelivered: 0, window };
+        let observed = Observed {
+            source_round_trip: Some(ROUND_TRIP),
+            sink_round_trip: None,
+            undelivered: 0,
+            just_read: 0,
+            window,
+        };
         let mut stalled: Vec<Sizing> = (0..30).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
         for sizing in &mut stalled {
             sizing.resize(Instant::now(), &observed);
