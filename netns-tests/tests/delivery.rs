@@ -211,17 +211,22 @@ fn stall_many_readers(lab: &str, server: IpAddr, is_download: bool) {
     transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can go on");
 }
 
-#[test]
-fn five_hundred_stalled_downloads_by_tcp_take_less_than_256_mib_of_each_gateway() {
-    if require(&PRODUCT) {
-        stall_many_readers("stalled-tcp", BY_TCP, true);
-    }
-}
+/// Each of these keeps both processors busy, so `scripts/test` runs them with the other measured tests.
+mod measured {
+    use super::*;
 
-#[test]
-fn five_hundred_stalled_uploads_by_kcp_take_less_than_256_mib_of_each_gateway() {
-    if require(&PRODUCT) {
-        stall_many_readers("stalled-kcp", BY_KCP, false);
+    #[test]
+    fn five_hundred_stalled_downloads_by_tcp_take_less_than_256_mib_of_each_gateway() {
+        if require(&PRODUCT) {
+            stall_many_readers("stalled-tcp", BY_TCP, true);
+        }
+    }
+
+    #[test]
+    fn five_hundred_stalled_uploads_by_kcp_take_less_than_256_mib_of_each_gateway() {
+        if require(&PRODUCT) {
+            stall_many_readers("stalled-kcp", BY_KCP, false);
+        }
     }
 }
 

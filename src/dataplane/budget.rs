@@ -100,13 +100,23 @@ impl Share {
     /// Raises the earned memory to `wanted` bytes, but to no more than half of what other flows have left. It repays the
     /// advance first.
     pub fn earn(&mut self, wanted: usize) {
+        self.raise_earned(wanted, self.advance);
+    }
+
+    /// Covers `wanted` bytes in all, for a window that an earlier flow has earned. The advance is not repaid, so that the
+    /// pool still limits how many unproven readers can have such a window.
+    pub fn inherit(&mut self, wanted: usize) {
+        self.raise_earned(wanted.saturating_sub(self.advance), 0);
+    }
+
+    fn raise_earned(&mut self, wanted: usize, repaid_max: usize) {
         if wanted <= self.earned {
             return;
         }
         let mut taken = lock(&self.budget.taken);
         let left_by_others = self.budget.total_bytes / EARNED_DIVISOR - (taken.earned - self.earned);
         let more = wanted.min(left_by_others / 2).saturating_sub(self.earned);
-        let repaid = more.min(self.advance);
+        let repaid = more.min(repaid_max);
         taken.earned += more;
         taken.advances[self.pool as usize] -= repaid;
         self.earned += more;

@@ -137,7 +137,7 @@ impl Sizing {
         // done only when many transfers are stalled or starting at once, or when the budget cannot cover the window.
         let is_inherited = |offered: &usize| *offered > self.affordable(true).window;
         if let Some(offered) = window.filter(is_inherited).filter(|_| self.share.bytes() >= ADVANCE_MIN_BYTES) {
-            self.share.earn(self.cost_of(offered));
+            self.share.inherit(self.cost_of(offered));
         }
         self.sizes = self.affordable(window.is_some());
         self.sizes
@@ -247,6 +247,19 @@ mod tests {
         }
         assert_eq!(stalled[0].window(), WAN_BUFFER_BYTES, "a warm connection keeps its window while there is room");
         assert!(!budget.is_spent(), "{}", budget.taken_bytes());
+    }
+
+    #[test]
+    fn few_unproven_readers_keep_an_inherited_window_however_large_the_budget_is() {
+        let (budget, window) = (Budget::for_memory(1 << 40), Some(1 << 20));
+        let observed =
+            Observed { source_round_trip: None, sink_round_trip: None, undelivered: 0, just_read: 0, window };
+        let mut stalled: Vec<Sizing> = (0..500).map(|_| Sizing::to_carrier(budget.share(Pool::Sockets))).collect();
+        for sizing in &mut stalled {
+            sizing.resize(Instant::now(), &observed);
+        }
+        let kept = stalled.iter().filter(|sizing| sizing.window() >= 1 << 20).count();
+        assert!((1..50).contains(&kept), "{kept}");
     }
 
     #[test]
