@@ -52,6 +52,8 @@ pub(super) const WINDOW_MIN_BYTES: usize = 64 << 10;
 /// The receive buffer of a new connection between gateways, until its first transfer sizes it. It holds what arrives behind a
 /// loss in the first flights, when nothing can be read yet. A smaller one would end the sender's slow start.
 pub(super) const FIRST_WINDOW_BYTES: usize = 512 << 10;
+/// On a shorter path the sender could fill that buffer before the agent has sized it, and slow start is over at once anyway.
+pub(super) const FIRST_WINDOW_FROM_RTT: Duration = Duration::from_millis(20);
 pub(super) const UNSENT_MIN_BYTES: usize = 32 << 10;
 /// The silence before the first keepalive probe to an application that has ended its direction.
 pub(super) const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(3600);

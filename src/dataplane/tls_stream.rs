@@ -9,7 +9,7 @@ use super::{
     carrier::Carrier,
     flows::RoundTrip,
     frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES},
-    limits::{FIRST_WINDOW_BYTES, WINDOW_MIN_BYTES},
+    limits::{FIRST_WINDOW_BYTES, FIRST_WINDOW_FROM_RTT, WINDOW_MIN_BYTES},
     pace::Restart,
     tls::{Records, Secured},
 };
@@ -101,8 +101,10 @@ impl TlsStream {
             restart: Arc::default(),
             segments_before: DataSegments::default(),
         };
+        let round_trip = sockets::shortest_round_trip(&stream.tcp).ok().flatten();
+        let is_long = round_trip.is_some_and(|round_trip| round_trip >= FIRST_WINDOW_FROM_RTT);
         // It fails only on a connection that has failed, and the next read reports that.
-        let _ = sockets::set_window(&stream.tcp, FIRST_WINDOW_BYTES);
+        let _ = sockets::set_window(&stream.tcp, if is_long { FIRST_WINDOW_BYTES } else { WINDOW_MIN_BYTES });
         stream
     }
 
