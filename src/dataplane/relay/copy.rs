@@ -183,7 +183,10 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             shape,
             pace,
             expected_rate,
-            outward: Direction::new(to_carrier, Sizing::to_carrier(budget.share(Pool::Sockets))),
+            outward: Direction::new(
+                to_carrier,
+                Sizing::to_carrier(budget.share(Pool::Sockets)).with_client(role == Role::Source),
+            ),
             inward: Direction::new(to_edge, Sizing::to_edge(budget.share(Pool::Sockets))),
             edge_failed: edge_was_reset,
             carrier_failed: false,

@@ -66,6 +66,10 @@ pub(super) struct Sizing {
     sizes: Sizes,
     window_max: usize,
     unproven_bytes: u64,
+    /// Whether the source is an edge socket whose reader has not proved itself yet.
+    is_unproven_edge: bool,
+    /// Whether the RTT of the source may include the time for which the agent held its SYN-ACK.
+    has_inflated_rtt: bool,
     /// Bytes of the current transfer. It ends when the direction is idle.
     moved: u64,
     sample: Option<Sample>,
@@ -77,12 +81,26 @@ impl Sizing {
     }
 
     pub fn to_carrier(share: Share) -> Self {
-        Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES)
+        Self { is_unproven_edge: true, ..Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES) }
+    }
+
+    /// The edge is a client's connection, which the engine has accepted.
+    pub fn with_client(self, is_client: bool) -> Self {
+        Self { has_inflated_rtt: is_client, ..self }
     }
 
     fn new(share: Share, window_max: usize, unproven_bytes: u64) -> Self {
         let sizes = Sizes { window: WINDOW_MIN_BYTES, unsent: UNSENT_MIN_BYTES };
-        Self { share, sizes, window_max, unproven_bytes, moved: 0, sample: None }
+        Self {
+            share,
+            sizes,
+            window_max,
+            unproven_bytes,
+            is_unproven_edge: false,
+            has_inflated_rtt: false,
+            moved: 0,
+            sample: None,
+        }
     }
 
     pub fn window(&self) -> usize {
@@ -109,10 +127,21 @@ impl Sizing {
             .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
         let delivered = self.moved.saturating_sub((observed.undelivered + observed.just_read) as u64);
         let sample = Sample { at: now, moved: self.moved, delivered, next: now + source };
-        let Some(last) = self.sample.replace(sample) else { return Some(self.begin_transfer(source, observed.window)) };
+        let Some(last) = self.sample.replace(sample) else {
+            self.begin_transfer(source, observed.window);
+            // A window cannot be taken back when its advance is returned, and a sender on the LAN fills it at once. So an
+            // edge gets no more than its RTT needs until the reader has proved itself.
+            if self.is_unproven_edge {
+                let round_trip = observed.source_round_trip.filter(|_| !self.has_inflated_rtt).unwrap_or_default();
+                let needed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
+                self.sizes.window = self.sizes.window.min(needed.max(WINDOW_MIN_BYTES));
+            }
+            return Some(self.sizes);
+        };
         if delivered <= self.unproven_bytes {
             return None;
         }
+        self.is_unproven_edge = false;
         let rate = delivered.saturating_sub(last.delivered) as f64 / (now - last.at).as_secs_f64();
         // A reader that keeps up is limited by the path, whose rate may still be rising. Under loss, what is delivered lags
         // several RTTs behind the sender, which leaves slow start for good if it runs into the window.
@@ -128,7 +157,7 @@ impl Sizing {
         (self.sizes != before).then_some(self.sizes)
     }
 
-    fn begin_transfer(&mut self, round_trip: Duration, window: Option<usize>) -> Sizes {
+    fn begin_transfer(&mut self, round_trip: Duration, window: Option<usize>) {
         if window.is_some() {
             let assumed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
             self.share.advance(self.cost_of(assumed.max(UNSENT_MAX_BYTES)));
@@ -140,7 +169,6 @@ impl Sizing {
             self.share.inherit(self.cost_of(offered));
         }
         self.sizes = self.affordable(window.is_some());
-        self.sizes
     }
 
     /// The memory for a window and for the unsent queue that goes with it.
@@ -254,12 +282,28 @@ mod tests {
         let (budget, window) = (Budget::for_memory(1 << 40), Some(1 << 20));
         let observed =
             Observed { source_round_trip: None, sink_round_trip: None, undelivered: 0, just_read: 0, window };
-        let mut stalled: Vec<Sizing> = (0..500).map(|_| Sizing::to_carrier(budget.share(Pool::Sockets))).collect();
+        let mut stalled: Vec<Sizing> = (0..500).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
         for sizing in &mut stalled {
             sizing.resize(Instant::now(), &observed);
         }
         let kept = stalled.iter().filter(|sizing| sizing.window() >= 1 << 20).count();
         assert!((1..50).contains(&kept), "{kept}");
+    }
+
+    #[test]
+    fn an_edge_keeps_the_smallest_window_until_its_reader_has_proved_itself_unless_the_server_is_far() {
+        let (source_round_trip, window) = (Some(ROUND_TRIP), Some(WINDOW_MIN_BYTES));
+        let observed = Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window };
+        for is_client in [true, false] {
+            let mut sizing =
+                Sizing::to_carrier(Budget::for_memory(4 << 30).share(Pool::Sockets)).with_client(is_client);
+            let start = Instant::now();
+            sizing.resize(start, &observed);
+            assert_eq!(sizing.window() == WINDOW_MIN_BYTES, is_client);
+            sizing.count(start, 1 << 20);
+            sizing.resize(start + ROUND_TRIP, &observed);
+            assert_eq!(sizing.window(), EDGE_WINDOW_MAX_BYTES);
+        }
     }
 
     #[test]
