@@ -6,7 +6,6 @@
 //! one an alias; refusals come before the first write, so that a refused change has changed nothing.
 
 mod accept;
-mod anew;
 mod approval;
 mod attempts;
 mod birth;
@@ -16,6 +15,7 @@ mod context;
 mod credentials;
 mod ledger;
 mod member;
+mod new_cluster;
 mod past;
 mod places;
 mod reached;
@@ -26,7 +26,6 @@ mod tests;
 pub use accept::{
     Acceptance, By, VOUCHER_CHECK_INTERVAL, accept, discovered, forget_unvouched, learn_own_endpoints, renew_vouchers,
 };
-pub use anew::{begin_anew, creator_of};
 pub use approval::{
     APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, end_approval, mode_change, set_admission_mode,
 };
@@ -43,6 +42,7 @@ pub use ledger::{
     Author, IDENTITY_CONFLICT_HINT, IdentityConflict, Ledger, LedgerView, Origin, PeerRow, Put, read_service,
 };
 pub use member::{Member, Then, facts};
+pub use new_cluster::{begin_anew, creator_of};
 pub use past::{forget, resume_writing, trim_tombstones, write_anew};
 pub use places::{Places, Whereabouts, follow_host};
 pub use reached::{Detour, Reached};
