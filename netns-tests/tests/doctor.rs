@@ -52,8 +52,8 @@ fn found(operator: &Cli, id: &str, words: &str) -> String {
 }
 
 #[track_caller]
-fn mended(operator: &Cli, id: &str) {
-    wait(&format!("{id} is mended"), NAMED_WITHIN, || {
+fn wait_until_cleared(operator: &Cli, id: &str) {
+    wait(&format!("{id} is no longer reported"), NAMED_WITHIN, || {
         let found = wrong(operator, id)?;
         ensure!(found.is_empty(), "{found:?}");
         Ok(())
@@ -62,9 +62,9 @@ fn mended(operator: &Cli, id: &str) {
 
 /// The fault is named in the words, with a cure; after that has been applied it is not named any more.
 #[track_caller]
-fn found_and_mended(operator: &Cli, id: &str, words: &str, mend: impl FnOnce(&str)) {
-    mend(&found(operator, id, words));
-    mended(operator, id);
+fn found_and_fixed(operator: &Cli, id: &str, words: &str, apply_fix: impl FnOnce(&str)) {
+    apply_fix(&found(operator, id, words));
+    wait_until_cleared(operator, id);
 }
 
 /// The agent cannot know the cure, so it says what to check and offers no command to copy.
@@ -91,11 +91,11 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
         assert!(advice.contains("UDP port 51840"), "{advice}");
     }
     tokyo.sh("nft insert rule inet filter input udp dport 51840 accept").unwrap();
-    mended(operator, "path.kcp");
-    mended(operator, "path.tunnel");
+    wait_until_cleared(operator, "path.kcp");
+    wait_until_cleared(operator, "path.tunnel");
 
     london.sh("ip rule add priority 5 lookup 52").unwrap();
-    found_and_mended(operator, "rule.before", "5: from all lookup 52", |cure| drop(london.sh(cure).unwrap()));
+    found_and_fixed(operator, "rule.before", "5: from all lookup 52", |cure| drop(london.sh(cure).unwrap()));
 
     let strict = "table inet filter { chain input { type filter hook input priority 0; policy drop; \
         iifname lo accept; ct state { established, related } accept; tcp dport { 22, 8080 } accept; \
@@ -103,20 +103,18 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
         chain forward { type filter hook forward priority 0; ct state established accept; reject; }; }";
     london.sh(&format!("nft '{strict}'")).unwrap();
     assert!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).is_err());
-    found_and_mended(operator, "fw.input_drop", "input of table inet filter", |cure| drop(london.sh(cure).unwrap()));
+    found_and_fixed(operator, "fw.input_drop", "input of table inet filter", |cure| drop(london.sh(cure).unwrap()));
     seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
-    found_and_mended(operator, "fw.forward_drop", "forward of table inet filter", |cure| {
-        drop(london.sh(cure).unwrap())
-    });
+    found_and_fixed(operator, "fw.forward_drop", "forward of table inet filter", |cure| drop(london.sh(cure).unwrap()));
     ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", ANSWERED).unwrap();
 
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "idle"]).unwrap();
-    found_and_mended(operator, "service.routes", "service idle has no route", |cure| {
+    found_and_fixed(operator, "service.routes", "service idle has no route", |cure| {
         let line = cure.replace("NETWORK", SERVER_NET);
         let words: Vec<&str> = line.split(' ').skip(1).collect();
         operator.ok(&words).unwrap();
     });
-    found_and_mended(operator, "route.shadowed", "has the same networks", |advice| {
+    found_and_fixed(operator, "route.shadowed", "has the same networks", |advice| {
         assert_is_advice(advice);
         operator.ok(&["routes", "delete", "--service", "idle", "--route", "1", "--yes"]).unwrap();
     });
@@ -148,24 +146,24 @@ fn names_secrets_and_networks_that_are_not_in_order_are_named() {
 
     assert!(wrong(operator, "name.resolve").unwrap().is_empty());
     fs::write(&hosts, "").unwrap();
-    found_and_mended(operator, "name.resolve", "tokyo.test", |advice| {
+    found_and_fixed(operator, "name.resolve", "tokyo.test", |advice| {
         assert_is_advice(advice);
         fs::write(&hosts, "10.71.0.2 tokyo.test\n").unwrap();
     });
 
     type_here(&format!("chmod 644 {}", key.display()));
-    found_and_mended(operator, "config.permissions", "peer.key", type_here);
+    found_and_fixed(operator, "config.permissions", "peer.key", type_here);
 
     let service = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
     operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.71.1.0/24"]).unwrap();
-    found_and_mended(operator, "route.overlap", "10.71.1.0/24", |advice| {
+    found_and_fixed(operator, "route.overlap", "10.71.1.0/24", |advice| {
         assert_is_advice(advice);
         operator.ok(&["routes", "delete", "--service", &service, "--route", "2", "--yes"]).unwrap();
     });
 
     let rotated: Value = operator.json(&["credentials", "rotate"]).unwrap();
     operator.ok(&["cache", "clear"]).unwrap();
-    found_and_mended(operator, "credential.rotation", "with the old secret", |cure| {
+    found_and_fixed(operator, "credential.rotation", "with the old secret", |cure| {
         let secret = scratch.join("secret");
         fs::write(&secret, rotated["client_secret"].as_str().unwrap()).unwrap();
         let line = cure.split('`').nth(1).unwrap().replace("FILE", secret.to_str().unwrap());
@@ -301,13 +299,13 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
     let mut owner = sites.tokyo.spawn(owner).unwrap();
     let takes_it = b"delete table inet arctic; add table inet arctic { flags owner; }\n";
     owner.child().stdin.as_mut().unwrap().write_all(takes_it).unwrap();
-    found_and_mended(at_tokyo, "reconcile.state", "firewall: ", |_| {
+    found_and_fixed(at_tokyo, "reconcile.state", "firewall: ", |_| {
         owner.kill().unwrap();
     });
 
     at_london.ok(&["services", "create", "--target-peer", "oslo", "--name", "lon-osl"]).unwrap();
     at_london.ok(&["routes", "add", "--service", "lon-osl", "--dest-cidr", SERVER_NET, "--wait"]).unwrap();
-    found_and_mended(at_oslo, "setting.read_only", "net.ipv6.conf.all.forwarding", |cure| {
+    found_and_fixed(at_oslo, "setting.read_only", "net.ipv6.conf.all.forwarding", |cure| {
         let (_, setting) = cure.split_once(" --sysctl ").unwrap();
         sites.oslo.sh(&format!("sysctl -qw {setting}")).unwrap();
     });
@@ -315,13 +313,13 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
     let database = rusqlite::Connection::open(settings("tokyo").data_dir().join("arctic.db")).unwrap();
     database.execute_batch("BEGIN IMMEDIATE").unwrap();
     at_london.ok(&["services", "update", "lon-osl", "--name", "renamed"]).unwrap();
-    found_and_mended(at_london, "gossip.convergence", "tokyo", |advice| {
+    found_and_fixed(at_london, "gossip.convergence", "tokyo", |advice| {
         database.execute_batch("ROLLBACK").unwrap();
         type_it(advice.split('`').nth(1).unwrap());
     });
 
     at_london.ok(&["peers", "delete", "oslo", "--yes"]).unwrap();
-    found_and_mended(at_oslo, "identity.removed", "another member has removed this peer", |cure| {
+    found_and_fixed(at_oslo, "identity.removed", "another member has removed this peer", |cure| {
         type_it(&cure.replace("MEMBER", &ThreeSites::LONDON.to_string()));
     });
 
@@ -335,7 +333,7 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
     let clone = Cli::new(&sites.oslo, &scratch.join("operator-tokyo")).unwrap();
     found(&clone, "identity.duplicate", "another live copy of this peer's identity");
     assert!(copy.stop().unwrap().success());
-    mended(at_london, "identity.duplicate");
+    wait_until_cleared(at_london, "identity.duplicate");
 }
 
 #[test]
@@ -356,7 +354,7 @@ fn who_else_listens_to_answers_for_clients_is_named() {
     let settings = AgentSettings::new(sites.lab.scratch(), "london");
     assert!(cluster.london.stop().unwrap().success());
     cluster.london = Agent::start(&sites.london, settings).unwrap();
-    mended(&cluster.operator, "answers.unheard");
+    wait_until_cleared(&cluster.operator, "answers.unheard");
 }
 
 /// How long a packet that is not expected is waited for.
@@ -498,8 +496,8 @@ fn turning_on_ip_forwarding_is_announced_and_an_open_router_is_a_warning() {
     let chain = "chain forward { type filter hook forward priority 0; policy drop; \
         iifname \"arctic-tun*\" accept; oifname \"arctic-tun*\" accept; }";
     sites.london.sh(&format!("nft 'table inet filter {{ {chain}; }}'")).unwrap();
-    mended(operator, "fw.forward_open");
-    mended(operator, "fw.forward_drop");
+    wait_until_cleared(operator, "fw.forward_open");
+    wait_until_cleared(operator, "fw.forward_drop");
 }
 
 #[test]
