@@ -366,7 +366,8 @@ impl Carrier for TlsStream {
         // A failure here means the connection is gone already.
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
     }
-    /// The exit is done with this stream, or will be when the next one arrives, and its last word is then skipped.
+    /// Whether the connection can carry another stream. The target has finished this stream, or finishes it when the
+    /// next one arrives; the target's final frame for this stream is then skipped.
     fn may_be_followed(&self) -> bool {
         let Some(frames) = &self.frames else { return false };
         frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
