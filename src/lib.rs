@@ -87,43 +87,65 @@
 //! - No external command but those that `agent install` needs (systemd's, useradd) and `support bundle` quotes, no configuration file of another program, no kernel object that is not recognisably ours.
 //! - No lock across an await, no unbounded queue, no retry without a limit.
 
-#![cfg_attr(feature = "simulation", allow(dead_code, unused_imports))]
+#![forbid(unsafe_code)]
 
-pub mod api;
-#[cfg(not(feature = "simulation"))]
-pub mod cli;
-#[cfg(not(feature = "simulation"))]
-pub mod compose;
-#[cfg(not(feature = "simulation"))]
-pub mod dataplane;
-pub mod dhcp;
-pub mod env;
-pub mod gossip;
-pub mod handshake;
-pub mod kernel;
+pub use arctic_agent::{api, reconcile, store, ui};
+pub use arctic_cli::compose;
+pub use arctic_cluster::{gossip, handshake, lock, membership};
+pub use arctic_core::{dhcp, model, routing, wire};
+pub use arctic_dataplane as dataplane;
+pub use arctic_host::{env, kernel};
+
 pub mod license;
-pub mod lock;
-pub mod membership;
-pub mod model;
-pub mod node;
-#[cfg(not(feature = "simulation"))]
-pub mod os;
-pub mod reconcile;
-pub mod routing;
-pub mod store;
-pub mod ui;
-pub mod wire;
 
-// The simulator is built sooner without the rooms that it has no use for. Of these two it has the machines of the IP tunnel.
-#[cfg(feature = "simulation")]
-mod dataplane;
-#[cfg(feature = "simulation")]
-mod os;
-pub mod iptun {
-    pub use crate::{dataplane::iptun::*, os::datagram::Way};
+/// The operator's commands.
+pub mod cli {
+    pub use arctic_cli::cli::*;
+
+    /// Runs a command with the license keys of this build.
+    pub fn run(cli: &Cli) -> std::process::ExitCode {
+        arctic_cli::cli::run(cli, crate::license::TrustRoots::embedded().into())
+    }
 }
 
-#[cfg(test)]
-extern crate self as arctic; // files of `kernel/tests` are compiled in other crates, too
-#[cfg(test)]
-mod tidy;
+/// The state machines of the IP tunnel.
+pub mod iptun {
+    pub use arctic_transport::{Way, iptun::*};
+}
+
+/// The agent's drivers and its process.
+pub mod node {
+    pub use arctic_agent::node::*;
+
+    /// Backups of one host.
+    pub mod backup {
+        pub use arctic_agent::node::backup::*;
+
+        use crate::license::TrustRoots;
+        use std::path::{Path, PathBuf};
+
+        /// [`restore_from`] with the license keys of this build. It also returns the directory that holds the replaced
+        /// files, if there were any.
+        pub fn restore(file: &Path, data_dir: &Path) -> Result<(BackupSummary, Option<PathBuf>), HostBackupError> {
+            let backup = open(file)?;
+            let outcome = restore_from(&backup, data_dir, &TrustRoots::embedded(), false)?;
+            Ok((backup.summary, outcome.kept))
+        }
+    }
+
+    /// `arctic agent run`: the agent on a real host.
+    pub mod daemon {
+        pub use arctic_cli::daemon::*;
+
+        /// Runs the agent with the license keys of this build. It takes over from the process `replaces`, if one is given.
+        pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
+            arctic_cli::daemon::run(replaces, crate::license::TrustRoots::embedded().into()).await
+        }
+    }
+}
+
+/// Linux, and the services of the process.
+pub mod os {
+    pub use arctic_host::{log, race, recent, system::*};
+    pub use arctic_linux::*;
+}

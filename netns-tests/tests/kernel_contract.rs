@@ -1,10 +1,7 @@
 //! The real kernel keeps the contract of `kernel::Kernel`. Each test runs in a network namespace of its own.
 
-use crate::{
-    contract,
-    support::{Namespace, in_namespace, sh},
-};
-use arctic::kernel::{HostSetting, Kernel, Mac};
+use crate::support::{Namespace, in_namespace, sh};
+use arctic::kernel::{HostSetting, Kernel, Mac, testing::contract};
 use arctic::os::{LinuxKernel, tun::Tun};
 use netns_tests::agent::arctic_binary;
 use rustix::thread::{UnshareFlags, unshare_unsafe};

@@ -8,8 +8,6 @@ mod auto;
 mod backups;
 mod bundle;
 mod compose;
-#[path = "../../src/kernel/tests/contract.rs"]
-mod contract;
 mod delivery;
 mod doctor;
 mod drift;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::contract;
 use crate::support::{in_namespace, sh};
+use arctic::kernel::testing::contract;
 use arctic::kernel::{Capture, Intercept, Kernel, Ruleset, Tunnel};
 use arctic::model::{Rng, ServiceId, UnixTime};
 use arctic::os::LinuxKernel;

@@ -1,7 +1,5 @@
-use arctic::{
-    env::Clock,
-    model::{Mono, UnixTime},
-};
+use arctic_core::model::{Mono, UnixTime};
+use arctic_host::env::Clock;
 use std::{
     sync::{
         Arc, Mutex, PoisonError,

@@ -1,19 +1,17 @@
 //! A cluster of production nodes on simulated hosts.
 
-use crate::{
-    Names, Operator, SimClock, SimNet, Skew, StreamFaults, Walls,
-    kernel::{
-        classify::{Arrival, Packet, Verdict},
-        fake::FakeKernel,
-    },
+use crate::{Names, Operator, SimClock, SimNet, Skew, StreamFaults, Walls};
+use arctic_agent::node::{Config, Node};
+use arctic_cluster::license::{Features, LicenseDocument, Terms, TrustRoots};
+use arctic_core::{
+    model::{CustomerId, LicenseId, Rng, SigningKey, UnixTime},
+    routing::Forwarding,
 };
-use arctic::{
+use arctic_host::kernel::FakeKernel;
+use arctic_host::kernel::{Arrival, Packet, Verdict};
+use arctic_host::{
     env::{BoxFuture, EngineSetup, Engines, Env, InterceptPorts, RunningEngines},
     kernel::HostView,
-    license::{Features, LicenseDocument, Terms, TrustRoots},
-    model::{CustomerId, LicenseId, Rng, SigningKey, UnixTime},
-    node::{Config, Node},
-    routing::Forwarding,
 };
 use serde_json::Value;
 use sha2::{Digest, Sha256};

@@ -1,18 +1,12 @@
 //! The deterministic simulator (simulation.md). One seed gives one run; the trace of two runs is equal byte for byte.
 //!
 //! - [`tickless`], harness A: the pure machines of many nodes on one event queue, thousands of seeds, `scripts/sweep`.
-//! - The rest, harness B: production nodes (`arctic::node`) with real HTTP and SQLite on a simulated network, virtual
+//! - The rest, harness B: production nodes (`arctic_agent::node`) with real HTTP and SQLite on a simulated network, virtual
 //!   time and a kernel kept in memory.
 
 pub mod chaos;
 mod clock;
 mod cluster;
-/// The kernel in memory, as the unit tests of the product have it.
-#[path = "../../src/kernel/tests"]
-pub mod kernel {
-    pub mod classify;
-    pub mod fake;
-}
 mod net;
 mod operator;
 pub mod planted;

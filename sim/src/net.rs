@@ -1,8 +1,6 @@
 use crate::StreamFaults;
-use arctic::{
-    env::{BoxFuture, BoxListener, BoxStream, Listener, Net},
-    model::Endpoint,
-};
+use arctic_core::model::Endpoint;
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
 use std::{
     borrow::Cow,
     collections::BTreeSet,

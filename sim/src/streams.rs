@@ -1,6 +1,6 @@
 //! Connections that go wrong after they were made: cut in the middle, ended early, slow, or answered by nobody.
 
-use arctic::env::BoxStream;
+use arctic_host::env::BoxStream;
 use std::{
     collections::{BTreeMap, VecDeque},
     io,

@@ -1,6 +1,6 @@
 //! The named scenarios of the simulator that need real HTTP and a real store.
 
-use arctic::{
+use arctic_core::{
     model::{ClusterId, LicenseId, PeerId, Rng, SigningKey, X25519Public},
     wire::handshake::{Challenge, Init, PROTOCOL, default_api_port},
 };
@@ -112,7 +112,7 @@ fn restart_never_changes_membership() {
     twin_run("restart_never_changes_membership", 1..2, |seed| {
         let mut cluster = joined(&Options::new(seed, 4));
         let hosts = cluster.names();
-        let mut rng = arctic::model::Rng::from_seed([u8::try_from(seed).unwrap_or(0); 32]);
+        let mut rng = arctic_core::model::Rng::from_seed([u8::try_from(seed).unwrap_or(0); 32]);
         let (told, names) = (std::rc::Rc::new(std::cell::RefCell::new(Vec::new())), hosts.clone());
         let ids = told.clone();
         cluster.act(|op| async move {

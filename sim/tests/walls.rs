@@ -1,6 +1,6 @@
 //! Hosts that can open connections one way only (cluster.md §12): whoever has a path to another is a member with it.
 
-use arctic::model::Rng;
+use arctic_core::model::Rng;
 use serde_json::{Value, json};
 use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
 use std::time::Duration;

@@ -1,7 +1,9 @@
 //! The `arctic` program: the CLI, and the agent behind `arctic agent run`.
 
-#[cfg(feature = "simulation")]
-compile_error!("the feature `simulation` weakens signatures for tests: build arctic without it");
+const _: () = assert!(
+    !arctic::model::HAS_STUB_SIGNATURES,
+    "the feature `simulation` weakens signatures for tests: build arctic without it"
+);
 
 use anyhow::Context;
 use arctic::{

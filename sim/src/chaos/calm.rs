@@ -4,7 +4,8 @@ use super::{
     memory::{Memory, Presence},
     workload::endpoint_of,
 };
-use crate::{Operator, captures, kernel::fake::FakeKernel};
+use crate::{Operator, captures};
+use arctic_host::kernel::FakeKernel;
 use serde_json::Value;
 use std::{
     cell::RefCell,

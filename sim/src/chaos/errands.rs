@@ -6,7 +6,7 @@ use super::{
     workload::{Workload, ending_of},
 };
 use crate::{AgentAnswer, Cluster, EPOCH};
-use arctic::model::Rng;
+use arctic_core::model::Rng;
 use serde_json::{Value, json};
 use std::time::Duration;
 

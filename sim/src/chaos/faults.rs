@@ -1,8 +1,9 @@
 //! The faults of a run: drawn per seed as a list, each with a begin and an end.
 
 use super::errands::Errand;
-use crate::{BadNames, StreamFault, kernel::fake::Fault as KernelFault};
-use arctic::model::Rng;
+use crate::{BadNames, StreamFault};
+use arctic_core::model::Rng;
+use arctic_host::kernel::Fault as KernelFault;
 use std::{fmt, iter, time::Duration};
 
 const MINUTE_MS: i64 = 60_000;

@@ -1,7 +1,7 @@
 //! What the operator was told, and so what may and must be there at the end.
 
 use super::{calm::destinations, errands::Errand};
-use arctic::wire::record::{RecordKey, kind};
+use arctic_core::wire::record::{RecordKey, kind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

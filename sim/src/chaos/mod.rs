@@ -15,7 +15,7 @@ pub use faults::{Fault, KNOBS, Planned};
 pub use sweep::{Summary, idle, shrink, sweep};
 
 use crate::{Cluster, Options, Trace, cluster::derive, planted::Bug, tickless::panic_text, trace};
-use arctic::model::Rng;
+use arctic_core::model::Rng;
 use calm::Inspection;
 use errands::Licenses;
 use memory::Memory;

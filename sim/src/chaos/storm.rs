@@ -4,12 +4,10 @@ use super::{
     faults::{Fault, Planned},
     memory::Memory,
 };
-use crate::{
-    Cluster,
-    clock::drifted_ms,
-    kernel::fake::{FakeKernel, Fault as KernelFault},
-};
-use arctic::{store::Store, wire::record::Record};
+use crate::{Cluster, clock::drifted_ms};
+use arctic_agent::store::Store;
+use arctic_core::wire::record::Record;
+use arctic_host::kernel::{FakeKernel, Fault as KernelFault};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},

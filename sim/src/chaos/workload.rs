@@ -6,7 +6,7 @@ use super::{
     memory::{Ending, Memory, Presence},
 };
 use crate::{AgentAnswer, Operator};
-use arctic::model::Rng;
+use arctic_core::model::Rng;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};

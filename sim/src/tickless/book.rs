@@ -2,7 +2,7 @@
 //! and whoever attacks it are judged by it.
 
 use super::message::Auth;
-use arctic::{
+use arctic_core::{
     model::{LicenseId, PeerId, Signature},
     wire::{
         handshake::{Init, InitResponse, InitiatorPart, Sealed, exchange_digest},

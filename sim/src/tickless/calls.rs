@@ -8,11 +8,9 @@ use super::{
     world::{Event, World},
 };
 use crate::sometimes;
-pub use arctic::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
-use arctic::{
-    handshake::Reason,
-    model::{Endpoint, Mono},
-};
+use arctic_cluster::handshake::Reason;
+pub use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
+use arctic_core::model::{Endpoint, Mono};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 /// Work of a fast host for one request.

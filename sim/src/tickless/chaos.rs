@@ -8,7 +8,7 @@ use super::{
     world::World,
 };
 use crate::sometimes;
-use arctic::model::Mono;
+use arctic_core::model::Mono;
 use std::time::Duration;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);

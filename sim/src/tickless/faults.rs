@@ -1,6 +1,6 @@
 //! The fault kinds of simulation.md §3, and the list of timed faults that a seed draws: a list, so that it can be cut.
 
-use arctic::model::{Mono, Rng};
+use arctic_core::model::{Mono, Rng};
 use std::{fmt, time::Duration};
 
 macro_rules! kinds {

@@ -8,9 +8,8 @@ use super::{
     world::World,
 };
 use crate::sometimes;
-use arctic::{
-    handshake::VOUCHER_LIFETIME,
-    membership::LedgerView,
+use arctic_cluster::{handshake::VOUCHER_LIFETIME, membership::LedgerView};
+use arctic_core::{
     model::{CustomerId, PeerId, Signature, SigningKey},
     wire::{
         gossip::{Op, PushRequest, Request},

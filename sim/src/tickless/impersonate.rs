@@ -8,8 +8,8 @@ use super::{
     world::{World, derive},
 };
 use crate::sometimes;
-use arctic::{
-    membership::LedgerView,
+use arctic_cluster::membership::LedgerView;
+use arctic_core::{
     model::{PeerId, Rng, Signature, SigningKey, UnixTime, X25519Public},
     wire::{
         handshake::{Challenge, ENDPOINTS_MAX, Finish, Init, InitResponse, InitiatorPart, PROTOCOL, default_api_port},
@@ -164,7 +164,7 @@ fn alter(field: u8, init: &mut Init, response: &mut InitResponse, rng: &mut Rng)
         1 => response.challenge2 = Challenge(rng.bytes()),
         2 => init.peer_id = PeerId::mint(wall, rng),
         3 => response.peer_id = PeerId::mint(wall, rng),
-        4 => init.license_id = arctic::model::LicenseId::mint(wall, rng),
+        4 => init.license_id = arctic_core::model::LicenseId::mint(wall, rng),
         5 => init.public_key = SigningKey::from_seed(rng.bytes()).public(),
         6 => response.public_key = SigningKey::from_seed(rng.bytes()).public(),
         7 => init.ephemeral = X25519Public(rng.bytes()),

@@ -2,9 +2,11 @@
 //! whole or gone; what was not synced is gone after a crash.
 
 use crate::planted::Bug;
-use arctic::{
+use arctic_cluster::{
     license::{ClockSnapshot, LicenseDocument},
     membership::{ClusterFacts, IdentityConflict, Ledger, LedgerView, Origin, PeerRow},
+};
+use arctic_core::{
     model::{PeerId, PublicKey, Refused},
     wire::record::{PeerBody, Record, RecordError, RecordHead, RecordKey, kind},
 };
@@ -434,7 +436,7 @@ impl Ledger for Disk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic::model::{Code, Rng, SigningKey, UnixTime};
+    use arctic_core::model::{Code, Rng, SigningKey, UnixTime};
 
     #[test]
     fn a_transaction_is_whole_or_gone_and_a_crash_takes_only_what_was_not_synced() {

@@ -6,17 +6,18 @@ use super::{
     node::{DiskFault, HostClock, Member, Node, Process},
     world::{Event, World, derive},
 };
-use crate::{kernel::fake::FakeKernel, planted::Bug, sometimes};
-use arctic::{
+use crate::{planted::Bug, sometimes};
+use arctic_agent::reconcile::Marks;
+use arctic_cluster::{
     handshake::Responder,
     license::{EffectiveClock, Entitlement, LicenseDocument, TICK_INTERVAL, check_admission},
     membership::{
         self, Author, Birth, FirstWords, Ledger, LedgerView, OwnSettings, VOUCHER_CHECK_INTERVAL, publish_settings,
         resume_writing,
     },
-    model::{ApiAccess, Code, DataPorts, Endpoint, Mono, PeerId, Refused, Rng, Secret, SigningKey},
-    reconcile::Marks,
 };
+use arctic_core::model::{ApiAccess, Code, DataPorts, Endpoint, Mono, PeerId, Refused, Rng, Secret, SigningKey};
+use arctic_host::kernel::FakeKernel;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 const API_PORT: u16 = 8080;

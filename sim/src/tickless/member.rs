@@ -9,7 +9,7 @@ use super::{
     world::{Event, World},
 };
 use crate::sometimes;
-use arctic::{
+use arctic_cluster::{
     gossip::{self, CallFailed, Transmit},
     handshake::{self, Here, Initiator, Target},
     license::{Entitlement, MARK_PERSIST_INTERVAL, State, TICK_INTERVAL, TrustRoots},
@@ -17,6 +17,8 @@ use arctic::{
         self, Acceptance, Author, By, HandshakeContext, JOINS_AT_ONCE_MAX, LedgerView, Member, Own, Then,
         VOUCHER_CHECK_INTERVAL,
     },
+};
+use arctic_core::{
     model::{Code, Endpoint, PeerId, PeerStatus, Refused},
     wire::{handshake::default_api_port, nonces::mint_nonce, record::Record},
 };
@@ -219,7 +221,7 @@ impl World {
             Auth::sign(&node.author.key, node.author.peer_id, to, op.path(), bytes, node.clock.unix(now), nonce)
         });
         let auth = auth.or_else(|| {
-            let signature = arctic::model::Signature([0; 64]);
+            let signature = arctic_core::model::Signature([0; 64]);
             Some(Auth { sender: node.author.peer_id, timestamp: Default::default(), nonce: [0; 16], signature })
         });
         if let Some(auth) = auth.as_ref().filter(|_| self.options.authenticates) {
@@ -271,7 +273,7 @@ impl World {
         }
     }
 
-    fn take_gossip_reply(&mut self, n: usize, to: PeerId, op: arctic::wire::gossip::Op, outcome: CallOutcome) {
+    fn take_gossip_reply(&mut self, n: usize, to: PeerId, op: arctic_core::wire::gossip::Op, outcome: CallOutcome) {
         let now = self.now;
         let (mut unauthorized, mut is_contested_there) = (None, false);
         let reply = match outcome {
@@ -602,5 +604,5 @@ impl From<Refused> for WriteError {
 }
 
 pub(super) fn not_bootstrapped() -> Refused {
-    Refused::new(arctic::model::Code::NotBootstrapped, "agent is not bootstrapped")
+    Refused::new(arctic_core::model::Code::NotBootstrapped, "agent is not bootstrapped")
 }

@@ -2,8 +2,8 @@
 //! can be done to them.
 
 use super::network::Damage;
-use arctic::{
-    handshake,
+use arctic_cluster::handshake;
+use arctic_core::{
     model::{Code, PeerId, PublicKey, Refused, Signature, SigningKey, UnixTime},
     wire::{
         gossip::{self, Op},

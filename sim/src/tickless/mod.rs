@@ -44,6 +44,6 @@ pub use world::{Options, World};
 /// Signs with Ed25519 or, in a build with the feature `simulation`, with a keyed hash. Of this thread.
 pub fn use_crypto(real: bool) {
     #[cfg(feature = "simulation")]
-    arctic::model::stub::switch(!real);
+    arctic_core::model::stub::switch(!real);
     let _without_stubs_it_is_always_real = real;
 }

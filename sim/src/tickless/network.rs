@@ -1,7 +1,7 @@
 //! Links between nodes: who reaches whom, how late, how damaged.
 
 use super::faults::Kind;
-use arctic::model::{Endpoint, Mono, Rng};
+use arctic_core::model::{Endpoint, Mono, Rng};
 use std::{collections::BTreeMap, time::Duration};
 
 /// Of a message over a link without faults.

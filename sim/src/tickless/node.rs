@@ -5,16 +5,18 @@ use super::{
     message::Message,
     world::Work,
 };
-use crate::kernel::fake::FakeKernel;
-use arctic::{
+use arctic_agent::reconcile::Marks;
+use arctic_cluster::{
     handshake::{Initiator, PendingReverse, Responder, ReverseAnswer},
-    kernel::{Intercept, MarkMask, Ruleset},
     license::{EffectiveClock, Entitlement, LicenseDocument},
     membership::{self, Author, Reached},
+};
+use arctic_core::{
     model::{Endpoint, Mono, PeerId, Rng, UnixTime},
-    reconcile::Marks,
     wire::{gossip::Op, nonces::NonceMemory},
 };
+use arctic_host::kernel::FakeKernel;
+use arctic_host::kernel::{Intercept, MarkMask, Ruleset};
 use std::{
     collections::{BTreeMap, VecDeque},
     net::IpAddr,
@@ -198,7 +200,7 @@ pub struct Handshake {
     pub machine: Initiator,
     pub rng: Rng,
     pub why: Why,
-    pub request: Option<arctic::handshake::Request>,
+    pub request: Option<arctic_cluster::handshake::Request>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,11 +1,9 @@
 //! From the disk to the kernel of a simulated host: the production compiler and planner over `FakeKernel`.
 
 use super::{node::Node, world::World};
-use arctic::{
-    kernel::Kernel,
-    membership::LedgerView,
-    reconcile::{Compiled, Desired, FirewallStep, compile, plan},
-};
+use arctic_agent::reconcile::{Compiled, Desired, FirewallStep, compile, plan};
+use arctic_cluster::membership::LedgerView;
+use arctic_host::kernel::Kernel;
 use std::{
     future::Future,
     task::{Context, Poll, Waker},

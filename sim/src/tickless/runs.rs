@@ -9,7 +9,7 @@ use super::{
     workload::{self, Op},
     world::{Options, World, derive},
 };
-use arctic::model::{Mono, Rng};
+use arctic_core::model::{Mono, Rng};
 use std::{
     any::Any,
     collections::BTreeMap,

@@ -11,9 +11,11 @@ use super::{
     world::World,
 };
 use crate::sometimes;
-use arctic::{
+use arctic_cluster::{
     handshake::{Failure, REVERSE_BUDGET, Reason, Refusal, ReverseAnswer},
     membership::{self, By, Then},
+};
+use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused, Signature},
     wire::{
         gossip::{Op, Request},
@@ -71,7 +73,7 @@ impl World {
             public_key: is_member.then(|| node.author.key.public()),
             license_id: node.member().map(|m| m.license.license_id()),
             cluster_id: cluster.map(|c| c.cluster_id),
-            version: node.other_version.clone().unwrap_or_else(|| arctic::model::VERSION.to_owned()),
+            version: node.other_version.clone().unwrap_or_else(|| arctic_core::model::VERSION.to_owned()),
         }
     }
 

@@ -8,8 +8,8 @@ use super::{
     workload::{Op, Work, found_cluster},
 };
 use crate::planted::Bug;
-use arctic::{
-    membership::{ClusterFacts, Ledger, LedgerView, Origin, PeerRow},
+use arctic_cluster::membership::{ClusterFacts, Ledger, LedgerView, Origin, PeerRow};
+use arctic_core::{
     model::{Mono, Rng},
     wire::record::{Record, RecordKey, kind},
 };

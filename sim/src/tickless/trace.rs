@@ -1,6 +1,6 @@
 //! What happened, line by line. Lines always feed a hash; they are kept only where someone will read them.
 
-use arctic::model::Mono;
+use arctic_core::model::Mono;
 use std::{
     collections::VecDeque,
     fmt::{Arguments, Write as _},

@@ -6,10 +6,12 @@ use super::{
     world::{Event, World},
 };
 use crate::sometimes;
-use arctic::{
+use arctic_cluster::{
     handshake::{Purpose, Target},
     license::{EffectiveClock, EndpointGroup, Entitlement, check_admission},
     membership::{self, Ledger, LedgerView, Member},
+};
+use arctic_core::{
     model::{Code, Mono, PeerId, Refused, Rng, Route, Service, ServiceBody, ServiceId},
     wire::{
         gossip::{PUSH_HOPS_MAX, PushRequest, Request},
@@ -274,7 +276,7 @@ impl World {
         self.witness_left(n);
         self.check_node(n);
         let peers: Vec<PeerId> = self.nodes[n].disk.trusted_keys().into_keys().filter(|peer| *peer != own).collect();
-        let hops = if peers.len() > arctic::gossip::PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
+        let hops = if peers.len() > arctic_cluster::gossip::PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
         for peer in peers {
             let (instance, records) = (String::new(), departure.last_words.clone().into());
             let push = Request::Push(PushRequest { instance, records, hops, digests });
@@ -328,7 +330,7 @@ impl World {
 
     /// A body above the limit of a record is refused at its source.
     fn write_oversize(&mut self, n: usize) -> Result<(), NoResult> {
-        let body = serde_json::json!("x".repeat(arctic::wire::record::RECORD_MAX_BYTES));
+        let body = serde_json::json!("x".repeat(arctic_core::wire::record::RECORD_MAX_BYTES));
         let written = self.write(n, |tx, own| {
             tx.put_own(own.author, "status", "oversize", &body)?;
             Ok(())

@@ -10,10 +10,8 @@ use super::{
     trace::{Detail, Trace},
     workload::Op,
 };
-use arctic::{
-    license::{Features, LicenseDocument, Terms, TrustRoots},
-    model::{CustomerId, LicenseId, Mono, Rng, SigningKey, UnixTime},
-};
+use arctic_cluster::license::{Features, LicenseDocument, Terms, TrustRoots};
+use arctic_core::model::{CustomerId, LicenseId, Mono, Rng, SigningKey, UnixTime};
 use sha2::{Digest, Sha256};
 use std::{
     cmp::{Ordering, Reverse as Least},
@@ -84,7 +82,7 @@ pub enum Event {
     /// A connection was not made.
     Unconnected {
         caller: ReplyTo,
-        failure: arctic::handshake::Reason,
+        failure: arctic_cluster::handshake::Reason,
     },
     /// No answer in time.
     GiveUp {
@@ -320,12 +318,12 @@ impl World {
         &self.network.fired
     }
 
-    pub fn node_of_peer(&self, peer: arctic::model::PeerId) -> Option<usize> {
+    pub fn node_of_peer(&self, peer: arctic_core::model::PeerId) -> Option<usize> {
         self.witness.index_of.get(&peer).copied()
     }
 
     /// `n3`, or the id of a peer that is no node.
-    pub fn peer_name(&self, peer: arctic::model::PeerId) -> String {
+    pub fn peer_name(&self, peer: arctic_core::model::PeerId) -> String {
         self.node_of_peer(peer).map_or_else(|| peer.to_string(), |n| format!("n{}", n + 1))
     }
 }

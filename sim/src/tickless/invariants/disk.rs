@@ -2,7 +2,7 @@
 
 use super::super::world::{World, derive};
 use crate::sometimes;
-use arctic::{
+use arctic_core::{
     model::Rng,
     wire::record::{Record, RecordKey},
 };

@@ -2,9 +2,11 @@
 
 use super::super::{ledger::NoResult, world::World};
 use crate::sometimes;
-use arctic::{
+use arctic_cluster::{
     handshake::Accepted,
     membership::{ClusterFacts, LedgerView},
+};
+use arctic_core::{
     model::{ClusterId, PeerId, PublicKey},
     wire::record::{ClusterBody, RecordHead, RecordKey, Voucher, kind},
 };

@@ -11,7 +11,7 @@ mod sessions;
 mod terms;
 
 use super::{node::Node, world::World};
-use arctic::{
+use arctic_core::{
     model::{Mono, PeerId},
     wire::{
         handshake::Init,
@@ -80,7 +80,7 @@ pub struct Witness {
     pub(super) minted: BTreeSet<(usize, u64, [u8; 16])>,
     pub(super) nonces: BTreeSet<(usize, u64, PeerId, [u8; 16])>,
     /// The high-water mark of each node's license clock, by its boot.
-    pub(super) marks: BTreeMap<usize, (u64, arctic::model::UnixTime)>,
+    pub(super) marks: BTreeMap<usize, (u64, arctic_core::model::UnixTime)>,
     /// Revision of each disk that was looked at.
     pub(super) seen_revision: BTreeMap<usize, u64>,
     /// When each node started last.
@@ -122,7 +122,7 @@ impl World {
         format!(
             "{name}{copy} rev={version} records={records} trusts={} license={state} digests={}{unlinked}",
             trusted.join(","),
-            arctic::wire::gossip::Registry::ALL.map(|r| digest.get(r).to_string()[..6].to_owned()).join("/"),
+            arctic_core::wire::gossip::Registry::ALL.map(|r| digest.get(r).to_string()[..6].to_owned()).join("/"),
         )
     }
 }

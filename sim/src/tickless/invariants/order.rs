@@ -6,9 +6,11 @@ use super::super::{
     world::{World, derive},
 };
 use crate::sometimes;
-use arctic::{
+use arctic_cluster::{
     gossip::{Gossip, Local},
     membership::{self, Ledger, LedgerView, Origin},
+};
+use arctic_core::{
     model::{PeerId, Rng},
     wire::{
         gossip::Digests,

@@ -5,9 +5,8 @@ use super::super::{
     ledger::{Change, StoredRecord},
     world::World,
 };
-use arctic::{
-    gossip::RevocationStatus,
-    membership::LedgerView,
+use arctic_cluster::{gossip::RevocationStatus, membership::LedgerView};
+use arctic_core::{
     model::PeerId,
     wire::record::{RecordHead, RecordKey, kind},
 };

@@ -6,9 +6,11 @@ use super::super::{
     node::{Purpose, ReplyTo},
     world::World,
 };
-use arctic::{
+use arctic_cluster::{
     handshake::{PendingReverse, Reason, Refusal},
     license::{EndpointGroup, State},
+};
+use arctic_core::{
     model::{Mono, PeerId},
     wire::{
         handshake::{ErrorBody, Finish, Identity, Init, InitResponse, SessionId},
@@ -45,7 +47,7 @@ pub(in super::super) struct Seen {
 /// Signatures that this thread has verified; always 0 in a build without the feature `simulation`.
 pub(in super::super) fn verifications() -> u64 {
     #[cfg(feature = "simulation")]
-    return arctic::model::stub::verifications();
+    return arctic_core::model::stub::verifications();
     #[cfg(not(feature = "simulation"))]
     0
 }

@@ -1,10 +1,12 @@
 //! At quiescence: everything that is connected agrees.
 
 use super::super::world::World;
-use arctic::{
+use arctic_cluster::{
     gossip::{HEARTBEAT_INTERVAL, RevocationStatus, SILENCE_LIMIT},
     license::State,
     membership::{LedgerView, RENEWAL_PAUSE_MAX, admission_mode},
+};
+use arctic_core::{
     model::{Mono, PeerId, PeerStatus},
     wire::{
         gossip::Registry,

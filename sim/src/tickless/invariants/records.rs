@@ -1,10 +1,8 @@
 //! Records, removal and durability: what a disk may come to hold, and what it may lose.
 
 use super::super::{ledger::Change, world::World};
-use arctic::{
-    gossip::RevocationStatus,
-    license::State,
-    membership::LedgerView,
+use arctic_cluster::{gossip::RevocationStatus, license::State, membership::LedgerView};
+use arctic_core::{
     model::{PeerId, PublicKey},
     wire::{
         gossip::{MESSAGE_MAX_BYTES, Registry},

@@ -1,8 +1,8 @@
 //! Handshake sessions and signed requests: each serves once.
 
 use super::super::world::World;
-use arctic::{
-    handshake::SESSIONS_MAX,
+use arctic_cluster::handshake::SESSIONS_MAX;
+use arctic_core::{
     model::PeerId,
     wire::handshake::{Init, InitResponse, SessionId},
 };

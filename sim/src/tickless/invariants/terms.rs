@@ -2,11 +2,9 @@
 
 use super::super::world::World;
 use crate::sometimes;
-use arctic::{
-    license::{EndpointGroup, State},
-    model::{Code, UnixTime},
-    reconcile::Compiled,
-};
+use arctic_agent::reconcile::Compiled;
+use arctic_cluster::license::{EndpointGroup, State};
+use arctic_core::model::{Code, UnixTime};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -4,9 +4,11 @@
 //! `membership::Member`, whose vouchers are too many at this size ([`VOUCHED_BY`]).
 
 use super::fleet::{Fleet, facts};
-use arctic::{
+use arctic_cluster::{
     gossip::{Event, Facts, Gossip, Local, PUSH_ALL_PEERS},
     handshake::VOUCHER_LIFETIME,
+};
+use arctic_core::{
     model::{CustomerId, Mono, PeerId, PeerStatus, PublicKey, Rng, Signature, SigningKey, UnixTime},
     wire::{
         gossip::{PUSH_HOPS_MAX, PushRequest, Records, Request},

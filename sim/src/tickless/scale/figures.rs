@@ -5,10 +5,8 @@ use super::{
     fleet::{Fleet, facts, services},
     wall,
 };
-use arctic::{
-    gossip::{Gossip, HEARTBEAT_INTERVAL, Local},
-    model::{Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime},
-};
+use arctic_cluster::gossip::{Gossip, HEARTBEAT_INTERVAL, Local};
+use arctic_core::model::{Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime};
 use std::{collections::BTreeMap, time::Duration};
 
 const KIB: u64 = 1024;

@@ -1,8 +1,8 @@
 //! Gossip machines alone on a lean event queue: no store, no handshakes, messages handed over as they are. For figures of
 //! clusters that are too large for [`World`](super::super::World).
 
-use arctic::{
-    gossip::{CallFailed, Event, Facts, Gossip, Local, Reject, Transmit},
+use arctic_cluster::gossip::{CallFailed, Event, Facts, Gossip, Local, Reject, Transmit};
+use arctic_core::{
     model::{Endpoint, Mono, PeerId, PeerStatus, PublicKey, Rng, SigningKey, UnixTime},
     wire::{
         gossip::{Op, Reply, Request},

@@ -7,9 +7,11 @@ use super::super::{
     workload::Work,
     world::World,
 };
-use arctic::{
+use arctic_cluster::{
     handshake::{Purpose, Target},
     membership,
+};
+use arctic_core::{
     model::{ClusterId, Endpoint, LicenseId, PeerId, Rng, SigningKey, UnixTime, X25519Public},
     wire::handshake::{Challenge, Init, PROTOCOL, default_api_port},
 };

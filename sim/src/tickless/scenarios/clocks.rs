@@ -4,7 +4,9 @@ use super::{
     super::{node::EPOCH, workload::Work, world::World},
     stage::{Casting, DAY, HOUR, Stage, id, services},
 };
-use arctic::{kernel::Ruleset, license::State, membership::LedgerView, model::UnixTime};
+use arctic_cluster::{license::State, membership::LedgerView};
+use arctic_core::model::UnixTime;
+use arctic_host::kernel::Ruleset;
 use std::time::Duration;
 
 const TICKS: Duration = Duration::from_secs(150);

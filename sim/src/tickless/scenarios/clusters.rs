@@ -4,8 +4,8 @@ use super::{
     super::{ledger::NoResult, workload::Work, world::World},
     stage::{Casting, Stage, agree, all_trust, id, services, trusts},
 };
-use arctic::{
-    membership::{Ledger, LedgerView, set_admission_mode},
+use arctic_cluster::membership::{Ledger, LedgerView, set_admission_mode};
+use arctic_core::{
     model::{ClusterId, PeerId, ServiceId, UnixTime},
     wire::record::{AdmissionMode, kind},
 };
@@ -103,15 +103,16 @@ pub fn poison_record_is_contained(casting: Casting) -> World {
     let others: Vec<usize> = (0..4).filter(|n| *n != poisoner).collect();
     let Some(before) = stage.serve(others[0], others[1]) else { return stage.world };
     let wall = stage.world.nodes[poisoner].clock.unix(stage.world.now);
-    let good = arctic::model::ServiceBody::plain("good", id(&stage.world, poisoner), id(&stage.world, others[0]), wall);
+    let good =
+        arctic_core::model::ServiceBody::plain("good", id(&stage.world, poisoner), id(&stage.world, others[0]), wall);
     let stranger = PeerId::mint(wall, &mut stage.rng);
     let poisons = [
         serde_json::json!({"name": 7, "routes": "none"}),
         serde_json::json!({}),
         serde_json::json!([[[[[]]]]]),
-        serde_json::to_value(arctic::model::ServiceBody { target_peer_id: stranger, ..good.clone() })
+        serde_json::to_value(arctic_core::model::ServiceBody { target_peer_id: stranger, ..good.clone() })
             .unwrap_or_default(),
-        serde_json::to_value(arctic::model::ServiceBody { source_peer_id: stranger, ..good }).unwrap_or_default(),
+        serde_json::to_value(arctic_core::model::ServiceBody { source_peer_id: stranger, ..good }).unwrap_or_default(),
     ];
     for (n, body) in poisons.into_iter().enumerate() {
         let id = if n % 2 == 0 {

@@ -9,12 +9,14 @@ use super::{
     edge_signatures::{Case, Torsion, cases},
     stage::{Casting, Stage},
 };
-use arctic::{
+use arctic_cluster::{
     handshake::{
         Here, Initiator, KnownPeers, LicenseCheck, Local, PeerLicense, Purpose, Reply, Request, Responder, Target,
         accept_voucher,
     },
     license::{Features, LicenseDocument, State, Terms, TrustRoots, key_id},
+};
+use arctic_core::{
     model::{
         ApiAccess, ClusterId, CustomerId, DataPorts, Endpoint, LicenseId, Mono, PeerId, PublicKey, Rng, Signature,
         SigningKey, UnixTime, X25519Public,
@@ -53,7 +55,7 @@ impl LicenseCheck for Genuine {
     }
 
     fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String> {
-        arctic::license::TrustRoots::default().prove(document, challenge)
+        arctic_cluster::license::TrustRoots::default().prove(document, challenge)
     }
 
     fn verify_proof(&self, _proof: &Value, _challenge: &[u8]) -> Result<PeerLicense, String> {
@@ -265,7 +267,7 @@ impl Bench {
         machine.handle_reply(here, Ok(Reply::Identity(identity)), now, &mut rng);
         let Some(Request::Init(init)) = machine.poll_transmit().map(|call| call.request) else { return false };
         let mut response = InitResponse {
-            session: arctic::wire::handshake::SessionId(self.rng.bytes()),
+            session: arctic_core::wire::handshake::SessionId(self.rng.bytes()),
             peer_id: peer,
             public_key: key,
             challenge2: Challenge(self.rng.bytes()),

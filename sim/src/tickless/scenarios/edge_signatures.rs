@@ -4,7 +4,7 @@
 //! The rule that all verdicts are held to (cluster.md §1): the key is a canonical encoding of a point not of small
 //! order, R likewise, S is below L, and `S·B = R + k·A` holds without the cofactor.
 
-use arctic::{model::Rng, wire::sign::Domain};
+use arctic_core::{model::Rng, wire::sign::Domain};
 use curve25519_dalek::{
     EdwardsPoint, Scalar,
     constants::ED25519_BASEPOINT_POINT as B,

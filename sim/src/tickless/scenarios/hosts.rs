@@ -9,10 +9,8 @@ use super::{
     },
     stage::{Casting, HOUR, Stage, agree, all_trust, held_of, id, services, trusts},
 };
-use arctic::{
-    handshake::{SESSIONS_PER_SOURCE_MAX, SourcePrefix},
-    model::{Endpoint, PeerId},
-};
+use arctic_cluster::handshake::{SESSIONS_PER_SOURCE_MAX, SourcePrefix};
+use arctic_core::model::{Endpoint, PeerId};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 const SOON: Duration = Duration::from_secs(120);
@@ -57,7 +55,7 @@ pub fn bad_disk_degrades(casting: Casting) -> World {
         stage.world.nodes[bad].disk_fault.no_space_percent = full;
         stage.world.nodes[bad].disk_fault.eio_percent = eio;
         let written: Result<(), NoResult> = stage.world.write(bad, |tx, own| {
-            arctic::membership::Ledger::put_own(tx, own.author, "status", "s", &serde_json::json!(1))?;
+            arctic_cluster::membership::Ledger::put_own(tx, own.author, "status", "s", &serde_json::json!(1))?;
             Ok(())
         });
         stage.demand("D2", matches!(written, Err(NoResult::Disk(_))), || {

@@ -4,7 +4,8 @@ use super::{
     super::{network::Nodes, world::World},
     stage::{Casting, DAY, HOUR, Stage, agree, all_trust, held_of, id, services, trusts},
 };
-use arctic::{membership::LedgerView, wire::record::kind};
+use arctic_cluster::membership::LedgerView;
+use arctic_core::wire::record::kind;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(180);

@@ -12,8 +12,8 @@ use super::{
     },
     stage::{Casting, DAY, HOUR, Stage, agree, services},
 };
-use arctic::{
-    membership::Ledger,
+use arctic_cluster::membership::Ledger;
+use arctic_core::{
     model::{Mono, PeerStatus, Rng},
     wire::record::RECORD_MAX_BYTES,
 };

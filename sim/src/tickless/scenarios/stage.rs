@@ -7,8 +7,8 @@ use super::super::{
     workload::{Work, found_cluster},
     world::{Options, World, derive},
 };
-use arctic::{
-    membership::LedgerView,
+use arctic_cluster::membership::LedgerView;
+use arctic_core::{
     model::{PeerId, Rng, ServiceId},
     wire::record::{RecordKey, kind},
 };
@@ -113,7 +113,7 @@ impl Stage {
 
     pub fn delete_own(&mut self, n: usize, record_kind: &str, id: &str) {
         let deleted: Result<(), NoResult> = self.world.write(n, |tx, own| {
-            arctic::membership::Ledger::delete_own(tx, own.author, record_kind, id).map(drop)?;
+            arctic_cluster::membership::Ledger::delete_own(tx, own.author, record_kind, id).map(drop)?;
             Ok(())
         });
         self.demand("D1", deleted.is_ok(), || format!("n{} could not delete {id}", n + 1));

@@ -2,12 +2,14 @@
 //! around them, because a thousand members would go on to join each other.
 
 use super::stage::Stage;
-use arctic::{
+use arctic_cluster::{
     handshake::{
         Event, HandshakeCall, Here, Initiator, KnownPeers, Local, Purpose, Reason, Reply, Request, Responder,
         ReverseAnswer, SESSIONS_MAX, Target,
     },
     license::{LicenseDocument, State, TrustRoots},
+};
+use arctic_core::{
     model::{ApiAccess, ClusterId, DataPorts, Endpoint, Mono, PeerId, Rng, SigningKey, UnixTime, X25519Public},
     wire::{
         handshake::{Challenge, Finish, Identity, Init, PROTOCOL, default_api_port},
@@ -147,7 +149,7 @@ impl Host {
         roots: &TrustRoots,
         now: Mono,
         rng: &mut Rng,
-    ) -> Result<Reply, arctic::handshake::Refusal> {
+    ) -> Result<Reply, arctic_cluster::handshake::Refusal> {
         let Self { local, held, responder } = self;
         let here = Here { local, held, licenses: roots };
         let pending = responder.handle_finish(here, finish, now)?;

@@ -7,10 +7,8 @@ mod peer;
 mod witness;
 
 use super::{super::world::World, stage::Casting, stage::Stage};
-use arctic::{
-    iptun::{Outbox, Way},
-    model::Mono,
-};
+use arctic_core::model::Mono;
+use arctic_transport::{Way, iptun::Outbox};
 use packet::{ASKED, client, server};
 use peer::{EXIT, PEERS, PORT, Peer, Taken, home, peer_id};
 use std::{

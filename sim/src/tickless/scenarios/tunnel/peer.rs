@@ -1,12 +1,15 @@
 //! One peer of the tunnel: production's `Gate` and `Sessions`, driven as `dataplane::iptun` drives them.
 
 use super::super::super::world::derive;
-use arctic::{
-    iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, Way},
+use arctic_core::{
     model::{
         DataPorts, Endpoint, Mono, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
     },
     routing::{ForwardedService, Forwarding, PeerPath},
+};
+use arctic_transport::{
+    Way,
+    iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop},
 };
 use std::{
     collections::BTreeMap,

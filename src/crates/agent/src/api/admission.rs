@@ -1,0 +1,388 @@
+//! The checks before a handler, in the order of api.md §1: size, rate, license, authentication, api_access, scope,
+//! lock, body. A request for another peer leaves here for that peer. Existence and limits are the handlers'.
+//!
+//! A body is read only after everything that can be refused without it; a peer's signature covers the body, so there
+//! its claims come first, then the body, then the signature.
+
+use super::{
+    Api,
+    answer::{ApiResult, clip, invalid, rate_limited, refusal, unauthorized, with_token_error},
+    audit,
+    caller::Caller,
+    endpoint::{Access, Endpoint},
+    lock, proxy,
+    query::Query,
+    rate::{RateClass, retry_after_s},
+    request::{
+        Connected, HEADER_LICENSE_STATE, HEADER_RECOVERY, HEADER_TARGET_PEER, HEADER_VIA, Handler, Request, connected,
+        missing_scope, not_bootstrapped, wait_of,
+    },
+    signed::{self, Claim},
+    token,
+};
+use arctic_core::{
+    model::{ApiAccess, ClientId, Code, PeerId, PublicKey, Refused, Scope, ScopeSet},
+    wire::request::{REVOCATIONS, check_clock},
+};
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::{
+    Method,
+    header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, IF_MATCH},
+};
+use serde_json::json;
+use std::{sync::Arc, time::Duration};
+use tracing::Instrument;
+
+const WRITE_SCOPES: [Scope; 3] = [Scope::PeersWrite, Scope::ServicesWrite, Scope::CredentialsWrite];
+
+/// Checks and serves one request; refusals become answers too.
+pub(super) async fn serve(
+    api: Arc<Api>,
+    endpoint: Arc<Endpoint>,
+    handler: Handler,
+    params: Vec<(String, String)>,
+    request: hyper::Request<Body>,
+) -> Response {
+    let Connected { source, request_id } = connected(&request);
+    let (mut parts, body) = request.into_parts();
+    let query = Query::parse(parts.uri.query().unwrap_or("")).unwrap_or_default();
+    let deadline = endpoint.deadline + wait_of(&query).ok().flatten().unwrap_or_default();
+    let has_token = parts.headers.contains_key(AUTHORIZATION) && endpoint.access != Access::Login;
+    let is_dry_run = query.flag("dry_run") == Ok(Some(true));
+    // What is known of a request stays known when it is refused, or answered too late.
+    let mut caller = Caller::Anonymous;
+    let path = parts.uri.path().to_owned();
+    let mut asked = Some(audit::Asked { source, request_id, path, object_name: None, is_dry_run });
+    let request = Request {
+        api: api.clone(),
+        endpoint: endpoint.clone(),
+        request_id,
+        caller: Caller::Anonymous,
+        source,
+        target: None,
+        method: parts.method,
+        uri: parts.uri,
+        params,
+        query: Query::default(),
+        dry_run: false,
+        wait: None,
+        headers: parts.headers,
+        body: Bytes::new(),
+        switch: parts.extensions.remove(),
+    };
+    let served = admit_and_handle(handler, request, body, deadline, &mut caller, &mut asked);
+    let outcome = match tokio::time::timeout(deadline, served).await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(Refused::new(Code::Internal, format!("no answer within {} s", deadline.as_secs()))),
+    };
+    if let Some(asked) = asked {
+        audit::note(&api, &endpoint, asked, &caller, &outcome);
+    }
+    let refused = outcome.as_ref().err().map(|r| r.code.text());
+    tracing::debug!(%request_id, method = %endpoint.method, path = endpoint.path, %source, %caller, refused, "api request");
+    let mut response = match outcome {
+        Ok(answer) => answer.into_response(),
+        Err(refused) if has_token => with_token_error(refusal(&refused, request_id), refused.code),
+        Err(refused) => refusal(&refused, request_id),
+    };
+    // A proxied answer speaks of its own agent's license.
+    if caller.is_authenticated()
+        && !response.headers().contains_key(HEADER_VIA)
+        && let Some(entitlement) = api.node.entitlement().filter(|e| e.state.warns())
+    {
+        response.headers_mut().insert(HEADER_LICENSE_STATE, HeaderValue::from_static(entitlement.state.text()));
+    }
+    response
+}
+
+/// Tells who called as soon as that is proven. Whoever carries a write through takes `asked`, and keeps the audit.
+async fn admit_and_handle(
+    handler: Handler,
+    mut r: Request,
+    body: Body,
+    deadline: Duration,
+    caller: &mut Caller,
+    asked: &mut Option<audit::Asked>,
+) -> ApiResult {
+    r.target = proxy::target(&r.headers, r.node().identity().map(|i| i.peer_id))?;
+    r.check_size()?;
+    r.check_proxied()?;
+    r.check_rate()?;
+    let recovery = r.recovery()?;
+    r.check_license(recovery)?;
+    let (proven, body) = r.authenticate(recovery, body).await?;
+    r.caller = proven.clone();
+    *caller = proven;
+    r.check_api_access()?;
+    r.check_scope()?;
+    r.check_lock()?;
+    r.body = read_body(body, r.endpoint.body_max_bytes).await?;
+    r.check_content_type()?;
+    r.check_precondition()?;
+    r.query = Query::parse(r.uri.query().unwrap_or(""))?;
+    if r.target.is_none() && r.endpoint.is_operators() {
+        r.query.only(r.endpoint.query)?;
+    }
+    if r.target.is_none() && r.endpoint.query.contains(&"dry_run") {
+        r.dry_run = r.query.flag("dry_run")?.unwrap_or(false);
+    }
+    if r.target.is_none() && r.endpoint.query.contains(&"wait") {
+        // Who forwards a write waits for itself.
+        let waits = !r.dry_run && r.caller.forwarding_peer().is_none();
+        r.wait = wait_of(&r.query)?.filter(|_| waits);
+    }
+    if let Some(asked) = asked.as_mut().filter(|_| r.endpoint.is_write()) {
+        asked.object_name = audit::name_in(r.node(), &asked.path);
+    }
+    match r.target {
+        Some(target) => proxy::to_target(&r, target, deadline).await,
+        None if r.endpoint.ends_with_caller => handler(r).await,
+        None => carry_through(handler, r, asked.take()).await,
+    }
+}
+
+/// Serves a request to its end, whether or not its caller stays to hear of it: between a commit and what follows from it
+/// nothing is dropped.
+async fn carry_through(handler: Handler, request: Request, asked: Option<audit::Asked>) -> ApiResult {
+    let (api, endpoint, caller) = (request.api.clone(), request.endpoint.clone(), request.caller.clone());
+    let served = async move {
+        let outcome = handler(request).await;
+        if let Some(asked) = asked {
+            audit::note(&api, &endpoint, asked, &caller, &outcome);
+        }
+        outcome
+    };
+    tokio::spawn(served.in_current_span()).await.unwrap_or_else(|e| Err(Refused::internal(e)))
+}
+
+async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes, Refused> {
+    match Limited::new(body, max_bytes).collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(e) if e.is::<LengthLimitError>() => Err(too_large(max_bytes)),
+        Err(e) => Err(invalid(format!("the body ended early: {}", clip(&e.to_string())))),
+    }
+}
+
+fn too_large(max_bytes: usize) -> Refused {
+    Refused::new(Code::PayloadTooLarge, format!("the body is larger than {max_bytes} bytes"))
+}
+
+/// The checks.
+impl Request {
+    fn check_size(&self) -> Result<(), Refused> {
+        match self.declared_bytes() {
+            Some(bytes) if bytes > self.endpoint.body_max_bytes as u64 => Err(too_large(self.endpoint.body_max_bytes)),
+            _ => Ok(()),
+        }
+    }
+
+    /// What is between one peer and its caller cannot be asked of another one.
+    fn check_proxied(&self) -> Result<(), Refused> {
+        if self.target.is_none() || self.endpoint.is_proxied() {
+            return Ok(());
+        }
+        let text = format!("{} is not proxied: call the agent of that peer itself", self.endpoint.path);
+        Err(invalid(text).with_hint(format!("leave {HEADER_TARGET_PEER} (--peer) out")))
+    }
+
+    fn declared_bytes(&self) -> Option<u64> {
+        self.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok())
+    }
+
+    fn check_rate(&self) -> Result<(), Refused> {
+        self.endpoint.rate.map_or(Ok(()), |class| self.take_rate(class))
+    }
+
+    fn take_rate(&self, class: RateClass) -> Result<(), Refused> {
+        let now = self.node().env().clock.mono();
+        let taken = lock(&self.api.rates).take(class, self.source, now);
+        taken.map_err(|wait| rate_limited(class.noun(), retry_after_s(wait)))
+    }
+
+    /// Whether the request carries the recovery token. A wrong one is refused and counted.
+    fn recovery(&self) -> Result<bool, Refused> {
+        let Some(offered) = self.headers.get(HEADER_RECOVERY) else { return Ok(false) };
+        let now = self.node().env().clock.mono();
+        let wait = lock(&self.api.rates).wait(RateClass::RecoveryFailure, self.source, now);
+        if !wait.is_zero() {
+            return Err(rate_limited(RateClass::RecoveryFailure.noun(), retry_after_s(wait)));
+        }
+        if self.api.recovery.as_ref().is_some_and(|token| offered.to_str().is_ok_and(|t| token.matches(t.trim()))) {
+            tracing::warn!(path = self.path_and_query(), source = %self.source, "recovery token used");
+            return Ok(true);
+        }
+        self.take_rate(RateClass::RecoveryFailure)?;
+        tracing::warn!(path = self.path_and_query(), source = %self.source, "wrong recovery token");
+        Err(unauthorized("wrong recovery token").with_hint("each start of the agent writes a new one"))
+    }
+
+    fn check_license(&self, recovery: bool) -> Result<(), Refused> {
+        match self.node().entitlement() {
+            Some(entitlement) => entitlement.check(self.endpoint.group, recovery),
+            None if self.endpoint.before_bootstrap => Ok(()),
+            None => Err(not_bootstrapped()),
+        }
+    }
+
+    /// Who calls, and the body, which a signature covers.
+    async fn authenticate(&self, recovery: bool, body: Body) -> Result<(Caller, Body), Refused> {
+        let is_open = match self.endpoint.access {
+            Access::Login => true,
+            Access::Public => self.target.is_none(),
+            Access::PublicUnlessInternal => self.node().config().may_read_metrics(self.source),
+            Access::Peer => {
+                return match self.signed(body).await? {
+                    (Claim { sender, on_behalf: None, .. }, body) => Ok((Caller::Peer(sender), body)),
+                    _ => Err(unauthorized("peers call this endpoint for themselves only")),
+                };
+            }
+            Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
+        };
+        if is_open || recovery {
+            // Of the open endpoints, only the bootstrap of a fresh agent asks who calls.
+            let is_known = recovery && (!is_open || self.node().entitlement().is_none());
+            let caller = if is_known { Caller::Recovery } else { Caller::Anonymous };
+            return Ok((caller, body));
+        }
+        if self.endpoint.access == Access::PublicUnlessInternal && !self.headers.contains_key(AUTHORIZATION) {
+            let client = self.source.to_canonical();
+            return Err(unauthorized(format!("a request for the metrics from {client} needs an access token"))
+                .with_hint(format!(
+                    "to admit Prometheus without one, add {client} to the agent's setting METRICS_FROM"
+                )));
+        }
+        if self.endpoint.is_operators() && signed::is_signed(&self.headers) {
+            let (claim, body) = self.signed(body).await?;
+            return Ok((self.forwarded(claim)?, body));
+        }
+        Ok((self.bearer()?, body))
+    }
+
+    /// A client whose request a peer brings: any that it sent to us, or a write that only we can make.
+    fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
+        let by = claim.sender;
+        let client = claim.on_behalf.ok_or_else(|| unauthorized("a peer calls this endpoint for a client only"))?;
+        let has_owner = matches!(self.endpoint.access, Access::ScopedOrForwarded(_) | Access::WriterOrForwarded);
+        if !client.proxied && !has_owner {
+            return Err(unauthorized("this endpoint has no owner to forward to: a peer only proxies it"));
+        }
+        check_credential(&self.api, client.client_id, &client.scopes)?;
+        Ok(Caller::Forwarded { by, client })
+    }
+
+    /// A signed request of a trusted peer, checked from cheap to dear, and its body.
+    async fn signed(&self, body: Body) -> Result<(Claim, Body), Refused> {
+        let claim = Claim::read(&self.headers)?;
+        let key = self.trusted_key(claim.sender)?;
+        let Some(key) = key else { return Err(self.not_trusted(claim.sender)?) };
+        let now = self.now();
+        let own_id = self.node().identity().ok_or_else(not_bootstrapped)?.peer_id;
+        let reading = read_body(body, self.endpoint.body_max_bytes);
+        let body = self.api.unproven_bodies.read(self.source, self.declared_bytes(), reading).await?;
+        claim.check_signature((self.method.as_str(), self.path_and_query(), &body), own_id, &key)?;
+        self.node().note_clock(claim.sender, claim.timestamp, now);
+        check_clock(claim.sender, claim.timestamp, now).map_err(|apart| unauthorized(apart.to_string()))?;
+        claim.check_nonce(&mut lock(&self.api.nonces), self.node().env().clock.mono())?;
+        Ok((claim, body.into()))
+    }
+
+    /// Tells a refused peer that it is not trusted, in distinction from a request that is not in order, and, if it was
+    /// removed, by whom.
+    fn not_trusted(&self, peer: PeerId) -> Result<Refused, Refused> {
+        let grounds = self.node().grounds_against(peer)?;
+        Ok(unauthorized(format!("{peer} is not a trusted peer here")).with_details(json!({ REVOCATIONS: grounds })))
+    }
+
+    fn trusted_key(&self, id: PeerId) -> Result<Option<PublicKey>, Refused> {
+        Ok(self.node().store().read(|v| v.peer(id))?.filter(|p| p.trusted).map(|p| p.public_key))
+    }
+
+    fn bearer(&self) -> Result<Caller, Refused> {
+        let mut values = self.headers.get_all(AUTHORIZATION).iter();
+        let header = values.next().ok_or_else(|| {
+            unauthorized("this request needs an access token")
+                .with_hint("POST /v1/oauth/token, then send `Authorization: Bearer TOKEN`")
+        })?;
+        let text = header.to_str().ok().filter(|_| values.next().is_none());
+        let (scheme, token) = text.and_then(|t| t.split_once(' ')).unwrap_or_default();
+        if !scheme.eq_ignore_ascii_case("bearer") {
+            return Err(unauthorized("expected one header `Authorization: Bearer TOKEN`"));
+        }
+        let cluster = self.node().store().read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
+        let audiences: Vec<_> = std::iter::once(cluster.cluster_id).chain(cluster.aliases).collect();
+        let key_of = |id| self.trusted_key(id);
+        let (client_id, scopes) = token::verify(token.trim(), key_of, &audiences, self.now())?;
+        check_credential(&self.api, client_id, &scopes)?;
+        Ok(Caller::Client { client_id, scopes })
+    }
+
+    fn check_api_access(&self) -> Result<(), Refused> {
+        let login = self.endpoint.access == Access::Login;
+        let operator = self.caller.is_operator() && self.endpoint.access != Access::PublicUnlessInternal;
+        if (login || operator) && self.is_internal() {
+            return Err(Refused::new(
+                Code::ApiAccessInternal,
+                "this agent takes no operator requests (API_ACCESS=internal)",
+            )
+            .with_hint("ask another agent of the cluster, or use the recovery token on this host"));
+        }
+        Ok(())
+    }
+
+    fn is_internal(&self) -> bool {
+        self.node().config().api_access == ApiAccess::Internal
+    }
+
+    fn check_scope(&self) -> Result<(), Refused> {
+        match self.endpoint.access {
+            Access::Scoped(wanted) | Access::ScopedOrForwarded(wanted) if !self.caller.scopes().grants(wanted) => {
+                Err(missing_scope(wanted))
+            }
+            Access::WriterOrForwarded if !WRITE_SCOPES.iter().any(|scope| self.caller.scopes().grants(*scope)) => {
+                Err(Refused::new(Code::Forbidden, "this request needs a scope that allows to write"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A write while somebody else holds the cluster lock. What is for another peer is checked there.
+    fn check_lock(&self) -> Result<(), Refused> {
+        if !self.endpoint.is_locked_out() || self.target.is_some() {
+            return Ok(());
+        }
+        self.node().check_lock(lock::token_of(&self.headers)?.as_ref())
+    }
+
+    /// A condition that cannot be judged is not taken for fulfilled.
+    fn check_precondition(&self) -> Result<(), Refused> {
+        let is_write = self.endpoint.is_operators() && self.endpoint.method != Method::GET;
+        if is_write && !self.endpoint.is_versioned && self.headers.contains_key(IF_MATCH) {
+            return Err(invalid("the header If-Match goes with updates and deletions of services and routes only"));
+        }
+        Ok(())
+    }
+
+    fn check_content_type(&self) -> Result<(), Refused> {
+        let Some(wanted) = self.endpoint.media_type() else { return Ok(()) };
+        let given = self.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or("");
+        let media_type = given.split(';').next().unwrap_or("").trim();
+        if media_type.eq_ignore_ascii_case(wanted) {
+            return Ok(());
+        }
+        Err(Refused::new(Code::UnsupportedMediaType, format!("send the body as `Content-Type: {wanted}`")))
+    }
+}
+
+/// Proofs die with their credential, and never grant more than it.
+pub(super) fn check_credential(api: &Api, client_id: ClientId, scopes: &ScopeSet) -> Result<(), Refused> {
+    match api.node.store().read(|v| v.credential(client_id))? {
+        Some((_, body)) if body.scopes.covers(scopes) => {
+            lock(&api.used).note(client_id, api.node.env().clock.unix());
+            Ok(())
+        }
+        Some(_) => Err(unauthorized("the credential no longer grants these scopes; ask for a new token")),
+        None => Err(unauthorized(format!("credential {client_id} is revoked or not known here"))),
+    }
+}

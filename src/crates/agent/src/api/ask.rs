@@ -1,0 +1,97 @@
+//! `GET /v1/peers/{id}/ping` and `POST /v1/test` (api.md §4, §6): questions by the ways that services take.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, invalid},
+    explain,
+    fields::Fields,
+    peers,
+    request::Request,
+};
+use crate::reconcile::FirstPacket;
+use arctic_core::{model::Endpoint, wire::ip::TCP};
+use serde_json::{Value, json};
+use std::net::{IpAddr, SocketAddr};
+
+const COUNT_DEFAULT: u32 = 5;
+const COUNT_MAX: u32 = 100;
+
+pub(super) async fn ping(r: Request) -> ApiResult {
+    let peer = peers::find_other(&r)?;
+    let count = r.query.get("count").map_or(Some(COUNT_DEFAULT), |text| text.parse().ok());
+    let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
+    let count = count.ok_or_else(|| invalid(format!("parameter `count` is not a number from 1 to {COUNT_MAX}")))?;
+    let _place = r.caller.client_id().map(|client| r.api.proxied.enter(client)).transpose()?;
+    let planes = r.node().ping(peer.peer_id, count).await;
+    ApiAnswer::ok(&json!({ "peer_id": peer.peer_id, "peer_name": peer.display_name(), "planes": planes }))
+}
+
+/// The target by its name.
+fn with_name(message: &str, route: &Value) -> String {
+    match (route["target_peer_id"].as_str(), route["target_peer_name"].as_str()) {
+        (Some(id), Some(name)) => message.replace(id, name),
+        _ => message.to_owned(),
+    }
+}
+
+/// What a client at `src` would meet at `dest`; without `src` the agent's own host is the client.
+pub(super) async fn test(r: Request) -> ApiResult {
+    let fields = Fields::parse(&r.body)?.only(&["dest", "src"])?;
+    let dest = fields.required_text("dest")?;
+    // A port is no matter of taste here.
+    let named = dest.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let dest = named.and_then(|_| Endpoint::typed(dest).ok()).ok_or_else(|| fields.wrong("dest", "HOST:PORT"))?;
+    let source =
+        fields.text("src")?.map(|text| text.parse::<IpAddr>().map_err(|_| fields.wrong("src", "an IP address")));
+    let source = source.transpose()?;
+    let addresses = match dest.ip() {
+        Some(ip) => vec![ip],
+        None => r.node().env().net.resolve(dest.host()).await.unwrap_or_default(),
+    };
+    let fits = |ip: &&IpAddr| source.is_none_or(|source| source.is_ipv4() == ip.is_ipv4());
+    let Some(ip) = addresses.iter().find(fits).map(|ip| ip.to_canonical()) else {
+        return Err(invalid(format!("{} has no address of that family here", dest.host())));
+    };
+    let source = match source {
+        Some(source) => source,
+        None => {
+            let to = Endpoint::new(&ip.to_string(), dest.port()).map_err(|e| invalid(e.to_string()))?;
+            let own = r.node().env().net.own_address_towards(&to).await;
+            own.ok_or_else(|| invalid(format!("this host has no way to {ip}: name a client with `src`")))?
+        }
+    };
+    let flow = FirstPacket { source, dest: ip, protocol: TCP, dest_port: Some(dest.port()), interface: None };
+    let route = explain::explanation(&r, &flow).await?;
+    let (client, dest) = (SocketAddr::new(source, 0), SocketAddr::new(ip, dest.port()));
+    let dialled = if route["result"] == "captured" { r.node().dial_as_client(client, dest).await } else { None };
+    // The agent dials from inside the host, so the dial has not passed the firewall that a client's packets meet.
+    let blocked = match route["service_id"].as_str().and_then(|id| id.parse().ok()).filter(|_| dialled.is_some()) {
+        Some(service) => r.node().firewall_against(service, source, dest).await,
+        None => None,
+    };
+    let (result, by, reason, message) = match (&dialled, blocked) {
+        (_, Some(finding)) => ("refused", Some("firewall"), Some("host_firewall"), finding.cause),
+        (None, None) => ("not_carried", Some("route"), None, route["message"].as_str().unwrap_or_default().to_owned()),
+        (Some(dialled), None) => match &dialled.refused {
+            None => ("open", None, None, "the server answers".to_owned()),
+            Some(refused) => ("refused", Some(refused.by), Some(refused.reason), with_name(&refused.message, &route)),
+        },
+    };
+    let ms = |time: std::time::Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
+    let peer_ms = route["target_peer_id"].as_str().and_then(|id| r.node().peer_health(id.parse().ok()?).rtt_ms);
+    let answer = |key: &str| if dialled.is_some() { route[key].clone() } else { Value::Null };
+    ApiAnswer::ok(&json!({
+        "source": source,
+        "dest": dest,
+        "result": result,
+        "refused_by": by,
+        "reason": reason,
+        "message": message,
+        "service_id": answer("service_id"),
+        "service_name": answer("service_name"),
+        "target_peer_id": answer("target_peer_id"),
+        "target_peer_name": answer("target_peer_name"),
+        "transport": answer("transport"),
+        "took_ms": dialled.as_ref().map(|dialled| ms(dialled.took)),
+        "peer_rtt_ms": peer_ms.filter(|_| dialled.is_some()),
+    }))
+}

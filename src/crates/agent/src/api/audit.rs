@@ -1,0 +1,99 @@
+//! Who changed what (api.md §8): the last entries, all of them in the log.
+
+use super::{
+    Api,
+    answer::{ApiAnswer, ApiResult},
+    caller::Caller,
+    endpoint::Endpoint,
+    request::Request,
+};
+use crate::{
+    node::{AuditEntry, Node},
+    store::StoreError,
+};
+use arctic_core::model::{Refused, RequestId};
+use serde_json::json;
+use std::net::IpAddr;
+
+const SHOWN_DEFAULT: usize = 1000;
+
+/// What is known of a request before it is served.
+pub(super) struct Asked {
+    pub(super) source: IpAddr,
+    pub(super) request_id: RequestId,
+    /// Without the query.
+    pub(super) path: String,
+    /// Of the object, which may have none afterwards.
+    pub(super) object_name: Option<String>,
+    pub(super) is_dry_run: bool,
+}
+
+/// The name of the service, peer or credential whose id is in a path; with the route, where it leads to one.
+pub(super) fn name_in(node: &Node, path: &str) -> Option<String> {
+    let name = path.split('/').find_map(|word| name_of(node, word))?;
+    let route = path.split_once("/routes/").map(|(_, route)| format!(" route {route}"));
+    Some(name + &route.unwrap_or_default())
+}
+
+/// An id without its prefix may be of any kind.
+fn name_of(node: &Node, id: &str) -> Option<String> {
+    let found = node.store().read::<_, StoreError>(|v| {
+        let service = id.parse().map_or(Ok(None), |id| v.service(id))?.map(|service| service.body.name);
+        let peer = id.parse().map_or(Ok(None), |id| v.peer(id))?.map(|peer| peer.display_name());
+        let credential = id.parse().map_or(Ok(None), |id| v.credential(id))?.map(|(_, body)| body.description);
+        Ok(service.or(peer).or(credential))
+    });
+    found.ok().flatten().filter(|name| !name.is_empty())
+}
+
+fn name_of_caller(node: &Node, caller: &Caller) -> Option<String> {
+    let name = |id: &dyn ToString| name_of(node, &id.to_string());
+    match caller {
+        Caller::Client { client_id, .. } => name(client_id),
+        Caller::Peer(id) => name(id),
+        Caller::Forwarded { by, client } => {
+            let client = name(&client.client_id).unwrap_or_else(|| client.client_id.to_string());
+            Some(format!("{client} via {}", name(by)?))
+        }
+        Caller::Anonymous | Caller::Recovery => None,
+    }
+}
+
+/// Keeps what became of a request, if it was to change something.
+pub(super) fn note(api: &Api, endpoint: &Endpoint, asked: Asked, caller: &Caller, outcome: &ApiResult) {
+    let first = endpoint.is_first() && outcome.is_ok();
+    if asked.is_dry_run || !(first || (endpoint.is_write() && caller.is_authenticated())) {
+        return;
+    }
+    let made = outcome.as_ref().ok().and_then(ApiAnswer::object);
+    let path = clip_path(&asked.path);
+    let result = match outcome {
+        Ok(answer) => answer.refused_code().unwrap_or_else(|| "ok".to_owned()),
+        Err(Refused { code, .. }) => code.text().to_owned(),
+    };
+    let object = made.map_or_else(|| path.clone(), |id| format!("{path}/{id}"));
+    api.node.audit(AuditEntry {
+        time: api.node.env().clock.unix(),
+        actor: caller.to_string(),
+        actor_name: name_of_caller(&api.node, caller),
+        source: asked.source.to_string(),
+        verb: endpoint.id.to_owned(),
+        object_name: name_in(&api.node, &object).or(asked.object_name),
+        object,
+        result,
+        request_id: asked.request_id,
+    });
+}
+
+/// As it may be kept: bounded, without control characters.
+fn clip_path(path: &str) -> String {
+    const PATH_MAX_CHARS: usize = 256;
+    path.chars().filter(|c| !c.is_control()).take(PATH_MAX_CHARS).collect()
+}
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let limit = r.query.limit(SHOWN_DEFAULT)?;
+    let kept = r.node().audit_list().after(0);
+    let newest: Vec<&AuditEntry> = kept.iter().rev().take(limit).map(|kept| &kept.entry).collect();
+    ApiAnswer::ok(&json!({ "entries": newest }))
+}

@@ -1,0 +1,156 @@
+//! `POST /v1/bootstrap` (api.md §3).
+
+use super::{
+    answer::{ApiAnswer, ApiResult, invalid},
+    caller::Caller,
+    fields::Fields,
+    request::Request,
+    requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
+};
+use crate::node::BootstrapRequest;
+use arctic_core::model::{ApiAccess, Code, Endpoint, Invitation, Refused};
+use hyper::header::HOST;
+use serde_json::json;
+
+pub(super) async fn bootstrap(r: Request) -> ApiResult {
+    check_caller(&r)?;
+    r.query.only(&["dry_run"])?;
+    let (mut request, invitation) = read(&r.body)?;
+    request.called_at = called_at(&r);
+    if let Some(invitation) = invitation {
+        if r.dry_run {
+            return Err(invalid("an invitation cannot be tried: it would be used by that"));
+        }
+        request.license = r.node().license_by(&invitation).await?;
+    }
+    if r.dry_run {
+        let license = r.node().check_bootstrap(&request)?;
+        return ApiAnswer::ok(&json!({
+            "peer_id": null,
+            "peer_public_key": null,
+            "client_id": null,
+            "client_secret": null,
+            "cluster_id": null,
+            "license_id": license.license_id(),
+            "expires_at": license.expires_at(),
+            "max_nodes": license.max_nodes(),
+            "max_services": license.max_services(),
+        }));
+    }
+    let made = r.node().bootstrap(request).await?;
+    let body = json!({
+        "peer_id": made.peer_id,
+        "peer_public_key": made.peer_public_key,
+        "client_id": made.client_id,
+        "client_secret": made.client_secret.reveal(),
+        "cluster_id": made.cluster_id,
+        "license_id": made.license_id,
+        "expires_at": made.expires_at,
+        "max_nodes": made.max_nodes,
+        "max_services": made.max_services,
+    });
+    Ok(ApiAnswer::created(&body)?.uncached())
+}
+
+/// Whoever bootstraps an agent becomes its administrator, so a fresh agent on a public address must not accept everybody.
+fn check_caller(r: &Request) -> Result<(), Refused> {
+    let (config, client) = (r.node().config(), r.source.to_canonical());
+    if r.caller == Caller::Recovery || config.may_bootstrap(client) {
+        return Ok(());
+    }
+    // Scripts recognise an agent that is set up already by this answer, from wherever they run.
+    r.node().check_unbootstrapped()?;
+    let reason = match (&config.bootstrap_from, config.api_access) {
+        (Some(_), _) => "the agent's setting BOOTSTRAP_FROM does not list this address",
+        (None, ApiAccess::Internal) => "the agent has API_ACCESS=internal",
+        (None, ApiAccess::Public) => "this is not a loopback or private address",
+    };
+    Err(Refused::new(Code::Forbidden, format!("a bootstrap from {client} needs the recovery token, because {reason}"))
+        .with_details(json!({ "needs": "recovery_token" }))
+        .with_hint(format!(
+            "run `arctic up` as root on the agent's host, give `arctic bootstrap` that host's token with --recovery-token-file (HTTP: X-Arctic-Recovery), or start the agent with BOOTSTRAP_FROM={client}"
+        )))
+}
+
+/// The wrapped form, or the bare content of a license file. Instead of a license there may be an invitation to one.
+fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> {
+    let fields = Fields::parse(body)?;
+    let none = BootstrapRequest {
+        license: serde_json::Value::Null,
+        name: None,
+        description: None,
+        endpoints: Vec::new(),
+        called_at: None,
+    };
+    if !fields.has("license") && fields.has("signature") {
+        return Ok((BootstrapRequest { license: fields.into_value(), ..none }, None));
+    }
+    let fields = fields.only(&["license", "name", "description", "endpoints", "invitation"])?;
+    let invitation = fields.text("invitation")?.map(str::parse::<Invitation>).transpose();
+    let invitation = invitation.map_err(|e| invalid(format!("field `invitation`: {e}")))?;
+    let license = match (&invitation, fields.value("license")) {
+        (Some(_), Some(_)) => return Err(invalid("an invitation brings the license: leave the field `license` out")),
+        (Some(_), None) => serde_json::Value::Null,
+        (None, _) => license_of(&fields)?,
+    };
+    let fields = fields.without_nulls();
+    let request = BootstrapRequest {
+        license,
+        name: fields.read("name", &PEER_NAME)?,
+        description: fields.read("description", &DESCRIPTION)?,
+        endpoints: fields.read("endpoints", &ENDPOINTS)?.unwrap_or_default(),
+        ..none
+    };
+    Ok((request, invitation))
+}
+
+/// The field `license`: a document, not looked into.
+pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> {
+    let license = fields.value("license").ok_or_else(|| fields.missing("license"))?;
+    if license.is_object() {
+        Ok(license.clone())
+    } else {
+        Err(fields.wrong("license", "a license document (the unchanged content of license.json)"))
+    }
+}
+
+/// Host and port of the request, unless only this host could reach them.
+pub(super) fn called_at(r: &Request) -> Option<Endpoint> {
+    let host = r.headers.get(HOST)?.to_str().ok()?;
+    let has_port = host.rsplit_once(':').is_some_and(|(h, _)| !h.contains(':') || h.ends_with(']'));
+    let endpoint: Endpoint = host.parse().ok()?;
+    let endpoint = if has_port { endpoint } else { endpoint.with_port(r.node().config().api_bind.port()) };
+    let elsewhere = match endpoint.ip() {
+        Some(ip) => !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast()),
+        None => endpoint.host() != "localhost" && !endpoint.host().ends_with(".localhost"),
+    };
+    elsewhere.then_some(endpoint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // accepts: 000-07
+    #[test]
+    fn the_license_comes_wrapped_or_bare_and_unchanged() {
+        let document = json!({"license_id": "lic_x", "signature": "AA==", "extra": [1, 2]});
+        let (bare, _) = read(document.to_string().as_bytes()).unwrap();
+        assert_eq!((bare.license, bare.name), (document.clone(), None));
+        let body = json!({"license": document, "name": "new-agent", "endpoints": ["10.0.0.1"]});
+        let (wrapped, _) = read(body.to_string().as_bytes()).unwrap();
+        assert_eq!((wrapped.license, wrapped.name.as_deref()), (document, Some("new-agent")));
+        assert_eq!(wrapped.endpoints, ["10.0.0.1:8080".parse().unwrap()]);
+    }
+
+    #[test]
+    fn bodies_without_a_license_are_refused_by_name() {
+        let code = |body: &str| read(body.as_bytes()).err().unwrap().code;
+        assert_eq!(code("{}"), Code::MissingField);
+        assert_eq!(code(r#"{"license":null}"#), Code::MissingField);
+        assert_eq!(code(r#"{"license":"text"}"#), Code::InvalidRequest);
+        assert_eq!(code(r#"{"licence":{}}"#), Code::InvalidRequest);
+        assert_eq!(code("license"), Code::InvalidRequest);
+        assert_eq!(code(r#"{"invitation":"inv_AAAA"}"#), Code::InvalidRequest);
+    }
+}

@@ -1,0 +1,27 @@
+//! Warnings about traffic that would leave a hub in clear, for `routes add` and `routes explain`.
+
+use super::request::Request;
+use arctic_core::{
+    model::{Refused, ServiceBody},
+    routing::bypasses,
+};
+use std::net::IpAddr;
+
+const MAX_BYPASS_WARNINGS: usize = 10;
+
+/// Where the traffic of a service passes by routes of its targets and leaves them in clear; with `dest`, for that address only.
+pub(super) fn bypass_warnings(
+    r: &Request,
+    service: &ServiceBody,
+    dest: Option<IpAddr>,
+) -> Result<Vec<String>, Refused> {
+    let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
+    let mut warnings = vec![];
+    for exit in peers.iter().filter(|peer| service.targets().any(|target| target == peer.peer_id)) {
+        let (name, found) = (exit.display_name(), bypasses(service, exit.peer_id, &services));
+        let relevant = found.iter().filter(|bypass| dest.is_none_or(|dest| bypass.network.contains(&dest)));
+        warnings.extend(relevant.map(|bypass| format!("{}. {}", bypass.effect(&name), bypass.advice(&name))));
+    }
+    warnings.truncate(MAX_BYPASS_WARNINGS);
+    Ok(warnings)
+}

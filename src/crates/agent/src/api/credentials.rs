@@ -1,0 +1,225 @@
+//! Credentials of API clients, and the one that the cluster shares (api.md §7).
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+    fields::Fields,
+    forward,
+    request::Request,
+    requests::{CredentialRequest, Settable},
+    schema::view,
+    transaction,
+};
+use crate::store::{Author, Tx, View};
+use arctic_cluster::membership::{self, Credential, NewCredential, ROTATION_OVERLAP};
+use arctic_core::{
+    model::{ClientId, Code, Finding, LicenseId, PeerId, Refused, ScopeSet, Secret, UnixTime},
+    wire::record::{CredentialBody, kind},
+};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, net::IpAddr};
+
+/// Live credentials that one peer issues.
+const ISSUED_MAX: usize = 1000;
+/// Credentials whose last use is remembered.
+const USES_MAX: usize = 4096;
+
+/// When each credential was used last, since the start of the agent.
+#[derive(Debug, Default)]
+pub(super) struct LastUses(BTreeMap<ClientId, UnixTime>);
+
+impl LastUses {
+    pub(super) fn note(&mut self, client: ClientId, now: UnixTime) {
+        if !self.0.contains_key(&client) && self.0.len() >= USES_MAX {
+            let oldest = self.0.iter().min_by_key(|(_, at)| **at).map(|(id, _)| *id);
+            oldest.map(|id| self.0.remove(&id));
+        }
+        self.0.insert(client, now);
+    }
+}
+
+/// Who has signed in last with a secret that ends, and when that is.
+#[derive(Debug, Default)]
+pub(super) struct OldSecrets(BTreeMap<(ClientId, IpAddr), UnixTime>);
+
+impl OldSecrets {
+    pub(super) fn note(&mut self, client: ClientId, source: IpAddr, ends: Option<UnixTime>) {
+        match ends {
+            Some(ends) if self.0.len() < USES_MAX => drop(self.0.insert((client, source), ends)),
+            Some(_) => {}
+            None => drop(self.0.remove(&(client, source))),
+        }
+    }
+
+    pub(super) fn findings(&mut self, now: UnixTime) -> Vec<Finding> {
+        self.0.retain(|_, ends| *ends > now);
+        let finding = |((client, source), ends): (&(ClientId, IpAddr), &UnixTime)| {
+            let cause = format!("{source} signs in as {client} with the old secret, which ends at {ends}");
+            let fix = format!(
+                "Give the new secret to {source}. There, run `arctic login --client-id {client} --client-secret-file FILE`."
+            );
+            Finding::new("credential.rotation", cause, fix)
+        };
+        self.0.iter().map(finding).collect()
+    }
+}
+
+view! {
+    pub struct CredentialView<'a> {
+        /// Unique id, the user name of its client
+        client_id: ClientId,
+        /// What it permits
+        scopes: &'a ScopeSet,
+        /// What it is for
+        description: &'a str,
+        /// Peer that made it
+        issuer_peer_id: PeerId,
+        /// License under which it was made
+        license_id: LicenseId,
+        /// When it was made
+        created_at: UnixTime,
+        /// When the called agent saw it last, since its start
+        last_used_at: Option<UnixTime>,
+    }
+}
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let credentials = r.node().store().read(|v| v.credentials())?;
+    let uses = super::lock(&r.api.used);
+    let views: Vec<CredentialView<'_>> = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
+    ApiAnswer::ok(&json!({ "credentials": views }))
+}
+
+fn view<'a>(issuer_peer_id: PeerId, body: &'a CredentialBody, uses: &LastUses) -> CredentialView<'a> {
+    CredentialView {
+        client_id: body.client_id,
+        scopes: &body.scopes,
+        description: &body.description,
+        issuer_peer_id,
+        license_id: body.license_id,
+        created_at: body.created_at,
+        last_used_at: uses.0.get(&body.client_id).copied(),
+    }
+}
+
+pub(super) async fn create(r: Request) -> ApiResult {
+    let fields = Fields::parse(&r.body)?.only(CredentialRequest::KEYS)?.without_nulls();
+    let CredentialRequest { scopes, description } = CredentialRequest::read(&fields)?;
+    let (scopes, description) = (scopes.unwrap_or_else(|| r.caller.scopes()), description.unwrap_or_default());
+    if !r.caller.scopes().covers(&scopes) {
+        return Err(more_than_held(&scopes, &r.caller.scopes()));
+    }
+    let (author, license_id, now) = (r.identity()?, r.entitlement()?.document.license_id(), r.now());
+    let mut rng = r.api.fork_rng();
+    let (client_id, secret) = (ClientId::mint(now, &mut rng), Secret::mint(&mut rng));
+    let new = NewCredential { client_id, scopes: scopes.clone(), description, license_id };
+    let secret = transaction::write(&r, move |tx| {
+        let issued = tx.credentials()?.into_iter().filter(|(issuer, _)| *issuer == author.peer_id).count();
+        if issued >= ISSUED_MAX {
+            let text = format!("this agent has issued {ISSUED_MAX} credentials: revoke some first");
+            return Err(invalid(text).with_hint("arctic credentials list"));
+        }
+        membership::issue_credential(tx, &author, new, &secret, now)?;
+        Ok(secret)
+    });
+    let secret = secret.await?;
+    let body = json!({
+        "client_id": (!r.dry_run).then_some(client_id),
+        "client_secret": (!r.dry_run).then(|| secret.reveal()),
+        "scopes": scopes,
+    });
+    Ok(ApiAnswer::created(&body)?.uncached().about(client_id))
+}
+
+fn more_than_held(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
+    let text = format!("nobody gives more than they have: {wanted} is more than the caller's {held}");
+    Refused::new(Code::Forbidden, text)
+}
+
+pub(super) async fn revoke(r: Request) -> ApiResult {
+    let text = r.param("cid");
+    let unknown = || not_found(format!("credential `{}` not found", clip(text)));
+    let client_id: ClientId = text.parse().map_err(|_| unknown())?;
+    if r.caller.client_id() == Some(client_id) {
+        let text = "cannot revoke the credential currently in use";
+        return Err(Refused::new(Code::CannotRevokeCurrent, text)
+            .with_hint("revoke it with another credential, or with the recovery token on the agent's host"));
+    }
+    let (issuer, _) = r.node().store().read(|v| v.credential(client_id))?.ok_or_else(unknown)?;
+    let (author, now) = (r.identity()?, r.now());
+    if issuer != author.peer_id && !matches!(r.caller, super::caller::Caller::Recovery) {
+        match forward::to_owner(&r, issuer).await {
+            Err(e) if e.code == Code::PeerUnreachable => {}
+            answered => return answered,
+        }
+    }
+    transaction::write(&r, move |tx| Ok(membership::revoke_credential(tx, &author, issuer, client_id, now)?)).await?;
+    let answer = ApiAnswer::ok(&json!({"deleted": true}))?;
+    forward::name_written(&r, answer, kind::CREDENTIAL, &client_id.to_string())
+}
+
+pub(super) async fn shared(r: Request) -> ApiResult {
+    let shared = r.node().store().read(find_shared)?;
+    ApiAnswer::ok(&shown(&shared))
+}
+
+fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
+    let none = || {
+        not_found("the cluster shares no credential: its issuer has left, or it was revoked")
+            .with_hint("make one for each client: arctic credentials create")
+    };
+    membership::shared_credential(view)?.ok_or_else(none)
+}
+
+fn shown(shared: &Credential) -> Value {
+    let body = &shared.body;
+    let by = body.rotated_at.map(|_| body.rotated_by.map_or("recovery".to_owned(), |id| id.to_string()));
+    json!({
+        "client_id": body.client_id,
+        "version": shared.version,
+        "rotated_by": by,
+        "rotated_at": body.rotated_at,
+    })
+}
+
+pub(super) async fn rotate(r: Request) -> ApiResult {
+    let (author, now) = (r.identity()?, r.now());
+    let held = r.caller.scopes();
+    let current = r.node().store().read(find_shared)?;
+    check_covers(&held, &current)?;
+    if current.issuer != author.peer_id {
+        return forward::to_owner(&r, current.issuer).await.map(ApiAnswer::uncached);
+    }
+    let (secret, by) = (Secret::mint(&mut r.api.fork_rng()), r.caller.client_id());
+    let (rotated, secret) =
+        transaction::write(&r, move |tx| Ok((rotate_own(tx, &author, &held, &secret, by, now)?, secret))).await?;
+    let mut body = shown(&rotated);
+    body["client_secret"] = json!((!r.dry_run).then(|| secret.reveal()));
+    body["old_valid_until"] = json!(now.plus(ROTATION_OVERLAP));
+    let id = rotated.body.client_id;
+    let answer = ApiAnswer::ok(&body)?.uncached().about(id);
+    forward::name_written(&r, answer, kind::CREDENTIAL, &id.to_string())
+}
+
+/// Rotates the shared credential for a caller who holds these scopes, as it is by now.
+pub(super) fn rotate_own(
+    tx: &Tx<'_>,
+    author: &Author,
+    held: &ScopeSet,
+    secret: &Secret,
+    by: Option<ClientId>,
+    now: UnixTime,
+) -> Result<Credential, Refused> {
+    let current = find_shared(tx)?;
+    check_covers(held, &current)?;
+    if current.issuer != author.peer_id {
+        let text = format!("the credential that the cluster shares has become another one, of {}", current.issuer);
+        return Err(Refused::new(Code::Conflict, text).with_hint("nothing was rotated; do it again to rotate that one"));
+    }
+    tx.check_caught_up()?;
+    Ok(membership::rotate_credential(tx, author, &current.body, secret, by, now)?)
+}
+
+fn check_covers(held: &ScopeSet, shared: &Credential) -> Result<(), Refused> {
+    let scopes = &shared.body.scopes;
+    if held.covers(scopes) { Ok(()) } else { Err(more_than_held(scopes, held)) }
+}

@@ -1,0 +1,86 @@
+//! `GET /v1/events` (api.md §8): what happens, as server-sent events.
+
+use super::{
+    answer::{ApiResult, clip, invalid},
+    fields::suggestion,
+    listener::{self, Feed},
+    request::Request,
+};
+use crate::node::{EVENT_TYPES, Event, Node, Numbered};
+use arctic_core::model::Refused;
+use tokio::sync::watch;
+
+/// Types, or beginnings as `peer.*`, between commas.
+fn read_patterns(text: &str) -> Result<Vec<String>, Refused> {
+    let patterns: Vec<String> = text.split(',').map(|pattern| pattern.trim().to_owned()).collect();
+    match patterns.iter().find(|pattern| !EVENT_TYPES.iter().any(|kind| matches(pattern, kind))) {
+        Some(unknown) => {
+            let refused = invalid(format!("parameter `type`: there are no events `{}`", clip(unknown)));
+            Err(suggestion(refused, unknown, &EVENT_TYPES))
+        }
+        None => Ok(patterns),
+    }
+}
+
+fn matches(pattern: &str, kind: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => kind.starts_with(prefix) && (prefix.is_empty() || prefix.ends_with('.')),
+        None => pattern == kind,
+    }
+}
+
+struct Events {
+    node: Node,
+    /// Patterns of the types that the listener wants; none: all.
+    wanted: Vec<String>,
+}
+
+impl Feed for Events {
+    fn newest(&self) -> watch::Receiver<u64> {
+        self.node.events().newest()
+    }
+    fn after(&self, number: u64) -> Vec<(u64, Option<String>)> {
+        let is_wanted = |kind: &str| self.wanted.is_empty() || self.wanted.iter().any(|pattern| matches(pattern, kind));
+        let events = self.node.events().after(number).into_iter();
+        events.map(|event| (event.number, is_wanted(&event.entry.kind).then(|| frame(&event)))).collect()
+    }
+    fn place_of(&self, start: &str, number: u64) -> Option<u64> {
+        self.node.events().place_of(start, number)
+    }
+    fn lost(&self) -> &'static str {
+        "event: events.lost\ndata: {\"type\":\"events.lost\"}\n\n"
+    }
+}
+
+pub(super) async fn listen(r: Request) -> ApiResult {
+    let wanted = r.query.get("type").map(read_patterns).transpose()?.unwrap_or_default();
+    listener::listen(&r, Events { node: r.node().clone(), wanted })
+}
+
+fn frame(event: &Numbered<Event>) -> String {
+    format!("id: {}\nevent: {}\ndata: {}\n\n", event.id(), event.entry.kind, event.shown())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn types_are_chosen_by_name_or_family() {
+        for (text, kind, taken) in [
+            ("peer.*", "peer.added", true),
+            ("peer.*", "service.created", false),
+            ("*", "service.created", true),
+            ("service.created,peer.*", "peer.removed", true),
+            ("peer.added", "peer.removed", false),
+        ] {
+            let wanted = read_patterns(text).unwrap();
+            assert_eq!(wanted.iter().any(|p| matches(p, kind)), taken, "{text} {kind}");
+        }
+        for bad in ["", "peer", "peer.", "pee*", "peer.gone", "peer.*,x", "**"] {
+            assert!(read_patterns(bad).is_err(), "{bad}");
+        }
+        let typo = read_patterns("peer.aded").unwrap_err();
+        assert!(typo.text.contains("did you mean `peer.added`"), "{}", typo.text);
+    }
+}

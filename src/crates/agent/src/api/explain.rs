@@ -1,0 +1,198 @@
+//! `POST /v1/routes/explain` (api.md §6).
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, invalid},
+    bypass::bypass_warnings,
+    fields::Fields,
+    request::Request,
+};
+use crate::reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain};
+use arctic_core::{
+    model::{Refused, Service, ServiceBody, ServiceId},
+    routing::CompiledRoute,
+};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, net::IpAddr};
+
+/// Candidates in one answer; those that match come before those that do not.
+const CANDIDATES_MAX: usize = 1000;
+const INTERFACE_NAME_MAX_BYTES: usize = 15;
+pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
+
+pub(super) async fn explain_route(r: Request) -> ApiResult {
+    ApiAnswer::ok(&explanation(&r, &read(&r.body)?).await?)
+}
+
+/// What the called agent does with a packet, and why.
+pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Value, Refused> {
+    let own_id = r.identity()?.peer_id;
+    let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
+    let mut services: Vec<Service> = services.iter().filter(|s| s.body.source_peer_id == own_id).cloned().collect();
+    let status = r.node().reconcile_status();
+    for service in services.iter_mut().filter(|s| !s.body.fallback_peer_ids.is_empty()) {
+        let used = service.body.targets().find(|target| status.targets.get(&service.id) == Some(target));
+        used.into_iter().for_each(|target| service.body.lead_to(target));
+    }
+    let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
+    let explanation = explain(&services, &status, &host, flow);
+    let names: BTreeMap<ServiceId, &Service> = services.iter().map(|s| (s.id, s)).collect();
+    let winner = explanation.winner().and_then(|route| Some((route, *names.get(&route.service)?)));
+    let target = winner.and_then(|(route, _)| peers.iter().find(|p| p.peer_id == route.target));
+    let bypassed = match winner {
+        Some((route, service)) => {
+            let routes = service.body.routes.iter().filter(|own| Some(own.id) == route.route).cloned().collect();
+            let used = ServiceBody { routes, fallback_peer_ids: vec![], ..service.body.clone() };
+            bypass_warnings(r, &used, Some(flow.dest))?.into_iter().next()
+        }
+        None => None,
+    };
+    let (result, message, plane, mark) = match &explanation.outcome {
+        CaptureVerdict::Captured { plane, mark } => {
+            let trouble = explanation.trouble.iter().chain(&bypassed).map(|trouble| format!(", but {trouble}"));
+            let message = format!("a route takes it{}", trouble.collect::<String>());
+            ("captured", message, Some(plane_name(*plane)), Some(*mark))
+        }
+        CaptureVerdict::Excluded(why) => ("excluded", why.clone(), None, None),
+        CaptureVerdict::NotCaptured(why) => ("not_captured", why.clone(), None, None),
+    };
+    let limit = winner.map(|(_, s)| s.body.limit_towards(target.is_none_or(|t| t.qos_enabled)));
+    Ok(json!({
+        "result": result,
+        "message": message,
+        "plane": plane,
+        "service_id": winner.map(|(_, s)| s.id),
+        "service_name": winner.map(|(_, s)| &s.body.name),
+        "route_id": winner.and_then(|(route, _)| route.route),
+        "target_peer_id": winner.map(|(route, _)| route.target),
+        "target_peer_name": target.map(|t| t.display_name()),
+        "transport": winner.map(|(_, s)| s.body.transport_type),
+        "mark": mark,
+        "limit_mbps": limit,
+        "candidates": chosen(&explanation.candidates).map(|c| shown(c, &names)).collect::<Vec<_>>(),
+        "candidates_total": explanation.candidates.len(),
+    }))
+}
+
+fn plane_name(plane: Plane) -> &'static str {
+    match plane {
+        Plane::Tproxy => "tproxy",
+        Plane::Iptun => "iptun",
+    }
+}
+
+fn read(body: &[u8]) -> Result<FirstPacket, Refused> {
+    let fields = Fields::parse(body)?.only(&["src", "dst", "proto", "dport", "iface"])?;
+    let (source, dest) = (address(&fields, "src")?, address(&fields, "dst")?);
+    if source.is_ipv4() != dest.is_ipv4() {
+        return Err(invalid(format!("src {source} and dst {dest} are of different families")));
+    }
+    let dest_port = fields.integer("dport", u16::MAX.into())?;
+    let interface = fields.text("iface")?;
+    let named = |name: &str| {
+        (1..=INTERFACE_NAME_MAX_BYTES).contains(&name.len())
+            && name.chars().all(|c| !c.is_control() && !c.is_whitespace() && c != '/')
+    };
+    if interface.is_some_and(|name| !named(name)) {
+        return Err(fields.wrong("iface", "the name of an interface"));
+    }
+    Ok(FirstPacket { source, dest, protocol: protocol(&fields)?, dest_port, interface: interface.map(str::to_owned) })
+}
+
+fn address(fields: &Fields, field: &str) -> Result<IpAddr, Refused> {
+    let parsed = fields.required_text(field)?.parse::<IpAddr>();
+    parsed.map(|ip| ip.to_canonical()).map_err(|_| fields.wrong(field, "an IP address"))
+}
+
+fn protocol(fields: &Fields) -> Result<u8, Refused> {
+    let expected = "tcp, udp, icmp, icmpv6 or a number from 0 to 255";
+    let value = fields.value("proto").ok_or_else(|| fields.missing("proto"))?;
+    let named = |name: &str| {
+        let name = clip(name).to_ascii_lowercase();
+        PROTOCOLS.iter().find(|(known, _)| *known == name).map(|(_, n)| *n).or_else(|| name.parse().ok())
+    };
+    let number = match value {
+        Value::String(name) => named(name),
+        other => other.as_u64().and_then(|n| u8::try_from(n).ok()),
+    };
+    number.ok_or_else(|| fields.wrong("proto", expected))
+}
+
+/// In evaluation order, at most [`CANDIDATES_MAX`], those that match the packet before those that do not.
+fn chosen(all: &[Candidate]) -> impl Iterator<Item = &Candidate> {
+    let matches = |c: &&Candidate| !matches!(c.reason, Reason::Mismatch(_));
+    let matching = all.iter().filter(matches);
+    matching.chain(all.iter().filter(move |c| !matches(c))).take(CANDIDATES_MAX)
+}
+
+fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> Value {
+    let Candidate { route, reason } = candidate;
+    let (code, message) = reason_text(reason, services);
+    json!({
+        "service_id": route.service,
+        "service_name": services.get(&route.service).map(|s| &s.body.name),
+        "route_id": route.route,
+        "source_cidr": route.source,
+        "dest_cidr": route.dest,
+        "priority": route.priority,
+        "interface": route.interface,
+        "outcome": if *reason == Reason::Wins { "wins" } else { "loses" },
+        "reason": code,
+        "message": message,
+    })
+}
+
+fn reason_text(reason: &Reason, services: &BTreeMap<ServiceId, &Service>) -> (&'static str, String) {
+    let fixed = |code, text: &str| (code, text.to_owned());
+    match reason {
+        Reason::Wins => fixed("WINS", "the first that matches"),
+        Reason::LessPreferred(first, criterion) => {
+            let name = name_of(first, services);
+            ("LESS_PREFERRED", format!("{name} comes first: {criterion}"))
+        }
+        Reason::Mismatch(mismatch) => fixed(mismatch.label(), mismatch.text()),
+        Reason::Excluded => fixed("EXCLUDED", "it matches, but such packets are never captured"),
+        Reason::NotCarried => fixed("NOT_CARRIED", "it matches, but nothing carries such packets"),
+        Reason::Inactive(why) => ("INACTIVE", format!("its rules are not in the kernel: {why}")),
+    }
+}
+
+fn name_of(route: &CompiledRoute, services: &BTreeMap<ServiceId, &Service>) -> String {
+    let service = services.get(&route.service).map_or_else(|| route.service.to_string(), |s| s.body.name.clone());
+    match route.route {
+        Some(id) => format!("route {id} of {service}"),
+        None => service,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::Code;
+
+    #[test]
+    fn a_packet_is_described_by_addresses_and_protocol() {
+        let flow = |body: Value| read(body.to_string().as_bytes()).map_err(|e| e.code);
+        let tcp = flow(json!({"src": "10.0.0.1", "dst": "::ffff:10.1.0.1", "proto": "TCP", "dport": 443})).unwrap();
+        assert_eq!((tcp.protocol, tcp.dest_port, tcp.dest), (6, Some(443), "10.1.0.1".parse().unwrap()));
+        let numbered = json!({"src": "fd00::1", "dst": "fd00::2", "proto": 132, "iface": "eth0"});
+        assert_eq!(flow(numbered).unwrap().protocol, 132);
+        for (field, bad) in [
+            ("src", json!("10.0.0.0/8")),
+            ("src", json!("fd00::1")),
+            ("dst", json!("x")),
+            ("proto", json!("sctp4")),
+            ("proto", json!(256)),
+            ("proto", json!(-1)),
+            ("dport", json!(65_536)),
+            ("iface", json!("")),
+            ("iface", json!("a/b")),
+            ("iface", json!("x".repeat(16))),
+            ("zone", json!(1)),
+        ] {
+            let mut body = json!({"src": "10.0.0.1", "dst": "10.1.0.1", "proto": "tcp"});
+            body[field] = bad.clone();
+            assert_eq!(flow(body), Err(Code::InvalidRequest), "{field} {bad}");
+        }
+        assert_eq!(flow(json!({"src": "10.0.0.1", "dst": "10.0.0.2"})), Err(Code::MissingField));
+    }
+}

@@ -1,0 +1,225 @@
+//! JSON bodies, field by field, so that every refusal names the field (api.md: unknown fields are 400).
+
+use super::answer::{clip, invalid};
+use arctic_cluster::license::{JsonError, parse_strict_json};
+use arctic_core::model::{Code, Refused, nearest, whole_number};
+use serde_json::{Map, Value, json};
+
+/// How the value of a field is read, and what it may be. The text of a refusal goes behind the name of the field.
+pub(super) struct Rule<T: 'static> {
+    pub(super) read: fn(&Value) -> Result<T, Refused>,
+    pub(super) schema: fn() -> Value,
+    /// `null` is a value, which clears the field.
+    pub(super) is_nullable: bool,
+}
+
+pub(super) fn not(expected: &str) -> Refused {
+    invalid(format!(" is not {expected}"))
+}
+
+pub(super) fn string(value: &Value) -> Result<&str, Refused> {
+    value.as_str().ok_or_else(|| not("a string"))
+}
+
+pub(super) fn boolean(value: &Value) -> Result<bool, Refused> {
+    value.as_bool().ok_or_else(|| not("true or false"))
+}
+
+pub(super) fn number<T: TryFrom<u64>>(value: &Value, max: u64) -> Result<T, Refused> {
+    let number = value.as_u64().filter(|n| *n <= max).and_then(|n| T::try_from(n).ok());
+    number.ok_or_else(|| not(&whole_number(max)))
+}
+
+pub(super) fn strings(value: &Value, max: usize) -> Result<Vec<&str>, Refused> {
+    let texts: Option<Vec<&str>> = value.as_array().and_then(|a| a.iter().map(Value::as_str).collect());
+    let texts = texts.ok_or_else(|| not("a list of strings"))?;
+    if texts.len() > max { Err(not(&format!("a list of at most {max} entries"))) } else { Ok(texts) }
+}
+
+/// One JSON object of a request.
+pub(super) struct Fields {
+    map: Map<String, Value>,
+    /// How errors name it: `` or `routes[3].`.
+    path: String,
+}
+
+impl Fields {
+    /// Reads a body that must be one JSON object; unknown fields are not yet refused.
+    pub(super) fn parse(body: &[u8]) -> Result<Self, Refused> {
+        if body.trim_ascii().is_empty() {
+            return Err(invalid("the body is empty: expected a JSON object"));
+        }
+        let value = parse_strict_json(body).map_err(|e| invalid(syntax_text(&e)))?;
+        Self::of(value, String::new())
+    }
+
+    fn of(value: Value, path: String) -> Result<Self, Refused> {
+        match value {
+            Value::Object(map) => Ok(Self { map, path }),
+            other => {
+                let place = if path.is_empty() { "the body" } else { path.trim_end_matches('.') };
+                Err(invalid(format!("{place} is {}: expected a JSON object", kind_of(&other))))
+            }
+        }
+    }
+
+    pub(super) fn has(&self, field: &str) -> bool {
+        self.map.contains_key(field)
+    }
+
+    /// The whole object.
+    pub(super) fn into_value(self) -> Value {
+        Value::Object(self.map)
+    }
+
+    pub(super) fn only(self, known: &[&str]) -> Result<Self, Refused> {
+        match self.map.keys().find(|k| !known.contains(&k.as_str())) {
+            Some(key) => {
+                let refused = invalid(format!("unknown field `{}{}`", self.path, clip(key)));
+                Err(suggestion(refused, key, known))
+            }
+            None => Ok(self),
+        }
+    }
+
+    /// For an object to be: `null` is as good as nothing.
+    pub(super) fn without_nulls(mut self) -> Self {
+        self.map.retain(|_, value| !value.is_null());
+        self
+    }
+
+    /// A field by its rule. `null` is refused where it has no meaning: to leave a field alone is to leave it out.
+    pub(super) fn read<T>(&self, field: &str, rule: &Rule<T>) -> Result<Option<T>, Refused> {
+        let Some(value) = self.map.get(field) else { return Ok(None) };
+        if value.is_null() && !rule.is_nullable {
+            return Err(self.about(field, invalid(" is null: leave it out to keep its value")));
+        }
+        (rule.read)(value).map(Some).map_err(|refused| match (refused.code, value.as_str()) {
+            (Code::InvalidCidr, Some(text)) => {
+                self.about(field, refused).with_details(json!({"field": field, "value": clip(text)}))
+            }
+            _ => self.about(field, refused),
+        })
+    }
+
+    /// Names the field in front of what is wrong with it.
+    fn about(&self, field: &str, refused: Refused) -> Refused {
+        Refused { text: format!("field `{}{field}`{}", self.path, refused.text), ..refused }
+    }
+
+    pub(super) fn missing(&self, field: &str) -> Refused {
+        Refused::new(Code::MissingField, format!("field `{}{field}` is missing", self.path))
+    }
+
+    pub(super) fn wrong(&self, field: &str, expected: &str) -> Refused {
+        self.about(field, not(expected))
+    }
+
+    /// The value of a field; `null` counts as absent.
+    pub(super) fn value(&self, field: &str) -> Option<&Value> {
+        self.map.get(field).filter(|v| !v.is_null())
+    }
+
+    /// What `read` makes of the value, if there is one.
+    fn given<'a, T>(
+        &'a self,
+        field: &str,
+        read: impl Fn(&'a Value) -> Result<T, Refused>,
+    ) -> Result<Option<T>, Refused> {
+        self.value(field).map(read).transpose().map_err(|refused| self.about(field, refused))
+    }
+
+    pub(super) fn text(&self, field: &str) -> Result<Option<&str>, Refused> {
+        self.given(field, string)
+    }
+
+    pub(super) fn required_text(&self, field: &str) -> Result<&str, Refused> {
+        self.text(field)?.ok_or_else(|| self.missing(field))
+    }
+
+    pub(super) fn flag(&self, field: &str) -> Result<Option<bool>, Refused> {
+        self.given(field, boolean)
+    }
+
+    /// An integer from 0 to `max`.
+    pub(super) fn integer<T: TryFrom<u64>>(&self, field: &str, max: u64) -> Result<Option<T>, Refused> {
+        self.given(field, |value| number(value, max))
+    }
+
+    /// A list of strings, of at most `max` entries.
+    pub(super) fn texts(&self, field: &str, max: usize) -> Result<Option<Vec<&str>>, Refused> {
+        self.given(field, |value| strings(value, max))
+    }
+
+    /// A list of objects, of 1 to `max` entries.
+    pub(super) fn objects(&self, field: &str, max: usize) -> Result<Vec<Fields>, Refused> {
+        let value = self.value(field).ok_or_else(|| self.missing(field))?;
+        let list = value.as_array().ok_or_else(|| self.wrong(field, "a list"))?;
+        if list.is_empty() || list.len() > max {
+            return Err(self.wrong(field, &format!("a list of 1 to {max} entries")));
+        }
+        let entry = |(i, v): (usize, &Value)| Self::of(v.clone(), format!("{}{field}[{i}].", self.path));
+        list.iter().enumerate().map(entry).collect()
+    }
+}
+
+fn syntax_text(e: &JsonError) -> String {
+    match e {
+        JsonError::Encoding(e) => format!("the body is no text: {e}"),
+        JsonError::Syntax(e) => {
+            format!("malformed JSON at line {} column {}", e.line(), e.column())
+        }
+        JsonError::DuplicateKey(key) => format!("field `{}` occurs twice", clip(key)),
+    }
+}
+
+fn kind_of(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a string",
+        Value::Array(_) => "a list",
+        Value::Object(_) => "an object",
+    }
+}
+
+/// Names what is `known`, and asks `did you mean …?` where one of it is close to `given`.
+pub(super) fn suggestion(mut refused: Refused, given: &str, known: &[&str]) -> Refused {
+    if let Some(name) = nearest(&clip(given), known.iter().copied()) {
+        refused.text.push_str(&format!(" (did you mean `{name}`?)"));
+    }
+    if known.is_empty() { refused } else { refused.with_hint(format!("known: {}", known.join(", "))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(body: &str) -> String {
+        Fields::parse(body.as_bytes()).and_then(|f| f.only(&["name", "endpoints"])).err().unwrap().text
+    }
+
+    #[test]
+    fn refusals_name_field_and_position() {
+        assert_eq!(text(r#"{"nmae":1}"#), "unknown field `nmae` (did you mean `name`?)");
+        assert_eq!(text(r#"{"zzz":1}"#), "unknown field `zzz`");
+        assert_eq!(text("{\n \"name\": }"), "malformed JSON at line 2 column 10");
+        assert_eq!(text("[]"), "the body is a list: expected a JSON object");
+        assert_eq!(text(r#"{"name":1,"name":2}"#), "field `name` occurs twice");
+        assert_eq!(text(""), "the body is empty: expected a JSON object");
+        assert!(text(&"[".repeat(1_000_000)).starts_with("malformed JSON"));
+    }
+
+    #[test]
+    fn values_have_types_and_ranges() {
+        let f = Fields::parse(br#"{"a":5,"b":"x","c":null,"d":[{"e":1}],"n":-1}"#).unwrap();
+        assert_eq!(f.integer("a", 5), Ok(Some(5u64)));
+        assert_eq!(f.integer::<u64>("a", 4).unwrap_err().text, "field `a` is not a whole number from 0 to 4");
+        assert!(f.integer::<u64>("n", 4).is_err() && f.text("a").is_err() && f.flag("b").is_err());
+        assert_eq!(f.text("c"), Ok(None));
+        assert_eq!(f.required_text("zz").unwrap_err().code, Code::MissingField);
+        let inner = f.objects("d", 9).unwrap().remove(0);
+        assert_eq!(inner.text("e").unwrap_err().text, "field `d[0].e` is not a string");
+    }
+}

@@ -1,0 +1,88 @@
+//! What agents say to each other: handshake and gossip (cluster.md §4, §6). The node understands the bodies.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, invalid},
+    request::Request,
+};
+use arctic_core::{
+    model::Refused,
+    wire::{
+        detour::{Datagrams, HEADER_FOR_CALL, HandshakeReverse, Relay},
+        gossip::Op,
+        handshake::{MessageError, decode, heartbeat_answer_transcript},
+        request::HEADER_SIGNATURE,
+    },
+};
+use hyper::{
+    header::{HeaderName, HeaderValue},
+    upgrade::OnUpgrade,
+};
+
+pub(super) async fn handshake_init(r: Request) -> ApiResult {
+    ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
+}
+
+pub(super) async fn handshake_finish(r: Request) -> ApiResult {
+    ApiAnswer::ok(&r.node().handshake_finish(r.source, &r.body).await?)
+}
+
+pub(super) async fn heartbeat(r: Request) -> ApiResult {
+    let caller = r.peer()?;
+    let answer = r.node().gossip_message(caller, Op::Heartbeat, &r.body).await?;
+    let signature = heartbeat_answer_transcript(caller, &r.body, &answer).sign(&r.identity()?.key);
+    let signature = HeaderValue::try_from(signature.to_string()).map_err(Refused::internal)?;
+    Ok(ApiAnswer::encoded(answer).with(HeaderName::from_static(HEADER_SIGNATURE), signature))
+}
+
+pub(super) async fn reconcile(r: Request) -> ApiResult {
+    gossip(r, Op::Reconcile).await
+}
+
+pub(super) async fn push(r: Request) -> ApiResult {
+    gossip(r, Op::Push).await
+}
+
+pub(super) async fn reverse(mut r: Request) -> ApiResult {
+    let from = r.peer()?;
+    let switched = switch(&mut r)?;
+    r.node().hold_reverse(from, switched);
+    Ok(ApiAnswer::switching())
+}
+
+pub(super) async fn handshake_reverse(mut r: Request) -> ApiResult {
+    let HandshakeReverse { session } = decode(&r.body).map_err(malformed)?;
+    let switched = switch(&mut r)?;
+    r.node().hold_call_back(session, switched)?;
+    Ok(ApiAnswer::switching())
+}
+
+pub(super) async fn relay(mut r: Request) -> ApiResult {
+    let from = r.peer()?;
+    let Relay { peer_id } = decode(&r.body).map_err(malformed)?;
+    let switched = switch(&mut r)?;
+    match r.headers.contains_key(HEADER_FOR_CALL) {
+        true => r.node().relay_call(from, peer_id, switched).await?,
+        false => r.node().relay(from, peer_id, switched).await?,
+    }
+    Ok(ApiAnswer::switching())
+}
+
+pub(super) async fn datagrams(mut r: Request) -> ApiResult {
+    let from = r.peer()?;
+    let Datagrams { port } = decode(&r.body).map_err(malformed)?;
+    let switched = switch(&mut r)?;
+    r.node().take_datagrams(from, port, switched)?;
+    Ok(ApiAnswer::switching())
+}
+
+pub(super) fn switch(r: &mut Request) -> Result<OnUpgrade, Refused> {
+    r.switch.take().ok_or_else(|| invalid("this endpoint switches protocols: send `Connection: upgrade`"))
+}
+
+pub(super) fn malformed(e: MessageError) -> Refused {
+    invalid(e.to_string())
+}
+
+async fn gossip(r: Request, op: Op) -> ApiResult {
+    Ok(ApiAnswer::encoded(r.node().gossip_message(r.peer()?, op, &r.body).await?))
+}

@@ -1,0 +1,94 @@
+//! `/livez` and `/readyz` (api.md §3).
+
+use super::{
+    answer::{ApiAnswer, ApiResult},
+    request::Request,
+};
+use crate::{node::Node, reconcile::ReconcilerStatus};
+use arctic_cluster::{license::State, membership::IDENTITY_CONFLICT_HINT};
+use arctic_core::model::{Refused, UnixTime};
+use hyper::StatusCode;
+use serde::Serialize;
+
+/// What the check of a reconciler says between the start of the agent and its first pass.
+pub const NO_PASS_YET: &str = "no pass has succeeded yet";
+
+/// The order of the fields is part of the contract.
+#[derive(Serialize)]
+struct Health {
+    status: &'static str,
+    timestamp: UnixTime,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checks: Option<Vec<Check>>,
+}
+
+#[derive(Serialize)]
+struct Check {
+    name: &'static str,
+    status: &'static str,
+    message: String,
+}
+
+fn word(is_well: bool) -> &'static str {
+    if is_well { "ok" } else { "fail" }
+}
+
+fn health_answer(r: &Request, is_well: bool, checks: Option<Vec<Check>>) -> ApiResult {
+    let status = if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    ApiAnswer::json(status, &Health { status: word(is_well), timestamp: r.now(), checks })
+}
+
+pub(super) async fn live(r: Request) -> ApiResult {
+    health_answer(&r, database(r.node()).is_ok(), None)
+}
+
+pub(super) async fn ready(r: Request) -> ApiResult {
+    r.query.only(&["verbose", "exclude"])?;
+    let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').map(str::trim).collect();
+    let node = r.node();
+    let status = node.reconcile_status();
+    let reconcilers = status.reconcilers().map(|(name, status)| (name.text(), reconciler(status)));
+    let own = [
+        ("db", database(node)),
+        ("identity", identity(node)),
+        ("license", license(node)),
+        ("api", Ok("serving".into())),
+    ];
+    let results: Vec<_> = own.into_iter().chain(reconcilers).filter(|(name, _)| !excluded.contains(name)).collect();
+    let is_well = results.iter().all(|(_, result)| result.is_ok());
+    let checks = results.into_iter().map(|(name, result)| {
+        let status = word(result.is_ok());
+        Check { name, status, message: result.unwrap_or_else(|e| e) }
+    });
+    health_answer(&r, is_well, Some(checks.collect()))
+}
+
+fn database(node: &Node) -> Result<String, String> {
+    node.store().read(|v| v.own_version()).map(|_| "readable".into()).map_err(|e| Refused::from(e).text)
+}
+
+fn identity(node: &Node) -> Result<String, String> {
+    if node.is_contested() {
+        return Err(format!("another live copy of this identity is heard: {IDENTITY_CONFLICT_HINT}"));
+    }
+    match (node.identity(), node.entitlement()) {
+        (Some(identity), Some(_)) => Ok(identity.peer_id.to_string()),
+        _ => Err("not bootstrapped".into()),
+    }
+}
+
+fn reconciler(status: &ReconcilerStatus) -> Result<String, String> {
+    match (&status.failure, status.last_success) {
+        (Some(failure), _) => Err(failure.clone()),
+        (None, Some(at)) => Ok(format!("applied at {at}")),
+        (None, None) => Err(NO_PASS_YET.into()),
+    }
+}
+
+fn license(node: &Node) -> Result<String, String> {
+    match node.entitlement() {
+        None => Err("not bootstrapped".into()),
+        Some(e) if e.state == State::Suspended => Err(e.warnings().join("; ")),
+        Some(e) => Ok(format!("{}, expires at {}", e.state, e.document.expires_at())),
+    }
+}

@@ -1,0 +1,155 @@
+//! Who listens to what an agent tells as server-sent events: what happens, what it logs. A stream has an id for each place
+//! in it, so that it is taken up again where it ended.
+
+use super::{
+    Api, admission,
+    answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid},
+    caller::Caller,
+    request::{HEADER_LAST_EVENT_ID, Request},
+};
+use arctic_cluster::license::EndpointGroup;
+use arctic_core::model::{Code, Refused};
+use bytes::Bytes;
+use hyper::header::{CACHE_CONTROL, HeaderValue};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc, watch},
+    time::{Instant, sleep_until, timeout},
+};
+
+/// Open at one time.
+pub(super) const STREAMS_MAX: usize = 64;
+/// So often a stream shows that it lives.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+/// That of a token.
+const LIFETIME: Duration = Duration::from_secs(3600);
+/// A listener that takes nothing for so long is gone.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNKS_MAX: usize = 16;
+
+/// Numbered entries to listen to: events, or lines of the log.
+pub(super) trait Feed: Send + Sync + 'static {
+    /// The number of the last one; changes with each.
+    fn newest(&self) -> watch::Receiver<u64>;
+    /// Those that are kept and came after a number: each with its number and, if this listener wants it, its text.
+    fn after(&self, number: u64) -> Vec<(u64, Option<String>)>;
+    /// After which number a listener goes on that has all up to `number` of a start of the agent; none where some that it
+    /// misses are not kept any more.
+    fn place_of(&self, start: &str, number: u64) -> Option<u64>;
+    /// What a listener is told that has missed some.
+    fn lost(&self) -> &'static str;
+}
+
+/// Answers with a stream.
+pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
+    let last = r.headers.get(&HEADER_LAST_EVENT_ID).map(|v| v.to_str().unwrap_or(""));
+    let from = begin(&feed, last.or(r.query.get("since")))?;
+    let place = r.api.streams.clone().try_acquire_owned().map_err(|_| {
+        Refused::new(Code::RateLimited, format!("{STREAMS_MAX} streams are open"))
+            .with_details(serde_json::json!({ RETRY_AFTER_S: 5 }))
+    })?;
+    let (chunks, received) = mpsc::channel(CHUNKS_MAX);
+    let listener = Listener { api: r.api.clone(), caller: r.caller.clone(), feed, chunks, _place: place };
+    tokio::spawn(listener.run(from));
+    let answer = ApiAnswer::of_type("text/event-stream", "").streaming(received);
+    Ok(answer.with(CACHE_CONTROL, HeaderValue::from_static("no-store")))
+}
+
+/// After which number a stream begins; none where its listener has missed some that are not kept. `last`: the id of the
+/// last one that the listener has.
+fn begin(feed: &impl Feed, last: Option<&str>) -> Result<Option<u64>, Refused> {
+    let Some(last) = last.map(str::trim) else { return Ok(Some(*feed.newest().borrow())) };
+    if last == "0" {
+        return Ok(Some(0));
+    }
+    let parsed = last.split_once('-').and_then(|(start, number)| Some((start, number.parse().ok()?)));
+    let (start, number) = parsed.ok_or_else(|| invalid(format!("`{}` is not the id of an event", clip(last))))?;
+    Ok(feed.place_of(start, number))
+}
+
+struct Listener<T> {
+    api: Arc<Api>,
+    caller: Caller,
+    feed: T,
+    chunks: mpsc::Sender<Bytes>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl<T: Feed> Listener<T> {
+    async fn run(self, from: Option<u64>) {
+        let node = self.api.node.clone();
+        let mut newest = self.feed.newest();
+        let mut revision = node.store().revision();
+        let mut entitlement = node.entitlement_watch();
+        let ends = Instant::now() + LIFETIME;
+        let mut last = from.unwrap_or(0);
+        let lost = if from.is_none() { self.feed.lost() } else { "" };
+        if !self.send(format!(": backlog\n\n{lost}")).await {
+            return;
+        }
+        let mut beat = Instant::now();
+        let mut is_permitted = false;
+        loop {
+            newest.borrow_and_update();
+            // Asked first: what is told before a stop is sent still.
+            let is_stopping = self.api.stopping.is_cancelled();
+            for (number, text) in self.feed.after(last) {
+                last = number;
+                if let Some(text) = text
+                    && !self.send(text).await
+                {
+                    return;
+                }
+            }
+            is_permitted = is_permitted || self.may_go_on();
+            if is_stopping || !is_permitted {
+                return;
+            }
+            if Instant::now() >= beat {
+                beat = Instant::now() + KEEPALIVE;
+                if !self.send(live(node.start_id(), last)).await {
+                    return;
+                }
+            }
+            tokio::select! {
+                biased;
+                () = self.chunks.closed() => return,
+                () = self.api.stopping.cancelled() => {}
+                _ = revision.changed() => is_permitted = false,
+                _ = entitlement.changed() => is_permitted = false,
+                () = sleep_until(ends) => return,
+                () = sleep_until(beat) => {}
+                // The last, for it may have something at every turn.
+                _ = newest.changed() => {}
+            }
+        }
+    }
+
+    /// Whether credential and license still permit what they did when the stream was opened.
+    fn may_go_on(&self) -> bool {
+        let licensed =
+            self.api.node.entitlement().is_some_and(|entitlement| {
+                entitlement.check(EndpointGroup::Read, self.caller == Caller::Recovery).is_ok()
+            });
+        let proven = self
+            .caller
+            .client_id()
+            .is_none_or(|client| admission::check_credential(&self.api, client, &self.caller.scopes()).is_ok());
+        licensed && proven
+    }
+
+    async fn send(&self, text: String) -> bool {
+        match timeout(SEND_TIMEOUT, self.chunks.send(text.into())).await {
+            Ok(sent) => sent.is_ok(),
+            Err(_) => {
+                super::lock(&self.api.counts).event_dropped();
+                false
+            }
+        }
+    }
+}
+
+/// The place in the stream without anything told, for whoever takes it up again.
+fn live(start: &str, last: u64) -> String {
+    format!("id: {start}-{last}\n: live\n\n")
+}

@@ -1,0 +1,50 @@
+//! `GET /v1/logs` (api.md §8): what the agent logs, as server-sent events.
+
+use super::{
+    answer::{ApiResult, invalid},
+    listener::{self, Feed},
+    request::Request,
+};
+use arctic_host::recent::{LEVELS, LevelGuard, Recent, recent};
+use tokio::sync::watch;
+use tracing::Level;
+
+struct Logs {
+    recent: &'static Recent,
+    level: Level,
+    start: String,
+    /// Lines that only this listener wants are made until it goes.
+    _raised: LevelGuard,
+}
+
+impl Feed for Logs {
+    fn newest(&self) -> watch::Receiver<u64> {
+        self.recent.newest()
+    }
+    fn after(&self, number: u64) -> Vec<(u64, Option<String>)> {
+        let lines = self.recent.after(number, self.level).into_iter();
+        lines
+            .map(|line| (line.number, Some(format!("id: {}-{}\ndata: {}\n\n", self.start, line.number, line.text))))
+            .collect()
+    }
+    /// A start of the agent knows no lines of another; all that it has are new to such a listener.
+    fn place_of(&self, start: &str, number: u64) -> Option<u64> {
+        Some(if start == self.start { number } else { 0 })
+    }
+    fn lost(&self) -> &'static str {
+        ""
+    }
+}
+
+pub(super) async fn listen(r: Request) -> ApiResult {
+    let recent = recent();
+    let level = match r.query.get("level") {
+        None => recent.level(),
+        Some(text) => {
+            let known = LEVELS.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(text));
+            known.ok_or_else(|| invalid("parameter `level` is none of error, warn, info, debug, trace"))?
+        }
+    };
+    let start = r.node().start_id().to_owned();
+    listener::listen(&r, Logs { recent, level, start, _raised: recent.raise_to(level) })
+}

@@ -1,0 +1,229 @@
+//! `GET /metrics` (operations.md §4): the text format of Prometheus, version 0.0.4.
+
+use super::{
+    answer::{ApiAnswer, ApiResult},
+    request::Request,
+    services::Surroundings,
+};
+use crate::{
+    node::{Node, PeerHealth},
+    reconcile::Reconciler,
+};
+use arctic_cluster::license::{IP_TUNNEL, State};
+use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION};
+use arctic_host::env::ServiceTraffic;
+use hyper::StatusCode;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+};
+
+const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// What the API counts.
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    by_status: BTreeMap<u16, u64>,
+    events_dropped: u64,
+}
+
+/// Counted from 0, for what is computed from their first increase.
+const COUNTED_FROM_THE_START: [StatusCode; 3] =
+    [StatusCode::OK, StatusCode::UNAUTHORIZED, StatusCode::INTERNAL_SERVER_ERROR];
+
+impl Counts {
+    pub(super) fn request(&mut self, status: StatusCode) {
+        *self.by_status.entry(status.as_u16()).or_default() += 1;
+    }
+    pub(super) fn event_dropped(&mut self) {
+        self.events_dropped += 1;
+    }
+}
+
+/// One metric after the other, each with its help and type.
+#[derive(Default)]
+struct Page(String);
+
+/// A sample: its labels and its value.
+type Sample<'a> = (Vec<(&'static str, &'a str)>, f64);
+
+impl Page {
+    fn add<'a>(&mut self, name: &str, kind: &str, help: &str, samples: impl IntoIterator<Item = Sample<'a>>) {
+        let mut samples = samples.into_iter().peekable();
+        if samples.peek().is_none() {
+            return;
+        }
+        let page = &mut self.0;
+        // Writing to a string does not fail.
+        let _ = writeln!(page, "# HELP arctic_{name} {help}\n# TYPE arctic_{name} {kind}");
+        for (labels, value) in samples {
+            let labels: Vec<String> = labels.iter().map(|(k, v)| format!("{k}=\"{}\"", escaped(v))).collect();
+            let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+            let _ = writeln!(page, "arctic_{name}{labels} {value}");
+        }
+    }
+
+    fn gauge(&mut self, name: &str, help: &str, value: f64) {
+        self.add(name, "gauge", help, [(vec![], value)]);
+    }
+}
+
+fn escaped(label: &str) -> String {
+    label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+pub(super) async fn scrape(r: Request) -> ApiResult {
+    r.query.only(&[])?;
+    let mut page = Page::default();
+    page.add("build_info", "gauge", "Version of the agent.", [(vec![("version", VERSION)], 1.0)]);
+    let up = r.node().env().clock.mono() - r.api.started_at;
+    page.gauge("up_seconds", "Time since the start of the agent.", up.as_secs_f64());
+    peers(&mut page, &r)?;
+    services(&mut page, &r)?;
+    reconcilers(&mut page, r.node());
+    license(&mut page, r.node());
+    let mut counts = super::lock(&r.api.counts);
+    for status in COUNTED_FROM_THE_START {
+        counts.by_status.entry(status.as_u16()).or_default();
+    }
+    let codes: Vec<(String, u64)> = counts.by_status.iter().map(|(code, n)| (code.to_string(), *n)).collect();
+    page.add(
+        "api_requests_total",
+        "counter",
+        "Answers of the API by HTTP status.",
+        codes.iter().map(|(code, n)| (vec![("code", code.as_str())], *n as f64)),
+    );
+    let failures = counts.by_status.get(&StatusCode::UNAUTHORIZED.as_u16()).copied().unwrap_or(0);
+    page.add("auth_failures_total", "counter", "Requests without a valid proof.", [(vec![], failures as f64)]);
+    let dropped = counts.events_dropped as f64;
+    page.add("events_dropped_total", "counter", "Listeners to events that took none any more.", [(vec![], dropped)]);
+    Ok(ApiAnswer::of_type(MEDIA_TYPE, page.0))
+}
+
+fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
+    let own = r.node().identity().map(|i| i.peer_id);
+    let peers = r.node().store().read(|v| v.trusted_peers())?;
+    let others = peers.iter().filter(|p| Some(p.peer_id) != own);
+    let rows: Vec<(String, String, PeerHealth)> =
+        others.map(|p| (p.peer_id.to_string(), p.display_name(), r.node().peer_health(p.peer_id))).collect();
+    let samples = |value: fn(&PeerHealth) -> Option<f64>| {
+        rows.iter().filter_map(move |(id, name, health)| {
+            Some((vec![("peer", id.as_str()), ("name", name.as_str())], value(health)?))
+        })
+    };
+    let up = |h: &PeerHealth| Some(f64::from(u8::from(h.status == PeerStatus::Healthy)));
+    page.add("peer_up", "gauge", "Whether a trusted peer is healthy.", samples(up));
+    page.add(
+        "peer_last_seen_timestamp_seconds",
+        "gauge",
+        "When the last sign of life of a peer came.",
+        samples(|h| Some(h.last_seen?.as_ms() as f64 / 1000.0)),
+    );
+    let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
+    page.add("peer_rtt_seconds", "gauge", "Round trip of the last call to a peer.", rtt);
+    if own.is_some() {
+        let converged = f64::from(u8::from(r.node().cluster_view().converged));
+        page.gauge("gossip_converged", "Whether every healthy peer reported the same registries.", converged);
+    }
+    Ok(())
+}
+
+/// A service with its id as text, and what the engines have counted of it.
+type Row<'a> = (String, &'a Service, ServiceTraffic);
+
+fn labels<'a>((id, service, _): &'a Row) -> Vec<(&'static str, &'a str)> {
+    vec![("service", id), ("name", &service.body.name)]
+}
+
+fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
+    let Some(own) = r.node().identity().map(|i| i.peer_id) else { return Ok(()) };
+    let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.peers()?)))?;
+    let mut traffic = r.node().traffic();
+    let ours = services.iter().filter(|s| s.body.has_end(own));
+    let rows: Vec<Row> = ours.map(|s| (s.id.to_string(), s, traffic.remove(&s.id).unwrap_or_default())).collect();
+    // One sample a service.
+    let one =
+        |value: &dyn Fn(&Row) -> f64| -> Vec<Sample<'_>> { rows.iter().map(|row| (labels(row), value(row))).collect() };
+    // One for each word of a further label.
+    let split = |label: &'static str, values: &dyn Fn(&Row) -> Vec<(&'static str, u64)>| -> Vec<Sample<'_>> {
+        let sample = |row, (word, n)| ([labels(row), vec![(label, word)]].concat(), n as f64);
+        rows.iter().flat_map(|row| values(row).into_iter().map(move |value| sample(row, value))).collect()
+    };
+    let counts = |by_reason: &BTreeMap<&'static str, u64>| by_reason.iter().map(|(reason, n)| (*reason, *n)).collect();
+
+    let bytes = split("direction", &|(_, _, t)| {
+        vec![("to_target", t.carried.bytes_to_target), ("to_source", t.carried.bytes_to_source)]
+    });
+    page.add("service_bytes_total", "counter", "Payload carried for a service.", bytes);
+    let active = one(&|(_, _, t)| t.active as f64);
+    page.add("service_connections", "gauge", "Connections of a service that are open.", active);
+    let results = split("result", &|(_, _, t)| [vec![("opened", t.opened)], counts(&t.refused)].concat());
+    page.add("service_connections_total", "counter", "Connections of a service by what became of them.", results);
+    // From the start, so that the first refusal is an increase; one line a service, whatever the reasons.
+    let refusals = one(&|(_, _, t)| t.refused.values().sum::<u64>() as f64);
+    page.add("service_refusals_total", "counter", "Connections of a service that were refused.", refusals);
+    if r.entitlement()?.document.features().allows(IP_TUNNEL) {
+        let packets = one(&|(_, _, t)| t.tunnel_packets as f64);
+        page.add("tunnel_packets_total", "counter", "Packets that the IP tunnel carried for a service.", packets);
+        let repaired = one(&|(_, _, t)| t.tunnel_repaired as f64);
+        let help = "Lost packets of a service that the IP tunnel restored on this host.";
+        page.add("tunnel_repaired_packets_total", "counter", help, repaired);
+        let parity = one(&|(_, _, t)| t.tunnel_parity_bytes as f64);
+        let help = "Parity that this host sent to repair packets of a service.";
+        page.add("tunnel_parity_bytes_total", "counter", help, parity);
+        let dropped = one(&|(_, _, t)| t.tunnel_drops.values().sum::<u64>() as f64);
+        let help = "Packets of a service that the IP tunnel dropped.";
+        page.add("tunnel_dropped_packets_total", "counter", help, dropped);
+    }
+    let drops = split("reason", &|(_, _, t)| counts(&t.tunnel_drops));
+    page.add("tunnel_drops_total", "counter", "Packets of a service that the IP tunnel dropped, by reason.", drops);
+    let unshaped: BTreeSet<PeerId> = peers.iter().filter(|p| !p.qos_enabled).map(|p| p.peer_id).collect();
+    let limits =
+        one(&|(_, s, _)| f64::from(s.body.limit_towards(!unshaped.contains(&s.body.target_peer_id))) * 1_000_000.0);
+    page.add("service_limit_bps", "gauge", "Limit of a service in bit/s; 0 is none.", limits);
+    let transports = Surroundings::with(r, |surroundings| {
+        Ok(split("transport", &|(_, s, _)| vec![(surroundings.effective_transport(s).text(), 1)]))
+    })?;
+    page.add("service_effective_transport", "gauge", "The transport that carries a service.", transports);
+    Ok(())
+}
+
+fn reconcilers(page: &mut Page, node: &Node) {
+    let status = node.reconcile_status();
+    let all = status.reconcilers().map(|(reconciler, status)| (reconciler.text(), status));
+    let results = all.iter().flat_map(|(name, s)| {
+        let counts = [("success", s.passes - s.failures), ("failure", s.failures)];
+        counts.map(|(result, n)| (vec![("reconciler", *name), ("result", result)], n as f64))
+    });
+    page.add("reconcile_total", "counter", "Passes of a reconciler.", results);
+    let took = all.iter().map(|(name, s)| (vec![("reconciler", *name)], s.last_pass_ms as f64 / 1000.0));
+    page.add("reconcile_seconds", "gauge", "How long the last pass took.", took);
+    let successes =
+        all.iter().filter_map(|(name, s)| Some((vec![("reconciler", *name)], s.last_success?.as_ms() as f64 / 1000.0)));
+    page.add("reconcile_last_success_timestamp_seconds", "gauge", "When a pass succeeded last.", successes);
+    let repairs = all.iter().filter(|(name, _)| *name != Reconciler::Tproxy.text());
+    let repairs = repairs.map(|(name, s)| (vec![("kind", *name)], s.drift_repairs as f64));
+    page.add("drift_repairs_total", "counter", "Times that own kernel state was put back.", repairs);
+}
+
+fn license(page: &mut Page, node: &Node) {
+    let Some(entitlement) = node.entitlement() else { return };
+    let (now, end) = (entitlement.effective_time.as_ms() as f64, entitlement.document.expires_at().as_ms() as f64);
+    page.gauge("license_expires_seconds", "Time until the license expires; negative after that.", (end - now) / 1000.0);
+    let samples = State::ALL.map(|s| (vec![("state", s.text())], f64::from(u8::from(s == entitlement.state))));
+    page.add("license_state", "gauge", "1 for the state that the license is in.", samples);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_data_whatever_is_in_them() {
+        let mut page = Page::default();
+        page.add("x", "gauge", "Help.", [(vec![("name", "a\"b\\c\nd")], 1.5)]);
+        page.add("none", "gauge", "Help.", []);
+        let expected = "# HELP arctic_x Help.\n# TYPE arctic_x gauge\narctic_x{name=\"a\\\"b\\\\c\\nd\"} 1.5\n";
+        assert_eq!(page.0, expected);
+    }
+}

@@ -1,0 +1,266 @@
+//! `POST /v1/oauth/token` (RFC 6749 §4.4) and what OpenID clients discover (api.md §2).
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
+    query::Query,
+    request::Request,
+    token::{self, TOKEN_LIFETIME},
+};
+use arctic_core::{
+    model::{ClientId, Code, Endpoint, Refused, Scope, ScopeSet, Secret, UnixTime},
+    wire::record::{CredentialBody, SecretDigest},
+};
+use base64::{
+    Engine,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use hyper::{
+    HeaderMap, StatusCode,
+    header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, PRAGMA, WWW_AUTHENTICATE},
+};
+use serde_json::json;
+use std::net::Ipv6Addr;
+use subtle::ConstantTimeEq;
+
+const GRANT: &str = "client_credentials";
+/// What a proxy in front of the agent was called by.
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// A refusal, and the word that RFC 6749 §5.2 has for it.
+#[derive(Debug)]
+struct Denied(&'static str, Refused);
+
+impl From<Refused> for Denied {
+    fn from(refused: Refused) -> Self {
+        Self(if refused.code == Code::Unauthorized { "invalid_client" } else { "invalid_request" }, refused)
+    }
+}
+
+pub(super) async fn token(r: Request) -> ApiResult {
+    let request_id = r.request_id;
+    let answer = match issue(&r) {
+        Ok(answer) => answer,
+        Err(Denied(_, refused)) if refused.code.http_status() >= 500 => return Err(refused),
+        Err(Denied(word, refused)) => {
+            let mut body = error_object(&refused, request_id)?;
+            let text = body.insert("error".into(), json!(word)).unwrap_or_default();
+            body.insert("error_description".into(), json!(described(text.as_str().unwrap_or_default())));
+            let status = StatusCode::from_u16(refused.code.http_status()).map_err(Refused::internal)?;
+            let answer = ApiAnswer::json(status, &body)?;
+            match status {
+                StatusCode::UNAUTHORIZED => {
+                    answer.with(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"arctic\""))
+                }
+                _ => answer,
+            }
+        }
+    };
+    Ok(answer.uncached().with(PRAGMA, HeaderValue::from_static("no-cache")))
+}
+
+/// In the signs that RFC 6749 §5.2 allows.
+fn described(text: &str) -> String {
+    let allowed = |c: char| matches!(c, ' '..='~') && c != '"' && c != '\\';
+    text.chars().map(|c| if allowed(c) { c } else { '?' }).collect()
+}
+
+fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
+    let text = std::str::from_utf8(&r.body).map_err(|_| invalid("the form is not UTF-8"))?;
+    let form = Query::parse(text)?;
+    match form.get("grant_type") {
+        None => return Err(missing("grant_type").into()),
+        Some(GRANT) => {}
+        Some(other) => {
+            let text = format!("unsupported grant_type `{}`: expected {GRANT}", clip(other));
+            return Err(Denied("unsupported_grant_type", invalid(text)));
+        }
+    }
+    let (client_id, secret) = offered(&r.headers, &form)?;
+    let credential = authenticate(r, &client_id, &secret)?;
+    let scopes = granted(&credential.scopes, form.get("scope")).map_err(|e| Denied("invalid_scope", e))?;
+    super::lock(&r.api.used).note(credential.client_id, r.now());
+    let (identity, cluster) = (r.identity()?, r.cluster()?);
+    let mut rng = r.api.fork_rng();
+    let token = token::issue(&identity, cluster.cluster_id, credential.client_id, &scopes, r.now(), &mut rng)?;
+    let body = json!({
+        "access_token": token,
+        "token_type": "Bearer",
+        "expires_in": TOKEN_LIFETIME.as_secs(),
+        "scope": scopes.to_string(),
+    });
+    Ok(ApiAnswer::ok(&body)?)
+}
+
+fn missing(field: &str) -> Refused {
+    Refused::new(Code::MissingField, format!("field `{field}` is missing"))
+}
+
+/// Client id and secret from HTTP Basic or from the form, not from both.
+fn offered(headers: &HeaderMap, form: &Query) -> Result<(String, Secret), Refused> {
+    let Some(header) = headers.get(AUTHORIZATION) else {
+        let id = form.get("client_id").ok_or_else(|| missing("client_id"))?;
+        let secret = form.get("client_secret").ok_or_else(|| missing("client_secret"))?;
+        return Ok((id.to_owned(), Secret::from_input(secret)));
+    };
+    // Without a value it counts as left out (§3.2).
+    let in_form = |name| form.get(name).filter(|value| !value.is_empty());
+    if in_form("client_secret").is_some() {
+        return Err(invalid("the client authenticates twice: in the form and in the Authorization header"));
+    }
+    let (id, secret) =
+        header.to_str().ok().and_then(basic).ok_or_else(|| unauthorized("malformed Basic credentials"))?;
+    if in_form("client_id").is_some_and(|in_form| in_form != id) {
+        return Err(invalid("client_id of the form and of the Authorization header differ"));
+    }
+    Ok((id, secret))
+}
+
+/// RFC 6749 §2.3.1: both parts are form-encoded inside the base64; our ids and secrets have nothing to encode.
+fn basic(header: &str) -> Option<(String, Secret)> {
+    let (scheme, rest) = header.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let text = zeroize::Zeroizing::new(String::from_utf8(STANDARD.decode(rest.trim()).ok()?).ok()?);
+    let (id, secret) = text.split_once(':')?;
+    Some((id.to_owned(), Secret::from_input(secret)))
+}
+
+/// Takes as long for an unknown client as for a wrong secret, and says the same.
+fn authenticate(r: &Request, client_id: &str, secret: &Secret) -> Result<CredentialBody, Refused> {
+    let found = match client_id.parse::<ClientId>() {
+        Ok(id) => r.node().store().read(|v| v.credential(id))?.map(|(_, body)| body),
+        Err(_) => None,
+    };
+    let nothing = [SecretDigest { sha256: "00".repeat(32), not_after: None }];
+    let digests = found.as_ref().map_or(&nothing[..], |c| &c.secrets);
+    let right = matching(secret, digests, r.now());
+    if let (Some(credential), Some(digest)) = (&found, right) {
+        super::lock(&r.api.old_secrets).note(credential.client_id, r.source, digest.not_after);
+    }
+    let is_right = right.is_some();
+    found.filter(|_| is_right).ok_or_else(|| unauthorized("unknown client_id or wrong client_secret"))
+}
+
+fn matching<'a>(secret: &Secret, digests: &'a [SecretDigest], now: UnixTime) -> Option<&'a SecretDigest> {
+    let offered = secret.digest_hex();
+    digests.iter().fold(None, |found, digest| {
+        let in_time = digest.not_after.is_none_or(|end| now <= end);
+        let same = bool::from(offered.as_bytes().ct_eq(digest.sha256.as_bytes()));
+        if same && in_time { Some(digest) } else { found }
+    })
+}
+
+/// What the credential grants, narrowed to what is asked for.
+fn granted(held: &ScopeSet, asked: Option<&str>) -> Result<ScopeSet, Refused> {
+    let Some(asked) = asked.filter(|s| !s.trim().is_empty()) else { return Ok(held.clone()) };
+    let asked: ScopeSet = asked.parse().map_err(|e: arctic_core::model::UnknownScope| invalid(e.to_string()))?;
+    if held.covers(&asked) {
+        Ok(asked)
+    } else {
+        Err(invalid(format!("scope {asked} is more than the credential grants ({held})")))
+    }
+}
+
+/// Where the caller has reached this agent, as it wrote it: a host without a port has that of its scheme.
+fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    let is_one = |host: &&str| host.parse::<Endpoint>().is_ok() && host.parse::<Ipv6Addr>().is_err();
+    let host = host.filter(is_one).ok_or_else(|| invalid("the header Host is missing or malformed"))?;
+    let is_secured = headers.get(FORWARDED_PROTO).is_some_and(|proto| proto.as_bytes().eq_ignore_ascii_case(b"https"));
+    Ok(format!("{}://{host}", if is_secured { "https" } else { "http" }))
+}
+
+/// What a client of RFC 8414 discovers. Tokens name the peer that signed them as `iss`.
+pub(super) async fn server(r: Request) -> ApiResult {
+    let agent = called_at(&r.headers)?;
+    ApiAnswer::ok(&json!({
+        "issuer": agent,
+        "token_endpoint": format!("{agent}/v1/oauth/token"),
+        "jwks_uri": format!("{agent}/.well-known/jwks.json"),
+        "response_types_supported": [],
+        "grant_types_supported": [GRANT],
+        "scopes_supported": Scope::ALL,
+        "token_endpoint_auth_methods_supported": ["client_secret_basic", "client_secret_post"],
+    }))
+}
+
+pub(super) async fn configuration(r: Request) -> ApiResult {
+    let agent = called_at(&r.headers)?;
+    ApiAnswer::ok(&json!({
+        "issuer": r.identity()?.peer_id,
+        "token_endpoint": format!("{agent}/v1/oauth/token"),
+        "jwks_uri": format!("{agent}/.well-known/jwks.json"),
+        "grant_types_supported": [GRANT],
+        "scopes_supported": Scope::ALL,
+        "id_token_signing_alg_values_supported": ["EdDSA"],
+        "token_endpoint_auth_methods_supported": ["client_secret_post", "client_secret_basic"],
+    }))
+}
+
+/// One key per trusted peer.
+pub(super) async fn keys(r: Request) -> ApiResult {
+    let peers = r.node().store().read(|v| v.trusted_peers())?;
+    let keys: Vec<_> = peers
+        .iter()
+        .map(|p| {
+            let x = URL_SAFE_NO_PAD.encode(p.public_key.as_bytes());
+            json!({"kty": "OKP", "crv": "Ed25519", "x": x, "kid": p.peer_id, "use": "sig", "alg": "EdDSA"})
+        })
+        .collect();
+    ApiAnswer::ok(&json!({ "keys": keys }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::Rng;
+
+    #[test]
+    fn a_secret_counts_until_its_end_and_only_whole() {
+        let (secret, now) = (Secret::mint(&mut Rng::from_seed([1; 32])), UnixTime::from_secs(100));
+        let hex = secret.digest_hex();
+        let digest = |sha256: &str, not_after| SecretDigest { sha256: sha256.to_owned(), not_after };
+        assert!(matching(&secret, &[digest(&"00".repeat(32), None), digest(&hex, Some(now))], now).is_some());
+        assert!(matching(&secret, &[digest(&hex, Some(UnixTime::from_secs(99)))], now).is_none());
+        assert!(matching(&secret, &[digest(&hex[..62], None), digest("zz", None)], now).is_none());
+        assert!(matching(&secret, &[], now).is_none());
+    }
+
+    #[test]
+    fn scopes_narrow_and_never_widen() {
+        let held: ScopeSet = "services.write".parse().unwrap();
+        assert_eq!(granted(&held, None), Ok(held.clone()));
+        assert_eq!(granted(&held, Some("services.read")).unwrap().to_string(), Scope::ServicesRead.to_string());
+        assert!(granted(&held, Some("admin")).is_err() && granted(&held, Some("root")).is_err());
+    }
+
+    #[test]
+    fn the_client_authenticates_once_by_form_or_basic() {
+        let form = |s: &str| Query::parse(s).unwrap();
+        let basic_header: HeaderMap =
+            [(AUTHORIZATION, format!("Basic {}", STANDARD.encode("cli_a:sec_b")).parse().unwrap())]
+                .into_iter()
+                .collect();
+        let ok = |h: &HeaderMap, s: &str| offered(h, &form(s)).map(|(id, secret)| (id, secret.reveal().to_owned()));
+        let pair = Ok(("cli_a".to_owned(), "sec_b".to_owned()));
+        assert_eq!(ok(&HeaderMap::new(), "client_id=cli_a&client_secret=sec_b"), pair);
+        assert_eq!(ok(&basic_header, ""), pair);
+        assert_eq!(ok(&basic_header, "client_id=cli_a"), pair);
+        assert!(ok(&basic_header, "client_id=cli_x").is_err());
+        assert!(ok(&basic_header, "client_secret=sec_b").is_err());
+        assert_eq!(ok(&HeaderMap::new(), "client_id=cli_a").unwrap_err().code, Code::MissingField);
+    }
+
+    #[test]
+    fn an_address_without_a_port_is_that_of_the_scheme() {
+        let at = |headers: &[(HeaderName, &'static str)]| {
+            let headers = headers.iter().map(|(k, v)| (k.clone(), HeaderValue::from_static(v))).collect();
+            called_at(&headers).ok()
+        };
+        assert_eq!(at(&[(HOST, "arctic.example")]).unwrap(), "http://arctic.example");
+        assert_eq!(at(&[(HOST, "[fd00::1]:8080")]).unwrap(), "http://[fd00::1]:8080");
+        assert_eq!(at(&[(HOST, "a.example"), (FORWARDED_PROTO, "https")]).unwrap(), "https://a.example");
+        assert_eq!((at(&[]), at(&[(HOST, "fd00::1")]), at(&[(HOST, "a/b")])), (None, None, None));
+    }
+}

@@ -1,0 +1,234 @@
+//! `GET /v1/openapi.json`: made from the table of endpoints and `schemas`.
+
+mod schemas;
+
+use super::{
+    endpoint::{Access, Content, Endpoint},
+    schema::refer,
+};
+use arctic_cluster::license::EndpointGroup;
+use arctic_core::model::{Code, VERSION};
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) fn document(endpoints: &[Endpoint]) -> Value {
+    let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
+    for endpoint in endpoints {
+        let method = endpoint.method.as_str().to_ascii_lowercase();
+        paths.entry(endpoint.path).or_default().insert(method, described(endpoint));
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Arctic agent",
+            "version": VERSION,
+            "description": "Every agent of a cluster serves this API. v1 only grows.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "paths": paths,
+        "components": {
+            "schemas": schemas::all(),
+            "securitySchemes": {
+                "token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT",
+                          "description": "Access token of POST /v1/oauth/token."},
+                "recovery": {"type": "apiKey", "in": "header", "name": "X-Arctic-Recovery",
+                             "description": "Recovery token of the agent's host; admin for one request."},
+                "peer": {"type": "apiKey", "in": "header", "name": "X-Arctic-Signature",
+                         "description": "Signature of a trusted peer over the request."},
+            },
+        },
+    })
+}
+
+fn described(endpoint: &Endpoint) -> Value {
+    let mut described = json!({
+        "operationId": endpoint.id,
+        "tags": [endpoint.tag],
+        "summary": endpoint.summary,
+        "parameters": parameters(endpoint),
+        "responses": responses(endpoint),
+        "security": security(endpoint.access),
+    });
+    if let Access::Scoped(scope) | Access::ScopedOrForwarded(scope) = endpoint.access {
+        described["description"] = json!(format!("Needs the scope {scope}."));
+    }
+    if let (Some(schema), Some(media)) = (endpoint.request, endpoint.media_type()) {
+        described["requestBody"] = json!({"required": true, "content": {media: {"schema": refer(schema)}}});
+    }
+    described
+}
+
+fn parameters(endpoint: &Endpoint) -> Vec<Value> {
+    let segments = endpoint.path.split('/').filter_map(|s| s.strip_prefix('{')?.strip_suffix('}'));
+    let mut parameters: Vec<Value> = segments
+        .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string", "minLength": 1}}))
+        .collect();
+    for name in endpoint.query {
+        let mut parameter = schemas::parameter(name);
+        parameter["name"] = json!(name);
+        parameter["in"] = json!("query");
+        parameters.push(parameter);
+    }
+    let header = |name: &str, schema: Value, description: &str| json!({"name": name, "in": "header", "schema": schema, "description": description});
+    if endpoint.is_versioned {
+        let text = "The version that is to be changed; refused with CONFLICT if there is a later one.";
+        parameters.push(header("If-Match", json!({"type": "string", "pattern": "^(\"?[0-9]{1,18}\"?|\\*)$"}), text));
+    }
+    if endpoint.is_locked_out() {
+        let text = "The token of the cluster lock, while it is held.";
+        parameters.push(header("X-Arctic-Lock", json!({"type": "string"}), text));
+    }
+    if endpoint.is_proxied() {
+        let text = "The peer that is to serve the request; the called one forwards it.";
+        parameters.push(header("X-Arctic-Target-Peer", json!({"type": "string"}), text));
+    }
+    if endpoint.id == "listServices" {
+        let text = "`return=representation`: each service with its routes, not with their number.";
+        parameters.push(header("Prefer", json!({"type": "string"}), text));
+    }
+    if endpoint.streams {
+        parameters.push(header("Last-Event-ID", json!({"type": "string"}), "The last event that the listener has."));
+    }
+    parameters
+}
+
+fn security(access: Access) -> Value {
+    match access {
+        Access::Public | Access::Login => json!([]),
+        Access::PublicUnlessInternal => json!([{}, {"token": []}, {"recovery": []}]),
+        Access::Peer => json!([{"peer": []}]),
+        Access::Client | Access::Scoped(_) => json!([{"token": []}, {"recovery": []}]),
+        Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => {
+            json!([{"token": []}, {"recovery": []}, {"peer": []}])
+        }
+    }
+}
+
+fn responses(endpoint: &Endpoint) -> Value {
+    let mut responses = Map::new();
+    for (status, content) in endpoint.answers {
+        let mut response = json!({"description": description(*status)});
+        match content {
+            Content::Nothing => {}
+            Content::Json(schema) => {
+                response["content"] = json!({"application/json": {"schema": refer(schema)}});
+            }
+            Content::Text(media) => {
+                let text = |media: &&str| ((*media).to_owned(), json!({"schema": {"type": "string"}}));
+                response["content"] = media.iter().map(text).collect();
+            }
+        }
+        responses.insert(status.to_string(), response);
+    }
+    let mut by_status: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
+    for code in codes(endpoint) {
+        by_status.entry(code.http_status()).or_default().push(code.text());
+    }
+    for (status, codes) in by_status {
+        let response = json!({
+            "description": codes.join(", "),
+            "content": {"application/json": {"schema": refer("Error")}},
+        });
+        responses.entry(status.to_string()).or_insert(response);
+    }
+    Value::Object(responses)
+}
+
+fn description(status: u16) -> &'static str {
+    match status {
+        201 => "Made.",
+        204 => "Done; there is nothing to say.",
+        304 => "What the caller holds is still right.",
+        308 => "It is at `Location`.",
+        503 => "Not well.",
+        _ => "As asked.",
+    }
+}
+
+/// The codes that an endpoint answers with.
+fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
+    // A wrong recovery token is refused wherever it is sent; what is too large, too.
+    let mut codes = BTreeSet::from([
+        Code::InvalidRequest,
+        Code::PayloadTooLarge,
+        Code::Unauthorized,
+        Code::RateLimited,
+        Code::Internal,
+    ]);
+    codes.extend(endpoint.codes);
+    if endpoint.request.is_some() {
+        codes.extend([Code::UnsupportedMediaType, Code::MissingField]);
+    }
+    if !matches!(endpoint.group, EndpointGroup::Probe | EndpointGroup::Dashboard) {
+        codes.extend([Code::LicenseReadOnly, Code::LicenseSuspended]);
+    }
+    if !endpoint.before_bootstrap {
+        codes.insert(Code::NotBootstrapped);
+    }
+    if endpoint.is_operators() {
+        codes.extend([Code::TokenExpired, Code::Forbidden, Code::ApiAccessInternal]);
+    }
+    if endpoint.is_proxied() {
+        codes.extend([Code::Forbidden, Code::NotFound, Code::Conflict, Code::PeerUnreachable, Code::TokenExpired]);
+    }
+    if endpoint.is_locked_out() {
+        codes.extend([Code::ClusterLocked, Code::IdentityConflict]);
+    }
+    codes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::endpoints::endpoints;
+
+    #[test]
+    fn every_endpoint_is_described() {
+        let ids: BTreeSet<&str> = endpoints().iter().map(|e| e.id).collect();
+        assert_eq!(ids.len(), endpoints().len(), "an operation id stands twice");
+        for endpoint in endpoints() {
+            let name = format!("{} {}", endpoint.method, endpoint.path);
+            assert!(endpoint.summary.len() > 8 && endpoint.summary.ends_with('.'), "{name}");
+            assert!(endpoint.answers.iter().any(|(status, _)| (100..400).contains(status)), "{name}");
+            let takes = endpoint.query.contains(&"dry_run");
+            assert_eq!(
+                takes,
+                (endpoint.is_write() && !endpoint.path.ends_with("/sync")) || endpoint.is_first(),
+                "{name}"
+            );
+        }
+    }
+
+    /// JSON behind `start`, each value on one line where it fits in 120 columns.
+    fn laid_out(start: &str, value: &Value) -> String {
+        let line = format!("{start}{value}");
+        let indent = " ".repeat(start.len() - start.trim_start().len());
+        let parts: Vec<String> = match value {
+            _ if line.len() < 120 => return line,
+            Value::Object(map) => map.iter().map(|(k, v)| laid_out(&format!("{indent}  {k:?}: "), v)).collect(),
+            Value::Array(list) => list.iter().map(|v| laid_out(&format!("{indent}  "), v)).collect(),
+            _ => return line,
+        };
+        let (open, close) = if value.is_object() { ('{', '}') } else { ('[', ']') };
+        format!("{start}{open}\n{}\n{indent}{close}", parts.join(",\n"))
+    }
+
+    #[test]
+    fn the_whole_document() {
+        let document = laid_out("", &document(&endpoints()));
+        insta::assert_snapshot!(document.replace(VERSION, "VERSION"));
+    }
+
+    #[test]
+    fn every_reference_leads_somewhere_and_every_schema_is_used() {
+        let document = document(&endpoints()).to_string();
+        let schemas = schemas::all();
+        let references: BTreeSet<&str> = document
+            .split("#/components/schemas/")
+            .skip(1)
+            .map(|after| after.split('"').next().unwrap_or_default())
+            .collect();
+        let known: BTreeSet<&str> = schemas.as_object().unwrap().keys().map(String::as_str).collect();
+        assert_eq!(references, known);
+    }
+}

@@ -1,0 +1,268 @@
+//! Peers (api.md §4).
+
+pub(super) mod approval;
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+    applied::settled_here,
+    fields::Fields,
+    request::Request,
+    requests::{PeerRequest, Settable},
+    schema::view,
+    transaction,
+};
+use crate::{
+    node::{AddPeer, Added, Examined, PeerHealth},
+    store::PeerRow,
+};
+use arctic_cluster::membership::Detour;
+use arctic_core::model::{
+    ApiAccess, Endpoint, LicenseId, PeerId, PeerSettings, PeerStatus, PublicKey, Refused, Scope, UnixTime,
+};
+use serde_json::json;
+
+view! {
+    pub struct PeerView {
+        /// Unique id; its name or a beginning will do as an argument
+        id: PeerId,
+        /// Name that the called agent gives the peer; other members may use another
+        name: String,
+        /// Name that the peer gives itself
+        self_name: Option<String>,
+        /// Whether it is the peer of the called agent
+        is_local: bool,
+        /// discovered, handshaking, healthy, unhealthy or unreachable
+        status: PeerStatus,
+        /// Why it is not healthy, where that is known
+        reason: Option<String>,
+        /// The first of its endpoints
+        address: Option<Endpoint>,
+        /// Addresses of its API, in the order they are tried
+        endpoints: Vec<Endpoint>,
+        /// How the called agent calls it: endpoint, reverse (by connections that the peer keeps open) or relay with a name
+        reached_by: Option<String>,
+        /// Where it has taken connections of services from the called agent: transport, address and port
+        services_at: Vec<String>,
+        /// Time of its last heartbeat
+        last_seen: Option<UnixTime>,
+        /// Round trip of heartbeats in milliseconds
+        rtt_ms: Option<f64>,
+        /// Version of its agent
+        version: Option<String>,
+        /// Whether traffic to this peer is shaped, as the called agent does it
+        qos_enabled: bool,
+        /// Who may call it: public or internal; decided on its own host
+        api_access: Option<ApiAccess>,
+        /// Id of its license
+        license_id: Option<LicenseId>,
+        /// State of its license
+        license_state: Option<String>,
+        /// Ed25519 key of the peer, base64
+        public_key: PublicKey,
+        /// When it became known
+        created_at: UnixTime,
+        ;
+        /// What the operator should know of a peer that was just added
+        warnings: Vec<String>,
+    }
+}
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let is_local = r.query.flag("is_local")?;
+    let status = r.query.get("status").map(parse_status).transpose()?;
+    let own_id = r.identity()?.peer_id;
+    let rows = r.node().store().read(|v| v.peers())?;
+    let wanted = |p: &&PeerRow| {
+        is_local.is_none_or(|local| local == (p.peer_id == own_id))
+            && status.is_none_or(|s| s == r.node().peer_health(p.peer_id).status)
+    };
+    let peers: Vec<PeerView> = rows.iter().filter(wanted).map(|p| view(&r, p)).collect::<Result<_, _>>()?;
+    ApiAnswer::ok(&json!({ "peers": peers }))
+}
+
+pub(super) async fn get(r: Request) -> ApiResult {
+    let row = find(&r)?;
+    ApiAnswer::ok(&view(&r, &row)?)
+}
+
+pub(super) async fn add(r: Request) -> ApiResult {
+    let wanted = read_new(&r.body)?;
+    if r.dry_run {
+        return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
+    }
+    let Added { peer, warnings } = r.node().add_peer_with(wanted, r.caller.scopes().grants(Scope::Admin)).await?;
+    let row = r.node().store().read(|v| v.peer(peer))?;
+    let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was added")))?;
+    Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
+}
+
+/// A peer as it would be after `peers add`: only what its agent says of itself to everybody.
+fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
+    PeerView {
+        id: found.peer_id,
+        name: wanted.name.unwrap_or_else(|| found.peer_id.to_string()),
+        self_name: None,
+        public_key: found.public_key,
+        is_local: false,
+        address: Some(found.endpoint),
+        endpoints: wanted.endpoints,
+        reached_by: None,
+        services_at: vec![],
+        qos_enabled: true,
+        api_access: None,
+        status: PeerStatus::Discovered,
+        reason: None,
+        last_seen: None,
+        rtt_ms: None,
+        version: Some(found.version),
+        license_id: found.license_id,
+        license_state: None,
+        created_at: now,
+        warnings: Some(found.warnings),
+    }
+}
+
+/// Changes how this agent sees a peer; nothing of it is gossiped.
+pub(super) async fn update(r: Request) -> ApiResult {
+    let fields = Fields::parse(&r.body)?;
+    let is_fixed = |field: &&&str| !PeerSettings::KEYS.contains(*field) && fields.has(field);
+    if let Some(field) = PeerView::KEYS.iter().find(is_fixed) {
+        return Err(invalid(format!("field `{field}` of a peer cannot be changed"))
+            .with_hint("name and qos_enabled can; the peer's own settings give the rest"));
+    }
+    let PeerSettings { name, qos_enabled } = PeerSettings::read(&fields.only(PeerSettings::KEYS)?)?;
+    let id = find(&r)?.peer_id;
+    let row = transaction::write(&r, move |tx| {
+        tx.set_peer_view(id, name.as_deref(), qos_enabled)?;
+        tx.peer(id)?.ok_or_else(|| not_found(format!("peer `{id}` not found")))
+    });
+    let answer = ApiAnswer::ok(&view(&r, &row.await?)?)?;
+    settled_here(&r, answer).await
+}
+
+pub(super) async fn delete(r: Request) -> ApiResult {
+    if r.param("id").parse() == Ok(r.identity()?.peer_id) {
+        return Err(invalid("cannot delete local peer (use 'arctic peers remove-self' instead)"));
+    }
+    let row = find(&r)?;
+    if !r.dry_run {
+        r.node().remove_peer(row.peer_id).await?;
+    }
+    Ok(ApiAnswer::no_content())
+}
+
+/// The called agent leaves its cluster.
+pub(super) async fn remove_self(r: Request) -> ApiResult {
+    if r.dry_run {
+        let (identity, cluster) = (r.identity()?, r.cluster()?);
+        return ApiAnswer::ok(&json!({
+            "action": "deactivated",
+            "peer_id": identity.peer_id,
+            "public_key": identity.key.public(),
+            "cluster_id": cluster.cluster_id,
+            "version": null,
+            "deactivated_at": null,
+            "signature": null,
+        }));
+    }
+    ApiAnswer::ok(&r.node().leave_cluster().await?)
+}
+
+fn find(r: &Request) -> Result<PeerRow, Refused> {
+    let unknown = || not_found(format!("peer `{}` not found", clip(r.param("id"))));
+    let id: PeerId = r.param("id").parse().map_err(|_| unknown())?;
+    r.node().store().read(|v| v.peer(id))?.ok_or_else(unknown)
+}
+
+/// One that is not that of the called agent.
+pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
+    let peer = find(r)?;
+    let is_own = r.identity()?.peer_id == peer.peer_id;
+    if is_own { Err(invalid("this is the peer of the called agent itself")) } else { Ok(peer) }
+}
+
+/// With `endpoints`, or its deprecated form `address`, which does not count beside it.
+pub(super) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
+    let fields = Fields::parse(body)?.only(PeerRequest::KEYS)?.without_nulls();
+    let PeerRequest { endpoints, address, name, public_key } = PeerRequest::read(&fields)?;
+    let endpoints = match (endpoints, address) {
+        (Some(list), _) if list.is_empty() => return Err(fields.wrong("endpoints", "a list of at least 1 entry")),
+        (Some(list), _) => list,
+        (None, Some(address)) => vec![Endpoint::of_peer(&address).map_err(|e| invalid(e.to_string()))?],
+        (None, None) => return Err(fields.missing("endpoints")),
+    };
+    Ok(AddPeer { endpoints, name, public_key })
+}
+
+fn parse_status(text: &str) -> Result<PeerStatus, Refused> {
+    PeerStatus::from_text(text).ok_or_else(|| {
+        invalid(format!("unknown status `{}`: discovered, handshaking, healthy, unhealthy or unreachable", clip(text)))
+    })
+}
+
+fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
+    let own_id = r.identity()?.peer_id;
+    let health = r.node().peer_health(peer.peer_id);
+    let body = peer.body.as_ref();
+    let endpoints = peer.all_endpoints();
+    let arrivals = r.node().arrivals_of(peer.peer_id);
+    Ok(PeerView {
+        id: peer.peer_id,
+        name: peer.display_name(),
+        self_name: body.map(|b| b.name.clone()),
+        public_key: peer.public_key,
+        is_local: peer.peer_id == own_id,
+        address: endpoints.first().cloned(),
+        endpoints,
+        reached_by: reached_by(r, &health)?,
+        services_at: arrivals.into_iter().map(|(transport, at)| format!("{transport} {at}")).collect(),
+        qos_enabled: peer.qos_enabled,
+        api_access: body.map(|b| b.api_access),
+        status: health.status,
+        reason: health.reason,
+        last_seen: health.last_seen,
+        rtt_ms: health.rtt_ms,
+        version: health.version.or(body.map(|b| b.version.clone())),
+        license_id: body.map(|b| b.license_id).or(peer.license_id),
+        license_state: health.license_state,
+        created_at: peer.created_at,
+        warnings: None,
+    })
+}
+
+fn reached_by(r: &Request, health: &PeerHealth) -> Result<Option<String>, Refused> {
+    Ok(match health.detour {
+        Some(Detour::Reverse) => Some("reverse".to_owned()),
+        Some(Detour::Relay(id)) => {
+            let name = r.node().store().read(|v| v.peer(id))?.map(|row| row.display_name());
+            Some(format!("relay {}", name.unwrap_or_else(|| id.to_string())))
+        }
+        None => health.endpoint.as_ref().map(|_| "endpoint".to_owned()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::Code;
+
+    fn endpoints(body: &str) -> Result<Vec<String>, (Code, String)> {
+        let wanted = read_new(body.as_bytes()).map_err(|e| (e.code, e.text))?;
+        Ok(wanted.endpoints.iter().map(Endpoint::to_string).collect())
+    }
+
+    // accepts: 000-19, 000-20
+    #[test]
+    fn endpoints_are_an_ordered_list_and_address_counts_only_alone() {
+        assert_eq!(endpoints(r#"{"endpoints":["b","a:81","b:8080"]}"#).unwrap(), ["b:8080", "a:81"]);
+        assert_eq!(endpoints(r#"{"address":"a"}"#).unwrap(), ["a:8080"]);
+        assert_eq!(endpoints(r#"{"address":"not an address","endpoints":["b"]}"#).unwrap(), ["b:8080"]);
+        assert_eq!(endpoints("{}").unwrap_err().0, Code::MissingField);
+        let too_many = json!({ "endpoints": vec!["a"; 17] }).to_string();
+        for bad in
+            [r#"{"endpoints":[]}"#, r#"{"endpoints":"a"}"#, r#"{"endpoints":[1]}"#, r#"{"address":""}"#, &too_many]
+        {
+            assert_eq!(endpoints(bad).unwrap_err().0, Code::InvalidRequest, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The admission mode and the hosts that wait for approval (api.md §4).
+
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, not_found},
+        fields::Fields,
+        request::Request,
+        transaction,
+    },
+    store::StoreError,
+};
+use arctic_cluster::{
+    handshake::WaitingHost,
+    membership::{self, LedgerView, ModeChange, PeerRow},
+};
+use arctic_core::{
+    model::{PeerId, Refused},
+    wire::record::{AdmissionBody, AdmissionMode},
+};
+use serde_json::{Value, json};
+
+pub(in crate::api) async fn get_mode(r: Request) -> ApiResult {
+    ApiAnswer::ok(&shown(&r, r.node().store().read(|v| State::read(v))?)?)
+}
+
+pub(in crate::api) async fn set_mode(r: Request) -> ApiResult {
+    let fields = Fields::parse(&r.body)?.only(&["mode"])?;
+    let mode = AdmissionMode::from_text(fields.required_text("mode")?);
+    let mode = mode.ok_or_else(|| fields.wrong("mode", "license or approval"))?;
+    let (author, now) = (r.identity()?, r.now());
+    let state = transaction::write(&r, move |tx| {
+        membership::set_admission_mode(tx, &author, mode, None, now)?;
+        Ok(State::read(tx)?)
+    });
+    ApiAnswer::ok(&shown(&r, state.await?)?)
+}
+
+/// What `cluster status` tells about admission: the mode, and the warnings.
+pub(in crate::api) fn summary(r: &Request) -> Result<(AdmissionMode, Vec<String>), Refused> {
+    let state = r.node().store().read(|v| State::read(v))?;
+    Ok((state.mode(), state.warnings(count_waiting(r)?)))
+}
+
+struct State {
+    change: Option<ModeChange>,
+    members: Vec<PeerRow>,
+}
+
+impl State {
+    fn read(ledger: &impl LedgerView<Error = StoreError>) -> Result<Self, StoreError> {
+        Ok(Self { change: membership::mode_change(ledger)?, members: ledger.trusted_peers()? })
+    }
+
+    fn mode(&self) -> AdmissionMode {
+        self.change.as_ref().map_or(AdmissionMode::License, |change| change.body.mode)
+    }
+
+    fn reason(&self) -> String {
+        match self.change.as_ref().map(|change| &change.body) {
+            None => "this is the default".to_owned(),
+            Some(AdmissionBody { removed_peer: None, .. }) => "an operator chose this mode".to_owned(),
+            Some(AdmissionBody { removed_peer: Some(name), .. }) => {
+                format!("peer {name} was deleted; it still has the license and could rejoin under a new identity")
+            }
+        }
+    }
+
+    fn older_members(&self) -> impl Iterator<Item = &PeerRow> {
+        self.members.iter().filter(|peer| peer.body.as_ref().is_some_and(|body| !body.enforces_admission))
+    }
+
+    fn warnings(&self, waiting: usize) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.mode() == AdmissionMode::License {
+            return warnings;
+        }
+        let older: Vec<String> = self.older_members().map(PeerRow::display_name).collect();
+        if !older.is_empty() {
+            warnings.push(format!(
+                "approval is not enforced by members that run an older release: {}. Any host with the license can \
+                 still join the cluster through them. Upgrade them.",
+                older.join(", ")
+            ));
+        }
+        if waiting > 0 {
+            let hosts = if waiting == 1 { "1 host is".to_owned() } else { format!("{waiting} hosts are") };
+            warnings.push(format!("{hosts} waiting for approval at this agent; see `arctic peers pending`"));
+        }
+        warnings
+    }
+}
+
+fn shown(r: &Request, state: State) -> Result<Value, Refused> {
+    let waiting = count_waiting(r)?;
+    Ok(json!({
+        "mode": state.mode(),
+        "reason": state.reason(),
+        "changed_by": state.change.as_ref().map(|change| change.by),
+        "changed_at": state.change.as_ref().map(|change| change.body.changed_at),
+        "waiting": waiting,
+        "not_enforced_by": state.older_members().map(|peer| peer.peer_id).collect::<Vec<_>>(),
+        "warnings": state.warnings(waiting),
+    }))
+}
+
+fn count_waiting(r: &Request) -> Result<usize, Refused> {
+    Ok(r.node().waiting_hosts()?.iter().filter(|(host, is_approved)| !host.is_rejected && !is_approved).count())
+}
+
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
+    let shown = |(host, is_approved): (WaitingHost, bool)| match (is_approved, host.is_rejected) {
+        (true, _) => host_view(&r, host, "approved"),
+        (false, true) => host_view(&r, host, "rejected"),
+        (false, false) => host_view(&r, host, "waiting"),
+    };
+    let hosts: Vec<Value> = r.node().waiting_hosts()?.into_iter().map(shown).collect();
+    ApiAnswer::ok(&json!({ "hosts": hosts }))
+}
+
+pub(in crate::api) async fn approve(r: Request) -> ApiResult {
+    let host = find(&r)?;
+    if r.dry_run {
+        return ApiAnswer::ok(&host_view(&r, host, "approved"));
+    }
+    ApiAnswer::ok(&match r.node().approve_host(&host).await? {
+        Ok(()) => host_view(&r, host, "joined"),
+        Err(refused) => {
+            let warning = format!(
+                "the host is approved, but this agent could not add it ({}). Repeat `arctic peers add` on that host \
+                 within 24 hours.",
+                refused.text
+            );
+            let mut view = host_view(&r, host, "approved");
+            view["warnings"] = json!([warning]);
+            view
+        }
+    })
+}
+
+pub(in crate::api) async fn reject(r: Request) -> ApiResult {
+    let host = find(&r)?;
+    if !r.dry_run {
+        r.node().reject_host(&host).await?;
+    }
+    ApiAnswer::ok(&host_view(&r, host, "rejected"))
+}
+
+fn find(r: &Request) -> Result<WaitingHost, Refused> {
+    let id = r.param("id").parse::<PeerId>().ok();
+    let mut hosts = r.node().waiting_hosts()?.into_iter().map(|(host, _)| host);
+    hosts.find(|host| Some(host.peer_id) == id).ok_or_else(|| {
+        not_found(format!("no host `{}` is waiting for approval at this agent", clip(r.param("id"))))
+            .with_hint("a host waits at the member that it called: arctic peers pending --peer MEMBER")
+    })
+}
+
+fn host_view(r: &Request, host: WaitingHost, status: &str) -> Value {
+    let age = r.node().env().clock.mono().saturating_since(host.last_call);
+    json!({
+        "id": host.peer_id,
+        "name": host.name,
+        "status": status,
+        "source": host.source.to_canonical().to_string(),
+        "endpoints": host.endpoints,
+        "public_key": host.public_key,
+        "last_call": r.now().minus(age),
+    })
+}

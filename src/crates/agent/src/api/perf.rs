@@ -1,0 +1,151 @@
+//! `POST /v1/peers/{id}/perf` (api.md §4): how fast a path is, and whether Arctic gains anything on it.
+
+use super::{
+    answer::{ApiAnswer, ApiResult},
+    fields::Fields,
+    gossip::{malformed, switch},
+    peers,
+    request::Request,
+};
+use crate::node::{Measured, PathPerf, PerfOptions};
+use arctic_core::{
+    model::Transport,
+    wire::{
+        handshake::decode,
+        perf::{MBPS_MAX, Perf, SECONDS_MAX},
+    },
+};
+use serde_json::json;
+
+const SECONDS_DEFAULT: u32 = 3;
+const MBPS_DEFAULT: u32 = 250;
+/// Two rates that differ by less are the same.
+const SAME: f64 = 1.1;
+/// Of the limit: who comes so near would perhaps be faster without it.
+const LIMITED: f64 = 0.93;
+
+pub(super) async fn measure(r: Request) -> ApiResult {
+    let peer = peers::find_other(&r)?;
+    let fields = Fields::parse(&r.body)?.only(&["compare", "reverse", "seconds", "max_mbps"])?;
+    let from_one = |field, max: u32, usual: u32| match fields.integer(field, max.into())? {
+        Some(0) => Err(fields.wrong(field, &format!("a whole number from 1 to {max}"))),
+        given => Ok(given.unwrap_or(usual)),
+    };
+    let options = PerfOptions {
+        compare: fields.flag("compare")?.unwrap_or(false),
+        reverse: fields.flag("reverse")?.unwrap_or(false),
+        seconds: from_one("seconds", SECONDS_MAX, SECONDS_DEFAULT)?,
+        max_mbps: from_one("max_mbps", MBPS_MAX, MBPS_DEFAULT)?,
+    };
+    let path = r.node().perf(peer.peer_id, options).await?;
+    let (verdict, message) = judge(&path, options.max_mbps).unzip();
+    ApiAnswer::ok(&json!({
+        "peer_id": peer.peer_id,
+        "peer_name": peer.display_name(),
+        "from_here": options.reverse,
+        "seconds": options.seconds,
+        "max_mbps": options.max_mbps,
+        "rtt_idle_ms": path.rtt_idle_ms,
+        "ways": path.ways,
+        "verdict": verdict.filter(|_| options.compare),
+        "message": message.filter(|_| options.compare),
+    }))
+}
+
+/// `POST /v1/gossip/perf`.
+pub(super) async fn take_part(mut r: Request) -> ApiResult {
+    let from = r.peer()?;
+    let asked: Perf = decode(&r.body).map_err(malformed)?;
+    let switched = switch(&mut r)?;
+    r.node().serve_perf(from, asked, switched).await?;
+    Ok(ApiAnswer::switching())
+}
+
+/// What Arctic does to the path, in a word and in a sentence; absent where there is nothing to compare.
+fn judge(path: &PathPerf, max_mbps: u32) -> Option<(&'static str, String)> {
+    let is_direct = |way: &&Measured| way.way == "direct";
+    let rate = |way: &Measured| way.mbps.unwrap_or(0.0);
+    let by_arctic = path.ways.iter().filter(|way| !is_direct(way)).max_by(|a, b| rate(a).total_cmp(&rate(b)))?;
+    let mut direct = path.ways.iter().filter(is_direct).filter(|way| way.mbps.is_some());
+    let plain = direct.next()?;
+    let (best, usual) = (rate(by_arctic), rate(plain));
+    let name = |way: &Measured| way.congestion.clone().unwrap_or_else(|| "its congestion control".to_owned());
+    let is_limited = |rate: f64| rate >= LIMITED * f64::from(max_mbps);
+    if best <= 0.0 {
+        return Some(("slower", "Nothing gets through Arctic on this path: arctic doctor.".to_owned()));
+    }
+    if is_limited(best) && is_limited(usual) {
+        let text = format!("Both are as fast as this test may be, {max_mbps} Mbit/s: a higher limit tells them apart.");
+        return Some(("same", text));
+    }
+    let factor = best / usual.max(0.1);
+    if factor < 1.0 / SAME {
+        let percent = (factor * 100.0).round();
+        let text = format!("Arctic is slower on this path: {percent} % of a direct connection with {}.", name(plain));
+        return Some(("slower", text));
+    }
+    if factor <= SAME {
+        let text = format!("Arctic gains nothing on this path: a direct connection with {} is as fast.", name(plain));
+        return Some(("same", text));
+    }
+    let times = if factor < 2.0 { format!("{factor:.1}") } else { format!("{factor:.0}") };
+    let least = if is_limited(best) { "at least " } else { "" };
+    let mut text = format!(
+        "Through Arctic (transport {}) this path is {least}{times} times as fast as a direct connection with {}.",
+        by_arctic.way,
+        name(plain)
+    );
+    if let Some(other) = direct.find(|way| rate(way) * SAME >= best) {
+        text.push_str(&format!(" With {} on both hosts a direct one would be as fast.", name(other)));
+    }
+    Some(("faster", text))
+}
+
+/// What `way` may be.
+pub(super) fn ways() -> [&'static str; 3] {
+    ["direct", Transport::Tcp.text(), Transport::Kcp.text()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn judged(ways: &[(&'static str, &str, f64)]) -> (&'static str, String) {
+        let way = |(way, congestion, mbps): &(&'static str, &str, f64)| Measured {
+            way,
+            congestion: Some((*congestion).to_owned()).filter(|name| !name.is_empty()),
+            mbps: Some(*mbps),
+            ..Measured::default()
+        };
+        judge(&PathPerf { rtt_idle_ms: None, ways: ways.iter().map(way).collect() }, 250).unwrap()
+    }
+
+    #[test]
+    fn the_sentence_says_plainly_what_arctic_does_to_the_path() {
+        let slow = [("direct", "cubic", 12.0), ("tcp", "bbr", 150.0), ("kcp", "", 160.0)];
+        let (verdict, text) = judged(&slow);
+        assert_eq!(verdict, "faster");
+        assert_eq!(
+            text,
+            "Through Arctic (transport kcp) this path is 13 times as fast as a direct connection with cubic."
+        );
+        let (_, text) = judged(&[slow[0], ("direct", "bbr", 155.0), slow[1], slow[2]]);
+        assert!(text.ends_with(" With bbr on both hosts a direct one would be as fast."), "{text}");
+
+        let (verdict, text) = judged(&[("direct", "cubic", 90.0), ("tcp", "bbr", 88.0)]);
+        assert_eq!((verdict, text.starts_with("Arctic gains nothing on this path")), ("same", true), "{text}");
+        let (verdict, text) = judged(&[("direct", "cubic", 200.0), ("tcp", "bbr", 100.0)]);
+        assert_eq!(verdict, "slower");
+        assert_eq!(text, "Arctic is slower on this path: 50 % of a direct connection with cubic.");
+        let (verdict, text) = judged(&[("direct", "cubic", 249.0), ("tcp", "bbr", 240.0)]);
+        assert_eq!((verdict, text.contains("250 Mbit/s")), ("same", true), "{text}");
+        assert!(judged(&[("direct", "cubic", 10.0), ("tcp", "bbr", 249.0)]).1.contains("at least 25 times"));
+    }
+
+    #[test]
+    fn without_a_direct_connection_there_is_nothing_to_compare() {
+        let way = |way, mbps| Measured { way, mbps, ..Measured::default() };
+        let path = PathPerf { rtt_idle_ms: None, ways: vec![way("direct", None), way("tcp", Some(9.0))] };
+        assert_eq!(judge(&path, 250), None);
+    }
+}

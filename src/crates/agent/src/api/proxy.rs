@@ -1,0 +1,111 @@
+//! First-peer proxying (api.md §2): a request that names another peer goes to that peer, once, and its answer comes back
+//! as it is.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid, not_found},
+    forward,
+    request::{HEADER_TARGET_PEER, HEADER_VIA, Request},
+};
+use crate::node::MAYBE_DONE_HINT;
+use arctic_core::model::{ClientId, Code, PeerId, Refused, lock};
+use hyper::{
+    HeaderMap,
+    header::{CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, TRANSFER_ENCODING},
+};
+use serde_json::json;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+/// Between the end of our patience with the target and the deadline of our own answer.
+const MARGIN: Duration = Duration::from_secs(1);
+/// The most proxied requests of one credential that wait for an answer. Each one holds a connection to a peer, and
+/// perhaps a place at a relay, which the agent's own calls need as well.
+const IN_FLIGHT_PER_CLIENT_MAX: usize = 256;
+
+/// The proxied requests that wait for an answer, by credential.
+#[derive(Default)]
+pub(super) struct InFlight(Mutex<BTreeMap<ClientId, Arc<Semaphore>>>);
+
+impl InFlight {
+    pub(super) fn enter(&self, client: ClientId) -> Result<OwnedSemaphorePermit, Refused> {
+        let mut clients = lock(&self.0);
+        clients.retain(|_, places| places.available_permits() < IN_FLIGHT_PER_CLIENT_MAX);
+        let places = clients.entry(client).or_insert_with(|| Arc::new(Semaphore::new(IN_FLIGHT_PER_CLIENT_MAX)));
+        places.clone().try_acquire_owned().map_err(|_| {
+            let text = format!(
+                "{IN_FLIGHT_PER_CLIENT_MAX} requests of this credential are already waiting for other peers; try again in 1 s"
+            );
+            Refused::new(Code::RateLimited, text).with_details(json!({ RETRY_AFTER_S: 1 }))
+        })
+    }
+}
+
+/// The peer that a request is for, if it names one that is not `own_id`.
+pub(super) fn target(headers: &HeaderMap, own_id: Option<PeerId>) -> Result<Option<PeerId>, Refused> {
+    let mut values = headers.get_all(HEADER_TARGET_PEER).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    let text = value.to_str().ok().filter(|_| values.next().is_none());
+    let target = text.and_then(|t| t.trim().parse().ok()).ok_or_else(|| {
+        invalid(format!("the header {HEADER_TARGET_PEER} is not one peer id: `{}`", clip(text.unwrap_or(""))))
+    })?;
+    Ok((Some(target) != own_id).then_some(target))
+}
+
+/// The target's answer, with `X-Arctic-Via`. `deadline`: of our own answer.
+pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -> ApiResult {
+    let client = r.caller.on_behalf(true)?;
+    let own_id = r.identity()?.peer_id;
+    if r.node().store().read(|v| v.peer(target))?.is_none() {
+        return Err(not_found(format!("peer `{target}` not found")).with_hint("arctic peers list"));
+    }
+    let _place = r.api.proxied.enter(client.client_id)?;
+    let patience = deadline.saturating_sub(MARGIN);
+    let call = forward::call(r, patience);
+    let via = HeaderValue::try_from(own_id.to_string()).map_err(Refused::internal)?;
+    if r.endpoint.streams {
+        let (head, chunks) = r.node().open_stream(target, &call, &client).await?;
+        return Ok(ApiAnswer::relayed(head, is_end_to_end)?.streaming(chunks).with(HEADER_VIA, via));
+    }
+    let asked = r.node().call_peer(target, &call, Some(&client));
+    let answer = timeout(patience, asked).await.map_err(|_| {
+        let text = format!("peer {target} gave no answer within {} s", patience.as_secs());
+        Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)
+    })??;
+    let answer = match r.endpoint.id {
+        "getLicense" => {
+            crate::node::PeerAnswer { body: super::license::filter_proxied(&client.scopes, answer.body), ..answer }
+        }
+        _ => answer,
+    };
+    Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
+}
+
+/// Whether a header speaks of the answer, not of the connection that it came by.
+fn is_end_to_end(name: &HeaderName) -> bool {
+    ![CONNECTION, TRANSFER_ENCODING, CONTENT_LENGTH, DATE].contains(name) && name.as_str() != "keep-alive"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::{Rng, UnixTime};
+
+    #[test]
+    fn a_credential_has_a_bounded_number_of_requests_in_flight_and_leaves_others_alone() {
+        let mut rng = Rng::from_seed([1; 32]);
+        let [busy, other] = [1, 2].map(|s| ClientId::mint(UnixTime::from_secs(s), &mut rng));
+        let in_flight = InFlight::default();
+        let mut held: Vec<_> = (0..IN_FLIGHT_PER_CLIENT_MAX).map(|_| in_flight.enter(busy).unwrap()).collect();
+        assert_eq!(in_flight.enter(busy).unwrap_err().code, Code::RateLimited);
+        assert!(in_flight.enter(other).is_ok());
+        held.pop();
+        assert!(in_flight.enter(busy).is_ok());
+    }
+}

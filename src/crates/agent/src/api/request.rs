@@ -1,0 +1,125 @@
+//! A request, and the names of its headers.
+
+use super::{
+    Api,
+    answer::{ApiResult, invalid, unauthorized},
+    caller::Caller,
+    endpoint::Endpoint,
+    query::Query,
+};
+use crate::{
+    node::{Identity, Node},
+    store::ClusterFacts,
+};
+use arctic_cluster::license::Entitlement;
+use arctic_core::{
+    model::{Code, PeerId, Refused, RequestId, Scope, UnixTime},
+    wire::applied::WAIT_MAX_S,
+};
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::{HeaderMap, Method, Uri, header::HeaderName, upgrade::OnUpgrade};
+use std::{future::Future, net::IpAddr, pin::Pin, sync::Arc, time::Duration};
+
+pub(super) const HEADER_RECOVERY: &str = "x-arctic-recovery";
+pub(super) const HEADER_TARGET_PEER: &str = "x-arctic-target-peer";
+pub(super) const HEADER_VIA: HeaderName = HeaderName::from_static("x-arctic-via");
+pub(super) const HEADER_LOCK: HeaderName = HeaderName::from_static("x-arctic-lock");
+pub(super) const HEADER_LICENSE_STATE: HeaderName = HeaderName::from_static("x-arctic-license-state");
+pub(super) const HEADER_LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+pub(super) const PREFER: HeaderName = HeaderName::from_static("prefer");
+
+const WAIT_DEFAULT_S: u64 = 30;
+
+/// What the server knows of a request before it is routed.
+#[derive(Clone, Copy)]
+pub(super) struct Connected {
+    pub(super) source: IpAddr,
+    pub(super) request_id: RequestId,
+}
+
+pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
+    *request.extensions().get().expect("the server puts it into every request")
+}
+
+pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
+
+/// As a handler takes it, once it has passed every check.
+pub(super) struct Request {
+    pub(super) api: Arc<Api>,
+    pub(super) endpoint: Arc<Endpoint>,
+    /// Of our own answer.
+    pub(super) request_id: RequestId,
+    pub(super) caller: Caller,
+    pub(super) source: IpAddr,
+    /// The other peer that is to serve it.
+    pub(super) target: Option<PeerId>,
+    pub(super) method: Method,
+    pub(super) uri: Uri,
+    pub(super) params: Vec<(String, String)>,
+    pub(super) query: Query,
+    /// The caller only wants to know what a write would do.
+    pub(super) dry_run: bool,
+    /// How long the answer to a write may wait until that is applied.
+    pub(super) wait: Option<Duration>,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+    /// The connection, for a caller that wants another protocol on it.
+    pub(super) switch: Option<OnUpgrade>,
+}
+
+impl Request {
+    pub(super) fn node(&self) -> &Node {
+        &self.api.node
+    }
+    pub(super) fn now(&self) -> UnixTime {
+        self.node().env().clock.unix()
+    }
+    pub(super) fn path_and_query(&self) -> &str {
+        self.uri.path_and_query().map_or("", |p| p.as_str())
+    }
+    /// A segment of the path; "" where the endpoint has none of that name.
+    pub(super) fn param(&self, name: &str) -> &str {
+        self.params.iter().find(|(k, _)| k == name).map_or("", |(_, v)| v.as_str())
+    }
+    pub(super) fn identity(&self) -> Result<Arc<Identity>, Refused> {
+        self.node().identity().ok_or_else(not_bootstrapped)
+    }
+    /// Who calls an endpoint between peers.
+    pub(super) fn peer(&self) -> Result<PeerId, Refused> {
+        match self.caller {
+            Caller::Peer(id) => Ok(id),
+            _ => Err(unauthorized("gossip is between peers")),
+        }
+    }
+    pub(super) fn entitlement(&self) -> Result<Arc<Entitlement>, Refused> {
+        self.node().entitlement().ok_or_else(not_bootstrapped)
+    }
+    pub(super) fn cluster(&self) -> Result<ClusterFacts, Refused> {
+        self.node().store().read(|v| v.cluster())?.ok_or_else(not_bootstrapped)
+    }
+}
+
+/// `?wait=applied&timeout_s=…`: how long its caller waits until reconcilers have applied a write.
+pub(super) fn wait_of(query: &Query) -> Result<Option<Duration>, Refused> {
+    match query.get("wait") {
+        None if query.get("timeout_s").is_some() => Err(invalid("parameter `timeout_s` needs `wait=applied`")),
+        None => Ok(None),
+        Some("applied") => {
+            let seconds = query.get("timeout_s").map_or(Ok(WAIT_DEFAULT_S), str::parse);
+            let seconds = seconds.ok().filter(|s| (1..=WAIT_MAX_S).contains(s));
+            let text = || invalid(format!("parameter `timeout_s` is not a number of seconds from 1 to {WAIT_MAX_S}"));
+            Ok(Some(Duration::from_secs(seconds.ok_or_else(text)?)))
+        }
+        Some(_) => Err(invalid("parameter `wait` is not `applied`")),
+    }
+}
+
+pub(super) fn not_bootstrapped() -> Refused {
+    Refused::new(Code::NotBootstrapped, "this agent is not bootstrapped")
+        .with_hint("arctic up --name NAME, on its host")
+}
+
+pub(super) fn missing_scope(wanted: Scope) -> Refused {
+    Refused::new(Code::Forbidden, format!("this request needs the scope {wanted}"))
+}

@@ -1,0 +1,185 @@
+//! What requests may hold: each field once, with its type and limits, for reading and for the document.
+
+use super::{
+    fields::{Fields, Rule, boolean, not, number, string, strings},
+    schema::{Schema, flag, list, nullable, text, text_of, whole},
+};
+use arctic_core::model::{
+    BANDWIDTH_MAX_MBPS, CidrError, Code, ENDPOINTS_MAX, Endpoint, NAME_MAX_CHARS, NameError, PeerId, PeerSettings,
+    PublicKey, Refused, RouteSettings, Scope, ScopeSet, ServiceSettings, TARGETS_PER_SERVICE_MAX, Transport,
+    check_peer_name, check_service_name, parse_host_cidr, parse_route_cidr,
+};
+use ipnet::IpNet;
+use serde_json::{Map, Value, json};
+use std::fmt::Display;
+
+/// Of a bootstrap and of a credential.
+pub(super) const DESCRIPTION_MAX_BYTES: usize = 1024;
+
+impl<T> Rule<T> {
+    const fn new(read: fn(&Value) -> Result<T, Refused>, schema: fn() -> Value) -> Self {
+        Self { read, schema, is_nullable: false }
+    }
+}
+
+fn broken(code: Code, rule: impl Display) -> Refused {
+    Refused::new(code, format!(": {rule}"))
+}
+
+fn name(value: &Value, check: fn(&str) -> Result<(), NameError>) -> Result<String, Refused> {
+    let name = string(value)?;
+    check(name).map_err(|e| broken(Code::InvalidRequest, e))?;
+    Ok(name.to_owned())
+}
+
+const fn cidr(read: fn(&Value) -> Result<Option<IpNet>, Refused>) -> Rule<Option<IpNet>> {
+    Rule { read, schema: || nullable(text()), is_nullable: true }
+}
+
+fn network(value: &Value, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> Result<Option<IpNet>, Refused> {
+    if value.is_null() {
+        return Ok(None);
+    }
+    parse(string(value)?).map(Some).map_err(|e| broken(Code::InvalidCidr, e))
+}
+
+const TEXT: Rule<String> = Rule::new(|v| string(v).map(str::to_owned), text);
+const FLAG: Rule<bool> = Rule::new(boolean, flag);
+const SERVICE_NAME: Rule<String> = Rule::new(
+    |v| name(v, check_service_name),
+    || json!({"type": "string", "pattern": format!("^[A-Za-z0-9._-]{{1,{NAME_MAX_CHARS}}}$")}),
+);
+pub(super) const PEER_NAME: Rule<String> =
+    Rule::new(|v| name(v, check_peer_name), || json!({"type": "string", "minLength": 1, "maxLength": NAME_MAX_CHARS}));
+const PUBLIC_KEY: Rule<PublicKey> =
+    Rule::new(|v| string(v)?.parse().map_err(|e| broken(Code::InvalidRequest, e)), PublicKey::schema);
+const TRANSPORT: Rule<Transport> =
+    Rule::new(|v| string(v)?.parse().map_err(|e| broken(Code::InvalidTransport, e)), Transport::schema);
+const HOST_IPV4: Rule<Option<IpNet>> = cidr(|v| network(v, |text| parse_host_cidr(text, true)));
+const HOST_IPV6: Rule<Option<IpNet>> = cidr(|v| network(v, |text| parse_host_cidr(text, false)));
+const ROUTE_CIDR: Rule<Option<IpNet>> = cidr(|v| network(v, parse_route_cidr));
+const BANDWIDTH: Rule<u32> =
+    Rule::new(|v| number(v, BANDWIDTH_MAX_MBPS.into()), || whole(0, BANDWIDTH_MAX_MBPS.into()));
+const PRIORITY: Rule<u16> = Rule::new(|v| number(v, u16::MAX.into()), u16::schema);
+pub(super) const ENDPOINTS: Rule<Vec<Endpoint>> = Rule::new(
+    |v| {
+        let mut list = Vec::new();
+        for text in strings(v, ENDPOINTS_MAX)? {
+            let endpoint = Endpoint::of_peer(text).map_err(|e| broken(Code::InvalidRequest, e))?;
+            if !list.contains(&endpoint) {
+                list.push(endpoint);
+            }
+        }
+        Ok(list)
+    },
+    || json!({"type": "array", "items": text(), "minItems": 1, "maxItems": ENDPOINTS_MAX}),
+);
+const FALLBACKS: Rule<Vec<PeerId>> = Rule::new(
+    |v| {
+        let ids = strings(v, TARGETS_PER_SERVICE_MAX - 1)?.into_iter().map(str::parse);
+        ids.collect::<Result<_, arctic_core::model::IdError>>().map_err(|e| broken(Code::InvalidRequest, e))
+    },
+    || json!({"type": "array", "items": PeerId::schema(), "maxItems": TARGETS_PER_SERVICE_MAX - 1}),
+);
+pub(super) const DESCRIPTION: Rule<String> = Rule::new(
+    |v| match string(v)? {
+        text if text.len() > DESCRIPTION_MAX_BYTES => {
+            Err(not(&format!("a text of at most {DESCRIPTION_MAX_BYTES} bytes")))
+        }
+        text => Ok(text.to_owned()),
+    },
+    || text_of(DESCRIPTION_MAX_BYTES),
+);
+const SCOPES: Rule<ScopeSet> = Rule::new(
+    |v| {
+        let names = strings(v, Scope::ALL.len())?;
+        if names.is_empty() {
+            return Err(not("a list of at least 1 scope"));
+        }
+        let scopes = names.into_iter().map(str::parse).collect::<Result<_, arctic_core::model::UnknownScope>>();
+        scopes.map(ScopeSet).map_err(|e| {
+            let known = Scope::ALL.map(Scope::label).join(", ");
+            broken(Code::InvalidRequest, e).with_hint(format!("known: {known}"))
+        })
+    },
+    || {
+        let names: Vec<String> = Scope::ALL.iter().flat_map(|s| [s.to_string(), s.label().to_owned()]).collect();
+        let mut scopes = list(json!({"type": "string", "enum": names}));
+        (scopes["minItems"], scopes["maxItems"]) = (json!(1), json!(Scope::ALL.len()));
+        scopes
+    },
+);
+
+/// Fields that a request may hold.
+pub(super) trait Settable: Sized {
+    const KEYS: &'static [&'static str];
+    fn read(fields: &Fields) -> Result<Self, Refused>;
+    fn properties() -> Map<String, Value>;
+}
+
+macro_rules! settable {
+    ($name:ident { $($field:ident = $rule:expr,)* }) => {
+        impl Settable for $name {
+            const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
+
+            fn read(fields: &Fields) -> Result<Self, Refused> {
+                Ok(Self { $($field: fields.read(stringify!($field), &$rule)?,)* })
+            }
+            fn properties() -> Map<String, Value> {
+                Map::from_iter([$((stringify!($field).to_owned(), ($rule.schema)())),*])
+            }
+        }
+    };
+}
+
+macro_rules! request {
+    ($(#[$meta:meta])* struct $name:ident { $($field:ident: $type:ty = $rule:expr,)* }) => {
+        $(#[$meta])*
+        pub(super) struct $name { $(pub(super) $field: Option<$type>,)* }
+
+        settable!($name { $($field = $rule,)* });
+    };
+}
+
+settable!(ServiceSettings {
+    name = SERVICE_NAME,
+    fallback_peer_ids = FALLBACKS,
+    transport_type = TRANSPORT,
+    requires_interface = FLAG,
+    desired_ipv4_cidr = HOST_IPV4,
+    desired_ipv6_cidr = HOST_IPV6,
+    bandwidth_limit_mbps = BANDWIDTH,
+    fully_transparent = FLAG,
+    fail_closed = FLAG,
+});
+settable!(RouteSettings {
+    source_cidr = ROUTE_CIDR,
+    dest_cidr = ROUTE_CIDR,
+    priority = PRIORITY,
+});
+settable!(PeerSettings {
+    name = PEER_NAME,
+    qos_enabled = FLAG,
+});
+
+request! {
+    /// Between which peers a new service is.
+    struct ServiceEnds {
+        target_peer_id: String = TEXT,
+        source_peer_id: String = TEXT,
+    }
+}
+request! {
+    struct PeerRequest {
+        endpoints: Vec<Endpoint> = ENDPOINTS,
+        address: String = TEXT,
+        name: String = PEER_NAME,
+        public_key: PublicKey = PUBLIC_KEY,
+    }
+}
+request! {
+    struct CredentialRequest {
+        scopes: ScopeSet = SCOPES,
+        description: String = DESCRIPTION,
+    }
+}

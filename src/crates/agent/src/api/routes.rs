@@ -1,0 +1,351 @@
+//! Routes of a service (api.md §6): part of the service's record, written by its owner.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+    bypass::bypass_warnings,
+    fields::Fields,
+    request::Request,
+    requests::Settable,
+    services::{RouteView, check_version, find, finish, if_match, in_order, to_source},
+    transaction,
+};
+use arctic_core::{
+    model::{
+        Code, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteSettings, Service, ServiceBody,
+        UnixTime, check_route, default_priority,
+    },
+    routing::covers_among_others,
+};
+use ipnet::IpNet;
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// A route as asked for: every rule checked that needs no store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RouteRequest {
+    source: Option<IpNet>,
+    dest: Option<IpNet>,
+    priority: u16,
+}
+
+impl RouteRequest {
+    pub(super) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
+        let routes = Fields::parse(body)?.only(&["routes"])?.objects("routes", ROUTES_PER_SERVICE_MAX)?;
+        let read = |fields: Fields| {
+            let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
+            Self { source: None, dest: None, priority: default_priority() }.with(settings)
+        };
+        routes.into_iter().map(read).collect()
+    }
+
+    /// The same but for what is given.
+    fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
+        let RouteSettings { source_cidr, dest_cidr, priority } = settings;
+        let source = source_cidr.unwrap_or(self.source);
+        let dest = dest_cidr.unwrap_or(self.dest);
+        check_route(source, dest).map_err(|e| {
+            let code = if e == RouteError::Everything { Code::MissingField } else { Code::InvalidCidr };
+            Refused::new(code, e.to_string())
+        })?;
+        Ok(Self { source, dest, priority: priority.unwrap_or(self.priority) })
+    }
+
+    /// What a change makes of a route.
+    fn changing(route: &Route, settings: RouteSettings) -> Result<Self, Refused> {
+        Self { source: route.source_cidr, dest: route.dest_cidr, priority: route.priority }.with(settings)
+    }
+
+    fn is_of(&self, route: &Route) -> bool {
+        (route.source_cidr, route.dest_cidr) == (self.source, self.dest)
+    }
+}
+
+fn read_change(body: &[u8]) -> Result<RouteSettings, Refused> {
+    RouteSettings::read(&Fields::parse(body)?.only(RouteSettings::KEYS)?)
+}
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let service = find(&r)?;
+    ApiAnswer::ok(&json!({ "routes": in_order(&service) }))
+}
+
+pub(super) async fn add(r: Request) -> ApiResult {
+    let requests = RouteRequest::read_all(&r.body)?;
+    let (service, author, now) = (find(&r)?, r.identity()?, r.now());
+    if service.body.source_peer_id != author.peer_id {
+        return to_source(&r, &service).await;
+    }
+    let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
+    let mut warnings = warnings(&requests, &host.networks());
+    let added = transaction::write(&r, move |tx| {
+        let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
+        let ids = append(&mut body, &requests, tx.own_version()? + 1, now)?;
+        Ok((tx.put_service(&author, service.id, &body)?, ids))
+    });
+    let (service, ids) = added.await?;
+    let new = service.body.routes.iter().filter(|route| ids.contains(&route.id)).cloned().collect();
+    warnings.extend(bypass_warnings(&r, &ServiceBody { routes: new, ..service.body.clone() }, None)?);
+    let mut added = json!({"count": ids.len(), "route_ids": ids});
+    if !warnings.is_empty() {
+        added["warnings"] = json!(warnings);
+    }
+    finish(&r, ApiAnswer::created(&added)?, &service).await
+}
+
+/// What new routes mean for the networks in which their source peer is (dataplane.md §8).
+fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String> {
+    let some = |is: &dyn Fn(&RouteRequest, &IpNet) -> bool| {
+        let found = networks.iter().filter(|net| requests.iter().any(|request| is(request, net)));
+        found.map(IpNet::to_string).collect::<Vec<_>>().join(", ")
+    };
+    let left = some(&|request, net| covers_among_others(request.source, request.dest, *net));
+    let taken = some(&|request, net| request.dest.is_some_and(|dest| net.contains(&dest)));
+    let left = Some(left).filter(|nets| !nets.is_empty()).map(|nets| {
+        format!("networks of the source peer itself are left alone: {nets}; to carry one as well, add a route for it")
+    });
+    let taken = Some(taken).filter(|nets| !nets.is_empty()).map(|nets| {
+        format!("the source peer is itself in {nets}: what the new routes name there is no longer reached directly")
+    });
+    left.into_iter().chain(taken).collect()
+}
+
+fn just_deleted() -> Refused {
+    not_found("service was just deleted")
+}
+
+fn already_there(same: &Route) -> Refused {
+    let any = |net: Option<IpNet>| net.map_or("any".to_owned(), |n| n.to_string());
+    let (source, dest) = (any(same.source_cidr), any(same.dest_cidr));
+    let text = format!("route {} from {source} to {dest} already exists in this service", same.id);
+    Refused::new(Code::AlreadyExists, text)
+}
+
+/// Adds all or, by an error, none. `version` is that of the record to be.
+fn append(
+    body: &mut ServiceBody,
+    requests: &[RouteRequest],
+    version: u64,
+    now: UnixTime,
+) -> Result<Vec<RouteId>, Refused> {
+    let mut ids = Vec::with_capacity(requests.len());
+    for request in requests {
+        if let Some(same) = body.routes.iter().find(|r| request.is_of(r)) {
+            return Err(already_there(same));
+        }
+        if body.routes.len() >= ROUTES_PER_SERVICE_MAX {
+            return Err(invalid(format!("a service has at most {ROUTES_PER_SERVICE_MAX} routes")));
+        }
+        let id = body.next_route_id;
+        let next =
+            id.checked_add(1).ok_or_else(|| invalid("this service has used up its route ids: make a new one"))?;
+        body.next_route_id = next;
+        body.routes.push(Route {
+            id,
+            source_cidr: request.source,
+            dest_cidr: request.dest,
+            priority: request.priority,
+            version,
+            created_at: now,
+        });
+        ids.push(id);
+    }
+    body.updated_at = now;
+    Ok(ids)
+}
+
+pub(super) async fn update(r: Request) -> ApiResult {
+    let if_match = if_match(&r)?;
+    let settings = read_change(&r.body)?;
+    let (service, id) = find_route(&r)?;
+    let (author, now) = (r.identity()?, r.now());
+    if service.body.source_peer_id != author.peer_id {
+        return to_source(&r, &service).await;
+    }
+    let updated = transaction::write(&r, move |tx| {
+        let current = tx.service(service.id)?.ok_or_else(just_deleted)?;
+        let mut body = current.body.clone();
+        let at = position(&body, id)?;
+        check_version(if_match, body.routes[at].version)?;
+        let request = RouteRequest::changing(&body.routes[at], settings)?;
+        if !change(&mut body, at, &request, tx.own_version()? + 1, now)? {
+            return Ok(current);
+        }
+        Ok(tx.put_service(&author, service.id, &body)?)
+    });
+    let service = updated.await?;
+    let at = position(&service.body, id)?;
+    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at]))?;
+    finish(&r, answer, &service).await
+}
+
+/// Brings a route to what is asked; whether that changes anything. `version` is that of the record to be.
+fn change(
+    body: &mut ServiceBody,
+    at: usize,
+    request: &RouteRequest,
+    version: u64,
+    now: UnixTime,
+) -> Result<bool, Refused> {
+    let id = body.routes[at].id;
+    if let Some(same) = body.routes.iter().find(|r| r.id != id && request.is_of(r)) {
+        return Err(already_there(same));
+    }
+    let route = &mut body.routes[at];
+    if request.is_of(route) && request.priority == route.priority {
+        return Ok(false);
+    }
+    (route.source_cidr, route.dest_cidr) = (request.source, request.dest);
+    (route.priority, route.version) = (request.priority, version);
+    body.updated_at = now;
+    Ok(true)
+}
+
+pub(super) async fn delete(r: Request) -> ApiResult {
+    let if_match = if_match(&r)?;
+    let (service, id) = find_route(&r)?;
+    let (author, now) = (r.identity()?, r.now());
+    if service.body.source_peer_id != author.peer_id {
+        return to_source(&r, &service).await;
+    }
+    let left = transaction::write(&r, move |tx| {
+        let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
+        let at = position(&body, id)?;
+        check_version(if_match, body.routes[at].version)?;
+        body.routes.remove(at);
+        body.updated_at = now;
+        Ok(tx.put_service(&author, service.id, &body)?)
+    });
+    finish(&r, ApiAnswer::no_content(), &left.await?).await
+}
+
+/// The service and the route that the path names.
+fn find_route(r: &Request) -> Result<(Service, RouteId), Refused> {
+    let service = find(r)?;
+    let text = r.param("rid");
+    let id = text.parse().map_err(|_| unknown(text))?;
+    position(&service.body, id)?;
+    Ok((service, id))
+}
+
+fn position(body: &ServiceBody, id: RouteId) -> Result<usize, Refused> {
+    body.routes.iter().position(|route| route.id == id).ok_or_else(|| unknown(&id.to_string()))
+}
+
+fn unknown(text: &str) -> Refused {
+    not_found(format!("route `{}` not found", clip(text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::{PeerId, Rng, ServiceId};
+
+    fn code(route: &str) -> Code {
+        RouteRequest::read_all(format!(r#"{{"routes":[{route}]}}"#).as_bytes()).unwrap_err().code
+    }
+
+    fn service() -> Service {
+        let (now, mut rng) = (UnixTime::from_secs(1), Rng::from_seed([1; 32]));
+        let peer = PeerId::mint(now, &mut rng);
+        let body = ServiceBody::plain("s", peer, peer, now);
+        Service { id: ServiceId::mint(now, &mut rng), version: 1, body }
+    }
+
+    fn requests(body: &str) -> Vec<RouteRequest> {
+        RouteRequest::read_all(body.as_bytes()).unwrap()
+    }
+
+    // accepts: 002-45, 002-46
+    #[test]
+    fn routes_need_canonical_cidrs_of_one_family() {
+        assert_eq!(code(r#"{"dest_cidr":"10.0.0.0"}"#), Code::InvalidCidr);
+        assert_eq!(code(r#"{"dest_cidr":"10.1.2.3/8"}"#), Code::InvalidCidr);
+        assert_eq!(code(r#"{"source_cidr":"10.0.0.0/8","dest_cidr":"fd00::/8"}"#), Code::InvalidCidr);
+        assert_eq!(code("{}"), Code::MissingField);
+        assert_eq!(code(r#"{"dest_cidr":null}"#), Code::MissingField);
+        assert_eq!(code(r#"{"dest_cidr":"10.0.0.0/8","priority":65536}"#), Code::InvalidRequest);
+        assert_eq!(code(r#"{"dst_cidr":"10.0.0.0/8"}"#), Code::InvalidRequest);
+        assert_eq!(RouteRequest::read_all(br#"{"routes":[]}"#).unwrap_err().code, Code::InvalidRequest);
+        assert_eq!(RouteRequest::read_all(b"{}").unwrap_err().code, Code::MissingField);
+    }
+
+    #[test]
+    fn routes_are_added_all_or_none_and_ids_are_never_reused() {
+        let mut s = service();
+        let now = UnixTime::from_secs(2);
+        let two = requests(r#"{"routes":[{"dest_cidr":"10.0.0.0/8"},{"source_cidr":"0.0.0.0/0","priority":7}]}"#);
+        assert_eq!(append(&mut s.body, &two, 5, now), Ok(vec![1, 2]));
+        assert_eq!((s.body.routes[0].priority, s.body.routes[1].priority, s.body.routes[1].version), (100, 7, 5));
+        let twice = requests(r#"{"routes":[{"dest_cidr":"10.9.0.0/16"},{"dest_cidr":"10.0.0.0/8","priority":1}]}"#);
+        assert_eq!(append(&mut s.body.clone(), &twice, 6, now).unwrap_err().code, Code::AlreadyExists);
+        s.body.routes.clear();
+        assert_eq!(append(&mut s.body, &two, 7, now), Ok(vec![3, 4]));
+    }
+
+    #[test]
+    fn a_new_route_tells_what_it_does_to_networks_of_its_source() {
+        let networks = ["10.71.1.0/24", "10.70.0.0/24", "fd71:1::/64"].map(|net| net.parse().unwrap()).into();
+        let told = |route: &str| warnings(&requests(&format!(r#"{{"routes":[{route}]}}"#)), &networks);
+        let everything = told(r#"{"dest_cidr":"0.0.0.0/0"}"#);
+        assert!(everything[0].contains("left alone: 10.70.0.0/24, 10.71.1.0/24;"), "{everything:?}");
+        assert_eq!(told(r#"{"source_cidr":"10.9.0.0/16"}"#), everything);
+        let named = told(r#"{"dest_cidr":"10.71.1.0/24"}"#);
+        assert!(named.len() == 1 && named[0].contains("itself in 10.71.1.0/24"), "{named:?}");
+        assert_eq!(told(r#"{"dest_cidr":"10.71.1.7/32"}"#), named);
+        assert!(told(r#"{"dest_cidr":"10.71.2.0/24"}"#).is_empty());
+    }
+
+    #[test]
+    fn a_service_holds_a_thousand_routes() {
+        let (mut s, now) = (service(), UnixTime::from_secs(2));
+        let many: Vec<RouteRequest> = (0..1000u32)
+            .map(|n| {
+                let dest = format!("10.{}.{}.0/24", n / 256, n % 256).parse().unwrap();
+                RouteRequest { source: None, dest: Some(dest), priority: 100 }
+            })
+            .collect();
+        assert!(append(&mut s.body, &many, 1, now).is_ok());
+        let one = requests(r#"{"routes":[{"dest_cidr":"11.0.0.0/8"}]}"#);
+        assert_eq!(append(&mut s.body, &one, 2, now).unwrap_err().code, Code::InvalidRequest);
+    }
+
+    #[test]
+    fn the_list_is_in_evaluation_order() {
+        let (mut s, now) = (service(), UnixTime::from_secs(2));
+        let given = requests(
+            r#"{"routes":[{"dest_cidr":"10.0.0.0/8"},{"dest_cidr":"10.1.0.0/16","priority":1},
+                {"source_cidr":"10.0.0.0/8","dest_cidr":"0.0.0.0/0"}]}"#,
+        );
+        append(&mut s.body, &given, 1, now).unwrap();
+        assert_eq!(in_order(&s).iter().map(|r| r.id).collect::<Vec<_>>(), [3, 2, 1]);
+    }
+
+    #[test]
+    fn an_update_names_what_changes_and_keeps_the_rules() {
+        let (mut s, now) = (service(), UnixTime::from_secs(2));
+        let two = requests(
+            r#"{"routes":[{"source_cidr":"10.0.0.0/8","dest_cidr":"10.1.0.0/16"},{"dest_cidr":"10.2.0.0/16"}]}"#,
+        );
+        append(&mut s.body, &two, 1, now).unwrap();
+        let mut patched = |at: usize, body: &str| {
+            let settings = read_change(body.as_bytes()).map_err(|e| e.code)?;
+            let request = RouteRequest::changing(&s.body.routes[at], settings).map_err(|e| e.code)?;
+            change(&mut s.body, at, &request, 9, now).map_err(|e| e.code)
+        };
+        assert_eq!(patched(0, r#"{"priority":200}"#), Ok(true));
+        assert_eq!(patched(0, r#"{"priority":200}"#), Ok(false));
+        assert_eq!(patched(0, r#"{"source_cidr":null}"#), Ok(true));
+        assert_eq!(patched(0, r#"{"dest_cidr":null}"#), Err(Code::MissingField));
+        assert_eq!(patched(0, r#"{"dest_cidr":"10.2.0.0/16"}"#), Err(Code::AlreadyExists));
+        assert_eq!(patched(0, r#"{"source_cidr":"fd00::/8"}"#), Err(Code::InvalidCidr));
+        assert_eq!(patched(0, r#"{"source_cidr":"fd00::/8","dest_cidr":"fd01::/16"}"#), Ok(true));
+        for bad in [r#"{"priority":null}"#, r#"{"id":1}"#, r#"{"priority":"200"}"#, r#"{"priority":65536}"#] {
+            assert_eq!(patched(0, bad), Err(Code::InvalidRequest), "{bad}");
+        }
+        assert_eq!(patched(1, "{}"), Ok(false));
+        let [first, second] = [&s.body.routes[0], &s.body.routes[1]];
+        assert_eq!((first.version, first.priority, first.id), (9, 200, 1));
+        assert_eq!((first.source_cidr, first.dest_cidr), ("fd00::/8".parse().ok(), "fd01::/16".parse().ok()));
+        assert_eq!((second.version, second.priority), (1, 100));
+    }
+}

@@ -1,0 +1,159 @@
+//! What values are in the OpenAPI document (JSON Schema 2020-12), and answers whose fields are described once: for the
+//! document, for the tables of the CLI and for `arctic explain`.
+
+use crate::reconcile::{Condition, ConditionStatus, Reconciler};
+use arctic_cluster::license::State;
+use arctic_core::model::{
+    ApiAccess, ClientId, Endpoint, FlowCarrier, FlowState, LicenseId, PeerId, PeerStatus, PublicKey, Scope, ScopeSet,
+    ServiceId, ServiceState, Transport, UnixTime,
+};
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
+pub trait Schema {
+    fn schema() -> Value;
+}
+
+/// Schemas with their names.
+macro_rules! fields {
+    ($($name:ident: $schema:expr),* $(,)?) => { [$((stringify!($name), $schema)),*] };
+}
+pub(super) use fields;
+
+macro_rules! schemas {
+    ($($type:ty = $schema:expr,)*) => { $(impl Schema for $type { fn schema() -> Value { $schema } })* };
+}
+
+schemas! {
+    bool = flag(),
+    str = text(),
+    String = text(),
+    u16 = whole(0, u16::MAX.into()),
+    u32 = count(),
+    u64 = count(),
+    usize = count(),
+    f64 = json!({"type": "number"}),
+    IpNet = text(),
+    Endpoint = text(),
+    PublicKey = text(),
+    UnixTime = at(),
+    ClientId = id(),
+    LicenseId = id(),
+    PeerId = id(),
+    ServiceId = id(),
+    ApiAccess = one_of(ApiAccess::ALL.map(ApiAccess::text)),
+    PeerStatus = one_of(PeerStatus::ALL.map(PeerStatus::text)),
+    ServiceState = one_of(ServiceState::ALL.map(ServiceState::text)),
+    FlowCarrier = one_of(FlowCarrier::ALL.map(FlowCarrier::text)),
+    FlowState = one_of(FlowState::ALL.map(FlowState::text)),
+    State = one_of(State::ALL.map(State::text)),
+    Transport = one_of(Transport::ALL.map(Transport::text)),
+    ScopeSet = list(json!({"type": "string", "enum": Scope::ALL})),
+    Condition = answer(fields! {
+        reconciler: one_of(Reconciler::ALL.map(Reconciler::text)),
+        status: one_of(ConditionStatus::ALL.map(ConditionStatus::text)),
+        reason: text(), message: text(), observed_version: count(), at: at(),
+    }),
+}
+
+impl<T: Schema + ?Sized> Schema for &T {
+    fn schema() -> Value {
+        T::schema()
+    }
+}
+impl<T: Schema> Schema for Option<T> {
+    fn schema() -> Value {
+        nullable(T::schema())
+    }
+}
+impl<T: Schema> Schema for [T] {
+    fn schema() -> Value {
+        list(T::schema())
+    }
+}
+impl<T: Schema> Schema for Vec<T> {
+    fn schema() -> Value {
+        list(T::schema())
+    }
+}
+
+pub(super) fn text() -> Value {
+    json!({"type": "string"})
+}
+pub(super) fn text_of(max: usize) -> Value {
+    json!({"type": "string", "maxLength": max})
+}
+pub(super) fn id() -> Value {
+    json!({"type": "string", "pattern": "^[a-z]{3,4}_[0-9A-HJKMNP-TV-Z]{26}$"})
+}
+pub(super) fn at() -> Value {
+    json!({"type": "string", "format": "date-time"})
+}
+pub(super) fn flag() -> Value {
+    json!({"type": "boolean"})
+}
+pub(super) fn whole(min: u64, max: u64) -> Value {
+    json!({"type": "integer", "minimum": min, "maximum": max})
+}
+pub(super) fn count() -> Value {
+    json!({"type": "integer", "minimum": 0})
+}
+pub(super) fn list(items: Value) -> Value {
+    json!({"type": "array", "items": items})
+}
+pub(super) fn nullable(schema: Value) -> Value {
+    json!({"anyOf": [schema, {"type": "null"}]})
+}
+pub(super) fn one_of(words: impl IntoIterator<Item = &'static str>) -> Value {
+    json!({"type": "string", "enum": words.into_iter().collect::<Vec<_>>()})
+}
+pub(super) fn refer(schema: &str) -> Value {
+    json!({ "$ref": format!("#/components/schemas/{schema}") })
+}
+
+/// An answer: all of these fields are there, and more may come with later versions.
+pub(super) fn answer<const N: usize>(fields: [(&str, Value); N]) -> Value {
+    let required: Vec<&str> = fields.iter().map(|(name, _)| *name).collect();
+    json!({"type": "object", "required": required, "properties": Value::from_iter(fields)})
+}
+
+/// Fields that an answer may also have.
+pub(super) fn and_maybe<const N: usize>(mut schema: Value, fields: [(&str, Value); N]) -> Value {
+    for (name, field) in fields {
+        schema["properties"][name] = field;
+    }
+    schema
+}
+
+/// An object that is answered. The fields behind `;` are not always there.
+macro_rules! view {
+    ($(#[$meta:meta])* pub struct $name:ident $(<$life:lifetime>)? {
+        $(#[doc = $about:literal] $field:ident: $type:ty,)*
+        $(; $(#[doc = $more_about:literal] $more:ident: $more_type:ty,)*)?
+    }) => {
+        $(#[$meta])*
+        #[derive(serde::Serialize)]
+        pub struct $name $(<$life>)? {
+            $(pub(in crate::api) $field: $type,)*
+            $($(#[serde(skip_serializing_if = "Option::is_none")] pub(in crate::api) $more: Option<$more_type>,)*)?
+        }
+
+        impl $(<$life>)? $name $(<$life>)? {
+            /// Fields that are always there, in reading order.
+            pub const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
+            /// What each field means.
+            pub const ABOUT: &'static [(&'static str, &'static str)] = &[
+                $((stringify!($field), $about),)*
+                $($((stringify!($more), $more_about),)*)?
+            ];
+
+            pub(in crate::api) fn object() -> serde_json::Value {
+                use $crate::api::schema::{Schema, and_maybe, answer, fields};
+                let always = answer(fields! { $($field: <$type as Schema>::schema()),* });
+                and_maybe(always, fields! { $($($more: <$more_type as Schema>::schema()),*)? })
+            }
+        }
+    };
+}
+
+pub(super) use view;

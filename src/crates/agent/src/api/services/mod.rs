@@ -1,0 +1,298 @@
+//! Services (api.md §5). Reads come from the local copy; writes go to the owner, the source peer.
+
+mod names;
+mod request;
+mod view;
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+    applied::{Left, settled},
+    forward,
+    request::{PREFER, Request},
+    transaction,
+};
+use crate::store::{PeerRow, Tx, View};
+use arctic_cluster::membership;
+use arctic_core::{
+    model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceId, UnixTime, check_ends},
+    wire::{record::kind, request::Written},
+};
+use arctic_host::kernel::MarkMask;
+use hyper::{
+    Method,
+    header::{ETAG, HeaderValue, IF_MATCH},
+};
+use names::{default_name, mint_id};
+pub(super) use request::ServiceRequest;
+use request::{asked_anew, changed, read_change};
+use serde_json::Value;
+use std::collections::BTreeMap;
+pub use view::{RouteView, ServiceView};
+pub(super) use view::{Surroundings, in_order};
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let peer = |name: &str| -> Result<Option<PeerId>, Refused> {
+        r.query
+            .get(name)
+            .map(|t| t.parse().map_err(|e: arctic_core::model::IdError| invalid(e.to_string())))
+            .transpose()
+    };
+    let (source, target) = (peer("source_peer_id")?, peer("target_peer_id")?);
+    let interface = r.query.flag("requires_interface")?;
+    let services = r.node().store().read(|v| v.services())?;
+    let wanted = |s: &&Service| {
+        source.is_none_or(|p| p == s.body.source_peer_id)
+            && target.is_none_or(|p| p == s.body.target_peer_id)
+            && interface.is_none_or(|i| i == s.body.requires_interface)
+    };
+    let whole = wants_whole(&r);
+    Surroundings::with(&r, |surroundings| {
+        let show = |s| if whole { surroundings.show_whole(s) } else { surroundings.show_in_list(s) };
+        let services: Vec<ServiceView<'_>> = services.iter().filter(wanted).map(show).collect();
+        ApiAnswer::ok(&BTreeMap::from([("services", services)]))
+    })
+}
+
+/// Whether the caller prefers (RFC 7240) a list of whole objects, not of their outlines.
+fn wants_whole(r: &Request) -> bool {
+    let preferences = r.headers.get_all(PREFER).iter().filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(','));
+    preferences.into_iter().any(|preference| preference.trim().eq_ignore_ascii_case("return=representation"))
+}
+
+pub(super) async fn get(r: Request) -> ApiResult {
+    let service = find(&r)?;
+    tagged(ApiAnswer::ok(&whole(&r, &service)?)?, &service)
+}
+
+/// With the version as the tag that `If-Match` takes.
+fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
+    let tag = HeaderValue::try_from(format!("\"{}\"", service.version)).map_err(Refused::internal)?;
+    Ok(answer.with(ETAG, tag))
+}
+
+/// A service with its routes.
+fn whole(r: &Request, service: &Service) -> Result<Value, Refused> {
+    Surroundings::with(r, |surroundings| {
+        serde_json::to_value(surroundings.show_whole(service)).map_err(Refused::internal)
+    })
+}
+
+pub(super) async fn create(r: Request) -> ApiResult {
+    let request = ServiceRequest::read(&r.body)?;
+    let author = r.identity()?;
+    if let Some(text) = &request.source {
+        let source = r.node().store().read(|v| trusted(v, text, "source"))?.peer_id;
+        if source != author.peer_id {
+            let target = r.node().store().read(|v| trusted(v, &request.target, "target"))?.peer_id;
+            let (answer, written) = forward::to_owner_of(&r, source).await?;
+            let answer = match &written {
+                Some(made) => answer.about(&made.id),
+                None => answer,
+            };
+            return forwarded(&r, answer, (source, target), written).await;
+        }
+    }
+    let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
+    let targets =
+        request.target.parse().ok().into_iter().chain(request.settings.fallback_peer_ids.iter().flatten().copied());
+    let notices = r.node().forwarding_notices(targets.collect::<Vec<PeerId>>()).await;
+    let mask = r.node().config().fwmark_mask;
+    let made = transaction::write(&r, move |tx| {
+        let body = body_of(tx, &request, author.peer_id, now)?;
+        let services = tx.services()?;
+        check_name_is_free(services.iter(), &body.name)?;
+        entitlement.document.check_features_of(&body)?;
+        entitlement.document.check_services(services.len() + 1)?;
+        check_mark_is_left(&services, author.peer_id, mask)?;
+        let id = mint_id(&services, now, &mut rng)?;
+        Ok(tx.put_service(&author, id, &body)?)
+    });
+    let made = made.await?;
+    let mut answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
+    if !notices.is_empty() {
+        answer = answer.with_fields(serde_json::json!({ "notices": notices }));
+    }
+    finish(&r, answer, &made).await
+}
+
+/// Each service that begins at a host needs a packet mark of its own there (dataplane.md §7).
+fn check_mark_is_left(services: &[Service], source: PeerId, mask: MarkMask) -> Result<(), Refused> {
+    let marks = *mask.services().end() as usize;
+    if services.iter().filter(|s| s.body.source_peer_id == source).count() < marks {
+        return Ok(());
+    }
+    let text = format!("the source host has no packet mark left: its FWMARK_MASK {mask} allows {marks} services");
+    Err(Refused::new(Code::ServiceLimitExceeded, text)
+        .with_hint("put more routes into fewer services, or give FWMARK_MASK more bits on that host"))
+}
+
+fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &str) -> Result<(), Refused> {
+    if others.into_iter().any(|s| s.body.name.eq_ignore_ascii_case(name)) {
+        return Err(Refused::new(Code::AlreadyExists, format!("a service named `{name}` already exists")));
+    }
+    Ok(())
+}
+
+pub(super) async fn update(r: Request) -> ApiResult {
+    let if_match = if_match(&r)?;
+    let settings = read_change(&r.body)?;
+    let (service, author, entitlement, now) = (find(&r)?, r.identity()?, r.entitlement()?, r.now());
+    if service.body.source_peer_id != author.peer_id {
+        return to_source(&r, &service).await;
+    }
+    let updated = transaction::write(&r, move |tx| {
+        let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
+        check_version(if_match, current.version)?;
+        let mut body = changed(&current.body, &settings)?;
+        if body == current.body {
+            return Ok(current);
+        }
+        if body.fallback_peer_ids != current.body.fallback_peer_ids {
+            check_targets(tx, &body)?;
+        }
+        if body.name != current.body.name {
+            check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &body.name)?;
+        }
+        entitlement.document.check_features_of(&asked_anew(&current.body, &body))?;
+        body.updated_at = now;
+        Ok(tx.put_service(&author, current.id, &body)?)
+    });
+    let updated = updated.await?;
+    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated)?)?, &updated)?;
+    finish(&r, answer, &updated).await
+}
+
+/// The source, and the target: of several the one in use, as far as it is known here.
+fn ends(r: &Request, service: &Service) -> (PeerId, PeerId) {
+    let used = r.node().find_in_reconcile_status(|status| status.targets.get(&service.id).copied());
+    let used = service.body.targets().find(|target| Some(*target) == used);
+    (service.body.source_peer_id, used.unwrap_or(service.body.target_peer_id))
+}
+
+/// The answer to a write that has left an own service so.
+pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) -> ApiResult {
+    let (source, target) = ends(r, service);
+    let left = Left { service: service.id, version: Some(service.version), source, target };
+    let answer = settled(r, answer, left).await?;
+    forward::name_written(r, answer, kind::SERVICE, &service.id.to_string())
+}
+
+/// The owner's answer to a write of what a service holds.
+pub(super) async fn to_source(r: &Request, service: &Service) -> ApiResult {
+    let (source, target) = ends(r, service);
+    if !r.node().store().read(|v| v.peer(source))?.is_some_and(|p| p.trusted) {
+        let text = format!("the source of service {} has left the cluster: it can only be deleted", service.id);
+        return Err(Refused::new(Code::Conflict, text));
+    }
+    let (answer, written) = forward::to_owner_of(r, source).await?;
+    forwarded(r, answer, (source, target), written).await
+}
+
+async fn forwarded(
+    r: &Request,
+    answer: ApiAnswer,
+    (source, target): (PeerId, PeerId),
+    written: Option<Written>,
+) -> ApiResult {
+    let id = written.as_ref().and_then(|w| w.id.parse().ok());
+    let (Some(written), Some(service)) = (written, id) else { return Ok(answer) };
+    let deletes = r.method == Method::DELETE && r.param("rid").is_empty();
+    let left = Left { service, version: (!deletes).then_some(written.version), source, target };
+    settled(r, answer, left).await
+}
+
+fn body_of(tx: &Tx<'_>, request: &ServiceRequest, source: PeerId, now: UnixTime) -> Result<ServiceBody, Refused> {
+    let target = trusted(tx, &request.target, "target")?;
+    let name = match &request.settings.name {
+        Some(name) => name.clone(),
+        None => default_name(tx, source, &target)?,
+    };
+    let body = request.settings.change(&ServiceBody::plain(&name, source, target.peer_id, now));
+    check_targets(tx, &body)?;
+    Ok(body)
+}
+
+fn check_targets(view: &View<'_>, body: &ServiceBody) -> Result<(), Refused> {
+    let targets: Vec<PeerId> = body.targets().collect();
+    check_ends(Some(&body.source_peer_id), &targets).map_err(|e| invalid(e.to_string()))?;
+    targets.iter().try_for_each(|target| trusted(view, &target.to_string(), "target").map(drop))
+}
+
+/// A peer that may be the `end` of a service: trusted, not merely discovered.
+fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow, Refused> {
+    let unknown = || not_found(format!("{end} peer not found: `{}`", clip(text)));
+    let id: PeerId = text.parse().map_err(|_| unknown())?;
+    let row = view.peer(id)?.ok_or_else(unknown)?;
+    if row.trusted {
+        return Ok(row);
+    }
+    let hint = format!("peer {id} is discovered but not trusted yet; add it with `arctic peers add`");
+    Err(unknown().with_hint(hint))
+}
+
+pub(super) async fn delete(r: Request) -> ApiResult {
+    let if_match = if_match(&r)?;
+    let service = find(&r)?;
+    let author = r.identity()?;
+    let (id, (source, target)) = (service.id, ends(&r, &service));
+    if source == author.peer_id {
+        transaction::write(&r, move |tx| {
+            let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
+            check_version(if_match, current.version)?;
+            Ok(tx.delete_service(&author, service.id)?)
+        })
+        .await?;
+    } else if r.node().store().read(|v| v.peer(source))?.is_some_and(|p| p.trusted) {
+        return to_source(&r, &service).await;
+    } else {
+        delete_of_departed(&r, if_match, service).await?;
+    }
+    let left = Left { service: id, version: None, source, target };
+    let answer = settled(&r, ApiAnswer::no_content(), left).await?;
+    forward::name_written(&r, answer, kind::SERVICE, &id.to_string())
+}
+
+/// The owner has left the cluster, so any peer deletes for it, on the word of an administrator (cluster.md §5).
+async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) -> Result<(), Refused> {
+    if !r.caller.scopes().grants(Scope::Admin) {
+        let text =
+            format!("the source of service {} has left the cluster: deleting it needs the scope admin", service.id);
+        return Err(Refused::new(Code::Forbidden, text));
+    }
+    check_version(wanted, service.version)?;
+    let author = r.identity()?;
+    let tombstone = transaction::write(r, move |tx| {
+        let owner = service.body.source_peer_id;
+        let tombstone = membership::delete_service_of_departed(tx, &author, owner, service.id)?;
+        tombstone.ok_or_else(|| unknown(&service.id.to_string()))
+    });
+    let tombstone = tombstone.await?;
+    if r.dry_run { Ok(()) } else { r.node().tell_of_tombstone(&tombstone) }
+}
+
+/// The version in `If-Match`, plain or quoted; `*` stands for any.
+pub(super) fn if_match(r: &Request) -> Result<Option<u64>, Refused> {
+    let Some(value) = r.headers.get(IF_MATCH).filter(|value| *value != "*") else { return Ok(None) };
+    let version = value.to_str().ok().and_then(|t| t.trim().trim_matches('"').parse().ok());
+    version.map(Some).ok_or_else(|| invalid("the header If-Match is not a version number"))
+}
+
+pub(super) fn check_version(wanted: Option<u64>, current: u64) -> Result<(), Refused> {
+    match wanted {
+        Some(wanted) if wanted != current => {
+            Err(Refused::new(Code::Conflict, format!("version {wanted} is stale: the current one is {current}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn unknown(text: &str) -> Refused {
+    not_found(format!("service `{}` not found", clip(text)))
+}
+
+/// The service that the path names.
+pub(super) fn find(r: &Request) -> Result<Service, Refused> {
+    let text = r.param("sid");
+    let id: ServiceId = text.parse().map_err(|_| unknown(text))?;
+    r.node().store().read(|v| v.service(id))?.ok_or_else(|| unknown(text))
+}

@@ -1,0 +1,233 @@
+//! A service as it is answered.
+
+use super::super::{
+    flows::TrafficView,
+    request::Request,
+    schema::{Schema, refer, view},
+};
+use crate::{
+    node::Node,
+    reconcile::{Condition, Status, TARGET_UNREACHABLE},
+};
+use arctic_cluster::license::{Entitlement, KCP};
+use arctic_core::{
+    model::{PeerId, Refused, Route, RouteId, Service, ServiceId, ServiceState, Transport, UnixTime, interface_name},
+    routing::{CompiledRoute, sort_routes},
+};
+use arctic_host::env::{Choice, Traffic};
+use ipnet::IpNet;
+use serde_json::Value;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// Routes of a service, most preferred first (dataplane.md §6).
+pub(in crate::api) fn in_order(service: &Service) -> Vec<RouteView> {
+    let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
+    sort_routes(&mut compiled);
+    let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
+    compiled.iter().filter_map(|c| by_id.get(&c.route?).copied().map(RouteView::of)).collect()
+}
+
+/// What else the answer about a service is made from.
+pub(in crate::api) struct Surroundings<'a> {
+    /// Names of trusted peers.
+    names: BTreeMap<PeerId, String>,
+    entitlement: Arc<Entitlement>,
+    status: &'a Status,
+    node: &'a Node,
+    own_id: PeerId,
+    traffic: Traffic,
+}
+
+impl Surroundings<'_> {
+    /// What `f` makes of them. They hold the status of the reconcilers, of which a copy takes longer than most answers.
+    pub(in crate::api) fn with<T>(
+        r: &Request,
+        f: impl FnOnce(&Surroundings<'_>) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        let node = r.node();
+        let peers = node.store().read(|v| v.trusted_peers())?;
+        let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect();
+        let (entitlement, own_id, traffic) = (r.entitlement()?, r.identity()?.peer_id, node.traffic());
+        node.find_in_reconcile_status(|status| f(&Surroundings { names, entitlement, status, node, own_id, traffic }))
+    }
+
+    /// With the number of its routes.
+    pub(super) fn show_in_list<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
+        ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
+    }
+
+    /// With its routes.
+    pub(super) fn show_whole<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
+        ServiceView { routes: Some(in_order(service)), ..self.show(service) }
+    }
+
+    /// The transport that new connections of a service use, as far as this agent knows.
+    pub(in crate::api) fn effective_transport(&self, service: &Service) -> Transport {
+        self.choice(service).map_or(service.body.transport_type, |choice| choice.transport)
+    }
+
+    /// What carries a service that leaves that to its source, where this is the source.
+    fn choice(&self, service: &Service) -> Option<Choice> {
+        let Service { id, body, .. } = service;
+        let is_here = self.node.identity().is_some_and(|own| own.peer_id == body.source_peer_id);
+        if body.transport_type != Transport::Auto || !is_here {
+            return None;
+        }
+        let by_tcp = |reason: &str| {
+            Some(Choice { transport: Transport::Tcp, reason: reason.into(), unanswered: Duration::ZERO })
+        };
+        if body.fully_transparent {
+            return by_tcp("a transparent service goes by tcp");
+        }
+        if !self.entitlement.document.features().allows(KCP) {
+            return by_tcp("the license does not include kcp");
+        }
+        self.node.choice_for(self.status.targets.get(id).copied().unwrap_or(body.target_peer_id))
+    }
+
+    fn show<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
+        let choice = self.choice(service);
+        let Self { names, entitlement, status, own_id, traffic, .. } = self;
+        let body = &service.body;
+        let is_trusted = |peer: PeerId| names.contains_key(&peer);
+        let ends_trusted = is_trusted(body.source_peer_id) && body.targets().any(is_trusted);
+        let licensed = entitlement.data_plane_runs() && entitlement.document.features().missing_for(body).is_none();
+        let conditions = status.conditions.get(&service.id).map_or(&[][..], Vec::as_slice);
+        let carries = !conditions.iter().any(|c| [TARGET_UNREACHABLE, "MARKS_EXHAUSTED"].contains(&c.reason.as_str()));
+        let active = ends_trusted && licensed && carries;
+        let interface = status.interfaces.get(&service.id);
+        let traffic = body.has_end(*own_id).then(|| traffic.get(&service.id).map(TrafficView::of).unwrap_or_default());
+        let has_several = !body.fallback_peer_ids.is_empty();
+        ServiceView {
+            id: service.id,
+            name: &body.name,
+            source_peer_id: body.source_peer_id,
+            source_peer_name: names.get(&body.source_peer_id),
+            target_peer_id: body.target_peer_id,
+            target_peer_name: names.get(&body.target_peer_id),
+            fallback_peer_ids: &body.fallback_peer_ids,
+            state: if active { ServiceState::Active } else { ServiceState::Inactive },
+            transport_type: body.transport_type,
+            effective_transport: choice.as_ref().map_or(body.transport_type, |choice| choice.transport),
+            requires_interface: body.requires_interface,
+            desired_ipv4_cidr: body.desired_ipv4_cidr,
+            desired_ipv6_cidr: body.desired_ipv6_cidr,
+            bandwidth_limit_mbps: body.bandwidth_limit_mbps,
+            fully_transparent: body.fully_transparent,
+            fail_closed: body.fail_closed,
+            interface_name: body.requires_interface.then(|| interface_name(service.id)),
+            interface_mac: interface.map(|i| i.mac.to_string()),
+            interface_ipv4_cidr: interface.and_then(|i| i.ipv4),
+            interface_ipv6_cidr: interface.and_then(|i| i.ipv6),
+            fwmark: status.fwmarks.get(&service.id).copied(),
+            conditions,
+            traffic,
+            version: service.version,
+            created_at: body.created_at,
+            updated_at: body.updated_at,
+            fallback_peer_names: has_several.then(|| body.fallback_peer_ids.iter().map(|id| names.get(id)).collect()),
+            current_target_peer_id: status.targets.get(&service.id).copied().filter(|_| has_several),
+            transport_reason: choice.map(|choice| choice.reason),
+            route_count: None,
+            routes: None,
+        }
+    }
+}
+
+view! {
+    pub struct ServiceView<'a> {
+        /// Unique id; its first 15 characters name its interface
+        id: ServiceId,
+        /// Unique name, 1 to 63 of A-Z a-z 0-9 . _ -
+        name: &'a str,
+        /// Peer where the traffic enters; it owns the service
+        source_peer_id: PeerId,
+        /// Its name
+        source_peer_name: Option<&'a String>,
+        /// Peer where the traffic leaves
+        target_peer_id: PeerId,
+        /// Its name
+        target_peer_name: Option<&'a String>,
+        /// Peers that take its place while it does not answer, most preferred first
+        fallback_peer_ids: &'a [PeerId],
+        /// active: it carries what its routes take; inactive: a condition says why not
+        state: ServiceState,
+        /// What carries TCP flows: tcp; kcp, over UDP, for long paths and those with loss; or auto, whichever serves the path
+        transport_type: Transport,
+        /// What carries new ones now, as far as the called agent knows; but for auto it differs only with a failed condition
+        effective_transport: Transport,
+        /// Limit in Mbit/s, 0 is unlimited
+        bandwidth_limit_mbps: u32,
+        /// Whether it has an interface of its own (MACVLAN)
+        requires_interface: bool,
+        /// Whether the destination sees the client's own address; TCP only
+        fully_transparent: bool,
+        /// Whether its traffic is dropped, instead of using plain routing, while it is inactive or the agent is gone
+        fail_closed: bool,
+        /// IPv4 address of that interface with its prefix
+        desired_ipv4_cidr: Option<IpNet>,
+        /// IPv6 address of that interface with its prefix
+        desired_ipv6_cidr: Option<IpNet>,
+        /// Its interface
+        interface_name: Option<String>,
+        /// Hardware address of its interface
+        interface_mac: Option<String>,
+        /// IPv4 address that its interface has
+        interface_ipv4_cidr: Option<IpNet>,
+        /// IPv6 address that its interface has
+        interface_ipv6_cidr: Option<IpNet>,
+        /// Mark that its packets carry inside of the host
+        fwmark: Option<u32>,
+        /// Counts its changes; If-Match refuses a change of another version
+        version: u64,
+        /// When it was created
+        created_at: UnixTime,
+        /// When it was last changed
+        updated_at: UnixTime,
+        /// What each reconciler made of it: applied, pending or failed, and why
+        conditions: &'a [Condition],
+        /// What the called agent saw of it; none where that agent is no end of it
+        traffic: Option<TrafficView>,
+        ;
+        /// Their names
+        fallback_peer_names: Vec<Option<&'a String>>,
+        /// The target that new traffic goes to now, as the source knows it
+        current_target_peer_id: PeerId,
+        /// Why auto chose it
+        transport_reason: String,
+        /// How many routes it has
+        route_count: usize,
+        /// Its routes, most preferred first
+        routes: Vec<RouteView>,
+    }
+}
+
+view! {
+    pub struct RouteView {
+        /// Number in its service, never used again
+        id: RouteId,
+        /// 0 to 65535; among equally specific routes the higher value wins
+        priority: u16,
+        /// Traffic from this network; none means any source
+        source_cidr: Option<IpNet>,
+        /// Traffic to this network; none means any destination
+        dest_cidr: Option<IpNet>,
+        /// Version of the service when it was last changed
+        version: u64,
+        /// When it was added
+        created_at: UnixTime,
+    }
+}
+
+impl RouteView {
+    pub(in crate::api) fn of(route: &Route) -> Self {
+        let Route { id, source_cidr, dest_cidr, priority, version, created_at } = *route;
+        Self { id, priority, source_cidr, dest_cidr, version, created_at }
+    }
+}
+
+impl Schema for RouteView {
+    fn schema() -> Value {
+        refer("Route")
+    }
+}

@@ -1,0 +1,50 @@
+//! `/ui/`: the dashboard (api.md §9). Its files hold no data, so anybody may load them; what they show they ask for
+//! with the token of whoever signs in.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, not_found},
+    request::Request,
+};
+use crate::ui::{self, INDEX};
+use arctic_core::model::hex;
+use hyper::{
+    StatusCode,
+    header::{
+        CACHE_CONTROL, CONTENT_SECURITY_POLICY, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH, LOCATION,
+        REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+    },
+};
+use sha2::{Digest, Sha256};
+
+/// Only what this agent serves is loaded and called, and no text can become markup or script.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+const HEADERS: [(HeaderName, &str); 5] = [
+    // Another version of the agent has other files, which only fit each other.
+    (CACHE_CONTROL, "no-cache"),
+    (CONTENT_SECURITY_POLICY, POLICY),
+    (REFERRER_POLICY, "no-referrer"),
+    (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (X_FRAME_OPTIONS, "DENY"),
+];
+
+pub(super) async fn serve(r: Request) -> ApiResult {
+    let name = if r.params.is_empty() { INDEX } else { r.param("file") };
+    let file = ui::file(name).ok_or_else(|| not_found(format!("the dashboard has no file {}", clip(name))))?;
+    let tag = format!("\"{}\"", hex(&Sha256::digest(file.text)[..16]));
+    let known = r.headers.get(IF_NONE_MATCH).and_then(|held| held.to_str().ok());
+    let is_held = known.is_some_and(|held| held.split(',').any(|one| one.trim().trim_start_matches("W/") == tag));
+    let answer = if is_held {
+        ApiAnswer::empty(StatusCode::NOT_MODIFIED)
+    } else {
+        ApiAnswer::of_type(file.media_type(), file.text)
+    };
+    let answer =
+        HEADERS.into_iter().fold(answer, |answer, (name, value)| answer.with(name, HeaderValue::from_static(value)));
+    Ok(answer.with(ETAG, HeaderValue::try_from(tag).map_err(arctic_core::model::Refused::internal)?))
+}
+
+/// Its files name each other relative to `/ui/`.
+pub(super) async fn find(_: Request) -> ApiResult {
+    Ok(ApiAnswer::empty(StatusCode::PERMANENT_REDIRECT).with(LOCATION, HeaderValue::from_static("ui/")))
+}

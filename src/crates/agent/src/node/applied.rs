@@ -1,0 +1,225 @@
+//! Waiting until the reconcilers have applied a change: here, and at other peers (api.md §2, `?wait=applied`).
+
+use super::{Node, PeerCall};
+use crate::{
+    reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status},
+    store::Revision,
+};
+use arctic_cluster::license::IP_TUNNEL;
+use arctic_core::{
+    model::{PeerId, PeerStatus, Refused, ServiceId},
+    wire::applied::{AppliedReply, AppliedRequest, PATH, Unapplied, WAIT_MAX_S},
+};
+use arctic_host::kernel::HostSetting;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Reasons of failed conditions that no retry cures.
+const LASTING_REASONS: [&str; 4] =
+    ["LICENSE_FEATURE_DISABLED", "MARKS_EXHAUSTED", "SAME_PEER", "TRANSPORT_UNAVAILABLE"];
+/// Beyond the time that a peer was asked to wait.
+const ANSWER_MARGIN: Duration = Duration::from_secs(3);
+/// How long the creation of a service waits for a target to say whether it forwards.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Node {
+    /// What the reconcilers of this host have not applied of a service when it is so, or when `within` is over.
+    pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
+        let within = Duration::from_millis(wish.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
+        let is_source = self.is_source_of(wish);
+        let reply = self.wait_for_status(within, |status| unapplied(status, wish, is_source)).await;
+        AppliedReply { forwarding_to_turn_on: self.forwarding_to_turn_on().await, ..reply }
+    }
+
+    /// Tells the operator on which hosts a new service from here to `targets` turns on IP forwarding. Call it before
+    /// the service is written, because afterwards forwarding is on.
+    pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
+        let Some(own) = self.identity().map(|identity| identity.peer_id) else { return vec![] };
+        let read = self.store().read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
+        let Ok((peers, services)) = read else { return vec![] };
+        let ends: Vec<PeerId> = targets.into_iter().chain([own]).collect();
+        // A host that already has a service already forwards.
+        let is_first = |peer| ends.contains(&peer) && !services.iter().any(|service| service.body.has_end(peer));
+        let question = AppliedRequest { service: ServiceId::from_bytes([0; 16]), version: None, wait_ms: 0 };
+        let mut notices = vec![];
+        for peer in peers.iter().filter(|peer| is_first(peer.peer_id)) {
+            let settings = if peer.peer_id == own {
+                self.forwarding_to_turn_on().await
+            } else if self.peer_health(peer.peer_id).status == PeerStatus::Healthy {
+                let reply = timeout(NOTICE_TIMEOUT, self.applied_at(peer.peer_id, &question)).await;
+                reply.unwrap_or_default().forwarding_to_turn_on
+            } else {
+                vec![]
+            };
+            if !settings.is_empty() {
+                notices.push(format!(
+                    "this service turns on IP forwarding on {} ({}). That host will route packets between its \
+                     networks unless its firewall drops them. Run `arctic doctor` there to check.",
+                    peer.display_name(),
+                    settings.join(", ")
+                ));
+            }
+        }
+        notices
+    }
+
+    async fn forwarding_to_turn_on(&self) -> Vec<String> {
+        if !self.entitlement().is_some_and(|e| e.document.features().allows(IP_TUNNEL)) {
+            return vec![];
+        }
+        let off = self.env().kernel.read_ip_forwarding().await.unwrap_or_default().off;
+        off.into_iter().map(|family| HostSetting::forwarding(family).assignment()).collect()
+    }
+
+    /// The same for everything that the store holds now.
+    pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
+        let Revision(wanted) = *self.store().revision().borrow();
+        let late = |status: &Status| {
+            let done = status.applied_revision >= wanted;
+            (!done).then(|| pending(Some(Reconciler::Firewall), "OLD_REVISION", "the last change was not applied yet"))
+        };
+        self.wait_for_status(within, |status| late(status).into_iter().collect()).await
+    }
+
+    /// The same at another peer.
+    pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
+        let answer_timeout = Duration::from_millis(wish.wait_ms) + ANSWER_MARGIN;
+        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(wish).to_string()) };
+        let silent = |why: String| AppliedReply {
+            waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)],
+            ..AppliedReply::default()
+        };
+        match self.call_peer(peer, &call, None).await {
+            Ok(answer) if answer.status == 200 => {
+                serde_json::from_slice(&answer.body).unwrap_or_else(|e| silent(format!("malformed answer: {e}")))
+            }
+            Ok(answer) => silent(format!("peer answered with status {}", answer.status)),
+            Err(Refused { text, .. }) => silent(text),
+        }
+    }
+
+    fn is_source_of(&self, wish: &AppliedRequest) -> bool {
+        let service = self.store().read(|v| v.service(wish.service));
+        let own = self.identity().map(|i| i.peer_id);
+        service.ok().flatten().is_some_and(|s| Some(s.body.source_peer_id) == own)
+    }
+
+    /// Waits until nothing is unapplied, until what is has failed for good, or for the whole time.
+    async fn wait_for_status(&self, within: Duration, judge: impl Fn(&Status) -> Vec<Unapplied>) -> AppliedReply {
+        let mut status = self.inner.reconciling.status.subscribe();
+        // On time-out the last state is judged.
+        let is_settled = |now: &Status| {
+            let left = judge(now);
+            left.is_empty() || left.iter().any(failed_for_good)
+        };
+        drop(timeout(within, status.wait_for(is_settled)).await);
+        let waiting_for = judge(&status.borrow());
+        AppliedReply { waiting_for, ..AppliedReply::default() }
+    }
+}
+
+/// Trying again does not help, only another change of service, license or host.
+fn failed_for_good(unapplied: &Unapplied) -> bool {
+    unapplied.status == "failed" && LASTING_REASONS.contains(&unapplied.reason.as_str())
+}
+
+/// What stands in the way. A source has rules of the firewall, both ends have an engine.
+fn unapplied(status: &Status, wish: &AppliedRequest, is_source: bool) -> Vec<Unapplied> {
+    let conditions = status.conditions.get(&wish.service).map_or(&[][..], Vec::as_slice);
+    let Some(version) = wish.version else {
+        let left = |c: &Condition| pending(Some(c.reconciler), "STILL_APPLIED", "the service was not removed yet");
+        return conditions.iter().map(left).collect();
+    };
+    let needed =
+        [Reconciler::Firewall, Reconciler::Tproxy].into_iter().filter(|r| is_source || *r != Reconciler::Firewall);
+    let unseen = needed.filter(|r| !conditions.iter().any(|c| c.reconciler == *r));
+    let unseen = unseen.map(|r| pending(Some(r), "NOT_SEEN", "the service was not seen yet"));
+    unseen.chain(conditions.iter().filter_map(|c| judged(c, version))).collect()
+}
+
+fn judged(condition: &Condition, version: u64) -> Option<Unapplied> {
+    let by_license = condition.reconciler == Reconciler::Iptun && condition.reason == "LICENSE_FEATURE_DISABLED";
+    if by_license {
+        return None;
+    }
+    if condition.observed_version < version {
+        return Some(pending(
+            Some(condition.reconciler),
+            "OLD_VERSION",
+            "an earlier version of the service is applied",
+        ));
+    }
+    if condition.is_applied() {
+        return None;
+    }
+    let status = if condition.status == ConditionStatus::Failed { "failed" } else { "pending" };
+    Some(Unapplied {
+        reconciler: Some(condition.reconciler.text().to_owned()),
+        status: status.to_owned(),
+        reason: condition.reason.clone(),
+        message: condition.message.clone(),
+    })
+}
+
+fn pending(reconciler: Option<Reconciler>, reason: &str, message: &str) -> Unapplied {
+    Unapplied {
+        reconciler: reconciler.map(|reconciler| reconciler.text().to_owned()),
+        status: "pending".to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::{Rng, ServiceId, UnixTime};
+    use std::collections::BTreeMap;
+
+    fn condition(reconciler: Reconciler, status: ConditionStatus, reason: &str, observed_version: u64) -> Condition {
+        let at = UnixTime::from_secs(1);
+        Condition { reconciler, status, reason: reason.into(), message: String::new(), observed_version, at }
+    }
+
+    #[test]
+    fn a_service_is_applied_when_every_reconciler_of_this_end_has_its_version() {
+        let service = ServiceId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
+        let status = |conditions: Vec<Condition>| Status {
+            conditions: BTreeMap::from([(service, conditions)]),
+            ..Status::default()
+        };
+        let wish = AppliedRequest { service, version: Some(7), wait_ms: 0 };
+        let reasons = |status: &Status, wish, is_source| {
+            unapplied(status, wish, is_source).into_iter().map(|u| u.reason).collect::<Vec<_>>()
+        };
+        use ConditionStatus::{Applied, Failed};
+        use Reconciler::{Firewall, Iptun, Tproxy};
+        assert_eq!(reasons(&Status::default(), &wish, true), ["NOT_SEEN", "NOT_SEEN"]);
+        assert_eq!(reasons(&Status::default(), &wish, false), ["NOT_SEEN"]);
+        let tproxy = condition(Tproxy, Applied, "APPLIED", 7);
+        assert_eq!(reasons(&status(vec![tproxy.clone()]), &wish, true), ["NOT_SEEN"]);
+        assert!(reasons(&status(vec![tproxy.clone()]), &wish, false).is_empty());
+        let old = condition(Firewall, Applied, "APPLIED", 6);
+        assert_eq!(reasons(&status(vec![old, tproxy.clone()]), &wish, true), ["OLD_VERSION"]);
+        let failed = condition(Firewall, Failed, "KERNEL_REFUSED", 8);
+        assert_eq!(reasons(&status(vec![failed, tproxy.clone()]), &wish, true), ["KERNEL_REFUSED"]);
+        let unlicensed = condition(Iptun, Failed, "LICENSE_FEATURE_DISABLED", 7);
+        let all = status(vec![condition(Firewall, Applied, "APPLIED", 7), tproxy, unlicensed]);
+        assert!(reasons(&all, &wish, true).is_empty());
+        let unheard = condition(Iptun, Failed, "PEER_UNREACHABLE", 7);
+        let all =
+            status(vec![condition(Firewall, Applied, "APPLIED", 7), condition(Tproxy, Applied, "APPLIED", 7), unheard]);
+        assert!(reasons(&all, &wish, true).is_empty(), "what a peer does not answer is applied here");
+        let lasting = |reason, version| {
+            let failed = status(vec![condition(Firewall, Failed, reason, version)]);
+            unapplied(&failed, &wish, true).iter().any(failed_for_good)
+        };
+        assert!(lasting("TRANSPORT_UNAVAILABLE", 7), "waiting does not help");
+        assert!(!lasting("TRANSPORT_UNAVAILABLE", 6), "an earlier version had it");
+        assert!(!lasting("KERNEL_REFUSED", 7), "the next try may do");
+        let gone = AppliedRequest { version: None, ..wish };
+        assert_eq!(reasons(&all, &gone, true), ["STILL_APPLIED"; 3]);
+        assert!(reasons(&Status::default(), &gone, true).is_empty());
+    }
+}

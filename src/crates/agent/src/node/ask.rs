@@ -1,0 +1,229 @@
+//! Asks a peer by every way that leads to it (`arctic ping`), and opens a connection as a client would (`arctic test`).
+
+use super::{
+    Node,
+    paths::{Line, ask},
+};
+use arctic_core::model::{PeerId, Transport};
+use arctic_host::env::{Dialled, Echo, EchoError};
+use serde::Serialize;
+use std::{io, net::SocketAddr, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// Between two questions by one way.
+const PAUSE: Duration = Duration::from_millis(100);
+/// For one question.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// By the tunnel nothing is sent again: what takes so much longer than others is lost.
+const LATE_ROUND_TRIPS: u32 = 4;
+const LATE: Duration = Duration::from_millis(300);
+/// All questions have been asked by then, or are not.
+const ASKED_WITHIN: Duration = Duration::from_secs(20);
+/// Without any answer a way is given up after so many questions.
+const IN_VAIN_MAX: u32 = 2;
+
+/// What came of the questions by one way.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Plane {
+    /// `api`, `tcp`, `kcp` or `tunnel`.
+    pub plane: &'static str,
+    /// `ok`, `silent` or `off`.
+    pub status: &'static str,
+    pub asked: u32,
+    pub answered: u32,
+    /// Of the packets, in percent.
+    pub loss: Option<f64>,
+    pub rtt_min_ms: Option<f64>,
+    pub rtt_avg_ms: Option<f64>,
+    pub rtt_p99_ms: Option<f64>,
+    pub endpoint: Option<String>,
+    /// The largest packet: of TCP on the wire, of kcp a datagram, of the tunnel what goes through it.
+    pub mtu: Option<u32>,
+    /// Why there was no answer.
+    pub reason: Option<String>,
+}
+
+#[derive(Default)]
+struct Answers {
+    round_trips: Vec<Duration>,
+    asked: u32,
+    sent: u32,
+    lost: u32,
+    endpoint: Option<String>,
+    mtu: Option<u32>,
+    reason: Option<String>,
+    is_off: bool,
+}
+
+impl Answers {
+    fn plane(mut self, plane: &'static str) -> Plane {
+        self.round_trips.sort();
+        let count = self.round_trips.len();
+        let ms = |time: Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
+        let total: Duration = self.round_trips.iter().sum();
+        let nearly_longest = (count * 99).div_ceil(100).saturating_sub(1);
+        Plane {
+            plane,
+            status: if self.is_off {
+                "off"
+            } else if count > 0 {
+                "ok"
+            } else {
+                "silent"
+            },
+            asked: self.asked,
+            answered: u32::try_from(count).unwrap_or(u32::MAX),
+            loss: (self.sent > 0).then(|| (f64::from(self.lost) * 1000.0 / f64::from(self.sent)).round() / 10.0),
+            rtt_min_ms: self.round_trips.first().copied().map(ms),
+            rtt_avg_ms: (count > 0).then(|| ms(total / u32::try_from(count).unwrap_or(1))),
+            rtt_p99_ms: self.round_trips.get(nearly_longest).copied().map(ms),
+            endpoint: self.endpoint,
+            mtu: self.mtu,
+            reason: self.reason.filter(|_| count == 0),
+        }
+    }
+
+    /// Takes what came of one question, and from where; whether there is a point in another one.
+    fn take(&mut self, answer: Result<(Echo, Option<String>), EchoError>) -> bool {
+        self.asked += 1;
+        match answer {
+            Ok((Echo { round_trip, mtu, sent, lost, .. }, endpoint)) => {
+                self.round_trips.push(round_trip);
+                (self.sent, self.lost) = (self.sent + sent.max(1), self.lost + lost.min(sent.max(1)));
+                (self.endpoint, self.mtu) = (endpoint, mtu);
+            }
+            Err(EchoError::Off(reason)) => {
+                (self.is_off, self.asked, self.reason) = (true, 0, Some(reason.to_owned()));
+                return false;
+            }
+            Err(e) => {
+                (self.sent, self.lost) = (self.sent + 1, self.lost + 1);
+                self.reason = Some(e.to_string());
+            }
+        }
+        !self.round_trips.is_empty() || self.asked < IN_VAIN_MAX
+    }
+}
+
+/// One way to a peer.
+pub(super) struct Way<'a> {
+    node: &'a Node,
+    peer: PeerId,
+    by: By,
+    /// Of the API.
+    line: Option<Line>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum By {
+    Api,
+    Transport(Transport),
+    Tunnel,
+}
+
+impl<'a> Way<'a> {
+    pub(super) fn to_api(node: &'a Node, peer: PeerId) -> Self {
+        Self { node, peer, by: By::Api, line: None }
+    }
+
+    async fn ask_often(mut self, count: u32) -> Answers {
+        let mut answers = Answers::default();
+        let asked = async {
+            for n in 0..count {
+                if n > 0 {
+                    sleep(PAUSE).await;
+                }
+                let longest = answers.round_trips.iter().max().filter(|_| matches!(self.by, By::Tunnel));
+                let patience = longest.map_or(PATIENCE, |longest| LATE_ROUND_TRIPS * *longest + LATE);
+                let answer = timeout(patience, self.ask()).await;
+                if !answers.take(answer.unwrap_or_else(|_| Err(EchoError::Silent("no answer in time".to_owned())))) {
+                    break;
+                }
+            }
+        };
+        drop(timeout(ASKED_WITHIN, asked).await);
+        answers
+    }
+
+    async fn ask(&mut self) -> Result<(Echo, Option<String>), EchoError> {
+        let by = match self.by {
+            By::Api => {
+                let (round_trip, host) = self.ask_api().await.map_err(|e| EchoError::Silent(e.to_string()))?;
+                return Ok((Echo { round_trip, at: None, mtu: None, sent: 1, lost: 0 }, Some(host)));
+            }
+            By::Transport(transport) => Some(transport),
+            By::Tunnel => None,
+        };
+        let questions = self.node.handover().questions().ok_or(EchoError::Off("the engines do not run"))?;
+        let echo = questions.echo(self.peer, by).await?;
+        let at = echo.at.map(|at| at.to_string());
+        Ok((echo, at))
+    }
+
+    /// The round trip, and the endpoint that answered.
+    pub(super) async fn ask_api(&mut self) -> io::Result<(Duration, String)> {
+        let (node, peer) = (self.node, self.peer);
+        let known = node.store().read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
+        let endpoints = node.reached().in_order(peer, known.unwrap_or_default(), node.env().clock.mono());
+        let mut last = io::ErrorKind::AddrNotAvailable.into();
+        for endpoint in endpoints {
+            // A connection that stands is used again, whatever the endpoint.
+            match ask(node.clone(), peer, self.line.take(), Some(endpoint)).await {
+                Ok((line, round_trip)) => {
+                    let host = self.line.insert(line).host.clone();
+                    return Ok((round_trip, host));
+                }
+                Err(e) => last = e,
+            }
+        }
+        Err(last)
+    }
+}
+
+impl Node {
+    /// Asks `count` times by each way, as far as 20 s suffice.
+    pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
+        let by = |by| Way { node: self, peer, by, line: None }.ask_often(count);
+        let (api, tcp, kcp, tunnel) = tokio::join!(
+            by(By::Api),
+            by(By::Transport(Transport::Tcp)),
+            by(By::Transport(Transport::Kcp)),
+            by(By::Tunnel)
+        );
+        [api.plane("api"), tcp.plane("tcp"), kcp.plane("kcp"), tunnel.plane("tunnel")]
+    }
+
+    /// Opens a connection from `client` to `dest` by the service that its route names, and ends it. Absent where no route
+    /// takes it.
+    pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
+        self.handover().questions()?.dial(client, dest).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_answered_is_summed_up_and_silence_gives_a_way_up() {
+        let echo = |ms| Echo { round_trip: Duration::from_millis(ms), at: None, mtu: None, sent: 4, lost: 1 };
+        let answer = |ms| Ok((echo(ms), None));
+        let silent = || Err(EchoError::Silent("refused".to_owned()));
+        let mut answers = Answers::default();
+        assert!(
+            answers.take(silent()) && answers.take(answer(30)) && answers.take(answer(10)) && answers.take(silent())
+        );
+        let plane = answers.plane("tcp");
+        assert_eq!((plane.status, plane.asked, plane.answered, plane.loss), ("ok", 4, 2, Some(40.0)));
+        assert_eq!((plane.rtt_min_ms, plane.rtt_avg_ms, plane.rtt_p99_ms), (Some(10.0), Some(20.0), Some(30.0)));
+        assert_eq!(plane.reason, None);
+
+        let mut answers = Answers::default();
+        assert!(answers.take(silent()) && !answers.take(silent()));
+        let plane = answers.plane("kcp");
+        assert_eq!((plane.status, plane.loss, plane.reason.as_deref()), ("silent", Some(100.0), Some("refused")));
+        let mut answers = Answers::default();
+        assert!(!answers.take(Err(EchoError::Off("no license"))));
+        assert_eq!(answers.plane("tunnel").status, "off");
+    }
+}

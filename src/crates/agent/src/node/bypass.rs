@@ -1,0 +1,27 @@
+//! The check for traffic that leaves this exit in clear although this host has a route for its destination.
+
+use super::Node;
+use arctic_core::{
+    model::{Check, Finding, Service},
+    routing::bypasses,
+};
+
+const MAX_FINDINGS: usize = 10;
+
+impl Node {
+    /// `services` are those of the whole cluster.
+    pub(super) async fn bypass_checks(&self, services: &[Service]) -> Vec<Check> {
+        let Some(own) = self.identity().map(|identity| identity.peer_id) else { return vec![] };
+        let attached = match self.env().kernel.read_host().await {
+            Ok(host) => host.networks(),
+            Err(e) => return vec![Check::skipped("route.bypassed", e.to_string())],
+        };
+        let incoming = services.iter().filter(|service| service.body.targets().any(|target| target == own));
+        incoming
+            .flat_map(|service| bypasses(&service.body, own, services))
+            .filter(|bypass| !attached.iter().any(|network| network.contains(&bypass.network)))
+            .take(MAX_FINDINGS)
+            .map(|bypass| Finding::new("route.bypassed", bypass.effect("this host"), bypass.advice("this host")).into())
+            .collect()
+    }
+}

@@ -1,0 +1,270 @@
+//! Settings of the agent (operations.md §1): environment variables, each with its default.
+
+mod sources;
+
+use arctic_core::model::{ApiAccess, DEFAULT_API_PORT, DataPorts, Endpoint, EndpointError, without_quotes};
+use arctic_host::kernel::MarkMask;
+use sources::Sources;
+use std::{
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    str::FromStr,
+};
+
+#[derive(Debug, thiserror::Error)]
+#[error("setting {variable}={value}: {reason}")]
+pub struct ConfigError {
+    pub variable: &'static str,
+    pub value: String,
+    pub reason: String,
+}
+
+/// Every setting: its variable, what holds without it, and what it is.
+pub const SETTINGS: [(&str, &str, &str); 16] = [
+    ("API_PORT", "8080", "TCP port of the API"),
+    ("API_BIND", "any", "address at which the API listens"),
+    ("ADVERTISE_ENDPOINTS", "found out", "host:port,… at which other hosts reach this one"),
+    ("DATA_DIR", "/opt/tillered", "database and identity"),
+    ("LOG_FORMAT", "json; text on a terminal", "json or text"),
+    ("LOG_LEVEL", "info", "error, warn, info, debug or trace"),
+    ("TPROXY_PORT", "61000", "TCP port of carried traffic; may be closed"),
+    ("KCP_PORT", "61000", "UDP port of services with transport kcp; may be closed"),
+    ("IPTUN_PORT", "51840", "UDP port of what is not TCP"),
+    ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "file with which root of this host logs in"),
+    ("PARENT_INTERFACE", "that of the default route", "carries the interfaces of services"),
+    ("API_ACCESS", "public", "public, or internal: no operators from outside"),
+    ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
+    ("METRICS_FROM", "any; none if internal", "networks that may read /metrics without a token"),
+    ("FWMARK_MASK", "0xfff00000", "bits of packet marks that no one else on the host uses"),
+    ("ON_STOP", "clear", "clear or keep: the kernel state after a stop"),
+];
+
+/// What a clean stop does with the kernel state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum OnStop {
+    #[default]
+    Clear,
+    Keep,
+}
+
+#[derive(Debug, Clone)]
+pub struct Config {
+    pub api_bind: SocketAddr,
+    pub advertise_endpoints: Vec<Endpoint>,
+    pub data_dir: PathBuf,
+    /// None: text on a terminal, else JSON.
+    pub log_format: Option<LogFormat>,
+    pub log_level: tracing::Level,
+    pub data_ports: DataPorts,
+    pub recovery_token_path: PathBuf,
+    pub parent_interface: Option<String>,
+    pub api_access: ApiAccess,
+    /// Without a value, `api_access` decides: see [`Config::may_bootstrap`].
+    pub bootstrap_from: Option<Sources>,
+    /// Without a value, `api_access` decides: see [`Config::may_read_metrics`].
+    pub metrics_from: Option<Sources>,
+    pub fwmark_mask: MarkMask,
+    pub on_stop: OnStop,
+    /// The name a peer gives itself where the operator gives none: the host's.
+    pub default_name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    Json,
+    Text,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            api_bind: SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), DEFAULT_API_PORT),
+            advertise_endpoints: Vec::new(),
+            data_dir: "/opt/tillered".into(),
+            log_format: None,
+            log_level: tracing::Level::INFO,
+            data_ports: DataPorts::default(),
+            recovery_token_path: "/etc/arctic/recovery.token".into(),
+            parent_interface: None,
+            api_access: ApiAccess::default(),
+            bootstrap_from: None,
+            metrics_from: None,
+            fwmark_mask: MarkMask::default(),
+            on_stop: OnStop::default(),
+            default_name: String::new(),
+        }
+    }
+}
+
+impl Config {
+    /// Reads settings through `get`; production passes the environment. An empty value counts as unset; some readers of
+    /// environment files leave the quotes at a value.
+    pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
+        let mut config = Self::default();
+        let set = |variable: &'static str| {
+            let value = get(variable).map(|v| without_quotes(&v).to_owned()).filter(|v| !v.is_empty())?;
+            Some(Setting { variable, value })
+        };
+        if let Some(s) = set("API_PORT") {
+            config.api_bind.set_port(s.port()?);
+        }
+        if let Some(s) = set("API_BIND") {
+            let address = s.value.strip_prefix('[').and_then(|v| v.strip_suffix(']')).unwrap_or(&s.value);
+            config.api_bind.set_ip(address.parse().map_err(|_| s.error("not an IP address"))?);
+        }
+        if let Some(s) = set("ADVERTISE_ENDPOINTS") {
+            let parts = s.value.split(',').map(str::trim).filter(|p| !p.is_empty());
+            // An agent that has started once starts again: an IPv6 address without brackets is one as a whole.
+            let endpoint = |p: &str| p.parse().or_else(|e| Endpoint::new(p, DEFAULT_API_PORT).map_err(|_| e));
+            config.advertise_endpoints =
+                parts.map(endpoint).collect::<Result<_, EndpointError>>().map_err(|e| s.error(e.to_string()))?;
+        }
+        if let Some(s) = set("DATA_DIR") {
+            config.data_dir = s.value.into();
+        }
+        if let Some(s) = set("LOG_FORMAT") {
+            config.log_format = Some(s.choose(&[("json", LogFormat::Json), ("text", LogFormat::Text)])?);
+        }
+        if let Some(s) = set("LOG_LEVEL") {
+            use tracing::Level;
+            config.log_level = s.choose(&[
+                ("error", Level::ERROR),
+                ("warn", Level::WARN),
+                ("info", Level::INFO),
+                ("debug", Level::DEBUG),
+                ("trace", Level::TRACE),
+            ])?;
+        }
+        for (variable, port) in [
+            ("TPROXY_PORT", &mut config.data_ports.tproxy),
+            ("KCP_PORT", &mut config.data_ports.kcp),
+            ("IPTUN_PORT", &mut config.data_ports.iptun),
+        ] {
+            if let Some(s) = set(variable) {
+                *port = s.port()?;
+            }
+        }
+        if let Some(s) = set("RECOVERY_TOKEN_PATH") {
+            config.recovery_token_path = s.value.into();
+        }
+        config.parent_interface = set("PARENT_INTERFACE").map(|s| s.value);
+        if let Some(s) = set("API_ACCESS") {
+            config.api_access = s.choose(&[("public", ApiAccess::Public), ("internal", ApiAccess::Internal)])?;
+        }
+        config.bootstrap_from = set("BOOTSTRAP_FROM").map(|s| s.sources()).transpose()?;
+        config.metrics_from = set("METRICS_FROM").map(|s| s.sources()).transpose()?;
+        if let Some(s) = set("FWMARK_MASK") {
+            config.fwmark_mask = s.mask()?;
+        }
+        if let Some(s) = set("ON_STOP") {
+            config.on_stop = s.choose(&[("clear", OnStop::Clear), ("keep", OnStop::Keep)])?;
+        }
+        Ok(config)
+    }
+
+    /// Reads the valid settings and uses the default for each invalid one, which it also returns. A backup or a purge must
+    /// not fail because of a setting that it does not need.
+    pub fn read_valid(get: impl Fn(&str) -> Option<String>) -> (Self, Vec<ConfigError>) {
+        let mut errors: Vec<ConfigError> = Vec::new();
+        loop {
+            match Self::read(|name| get(name).filter(|_| errors.iter().all(|e| e.variable != name))) {
+                Ok(config) => return (config, errors),
+                Err(e) => errors.push(e),
+            }
+        }
+    }
+
+    /// Whether a client at this address may bootstrap the agent without the recovery token.
+    pub fn may_bootstrap(&self, client: IpAddr) -> bool {
+        self.admits(self.bootstrap_from.as_ref(), &Sources::PRIVATE, client)
+    }
+
+    /// Whether a client at this address may read `/metrics` without a token.
+    pub fn may_read_metrics(&self, client: IpAddr) -> bool {
+        self.admits(self.metrics_from.as_ref(), &Sources::ANY, client)
+    }
+
+    fn admits(&self, setting: Option<&Sources>, if_public: &Sources, client: IpAddr) -> bool {
+        let default = (self.api_access == ApiAccess::Public).then_some(if_public);
+        setting.or(default).is_some_and(|sources| sources.contains(client))
+    }
+}
+
+struct Setting {
+    variable: &'static str,
+    value: String,
+}
+
+impl Setting {
+    fn error(&self, reason: impl Into<String>) -> ConfigError {
+        ConfigError { variable: self.variable, value: self.value.clone(), reason: reason.into() }
+    }
+    fn parse<T: FromStr>(&self, reason: &str) -> Result<T, ConfigError> {
+        self.value.parse().map_err(|_| self.error(reason))
+    }
+    fn port(&self) -> Result<u16, ConfigError> {
+        let port: u16 = self.parse("not a port from 1 to 65535")?;
+        if port == 0 { Err(self.error("not a port from 1 to 65535")) } else { Ok(port) }
+    }
+    fn choose<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, ConfigError> {
+        let names: Vec<&str> = choices.iter().map(|c| c.0).collect();
+        choices
+            .iter()
+            .find(|c| c.0.eq_ignore_ascii_case(&self.value))
+            .map(|c| c.1)
+            .ok_or_else(|| self.error(format!("expected one of {}", names.join(", "))))
+    }
+    fn sources(&self) -> Result<Sources, ConfigError> {
+        self.value.parse().map_err(|reason: String| self.error(reason))
+    }
+    fn mask(&self) -> Result<MarkMask, ConfigError> {
+        let digits = self.value.trim_start_matches("0x");
+        let mask = u32::from_str_radix(digits, 16).map_err(|_| self.error("not a hexadecimal number of 32 bits"))?;
+        MarkMask::new(mask).ok_or_else(|| self.error("expected one run of at least 8 bits"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(variable: &str, value: &str) -> Result<Config, String> {
+        Config::read(|v| (v == variable).then(|| value.to_owned())).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn the_list_of_settings_is_what_is_read_and_what_the_specification_has() {
+        let asked = std::cell::RefCell::new(std::collections::BTreeSet::new());
+        let read = Config::read(|variable| {
+            asked.borrow_mut().insert(variable.to_owned());
+            None
+        });
+        read.unwrap();
+        let listed = SETTINGS.iter().map(|(variable, ..)| (*variable).to_owned()).collect();
+        assert_eq!(*asked.borrow(), listed);
+        let spec = include_str!("../../../../../docs/spec/operations.md");
+        let table = spec.split("## 2.").next().unwrap();
+        let cells = table.lines().filter_map(|row| row.strip_prefix("| `")?.split(" | ").next());
+        let written = cells.flat_map(|cell| cell.split(['`', ' ', '/']).filter(|w| !w.is_empty()).map(str::to_owned));
+        assert_eq!(written.collect::<std::collections::BTreeSet<_>>(), listed);
+    }
+
+    // accepts: 001-10
+    #[test]
+    fn settings_change_their_field_and_bad_ones_name_variable_and_value() {
+        assert_eq!(read("API_PORT", "9090").unwrap().api_bind.port(), 9090);
+        assert_eq!(read("X", "").unwrap().api_bind, "[::]:8080".parse().unwrap());
+        assert_eq!(read("API_PORT", "\"9090\"").unwrap().api_bind.port(), 9090);
+        assert_eq!(read("API_BIND", "[::1]").unwrap().api_bind, "[::1]:8080".parse().unwrap());
+        assert_eq!(read("LOG_LEVEL", "DEBUG").unwrap().log_level, tracing::Level::DEBUG);
+        assert_eq!(read("API_PORT", "0").unwrap_err(), "setting API_PORT=0: not a port from 1 to 65535");
+        assert_eq!(read("ON_STOP", "stop").unwrap_err(), "setting ON_STOP=stop: expected one of clear, keep");
+        assert!(read("ADVERTISE_ENDPOINTS", "a:1, b:2").unwrap().advertise_endpoints.len() == 2);
+        let bare = read("ADVERTISE_ENDPOINTS", "fd90::1:1234").unwrap().advertise_endpoints;
+        assert_eq!(bare, ["[fd90::1:1234]:8080".parse().unwrap()]);
+        assert_eq!(read("FWMARK_MASK", "0x0000ff00").unwrap().fwmark_mask.bits(), 0xff00);
+        for bad in ["0x7f", "0xf0f0", "zz", "0x0", "0x1ffffffff", "-1"] {
+            assert!(read("FWMARK_MASK", bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,453 @@
+//! `arctic doctor` at the agent: what it knows to be wrong with its host, its peers and its services (operations.md §4).
+
+mod firewall;
+
+use super::{Node, PeerHealth, identity::FILE_NAME as KEY_FILE, recovery::is_private};
+use crate::reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status, TARGET_UNREACHABLE};
+use arctic_cluster::{
+    gossip::{HEARTBEAT_INTERVAL, SILENCE_LIMIT},
+    license::{RENEWAL_COMMAND, State},
+    membership::{IDENTITY_CONFLICT_HINT, PeerRow},
+};
+use arctic_core::{
+    model::{Check, Finding, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined, shell_word},
+    routing::{CompiledRoute, sort_routes},
+};
+use arctic_host::env::Net;
+use arctic_host::{
+    env::{Carried, Traffic},
+    system::free_bytes,
+};
+use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::Duration,
+};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+/// Two clocks that are further apart are worth a word; further than that, requests are soon refused.
+const CLOCKS_APART: Duration = Duration::from_secs(5);
+const CLOCKS_FAR_APART: Duration = Duration::from_secs(30);
+/// The log of the database alone may take half of it.
+const FREE_MIN_BYTES: u64 = 128 << 20;
+/// Headers and pauses take the rest.
+const LIMIT_REACHED: f64 = 0.9;
+/// Answers by UDP that are lost now and then are no fault.
+const UDP_SILENT: Duration = Duration::from_secs(10);
+const NAMED_WITHIN: Duration = Duration::from_secs(2);
+/// A change reaches all members within this time, also those that are far away.
+const SPREAD_WITHIN: Duration = Duration::from_secs(3);
+/// How long the check waits for a change that a peer has and that is still on its way here.
+const NEWS_UNDER_WAY: Duration = Duration::from_secs(1);
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const DUPLICATE_ADVICE: &str = "Check which hosts run with this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
+
+impl Node {
+    /// A line for each check, worst first, with what the API has `seen`. It tells what is known, and asks no other host but
+    /// name servers.
+    pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
+        let (peers, services) = self.store().read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
+        let own = self.identity().map(|identity| identity.peer_id);
+        let mut found: Vec<Check> = self.findings().all().into_iter().chain(seen).map(Check::from).collect();
+        found.extend(self.license_checks(&peers, services.len()));
+        found.extend(self.member_findings(&peers)?.into_iter().map(Check::from));
+        found.extend(self.peer_checks(&peers));
+        found.extend(self.convergence_check(&peers).await);
+        found.extend(self.disk_check());
+        found.extend(loose_files([&self.config().data_dir.join(KEY_FILE), &self.config().recovery_token_path]));
+        found.extend(nameless(&self.env().net, &peers, own).await);
+        let status = self.reconcile_status();
+        let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
+        found.extend(route_checks(&ours));
+        found.extend(limit_checks(&ours, &self.traffic()));
+        found.extend(self.overlap_checks(&ours).await);
+        found.extend(self.bypass_checks(&services).await);
+        found.extend(self.kcp_checks(&status, &ours, &peers));
+        let conditions = Conditions { node: self, status: &status, services: &services, peers: &peers, own };
+        found.extend(conditions.checks(&found));
+        found.extend(reconciler_checks(&status, &found));
+        let revocations = self.store().read(|v| v.revocations())?;
+        let ends = services.iter().flat_map(|s| s.body.targets().chain([s.body.source_peer_id]));
+        let departed = ends.filter(|peer| revocations.left_at(*peer).is_some()).collect();
+        found.extend(orphan_checks(&services, &peers, &departed));
+        let incoming: Vec<_> = services.iter().filter(|s| s.body.targets().any(|t| Some(t) == own)).collect();
+        found.extend(self.firewall_checks(&status, &incoming).await);
+        Ok(examined(found))
+    }
+
+    /// What is wrong with this host as a member, and with the others; the causes are warnings of `cluster status` too.
+    pub fn member_findings(&self, peers: &[PeerRow]) -> Result<Vec<Finding>, Refused> {
+        let mut found = vec![];
+        let Some(own) = self.identity() else { return Ok(found) };
+        if self.store().read(|v| v.revoked_identities())?.contains(&(own.peer_id, own.key.public())) {
+            let cause = "another member has removed this peer from the cluster: `arctic peers add` there takes it back";
+            // Of the others nothing is known any more.
+            let here = peers.iter().find(|peer| peer.peer_id == own.peer_id).map(PeerRow::all_endpoints);
+            let here = here.into_iter().flatten().next().map_or_else(|| "HOST:8080".to_owned(), |at| at.to_string());
+            let fix = format!("arctic peers add {here} --url http://MEMBER:8080");
+            found.push(Finding::new("identity.removed", cause, fix));
+        }
+        if self.is_contested() {
+            let cause = format!(
+                "another live copy of this peer's identity is heard, and this one is refused: {IDENTITY_CONFLICT_HINT}"
+            );
+            found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
+        }
+        // Who has just started has heard nobody yet.
+        let has_listened = self.env().clock.mono().since_start() >= SILENCE_LIMIT;
+        for peer in peers {
+            let (health, name) = (self.peer_health(peer.peer_id), peer.display_name());
+            let is_silent = matches!(health.status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
+            if is_silent && (has_listened || health.last_seen.is_some()) {
+                let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
+                let cause = format!("peer {name} is {}{reason}", health.status.text());
+                found.push(Finding::new("path.api", cause, silent_peer_advice(peer, &health)));
+            }
+            if health.has_two_copies {
+                let cause = format!("two live copies of peer {name} are heard: {IDENTITY_CONFLICT_HINT}");
+                found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
+            }
+        }
+        Ok(found)
+    }
+
+    fn license_checks(&self, peers: &[PeerRow], services: usize) -> Vec<Check> {
+        let Some(entitlement) = self.entitlement() else { return vec![] };
+        let is_grave = entitlement.state >= State::ReadOnly;
+        let grave =
+            |check: Check| if is_grave && check.id == "license.state" { check.as_bad_as(Verdict::Fail) } else { check };
+        let mut found: Vec<Check> = entitlement.findings().into_iter().map(Check::from).map(grave).collect();
+        let members = peers.iter().filter(|peer| peer.trusted).count();
+        let limits = [
+            ("peers", members, entitlement.document.max_nodes()),
+            ("services", services, entitlement.document.max_services()),
+        ];
+        for (noun, used, max) in limits.into_iter().filter(|(_, used, max)| *used >= *max as usize) {
+            let cause = format!("{used} {noun} exist, and the license allows {max}: no more can be added");
+            let flag = if noun == "peers" { "--max-nodes" } else { "--max-services" };
+            found.push(Finding::new("license.limits", cause, entitlement.command_to_raise(flag)).into());
+        }
+        found
+    }
+
+    fn peer_checks(&self, peers: &[PeerRow]) -> Vec<Check> {
+        let mut found = vec![];
+        for peer in peers {
+            let name = peer.display_name();
+            let clocks = self
+                .clocks(peer.peer_id)
+                .map(|(theirs, ours)| (theirs, ours, theirs.saturating_since(ours).max(ours.saturating_since(theirs))));
+            if let Some((theirs, ours, apart)) = clocks.filter(|(.., apart)| *apart > CLOCKS_APART) {
+                let cause = format!("the clock of {name} says {theirs}, and this one {ours}");
+                let fix = clock_advice(&name);
+                let status = if apart > CLOCKS_FAR_APART { Verdict::Fail } else { Verdict::Warn };
+                found.push(Check::from(Finding::new("clock.skew", cause, fix)).as_bad_as(status));
+            }
+            let version = self.peer_health(peer.peer_id).version;
+            if let Some(version) = version.filter(|version| version != VERSION) {
+                let cause = format!("{name} runs {version}, and this host {VERSION}");
+                let (host, newer) =
+                    if is_older(&version, VERSION) { (&*name, VERSION) } else { ("this host", &*version) };
+                let fix = format!("Upgrade the agent on {host} to {newer}.");
+                found.push(Finding::new("version.skew", cause, fix).into());
+            }
+        }
+        found
+    }
+
+    /// Healthy peers that still hold other records. A peer reports its records with each heartbeat, so a report from
+    /// before the last event here, or from just after it, counts only once the next one is overdue.
+    async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
+        let out_of_sync = || {
+            let ours = self.cluster_view().registries;
+            let settled_at = self.events().newest_at().map(|at| at.plus(SPREAD_WITHIN));
+            let is_overdue = settled_at.is_none_or(|at| self.env().clock.unix() > at.plus(HEARTBEAT_INTERVAL));
+            let differs = |peer: &&PeerRow| {
+                let health = self.peer_health(peer.peer_id);
+                let differs =
+                    |(name, (_, digest)): (&String, &(usize, String))| health.registries.get(name) != Some(digest);
+                let is_current = health.status == PeerStatus::Healthy && (is_overdue || health.last_seen > settled_at);
+                is_current && !health.registries.is_empty() && ours.iter().any(differs)
+            };
+            peers.iter().filter(differs).map(PeerRow::display_name).collect::<Vec<_>>()
+        };
+        let catches_up = async {
+            while !out_of_sync().is_empty() {
+                sleep(LOOK_AGAIN).await;
+            }
+        };
+        timeout(NEWS_UNDER_WAY, catches_up).await.err()?;
+        let names = Some(out_of_sync().join(", ")).filter(|names| !names.is_empty())?;
+        let fix = format!(
+            "Check whether it lasts after `arctic cluster sync`. If it does, run `arctic doctor` on {names} and look \
+             for a database that cannot be written."
+        );
+        Some(Finding::new("gossip.convergence", format!("{names} and this host are not in sync"), fix).into())
+    }
+
+    /// Routes whose destination is a network of this host: two sites with the same addresses, mostly.
+    async fn overlap_checks(&self, ours: &[&Service]) -> Vec<Check> {
+        let networks = match self.env().kernel.read_host().await {
+            Ok(host) => host.networks(),
+            Err(e) => return vec![Check::skipped("route.overlap", e.to_string())],
+        };
+        let routes =
+            ours.iter().flat_map(|service| service.body.routes.iter().map(|route| (&service.body.name, route)));
+        let taken = routes.filter_map(|(name, route)| Some((name, route.id, route.dest_cidr?)));
+        let taken = taken.filter(|(_, _, dest)| networks.contains(dest));
+        let finding = |(name, id, dest): (&String, _, _)| {
+            let cause = format!("route {id} of service {name} captures {dest}, which is a local network of this host");
+            let fix = format!(
+                "Check whether two sites use the same addresses, or whether the route is a mistake: `arctic routes \
+                 list --service {name}`."
+            );
+            Finding::new("route.overlap", cause, fix).into()
+        };
+        taken.map(finding).collect()
+    }
+
+    /// Services by kcp to peers that answer, but not by UDP.
+    fn kcp_checks(&self, status: &Status, ours: &[&Service], peers: &[PeerRow]) -> Vec<Check> {
+        let mut found = vec![];
+        for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
+            let target = status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
+            let is_silent = self.choice_for(target).is_some_and(|choice| choice.unanswered > UDP_SILENT);
+            let Some(peer) = peers.iter().find(|peer| peer.peer_id == target).filter(|_| is_silent) else { continue };
+            if self.peer_health(target).status != PeerStatus::Healthy {
+                continue;
+            }
+            // kcp also uses the port of the IP tunnel, so that one is enough.
+            let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
+            let goes_on = service.body.transport_type == Transport::Auto;
+            let so = if goes_on { "falls back to TCP" } else { "cannot carry TCP connections" };
+            let name = (&service.body.name, peer.display_name());
+            let cause = format!("{} does not answer over UDP, so service {} {so}", name.1, name.0);
+            let fix = udp_advice(&name.1, port);
+            let status = if goes_on { Verdict::Warn } else { Verdict::Fail };
+            found.push(Check::from(Finding::new("path.kcp", cause, fix)).as_bad_as(status));
+        }
+        found
+    }
+
+    fn disk_check(&self) -> Option<Check> {
+        let directory = &self.config().data_dir;
+        match free_bytes(directory) {
+            Ok(free) if free >= FREE_MIN_BYTES => None,
+            Ok(free) => {
+                let cause = format!("{} has {} MB left on its disk", directory.display(), free / 1_000_000);
+                let fix =
+                    format!("Free some space on that disk. `df -h {}` shows which one it is.", directory.display());
+                Some(Finding::new("disk.free", cause, fix).into())
+            }
+            Err(e) => Some(Check::skipped("disk.free", format!("{}: {e}", directory.display()))),
+        }
+    }
+}
+
+/// Secrets that other users of the host can read.
+fn loose_files(files: [&Path; 2]) -> Vec<Check> {
+    let is_loose = |file: &&Path| file.exists() && !is_private(file);
+    let finding = |file: &Path| {
+        let cause = format!("other users of this host can read {}", file.display());
+        Finding::new("config.permissions", cause, format!("chmod 600 {}", file.display())).into()
+    };
+    files.into_iter().filter(is_loose).map(finding).collect()
+}
+
+/// Peers with endpoints whose names have no address. What was known of one serves until the agent starts anew.
+async fn nameless(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) -> Vec<Check> {
+    let others = peers.iter().filter(|peer| peer.trusted && Some(peer.peer_id) != own);
+    let endpoints = others.flat_map(|peer| peer.all_endpoints().into_iter().map(move |at| (peer, at)));
+    let mut asked = JoinSet::new();
+    for (peer, endpoint) in endpoints.filter(|(_, endpoint)| endpoint.ip().is_none()) {
+        let (name, host, net) = (peer.display_name(), endpoint.host().to_owned(), net.clone());
+        asked.spawn(async move {
+            let answer = timeout(NAMED_WITHIN, net.resolve_uncached(&host)).await;
+            let why = match answer {
+                Ok(Ok(_)) => return None,
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => "no name server answers in time".to_owned(),
+            };
+            let cause = format!("cannot resolve {host}, the host name of peer {name}: {why}");
+            let fix = format!("Check the DNS record of {host}, and the name servers that this host uses.");
+            Some(Finding::new("name.resolve", cause, fix))
+        });
+    }
+    let mut found: Vec<Finding> = asked.join_all().await.into_iter().flatten().collect();
+    found.sort();
+    found.into_iter().map(Check::from).collect()
+}
+
+/// Of two versions like `v1.10.2`.
+fn is_older(version: &str, than: &str) -> bool {
+    let numbers =
+        |text: &str| -> Vec<u64> { text.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>).collect() };
+    numbers(version) < numbers(than)
+}
+
+/// What to do about a peer that does not answer. Only a peer that announced its stop is known to be stopped.
+fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
+    let name = peer.display_name();
+    if health.reason.as_deref() == Some("stopped") {
+        return format!("Start the agent on {name}, which was shut down cleanly.");
+    }
+    if health.reason.is_some() {
+        return clock_advice(&name);
+    }
+    format!(
+        "Check that {name} is up, that its agent runs, and that the network between the two hosts passes the API \
+         port. `arctic ping {}` tries every transport.",
+        shell_word(&name)
+    )
+}
+
+/// This host cannot tell which of the two clocks is wrong.
+fn clock_advice(peer: &str) -> String {
+    format!("Check the time and its synchronisation on this host and on {peer}, for example with `timedatectl`.")
+}
+
+/// This host cannot tell where on the path the packets are dropped.
+fn udp_advice(peer: &str, port: u16) -> String {
+    format!("Check that the firewalls of both hosts, and any between this host and {peer}, pass UDP port {port}.")
+}
+
+/// Services that stay inactive because their source, or every target, is not a member.
+fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<PeerId>) -> Vec<Check> {
+    let members: BTreeSet<PeerId> = peers.iter().filter(|peer| peer.trusted).map(|peer| peer.peer_id).collect();
+    let orphaned = |service: &Service| {
+        let (body, name) = (&service.body, &service.body.name);
+        let (end, missing): (&str, Vec<PeerId>) = if !members.contains(&body.source_peer_id) {
+            ("source", vec![body.source_peer_id])
+        } else if !body.targets().any(|target| members.contains(&target)) {
+            ("target", body.targets().collect())
+        } else {
+            return None;
+        };
+        let (why, fix) = if missing.iter().all(|peer| departed.contains(peer)) {
+            ("has left the cluster", format!("arctic services delete {}", service.id))
+        } else {
+            ("is not a trusted peer of this host", format!("Check the state of {} in `arctic peers list`.", missing[0]))
+        };
+        Some(Finding::new("service.state", format!("service {name} is inactive because its {end} {why}"), fix).into())
+    };
+    services.iter().filter_map(orphaned).collect()
+}
+
+/// `ours`: services from here.
+fn route_checks(ours: &[&Service]) -> Vec<Check> {
+    let name = |route: &CompiledRoute| ours.iter().find(|s| s.id == route.service).map_or("", |s| s.body.name.as_str());
+    let empty = ours.iter().filter(|s| s.body.routes.is_empty() && !s.body.requires_interface);
+    let mut found: Vec<Check> = empty
+        .map(|service| {
+            let name = &service.body.name;
+            let fix = format!("arctic routes add --service {name} --dest-cidr NETWORK");
+            Finding::new("service.routes", format!("service {name} has no route: it carries nothing"), fix).into()
+        })
+        .collect();
+    let mut routes: Vec<CompiledRoute> =
+        ours.iter().flat_map(|s| s.body.routes.iter().map(|route| CompiledRoute::new(s, route))).collect();
+    sort_routes(&mut routes);
+    let mut first = BTreeMap::new();
+    for route in &routes {
+        let before = *first.entry((route.source, route.dest)).or_insert(route);
+        if let (Some(id), Some(winner)) = (route.route, before.route)
+            && before != route
+        {
+            let (name, winning) = (name(route), name(before));
+            let cause =
+                format!("route {id} of {name} never matches: route {winner} of {winning} has the same networks");
+            let fix = "Check in `arctic routes list` which of the two routes you want, and delete the other.";
+            found.push(Finding::new("route.shadowed", cause, fix).into());
+        }
+    }
+    found
+}
+
+/// Whose clients have to wait for each other.
+fn limit_checks(ours: &[&Service], traffic: &Traffic) -> Vec<Check> {
+    let full = ours.iter().filter_map(|service| {
+        let limit = service.body.bandwidth_limit_mbps;
+        let Carried { bps_to_target, bps_to_source, .. } = traffic.get(&service.id)?.carried;
+        let mbps = bps_to_target.max(bps_to_source) as f64 / 1e6;
+        (limit > 0 && mbps >= f64::from(limit) * LIMIT_REACHED).then(|| {
+            let name = &service.body.name;
+            let cause = format!(
+                "service {name} carries {mbps:.1} Mbit/s and may carry {limit}, so its clients are slowed down"
+            );
+            let fix = format!(
+                "Check who uses it with `arctic top`. If the limit is too low, change it with `arctic services update \
+                 {name} --bandwidth-limit RATE`."
+            );
+            Finding::new("service.limit", cause, fix)
+        })
+    });
+    full.map(Check::from).collect()
+}
+
+fn reconciler_checks(status: &Status, found: &[Check]) -> Vec<Check> {
+    let failed =
+        status.reconcilers().into_iter().filter_map(|(reconciler, state)| Some((reconciler, state.failure.as_ref()?)));
+    let news = failed.filter(|(_, failure)| !is_told(found, failure));
+    let cause = |(reconciler, failure): (Reconciler, &String)| format!("{}: {failure}", reconciler.text());
+    let fix = "Check the agent's log for details: `arctic logs --level warn`.";
+    news.map(|told| Finding::new("reconcile.state", cause(told), fix).into()).collect()
+}
+
+fn is_told(found: &[Check], message: &str) -> bool {
+    found.iter().any(|check| check.cause.as_ref().is_some_and(|cause| cause.ends_with(message)))
+}
+
+/// What the reconcilers say of services.
+struct Conditions<'a> {
+    node: &'a Node,
+    status: &'a Status,
+    services: &'a [Service],
+    peers: &'a [PeerRow],
+    own: Option<PeerId>,
+}
+
+impl Conditions<'_> {
+    fn checks(&self, found: &[Check]) -> Vec<Check> {
+        let mut told = BTreeSet::new();
+        let mut checks = vec![];
+        for service in self.services {
+            let conditions = self.status.conditions.get(&service.id).into_iter().flatten();
+            for condition in conditions.filter(|c| c.status == ConditionStatus::Failed) {
+                let finding = self.finding(service, condition);
+                let is_same = |check: &Check| check.id == finding.id && check.fix.as_ref() == Some(&finding.fix);
+                let is_known = is_told(found, &condition.message) || found.iter().any(is_same);
+                if !is_known && told.insert(finding.clone()) {
+                    checks.push(finding.into());
+                }
+            }
+        }
+        checks
+    }
+
+    fn finding(&self, service: &Service, condition: &Condition) -> Finding {
+        let (name, message) = (&service.body.name, &condition.message);
+        let target = self.status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
+        let other = if Some(target) == self.own { service.body.source_peer_id } else { target };
+        let peer = self.peers.iter().find(|peer| peer.peer_id == other);
+        match (condition.reason.as_str(), peer) {
+            (TARGET_UNREACHABLE, Some(peer)) => {
+                let advice = silent_peer_advice(peer, &self.node.peer_health(other));
+                Finding::new("path.api", format!("service {name}: {message}"), advice)
+            }
+            (PEER_UNREACHABLE, Some(peer)) => {
+                let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
+                Finding::new("path.tunnel", message, udp_advice(&peer.display_name(), port))
+            }
+            ("LICENSE_FEATURE_DISABLED", _) => Finding::new("license.features", message, RENEWAL_COMMAND),
+            _ => Finding::new(
+                "service.state",
+                format!("service {name}: {message}"),
+                format!("Check the conditions that `arctic services get {name}` lists."),
+            ),
+        }
+    }
+}

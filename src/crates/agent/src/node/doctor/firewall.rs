@@ -1,0 +1,228 @@
+//! Checks of the host's firewall: whether it drops Arctic's traffic, and whether it lets strangers use the host as a router.
+
+use crate::{node::Node, reconcile::Status};
+use arctic_core::{
+    model::{Check, Finding, Service, ServiceId},
+    wire::ip::{TCP, UDP},
+};
+use arctic_host::kernel::{
+    Barrier, BarrierHook, Family, HostFacts, HostSetting, KernelError, LOOPBACK, Link, SamplePacket, Taken,
+    alias_network,
+};
+use ipnet::IpNet;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+};
+
+/// Ports that no firewall is likely to name, so that rules for single ports do not count.
+const SOURCE_PORT: u16 = 54_317;
+const DEST_PORT: u16 = 47_113;
+/// The first routes stand for all, so that the check stays quick.
+const ROUTES_MAX: usize = 64;
+/// On a host with more interfaces, the interface of a packet counts as unknown.
+const INTERFACES_MAX: usize = 16;
+/// Addresses that are reserved for documentation, which no firewall has a reason to trust.
+const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
+const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x77);
+
+type Interfaces = Vec<(u32, String)>;
+
+impl Node {
+    /// `incoming` are the services of which this host is a target.
+    pub(super) async fn firewall_checks(&self, status: &Status, incoming: &[&Service]) -> Vec<Check> {
+        let checked = async {
+            let host = self.env().kernel.read_host().await?;
+            self.findings_for(packets_of_services(status, incoming, &host)).await
+        };
+        let mut found: Vec<Check> = match checked.await {
+            Ok(findings) => findings.into_iter().map(Check::from).collect(),
+            Err(e) => ["fw.input_drop", "fw.forward_drop"].map(|id| Check::skipped(id, e.to_string())).into(),
+        };
+        match self.open_forwarding().await {
+            Ok(finding) => found.extend(finding.map(Check::from)),
+            Err(e) => found.push(Check::skipped("fw.forward_open", e.to_string())),
+        }
+        found
+    }
+
+    /// Why the host's firewall drops a connection of this client that `service` captures, if it does.
+    pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
+        let mark = self.find_in_reconcile_status(|status| status.fwmarks.get(&service).copied())?;
+        let host = self.env().kernel.read_host().await.ok()?;
+        let packet = SamplePacket { dest_port: dest.port(), ..captured(client.into(), dest.ip().into(), mark, &host) };
+        self.findings_for(vec![packet]).await.ok()?.pop()
+    }
+
+    async fn findings_for(&self, packets: Vec<SamplePacket>) -> Result<Vec<Finding>, KernelError> {
+        if packets.is_empty() {
+            return Ok(vec![]);
+        }
+        let taken = Taken { packets };
+        let barriers = self.env().kernel.read_barriers(&taken).await?;
+        let mask = self.config().fwmark_mask.bits();
+        let findings = barriers.iter().map(|barrier| dropped_by(barrier, taken.packets[barrier.packet].hook, mask));
+        Ok(findings.collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    /// A host that forwarded before Arctic came is a router on purpose, and is not reported.
+    async fn open_forwarding(&self) -> Result<Option<Finding>, KernelError> {
+        let kernel = &self.env().kernel;
+        let families = kernel.read_ip_forwarding().await?.turned_on;
+        if families.is_empty() {
+            return Ok(None);
+        }
+        let uplink = kernel.default_route().await?.map(|route| route.link);
+        let taken = Taken { packets: packets_of_strangers(&families, uplink, &kernel.read_host().await?) };
+        let dropped: BTreeSet<usize> = kernel.read_barriers(&taken).await?.iter().map(|b| b.packet).collect();
+        let passing = taken.packets.iter().enumerate().find(|(index, _)| !dropped.contains(index));
+        Ok(passing.map(|(_, packet)| {
+            let setting = HostSetting::forwarding(Family::of(packet.dest.addr())).assignment();
+            let cause = format!(
+                "Arctic turned on IP forwarding ({setting}), and the host's firewall lets anyone who can send packets \
+                 to {} reach {} through this host",
+                packet.enters_by[0].1, packet.dest
+            );
+            let fix = "Check whether this host should be a router. If not, give its firewall a forward chain with \
+                       policy drop that accepts only the interfaces arctic-tun*.";
+            Finding::new("fw.forward_open", cause, fix)
+        }))
+    }
+}
+
+/// The interfaces that lead to other hosts.
+fn outer_links(host: &HostFacts) -> impl Iterator<Item = (u32, &Link)> {
+    let is_outer = |link: &Link| link.up && link.name != LOOPBACK && !link.name.starts_with("arctic-tun");
+    host.links.iter().filter(move |(_, link)| is_outer(link)).map(|(index, link)| (*index, link))
+}
+
+/// The interfaces behind which the hosts of this network may be.
+fn interfaces_towards(net: IpNet, host: &HostFacts) -> Interfaces {
+    let is_attached = |link: &Link| link.set_addresses().any(|own| own.contains(&net));
+    let any_is_attached = outer_links(host).any(|(_, link)| is_attached(link));
+    let links = outer_links(host).filter(|(_, link)| !any_is_attached || is_attached(link));
+    let found: Interfaces = links.map(|(index, link)| (index, link.name.clone())).collect();
+    if found.len() > INTERFACES_MAX { vec![] } else { found }
+}
+
+fn is_own_address(net: IpNet, host: &HostFacts) -> bool {
+    host.addresses().any(|own| IpNet::from(own) == net)
+}
+
+fn forwarded(source: IpNet, dest: IpNet, enters_by: Interfaces, leaves_by: Interfaces) -> SamplePacket {
+    SamplePacket {
+        hook: BarrierHook::Forward,
+        protocol: UDP,
+        source,
+        dest,
+        source_port: SOURCE_PORT,
+        dest_port: DEST_PORT,
+        is_reply: false,
+        mark: 0,
+        enters_by,
+        leaves_by,
+    }
+}
+
+/// The SYN of a captured connection. One that starts on this host comes back in over the loopback interface.
+fn captured(source: IpNet, dest: IpNet, mark: u32, host: &HostFacts) -> SamplePacket {
+    let enters_by =
+        if is_own_address(source, host) { vec![(1, LOOPBACK.to_owned())] } else { interfaces_towards(source, host) };
+    SamplePacket { hook: BarrierHook::Input, protocol: TCP, mark, ..forwarded(source, dest, enters_by, vec![]) }
+}
+
+fn with_reply(packet: SamplePacket) -> [SamplePacket; 2] {
+    let reply = SamplePacket {
+        source_port: packet.dest_port,
+        dest_port: packet.source_port,
+        is_reply: true,
+        ..forwarded(packet.dest, packet.source, packet.leaves_by.clone(), packet.enters_by.clone())
+    };
+    [packet, reply]
+}
+
+/// Source and destination of a route, for each family that it covers.
+fn networks(source: Option<IpNet>, dest: Option<IpNet>) -> impl Iterator<Item = (IpNet, IpNet)> {
+    let covers = move |family: &Family| [source, dest].iter().flatten().all(|net| Family::of(net.addr()) == *family);
+    let whole = move |family: Family| (source.unwrap_or(family.everything()), dest.unwrap_or(family.everything()));
+    Family::BOTH.into_iter().filter(covers).map(whole)
+}
+
+/// What has to pass this host's firewall for the routes of its services to work.
+fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts) -> Vec<SamplePacket> {
+    let ruleset = &status.ruleset;
+    let tunnel = ruleset.tunnel.as_ref().map(|tunnel| vec![(tunnel.index, tunnel.device.clone())]);
+    let mut packets = vec![];
+    for capture in ruleset.captures.iter().take(ROUTES_MAX) {
+        for (source, dest) in networks(capture.source, capture.dest) {
+            packets.push(captured(source, dest, ruleset.mask.service(capture.mark), host));
+            if let Some(tunnel) = tunnel.clone().filter(|_| !is_own_address(source, host)) {
+                let packet = forwarded(source, dest, interfaces_towards(source, host), tunnel);
+                packets.extend(with_reply(SamplePacket { mark: ruleset.mask.tunnel(capture.mark), ..packet }));
+            }
+        }
+    }
+    let Some(tunnel) = tunnel else { return packets };
+    let routes = incoming.iter().flat_map(|service| {
+        let whole_interface =
+            (service.body.requires_interface && service.body.routes.is_empty()).then_some((None, None));
+        service.body.routes.iter().map(|route| (route.source_cidr, route.dest_cidr)).chain(whole_interface)
+    });
+    for (_, dest) in routes.take(ROUTES_MAX).flat_map(|(source, dest)| networks(source, dest)) {
+        if !is_own_address(dest, host) {
+            let client = alias_network(Family::of(dest.addr()));
+            packets.extend(with_reply(forwarded(client, dest, tunnel.clone(), interfaces_towards(dest, host))));
+        }
+    }
+    packets
+}
+
+/// Connections from the uplink to the host's other networks. Without a default route, any interface may be the uplink.
+fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: &HostFacts) -> Vec<SamplePacket> {
+    let named = |(index, link): (u32, &Link)| vec![(index, link.name.clone())];
+    let mut packets = vec![];
+    for from in outer_links(host).filter(|(index, _)| uplink.is_none_or(|uplink| uplink == *index)) {
+        for to in outer_links(host).filter(|(index, _)| *index != from.0) {
+            for dest in to.1.set_addresses().filter(|net| families.contains(&Family::of(net.addr()))) {
+                let stranger = if dest.addr().is_ipv4() { IpAddr::V4(STRANGER_V4) } else { IpAddr::V6(STRANGER_V6) };
+                let packet = forwarded(stranger.into(), dest.trunc(), named(from), named(to));
+                packets.push(SamplePacket { protocol: TCP, ..packet });
+            }
+        }
+    }
+    packets.truncate(ROUTES_MAX);
+    packets
+}
+
+/// `path` tells a captured connection (`Input`) from a packet of the IP tunnel. A rule that accepts at the top of a base
+/// chain is certain to get the traffic through that chain.
+fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
+    let Barrier { family, table, chain, hook, .. } = barrier;
+    // iptables cannot read rules that nft has added to its tables.
+    let iptables = match (*family, table.as_str(), chain.as_str()) {
+        ("ip", "filter", "INPUT" | "FORWARD") => Some("iptables"),
+        ("ip6", "filter", "INPUT" | "FORWARD") => Some("ip6tables"),
+        _ => None,
+    };
+    let fix = match (hook, iptables) {
+        (BarrierHook::Prerouting, _) => {
+            format!("Check which rule drops them: `nft list chain {family} {table} {chain}`.")
+        }
+        (BarrierHook::Input, Some(tool)) => format!("{tool} -I INPUT -m mark ! --mark 0/{mask:#x} -j ACCEPT"),
+        (BarrierHook::Input, None) => {
+            format!("nft insert rule {family} {table} {chain} meta mark and {mask:#x} != 0 accept")
+        }
+        (BarrierHook::Forward, Some(tool)) => {
+            ["-i", "-o"].map(|side| format!("{tool} -I FORWARD {side} arctic-tun+ -j ACCEPT")).join(" && ")
+        }
+        (BarrierHook::Forward, None) => {
+            let rule = |side| format!("insert rule {family} {table} {chain} {side} \"arctic-tun*\" accept");
+            format!("nft '{}; {}'", rule("iifname"), rule("oifname"))
+        }
+    };
+    let (id, what) = match path {
+        BarrierHook::Input => ("fw.input_drop", "the TCP connections of clients"),
+        _ => ("fw.forward_drop", "the UDP and ICMP packets of clients"),
+    };
+    Finding::new(id, format!("the host's firewall drops {what}: chain {chain} of table {family} {table}"), fix)
+}

@@ -1,0 +1,55 @@
+//! What `peers add` would meet: a look at the other agent that changes nothing anywhere.
+
+use super::{AddPeer, Node};
+use arctic_cluster::handshake::{Event, Purpose, Reason, Refusal, Reply, Request};
+use arctic_core::{
+    model::{Endpoint, LicenseId, PeerId, PublicKey, Refused},
+    wire::handshake::Identity,
+};
+
+/// What an agent says of itself to whoever asks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Examined {
+    pub peer_id: PeerId,
+    pub public_key: PublicKey,
+    pub license_id: Option<LicenseId>,
+    pub version: String,
+    /// The one that answered.
+    pub endpoint: Endpoint,
+    pub warnings: Vec<String>,
+}
+
+impl Node {
+    /// The first step of a handshake, by which it is known whether the others could follow.
+    pub async fn examine_peer(&self, wish: &AddPeer) -> Result<Examined, Refused> {
+        let mut rng = self.fork_rng();
+        let mut machine = self.initiator(self.wished(wish, Purpose::Look).await?)?;
+        let mut found = None;
+        while let Some(call) = machine.poll_transmit().filter(|call| call.request == Request::Identity) {
+            let reply = self.make_call(&call, None).await;
+            if let Ok(Reply::Identity(identity)) = &reply {
+                found = Some((call.endpoint, identity.clone()));
+            }
+            self.take_handshake_reply(&mut machine, reply, &mut rng)?;
+        }
+        if let Some(Event::Failed(failure)) = machine.poll_event() {
+            return Err(Refused::from(&failure));
+        }
+        let examined = found.and_then(|(endpoint, identity)| self.examined(endpoint, identity));
+        examined.ok_or_else(|| Refusal::from(Reason::NotBootstrapped).into())
+    }
+
+    fn examined(&self, endpoint: Endpoint, identity: Identity) -> Option<Examined> {
+        let own_license = self.entitlement()?.document.license_id();
+        let differs = identity.license_id.filter(|id| *id != own_license);
+        let warning = |id| format!("the licenses differ: {own_license} here, {id} on the peer");
+        Some(Examined {
+            peer_id: identity.peer_id?,
+            public_key: identity.public_key?,
+            license_id: identity.license_id,
+            version: identity.version,
+            endpoint,
+            warnings: differs.map(warning).into_iter().collect(),
+        })
+    }
+}

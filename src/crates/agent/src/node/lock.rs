@@ -1,0 +1,390 @@
+//! Takes and gives back the cluster lock (cluster.md §9): asks the peers, publishes the lease, follows what the store holds.
+
+use super::{Identity, Node, PeerCall, STORE_RETRY};
+use crate::store::{StoreError, Tx};
+use arctic_cluster::{
+    lock::{ActiveLease, Lock},
+    membership::Author,
+};
+use arctic_core::{
+    model::{ClientId, Code, Mono, PeerId, PeerStatus, Refused, Secret, UnixTime},
+    wire::{
+        gossip::Digest,
+        lock::{self, CLEARING_ID, LEASE_ID, Lease, LockBody, LockReply, LockRequest},
+        record::{Record, RecordKey, kind},
+    },
+};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{sync::oneshot, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+
+/// How long the peers may take to grant the lock.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Between two questions to those that did not.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a question that was sent waits for its answer.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Healthy peers that have not heard by then of a lock that was cleared hear of it by gossip.
+const CLEARED_TOLD_WITHIN: Duration = Duration::from_secs(2);
+/// How long the driver sleeps when nothing ends by time.
+const IDLE_WAIT: Duration = Duration::from_secs(3600);
+
+/// What a client wants the lock for.
+#[derive(Debug, Clone)]
+pub struct LockOptions {
+    /// None: an operator with the recovery token.
+    pub client_id: Option<ClientId>,
+    pub purpose: String,
+    pub ttl_s: u32,
+}
+
+/// The lock as it is shown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LockView {
+    pub lease: Lease,
+    pub holder_name: String,
+    /// If nothing renews it; by the clock of this agent.
+    pub expires_at: UnixTime,
+}
+
+impl LockView {
+    /// Who holds it, what for and since when, as answers and events tell it.
+    pub fn holding(&self) -> Value {
+        json!({
+            "holder_peer": self.lease.holder_peer,
+            "holder_name": self.holder_name,
+            "client_id": self.lease.client_id,
+            "purpose": self.lease.purpose,
+            "acquired_at": self.lease.acquired_at,
+        })
+    }
+}
+
+impl Node {
+    /// The lease that stands now.
+    pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
+        let standing = self.with_lock(|lock, now| lock.standing(now).cloned()).ok().flatten();
+        standing.map(|standing| self.shown(standing)).transpose()
+    }
+
+    fn shown(&self, ActiveLease { lease, until, .. }: ActiveLease) -> Result<LockView, Refused> {
+        let clock = &self.env().clock;
+        let holder = self.store().read(|v| v.peer(lease.holder_peer))?;
+        let holder_name = holder.map_or_else(|| lease.holder_peer.to_string(), |row| row.display_name());
+        Ok(LockView { holder_name, expires_at: clock.unix().plus(until - clock.mono()), lease })
+    }
+
+    /// CLUSTER_LOCKED while somebody else has the lock.
+    pub fn check_lock(&self, token: Option<&Secret>) -> Result<(), Refused> {
+        let token = token.map(|t| Digest(t.digest()));
+        let checked = self.with_lock(|lock, now| lock.check_write(token, now)).unwrap_or(Ok(()));
+        checked.map_err(|standing| self.locked(*standing))
+    }
+
+    fn locked(&self, standing: ActiveLease) -> Refused {
+        self.shown(standing).map_or_else(|refused| refused, |view| cluster_locked(&view))
+    }
+
+    /// Takes the lock; gives its token, which nobody else ever learns. Goes on if the caller hangs up, and gives back
+    /// then what it has taken.
+    pub async fn take_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
+        let (node, (done, outcome)) = (self.clone(), oneshot::channel());
+        tokio::spawn(async move {
+            let taken = node.claim_lock(options).await;
+            if let Err(Ok((view, _))) = done.send(taken)
+                && let Err(e) = node.clear_lock(&view).await
+            {
+                tracing::error!(error = %e, "a lease that nobody waits for was not withdrawn; it expires");
+            }
+        });
+        outcome.await.map_err(Refused::internal)?
+    }
+
+    async fn claim_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
+        let identity = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
+        let token = Secret::mint(&mut self.fork_rng());
+        let lease = Lease {
+            holder_peer: identity.peer_id,
+            client_id: options.client_id,
+            purpose: options.purpose,
+            token: Digest(token.digest()),
+            acquired_at: self.env().clock.unix(),
+            ttl_s: options.ttl_s,
+        };
+        self.with_lock(|lock, now| lock.ask(lease.clone(), now))?.map_err(|standing| self.locked(*standing))?;
+        let won = self.win(identity.clone(), &lease).await;
+        if won.is_err() {
+            self.with_lock(|lock, _| lock.end(identity.peer_id, lease.token))?;
+            let (node, peers) = (self.clone(), self.healthy_peers()?);
+            // What was granted ends by itself too; telling the peers is faster.
+            tokio::spawn(async move { node.ask_all(peers, LockRequest::Withdraw(lease.token), CLAIM_TIMEOUT).await });
+        }
+        Ok((won?, token))
+    }
+
+    /// Publishes a lease once every healthy peer has granted it, those included that come back meanwhile: they may know
+    /// of another one.
+    async fn win(&self, author: Arc<Identity>, lease: &Lease) -> Result<LockView, Refused> {
+        let clock = &self.env().clock;
+        let deadline = clock.mono() + CLAIM_TIMEOUT;
+        let (mut granted, mut refused_by) = (BTreeSet::new(), BTreeMap::new());
+        loop {
+            let waiting: BTreeSet<PeerId> = self.healthy_peers()?.difference(&granted).copied().collect();
+            if waiting.is_empty() {
+                break;
+            }
+            let within = deadline.saturating_since(clock.mono());
+            for (peer, reply) in self.ask_all(waiting.clone(), LockRequest::Claim(lease.clone()), within).await {
+                match reply {
+                    Some(LockReply::Granted) => {
+                        granted.insert(peer);
+                        refused_by.remove(&peer);
+                    }
+                    Some(LockReply::Refused { lease: other, held }) => {
+                        let until = clock.mono() + Duration::from_secs(other.ttl_s.into());
+                        // A claim of larger rank gives way once its agent has met ours.
+                        let is_lost = held || other.rank() < lease.rank();
+                        let locked = self.locked(ActiveLease { lease: other, until, is_held: held });
+                        if is_lost {
+                            return Err(locked);
+                        }
+                        refused_by.insert(peer, locked);
+                    }
+                    None => {}
+                }
+            }
+            self.with_lock(|lock, now| lock.renewable(lease.token, now))?.map_err(|other| self.lost(other))?;
+            if !waiting.is_subset(&granted) {
+                if clock.mono() >= deadline {
+                    let is_silent = |peer: &&PeerId| !granted.contains(peer) && !refused_by.contains_key(peer);
+                    let silent: BTreeSet<PeerId> = waiting.iter().filter(is_silent).copied().collect();
+                    let locked = refused_by.into_values().next().filter(|_| silent.is_empty());
+                    return Err(locked.unwrap_or_else(|| self.unanswered(&silent)));
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+        self.with_lock(|lock, now| lock.hold(lease.token, now))?.map_err(|other| self.lost(other))?;
+        self.publish(author, LEASE_ID, LockBody::Lease(lease.clone())).await?;
+        tracing::info!(purpose = lease.purpose, peers = granted.len(), "cluster lock taken");
+        self.lock_view()?.filter(|view| view.lease.token == lease.token).ok_or_else(|| self.lost(None))
+    }
+
+    /// Each peer's answer, if it gave one in this time.
+    async fn ask_all(
+        &self,
+        peers: BTreeSet<PeerId>,
+        question: LockRequest,
+        within: Duration,
+    ) -> Vec<(PeerId, Option<LockReply>)> {
+        let call =
+            PeerCall { answer_timeout: GRANT_TIMEOUT, ..PeerCall::post(lock::PATH, json!(question).to_string()) };
+        let ask = |peer: PeerId| {
+            let (node, call) = (self.clone(), call.clone());
+            async move {
+                let answer = tokio::time::timeout(within, node.call_peer(peer, &call, None)).await;
+                let refused = match &answer {
+                    Ok(answer) => answer.as_ref().err().map(ToString::to_string),
+                    Err(_) => Some("no answer in time".to_owned()),
+                };
+                tracing::debug!(%peer, refused, "asked about the cluster lock");
+                let answer = answer.ok().and_then(Result::ok).filter(|answer| answer.status == 200);
+                (peer, answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()))
+            }
+        };
+        peers.into_iter().map(ask).collect::<JoinSet<_>>().join_all().await
+    }
+
+    fn unanswered(&self, peers: &BTreeSet<PeerId>) -> Refused {
+        let names: Vec<String> = peers.iter().map(|peer| self.name_of(*peer)).collect();
+        let text = format!("the lock was not acknowledged within 5 s by {}", names.join(", "));
+        Refused::new(Code::PeerUnreachable, text)
+            .with_details(json!({ "peers": peers }))
+            .with_hint("a peer that is down no longer counts 30 s after its last heartbeat: try again")
+    }
+
+    /// Why a lease of this agent is over: another one stands, or it has expired or was cleared.
+    fn lost(&self, other: Option<Box<ActiveLease>>) -> Refused {
+        other.map_or_else(lease_gone, |standing| self.locked(*standing))
+    }
+
+    /// Renews the lease of this agent under `token`.
+    pub async fn renew_lock(&self, token: &Secret, ttl_s: Option<u32>) -> Result<LockView, Refused> {
+        let author = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
+        let (local, digest) = (author.peer_id, Digest(token.digest()));
+        let mut lease = self.with_lock(|lock, now| lock.renewable(digest, now))?.map_err(|other| self.lost(other))?;
+        lease.ttl_s = ttl_s.unwrap_or(lease.ttl_s);
+        let node = self.clone();
+        let write = self.store().write_as_member(move |tx| {
+            // A slow disk may have kept this waiting for longer than the lease lasted.
+            let stands = node.with_lock(|lock, now| lock.renewable(digest, now)).is_ok_and(|lease| lease.is_ok());
+            if !stands || !is_published(tx, &author, LEASE_ID, digest)? {
+                return Ok::<_, StoreError>(false);
+            }
+            tx.put_own(&author, kind::LOCK, LEASE_ID, &LockBody::Lease(lease)).map(|_| true)
+        });
+        if !write.await? {
+            // It was withdrawn meanwhile.
+            self.with_lock(|lock, _| lock.end(local, digest))?;
+        }
+        self.refresh_lock()?;
+        self.lock_view()?.filter(|view| view.lease.token == digest).ok_or_else(lease_gone)
+    }
+
+    /// Ends the lease that stands: the record of an own one goes, a clearing ends any other. The healthy peers have heard
+    /// of it then, so that a write which follows elsewhere does not meet the lock.
+    pub async fn clear_lock(&self, view: &LockView) -> Result<(), Refused> {
+        let author = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
+        let (token, peers) = (view.lease.token, self.healthy_peers()?);
+        let is_own = view.lease.holder_peer == author.peer_id;
+        if is_own {
+            self.withdraw_lease(token).await?;
+        } else {
+            self.publish(author, CLEARING_ID, LockBody::Clearing { cleared: token }).await?;
+        }
+        let others = Vec::from_iter(peers.iter().copied());
+        // For those that have not heard of the lease yet, the news that its record is gone says nothing.
+        let withdrawn = async {
+            if is_own {
+                self.ask_all(peers, LockRequest::Withdraw(token), CLEARED_TOLD_WITHIN).await;
+            }
+        };
+        tokio::join!(withdrawn, self.gossip_round(&others, CLEARED_TOLD_WITHIN));
+        Ok(())
+    }
+
+    async fn publish(&self, author: Arc<Identity>, id: &'static str, body: LockBody) -> Result<(), Refused> {
+        let write = self.store().write_as_member(move |tx| tx.put_own(&author, kind::LOCK, id, &body).map(drop));
+        write.await.map_err(|e: StoreError| Refused::from(e))?;
+        Ok(self.refresh_lock()?)
+    }
+
+    /// The own lease ends, if it is still the one with this token.
+    async fn withdraw_lease(&self, token: Digest) -> Result<(), Refused> {
+        let Some(author) = self.identity() else { return Ok(()) };
+        let local = author.peer_id;
+        self.store().write(move |tx| withdraw(tx, &author, LEASE_ID, token)).await?;
+        self.with_lock(|lock, _| lock.end(local, token))?;
+        Ok(self.refresh_lock()?)
+    }
+
+    /// `POST /v1/gossip/lock`; `from` is proven by the signature of the request.
+    pub fn lock_message(&self, from: PeerId, body: &[u8]) -> Result<LockReply, Refused> {
+        let invalid = |text: String| Refused::new(Code::InvalidRequest, text);
+        let request: LockRequest = serde_json::from_slice(body).map_err(|e| invalid(format!("lock question: {e}")))?;
+        self.with_lock(|lock, now| lock.handle_request(from, &request, now))?.map_err(|e| invalid(e.to_string()))
+    }
+
+    pub(super) async fn drive_lock(self, stop: CancellationToken) {
+        let mut revision = self.store().revision();
+        let clock = self.env().clock.clone();
+        loop {
+            revision.borrow_and_update();
+            let retry = self.retire_lock_records().await.err().map(|e| {
+                tracing::error!(error = %e, "the cluster lock was not brought up to date; it is tried again");
+                STORE_RETRY
+            });
+            self.look_for_events();
+            let due = self.with_lock(|lock, now| lock.poll_timeout(now)).ok().flatten();
+            let wait = due.map(|due| due - clock.mono()).into_iter().chain(retry).min();
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                changed = revision.changed() => if changed.is_err() {
+                    return;
+                },
+                () = tokio::time::sleep(wait.unwrap_or(IDLE_WAIT)) => {}
+            }
+        }
+    }
+
+    /// Brings the lock to what the store holds, and withdraws own records that no longer say anything; a contested copy
+    /// leaves them until it is heard again.
+    async fn retire_lock_records(&self) -> Result<(), StoreError> {
+        self.refresh_lock()?;
+        let Some(author) = self.identity() else { return Ok(()) };
+        let (records, is_contested) =
+            self.store().read::<_, StoreError>(|v| Ok((v.records_of(kind::LOCK)?, v.is_contested()?)))?;
+        let stale = self.with_lock(|lock, now| lock.stale(&records, now)).unwrap_or_default();
+        if is_contested || stale.is_empty() {
+            return Ok(());
+        }
+        let (local, over) = (author.peer_id, stale.clone());
+        self.store()
+            .write(move |tx| stale.iter().try_for_each(|(id, token)| withdraw(tx, &author, id, *token)))
+            .await?;
+        // Or an own lease that lost would stand again once the other one ends.
+        let _ = self.with_lock(|lock, _| over.iter().for_each(|(_, token)| lock.end(local, *token)));
+        self.refresh_lock()
+    }
+
+    /// Brings the lock to what the store holds.
+    pub(super) fn refresh_lock(&self) -> Result<(), StoreError> {
+        // The lock comes first: of two refreshes at once, the one told last has read the later state.
+        let mut lock = super::lock(&self.inner.lock);
+        let records = self.store().read(|v| v.records_of(kind::LOCK))?;
+        if let Some(lock) = lock.as_mut() {
+            lock.handle_records(&records, self.env().clock.mono());
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_lock(&self, local: PeerId) {
+        *super::lock(&self.inner.lock) = Some(Lock::new(local));
+        if let Err(e) = self.refresh_lock() {
+            tracing::error!(error = %e, "the cluster lock was not read; the driver reads it again");
+        }
+    }
+
+    fn with_lock<T>(&self, f: impl FnOnce(&mut Lock, Mono) -> T) -> Result<T, Refused> {
+        let now = self.env().clock.mono();
+        super::lock(&self.inner.lock).as_mut().map(|lock| f(lock, now)).ok_or_else(super::gossip::not_bootstrapped)
+    }
+
+    /// Other peers that are healthy.
+    fn healthy_peers(&self) -> Result<BTreeSet<PeerId>, StoreError> {
+        let (peers, own) = (self.store().read(|v| v.trusted_peers())?, self.identity().map(|own| own.peer_id));
+        let healthy = |peer: &PeerId| self.peer_health(*peer).status == PeerStatus::Healthy;
+        Ok(peers.into_iter().map(|p| p.peer_id).filter(|peer| Some(*peer) != own && healthy(peer)).collect())
+    }
+}
+
+/// Deletes the own record under `id` if it is still about this lease: another one may have come since that was read.
+fn withdraw(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result<(), StoreError> {
+    if is_published(tx, author, id, token)? { tx.delete_own(author, kind::LOCK, id).map(drop) } else { Ok(()) }
+}
+
+fn is_published(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result<bool, StoreError> {
+    let key = RecordKey { kind: kind::LOCK.into(), id: id.into(), owner: author.peer_id };
+    Ok(tx.record(&key)?.as_ref().and_then(token_of) == Some(token))
+}
+
+/// The lease that a record publishes or clears.
+fn token_of(record: &Record) -> Option<Digest> {
+    match record.body_as().ok().filter(|_| !record.deleted)? {
+        LockBody::Lease(lease) => Some(lease.token),
+        LockBody::Clearing { cleared } => Some(cleared),
+    }
+}
+
+fn cluster_locked(view: &LockView) -> Refused {
+    let LockView { lease, holder_name, expires_at } = view;
+    let text = format!(
+        "the cluster is locked by {holder_name} for `{}` since {}; it expires at {expires_at} unless it is renewed",
+        lease.purpose, lease.acquired_at
+    );
+    let mut details = view.holding();
+    details["expires_at"] = json!(expires_at);
+    Refused::new(Code::ClusterLocked, text)
+        .with_details(details)
+        .with_hint("wait, or end it with `arctic cluster lock clear --force`")
+}
+
+fn lease_gone() -> Refused {
+    Refused::new(Code::Conflict, "the lease has expired or was cleared").with_hint("take the lock anew")
+}

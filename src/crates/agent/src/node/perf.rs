@@ -1,0 +1,404 @@
+//! How fast the path to a peer is (`arctic perf`): one transfer after the other, over a connection as applications have
+//! it, and by the ways that services take. One at a time at each agent, whoever asked for it.
+
+use super::{CallError, Node, ask::Way, peer_client::Connection, reverse::ready};
+use crate::node::PeerCall;
+use arctic_core::{
+    model::{Code, Mono, PeerId, Refused, Rng, Transport},
+    wire::{
+        detour::READY,
+        handshake::{Message, decode},
+        perf::{Arrived, BLOCK_BYTES, PERF_PATH, Perf, Sent},
+    },
+};
+use arctic_host::env::MeasuredStream;
+use arctic_host::env::{BoxStream, Clock, EchoError};
+use hyper::upgrade::OnUpgrade;
+use serde::Serialize;
+use std::{io, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split},
+    sync::{Mutex, OwnedMutexGuard},
+    time::{sleep, timeout},
+};
+
+/// The end of a transfer is heard a moment after the next one is asked for.
+const TURN_WITHIN: Duration = Duration::from_secs(2);
+/// From the switch to the first byte, and from the last one to the count of them.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A sender that is late by no more makes up for it.
+const CREDIT: Duration = Duration::from_millis(20);
+const IDLE_QUESTIONS: usize = 5;
+/// Between two questions.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Held while a path is measured.
+pub(super) type Turn = Arc<Mutex<()>>;
+
+/// What an operator asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PerfOptions {
+    /// By every way, a plain connection included; else by the one that services would take.
+    pub compare: bool,
+    /// From here to the peer.
+    pub reverse: bool,
+    pub seconds: u32,
+    pub max_mbps: u32,
+}
+
+/// What one way gives.
+#[derive(Debug, Clone, PartialEq, Default, Serialize)]
+pub struct Measured {
+    /// `direct`, `tcp` or `kcp`.
+    pub way: &'static str,
+    /// `ok` or `failed`.
+    pub status: &'static str,
+    /// Of the sender's kernel; none of kcp.
+    pub congestion: Option<String>,
+    pub mbps: Option<f64>,
+    /// That the sender's kernel has sent, and those of them that it sent again.
+    pub segments: Option<u32>,
+    pub retransmits: Option<u32>,
+    pub rtt_loaded_ms: Option<f64>,
+    /// Why there is no figure.
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct PathPerf {
+    pub rtt_idle_ms: Option<f64>,
+    pub ways: Vec<Measured>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Over {
+    Direct { bbr: bool },
+    Carrier(Transport),
+}
+
+/// Why a way has no figure.
+enum Failure {
+    /// None will have one.
+    Refused(Refused),
+    Way(String),
+    /// The sender's host has no such way.
+    Absent,
+}
+
+/// Sends until the other end hangs up.
+async fn send(
+    stream: &mut (impl AsyncWrite + Unpin),
+    counters: &(dyn Fn() -> Sent + Send + Sync),
+    max_mbps: u32,
+    clock: &dyn Clock,
+) -> io::Error {
+    // Nothing on the way can make it shorter.
+    let mut noise = Rng::from_seed([1; 32]);
+    let mut block: Vec<u8> = (0..BLOCK_BYTES / 8).flat_map(|_| noise.u64().to_be_bytes()).collect();
+    let pause = Duration::from_secs_f64(BLOCK_BYTES as f64 * 8.0 / (f64::from(max_mbps) * 1e6));
+    let mut due = clock.mono();
+    loop {
+        block[..Sent::BYTES].copy_from_slice(&counters().encode());
+        if let Err(e) = stream.write_all(&block).await {
+            return e;
+        }
+        let now = clock.mono();
+        due = if now - due > CREDIT { now } else { due } + pause;
+        // No sleep is shorter than a millisecond, in which a quick path carries several blocks.
+        if due > now {
+            sleep(due - now).await;
+        }
+    }
+}
+
+/// What a sender says between its bytes.
+struct Heads {
+    at: usize,
+    head: [u8; Sent::BYTES],
+    last: Sent,
+}
+
+impl Heads {
+    fn read(&mut self, mut data: &[u8]) {
+        while !data.is_empty() {
+            let (now, rest) = data.split_at(data.len().min(BLOCK_BYTES - self.at));
+            if let Some(room) = self.head.get_mut(self.at..).filter(|room| !room.is_empty()) {
+                let length = room.len().min(now.len());
+                room[..length].copy_from_slice(&now[..length]);
+                if length == room.len() {
+                    self.last = Sent::decode(&self.head);
+                }
+            }
+            self.at = (self.at + now.len()) % BLOCK_BYTES;
+            data = rest;
+        }
+    }
+}
+
+/// Counts what arrives in `seconds`, behind the start.
+async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn Clock) -> io::Result<(Arrived, Sent)> {
+    let mut heads = Heads { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
+    let mut buffer = vec![0; BLOCK_BYTES];
+    let mut read = async |within| match timeout(within, stream.read(&mut buffer)).await {
+        Ok(Ok(0)) => Err(io::ErrorKind::UnexpectedEof.into()),
+        Ok(Ok(length)) => {
+            heads.read(&buffer[..length]);
+            Ok(Some(length as u64))
+        }
+        Ok(Err(e)) => Err(e),
+        Err(_) => Ok::<_, io::Error>(None),
+    };
+    read(SILENCE_MAX).await?.ok_or(io::ErrorKind::TimedOut)?;
+    let start = clock.mono() + Duration::from_millis(Perf::START_MS);
+    let end = start + Duration::from_secs(seconds.into());
+    let mut counted: Option<(Mono, u64)> = None;
+    let now = loop {
+        let now = clock.mono();
+        if now >= end {
+            break now;
+        }
+        let length = read(end - now).await?.unwrap_or(0);
+        match &mut counted {
+            Some((_, bytes)) => *bytes += length,
+            None if clock.mono() >= start => counted = Some((clock.mono(), 0)),
+            None => {}
+        }
+    };
+    let (since, bytes) = counted.unwrap_or((start, 0));
+    let micros = u64::try_from((now - since).as_micros()).unwrap_or(u64::MAX);
+    Ok((Arrived { bytes, micros }, heads.last))
+}
+
+impl Node {
+    async fn turn_to_measure(&self) -> Result<OwnedMutexGuard<()>, Refused> {
+        let turn = timeout(TURN_WITHIN, self.inner.measuring.clone().lock_owned()).await;
+        turn.map_err(|_| {
+            Refused::new(Code::Conflict, "a path is being measured here already")
+                .with_hint("one at a time: try again in a few seconds")
+        })
+    }
+
+    /// `POST /v1/gossip/perf`: uses the connection as the peer asks.
+    pub async fn serve_perf(&self, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
+        if asked.bbr && !self.env().engines.offers_bbr() {
+            return Err(Refused::new(Code::InvalidRequest, "this host has no BBR"));
+        }
+        let turn = self.turn_to_measure().await?;
+        let node = self.clone();
+        tokio::spawn(async move {
+            let longest = Duration::from_millis(Perf::START_MS) + Duration::from_secs(asked.seconds.into());
+            let served = timeout(longest + 2 * SILENCE_MAX, node.take_part(&asked, switched)).await;
+            tracing::debug!(%from, ?served, "measured a path");
+            drop(turn);
+        });
+        Ok(())
+    }
+
+    async fn take_part(&self, asked: &Perf, switched: OnUpgrade) -> io::Result<()> {
+        let clock = &*self.env().clock;
+        let mut line = self.env().engines.prepare_measurement(ready(switched).await?, asked.bbr)?;
+        if asked.sends {
+            return Err(send(&mut line.stream, &line.counters, asked.max_mbps, clock).await);
+        }
+        line.stream.write_all(&[READY]).await?;
+        let (arrived, _) = count(&mut line.stream, asked.seconds, clock).await?;
+        let mut told = serde_json::to_vec(&arrived)?;
+        told.push(b'\n');
+        line.stream.write_all(&told).await?;
+        line.stream.flush().await?;
+        // Unread bytes would reset the connection, and the answer with it.
+        let mut rest = vec![0; BLOCK_BYTES];
+        while line.stream.read(&mut rest).await? > 0 {}
+        Ok(())
+    }
+
+    /// Measures the path to a peer, way by way.
+    pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
+        let _turn = self.turn_to_measure().await?;
+        let mut idle = Vec::new();
+        drop(timeout(SILENCE_MAX, self.watch_round_trip(peer, IDLE_QUESTIONS, &mut idle)).await);
+        let chosen = self.choice_for(peer).map_or(Transport::Tcp, |choice| choice.transport);
+        let direct = |bbr| Over::Direct { bbr };
+        let compared = [direct(false), direct(true), Over::Carrier(Transport::Tcp), Over::Carrier(Transport::Kcp)];
+        let mut ways = Vec::<Measured>::new();
+        for over in compared.into_iter().filter(|over| options.compare || *over == Over::Carrier(chosen)) {
+            // Nothing new where the first plain connection failed, or had BBR.
+            let is_usual = |way: &Measured| way.status == "ok" && way.congestion.as_deref() != Some("bbr");
+            if over == direct(true) && !ways.iter().any(is_usual) {
+                continue;
+            }
+            let way = match over {
+                Over::Direct { .. } => "direct",
+                Over::Carrier(transport) => transport.text(),
+            };
+            match self.measure(peer, over, options).await {
+                Ok(measured) => ways.push(Measured { way, status: "ok", ..measured }),
+                Err(Failure::Refused(refused)) => return Err(refused),
+                Err(Failure::Way(reason)) => {
+                    ways.push(Measured { way, status: "failed", reason: Some(reason), ..Measured::default() });
+                }
+                Err(Failure::Absent) => {}
+            }
+        }
+        Ok(PathPerf { rtt_idle_ms: median_ms(idle), ways })
+    }
+
+    /// Asks the API of the peer again and again, by a connection of its own.
+    async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
+        let mut way = Way::to_api(self, peer);
+        for _ in 0..count {
+            match way.ask_api().await {
+                Ok((round_trip, _)) => round_trips.push(round_trip),
+                Err(e) => tracing::debug!(%peer, error = %e, "no round trip"),
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn measure(&self, peer: PeerId, over: Over, options: PerfOptions) -> Result<Measured, Failure> {
+        let bbr = over == Over::Direct { bbr: true };
+        let asked = Perf { sends: !options.reverse, bbr, seconds: options.seconds, max_mbps: options.max_mbps };
+        if bbr && options.reverse && !self.env().engines.offers_bbr() {
+            return Err(Failure::Absent);
+        }
+        let connection = match over {
+            Over::Direct { .. } => {
+                self.connect_to_endpoint(peer, true).await.map_err(|e| Failure::Way(e.to_string()))?
+            }
+            Over::Carrier(transport) => self.call_by(peer, transport).await?,
+        };
+        let identity = self.identity().ok_or(Failure::Absent)?;
+        // The peer need not have BBR to take what is sent to it.
+        let told = Perf { bbr: bbr && asked.sends, ..asked };
+        let call = PeerCall::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
+        let switched = self.client().switch(Some((&identity, peer)), connection, &call).await;
+        let stream = switched.map_err(|e| match e {
+            CallError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),
+            CallError::Denied { status: 400, .. } if bbr => Failure::Absent,
+            CallError::Denied { status: 409, text } => {
+                Failure::Refused(Refused::new(Code::Conflict, format!("{}: {text}", self.name_of(peer))))
+            }
+            other => Failure::Way(other.to_string()),
+        })?;
+        let mut loaded = Vec::new();
+        let transferred = tokio::select! {
+            biased;
+            transferred = self.transfer(stream, &asked) => transferred,
+            () = self.watch_round_trip(peer, usize::MAX, &mut loaded) => Err(io::ErrorKind::TimedOut.into()),
+        };
+        let (Arrived { bytes, micros }, sent) = transferred.map_err(|e| Failure::Way(e.to_string()))?;
+        let by_kernel = !sent.congestion.is_empty();
+        Ok(Measured {
+            congestion: by_kernel.then_some(sent.congestion),
+            mbps: Some((bytes as f64 * 80.0 / micros.max(1) as f64).round() / 10.0),
+            segments: by_kernel.then_some(sent.segments),
+            retransmits: by_kernel.then_some(sent.repeated),
+            rtt_loaded_ms: median_ms(loaded),
+            ..Measured::default()
+        })
+    }
+
+    async fn transfer(&self, mut stream: BoxStream, asked: &Perf) -> io::Result<(Arrived, Sent)> {
+        let clock = &*self.env().clock;
+        stream.write_all(&[READY]).await?;
+        if asked.sends {
+            return count(&mut stream, asked.seconds, clock).await;
+        }
+        let MeasuredStream { mut stream, counters } = self.env().engines.prepare_measurement(stream, asked.bbr)?;
+        timeout(SILENCE_MAX, stream.read_u8()).await??;
+        let (mut from, mut to) = split(stream);
+        let told = async {
+            let mut text = Vec::new();
+            while text.last() != Some(&b'\n') && text.len() < Arrived::MAX_BYTES {
+                text.push(from.read_u8().await?);
+            }
+            decode::<Arrived>(&text).map_err(io::Error::other)
+        };
+        tokio::select! {
+            biased;
+            told = told => Ok((told?, counters())),
+            e = send(&mut to, &counters, asked.max_mbps, clock) => Err(e),
+        }
+    }
+
+    async fn call_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
+        let questions = self.handover().questions().ok_or_else(|| Failure::Way("the engines do not run".to_owned()))?;
+        match questions.call(peer, transport).await {
+            Ok(stream) => Ok(Connection::to(peer, stream)),
+            Err(EchoError::TooOld) => Err(Failure::Refused(self.too_old_to_measure(peer))),
+            Err(e) => Err(Failure::Way(e.to_string())),
+        }
+    }
+
+    pub(super) fn name_of(&self, peer: PeerId) -> String {
+        let row = self.store().read(|v| v.peer(peer)).ok().flatten();
+        row.map_or_else(|| peer.to_string(), |row| row.display_name())
+    }
+
+    fn too_old_to_measure(&self, peer: PeerId) -> Refused {
+        let runs = self.peer_health(peer).version.map_or_else(String::new, |version| format!(" runs {version}, which"));
+        Refused::new(Code::Conflict, format!("{}{runs} cannot measure a path yet", self.name_of(peer)))
+            .with_hint("arctic agent upgrade --from ./arctic, on its host")
+    }
+}
+
+fn median_ms(mut times: Vec<Duration>) -> Option<f64> {
+    times.sort();
+    let median = times.get(times.len() / 2)?;
+    Some((median.as_secs_f64() * 10_000.0).round() / 10.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_host::env::SystemClock;
+    use tokio::io::duplex;
+
+    #[test]
+    fn what_the_sender_says_is_read_however_its_bytes_arrive() {
+        let said = |n| Sent { segments: n, repeated: 1, congestion: "bbr".to_owned() };
+        let blocks = [said(1), said(2)].map(|sent| {
+            let mut block = vec![0xee; BLOCK_BYTES];
+            block[..Sent::BYTES].copy_from_slice(&sent.encode());
+            block
+        });
+        for piece in [1, 7, 1000, BLOCK_BYTES, 2 * BLOCK_BYTES] {
+            let mut heads = Heads { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
+            blocks.concat().chunks(piece).for_each(|piece| heads.read(piece));
+            assert_eq!(heads.last, said(2), "in pieces of {piece}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_sent_faster_than_was_asked_for() {
+        let clock = SystemClock::new();
+        let (mut here, mut there) = duplex(BLOCK_BYTES);
+        let ((arrived, sent), _) = tokio::join!(
+            async {
+                let counted = count(&mut here, 1, &clock).await.unwrap();
+                drop(here);
+                counted
+            },
+            send(&mut there, &Sent::default, 20, &clock)
+        );
+        let mbps = arrived.bytes as f64 * 8.0 / arrived.micros as f64;
+        // A busy machine may make it slower.
+        assert!(mbps > 0.0 && mbps < 23.0, "{mbps}");
+        assert_eq!(sent, Sent::default());
+    }
+
+    #[tokio::test]
+    async fn a_sender_that_is_not_ahead_does_not_pause() {
+        let room = 16 * BLOCK_BYTES;
+        let (clock, (mut here, mut there)) = (SystemClock::new(), duplex(room));
+        tokio::select! {
+            biased;
+            e = send(&mut there, &Sent::default, u32::MAX, &clock) => panic!("{e}"),
+            () = std::future::ready(()) => {}
+        }
+        drop(there);
+        let mut sent = vec![];
+        here.read_to_end(&mut sent).await.unwrap();
+        assert_eq!(sent.len(), room, "until there was no more room");
+    }
+}

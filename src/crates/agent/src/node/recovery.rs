@@ -1,0 +1,125 @@
+//! The recovery token: a new one at every start, in a file that only the agent's user can read (operations.md §6).
+
+use super::identity::FOREIGN_BITS;
+use arctic_core::model::{Finding, Rng};
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use std::{
+    fs, io,
+    io::Write,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    path::Path,
+};
+use subtle::ConstantTimeEq;
+use zeroize::Zeroizing;
+
+const TOKEN_CHARS: usize = 43;
+
+/// Admin for one request, without any credential. No `Debug`, no `Serialize`; wiped on drop.
+pub struct RecoveryToken(Zeroizing<String>);
+
+impl RecoveryToken {
+    #[cfg(test)]
+    pub fn of(text: &str) -> Self {
+        Self(Zeroizing::new(text.to_owned()))
+    }
+
+    /// Constant-time comparison.
+    pub fn matches(&self, presented: &str) -> bool {
+        self.0.as_bytes().ct_eq(presented.as_bytes()).into()
+    }
+}
+
+/// Mints a token and writes it with mode 0600; the one before is dead from here on. Where it cannot be written, the one
+/// before lives on: it is the way back in on a host whose disk is full.
+pub fn renew(path: &Path, rng: &mut Rng) -> Result<RecoveryToken, Finding> {
+    let token = Zeroizing::new(URL_SAFE_NO_PAD.encode(rng.bytes::<32>()));
+    let Err(e) = write(path, &token) else { return Ok(RecoveryToken(token)) };
+    let file = path.display();
+    if let Some(before) = read(path) {
+        tracing::warn!(%file, error = %e, "the recovery token cannot be renewed: the one before is still good");
+        return Ok(before);
+    }
+    let cause = format!("there is no recovery token: {file} cannot be written ({e})");
+    Err(Finding::new(
+        "recovery.token",
+        cause,
+        "Set RECOVERY_TOKEN_PATH to a file that the agent can write, and restart the agent.",
+    ))
+}
+
+fn write(path: &Path, token: &str) -> io::Result<()> {
+    match replace(path, token) {
+        // Under the unit only root makes files there, and has made this one. The new token takes the place of the old, byte
+        // for byte.
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied && is_private(path) => {
+            let mut file = fs::OpenOptions::new().write(true).open(path)?;
+            writeln!(file, "{token}").and_then(|()| file.sync_all())
+        }
+        replaced => replaced,
+    }
+}
+
+fn replace(path: &Path, token: &str) -> io::Result<()> {
+    if let Some(parent) = path.parent() {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
+    }
+    let partial = path.with_extension("new");
+    // A file left by a killed agent may have any mode.
+    if let Err(e) = fs::remove_file(&partial)
+        && e.kind() != io::ErrorKind::NotFound
+    {
+        return Err(e);
+    }
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
+    let written = writeln!(file, "{token}").and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, path));
+    if written.is_err() {
+        drop(fs::remove_file(&partial));
+    }
+    written
+}
+
+pub fn is_private(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.permissions().mode() & FOREIGN_BITS == 0)
+}
+
+/// A token that nobody else can have read.
+fn read(path: &Path) -> Option<RecoveryToken> {
+    let text = Zeroizing::new(fs::read_to_string(path).ok()?);
+    let token = text.trim();
+    (is_private(path) && token.len() == TOKEN_CHARS).then(|| RecoveryToken(Zeroizing::new(token.to_owned())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_start_kills_the_token_before() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etc/recovery.token");
+        let mut rng = Rng::from_seed([1; 32]);
+        let first = renew(&path, &mut rng).unwrap();
+        let text = fs::read_to_string(&path).unwrap();
+        assert!(first.matches(text.trim()) && text.trim().len() == 43);
+        let second = renew(&path, &mut rng).unwrap();
+        assert!(!second.matches(text.trim()));
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_token_that_cannot_be_renewed_stays_good_and_one_that_never_was_is_a_finding() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("recovery.token");
+        let mut rng = Rng::from_seed([1; 32]);
+        // Nothing can be written under this name.
+        fs::create_dir_all(dir.path().join("recovery.new/taken")).unwrap();
+        let finding = renew(&path, &mut rng).err().unwrap();
+        assert_eq!(finding.id, "recovery.token");
+        let token = "t".repeat(TOKEN_CHARS);
+        fs::write(&path, format!("{token}\n")).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(renew(&path, &mut rng).is_err(), "others may have read it");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        assert!(renew(&path, &mut rng).unwrap().matches(&token));
+    }
+}

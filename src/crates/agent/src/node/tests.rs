@@ -1,0 +1,167 @@
+//! One node on a network that the test plays.
+
+use super::{AddPeer, BootstrapRequest, Config, Node, PeerAnswer, PeerCall};
+use crate::store::{PeerRow, StoreError};
+use arctic_cluster::{
+    license::{Features, LicenseDocument, Terms, TrustRoots},
+    membership::Detour,
+};
+use arctic_core::{
+    model::{ClientId, Code, CustomerId, Endpoint, LicenseId, PeerId, Rng, ScopeSet, SigningKey, UnixTime},
+    wire::request::OnBehalf,
+};
+use arctic_host::{
+    env::{BoxFuture, BoxListener, BoxStream, Env, Net, SystemClock},
+    kernel::FakeKernel,
+};
+use serde_json::{Value, json};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, duplex},
+    time::sleep,
+};
+
+/// What a connection to an endpoint leads to.
+pub(super) struct Played<F>(pub F);
+
+impl<F> Net for Played<F>
+where
+    F: Fn(&Endpoint) -> BoxFuture<'static, io::Result<BoxStream>> + Send + Sync + 'static,
+{
+    fn listen(&self, _addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>> {
+        Box::pin(async { Err(io::ErrorKind::AddrInUse.into()) })
+    }
+    fn resolve<'a>(&'a self, _host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
+    }
+    fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
+        (self.0)(to)
+    }
+}
+
+pub(super) async fn node_on(net: impl Net) -> (Node, TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
+    (start(net, FakeKernel::default(), config).await, dir)
+}
+
+pub(super) async fn start(net: impl Net, kernel: FakeKernel, config: Config) -> Node {
+    let (vendor, clock) = (SigningKey::from_seed([42; 32]), Arc::new(SystemClock::new()));
+    let env = Env::new(Arc::new(net), Arc::new(kernel), clock, Arc::new(crate::api::tests::agent::Idle), [1; 32]);
+    Node::start(env, config, TrustRoots::from_keys([vendor.public()])).await.unwrap()
+}
+
+async fn member_on(net: impl Net) -> (Node, TempDir) {
+    let (node, dir) = node_on(net).await;
+    bootstrap(&node, vec![]).await;
+    (node, dir)
+}
+
+pub(super) async fn bootstrap(node: &Node, endpoints: Vec<Endpoint>) {
+    let (now, mut rng) = (node.env().clock.unix(), Rng::from_seed([7; 32]));
+    let terms = Terms {
+        license_id: LicenseId::mint(now, &mut rng),
+        customer_id: CustomerId::mint(now, &mut rng),
+        customer_name: None,
+        issued_at: now,
+        expires_at: now.plus(Duration::from_secs(86_400)),
+        max_nodes: 3,
+        max_services: 2,
+        features: Features::from_names([""; 0]).unwrap(),
+    };
+    let license = LicenseDocument::issue(&SigningKey::from_seed([42; 32]), terms).unwrap().as_value().clone();
+    let request = BootstrapRequest { license, name: None, description: None, endpoints, called_at: None };
+    node.bootstrap(request).await.unwrap();
+}
+
+/// An agent that says this of itself to the first who asks, a while later.
+pub(super) fn agent(identity: &Value, after: Duration) -> BoxStream {
+    let (here, mut there) = duplex(4096);
+    let body = identity.to_string();
+    tokio::spawn(async move {
+        assert_ne!(there.read(&mut [0; 4096]).await.unwrap(), 0);
+        sleep(after).await;
+        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        there.write_all(answer.as_bytes()).await.unwrap();
+    });
+    Box::new(here)
+}
+
+pub(super) fn identity(seed: u8) -> Value {
+    let mut rng = Rng::from_seed([seed; 32]);
+    json!({
+        "peer_id": PeerId::mint(UnixTime::from_secs(1), &mut rng),
+        "public_key": SigningKey::from_seed([seed; 32]).public(),
+        "license_id": LicenseId::mint(UnixTime::from_secs(1), &mut rng),
+        "cluster_id": arctic_core::model::ClusterId::mint(UnixTime::from_secs(1), &mut rng),
+        "version": "v1.0.0",
+    })
+}
+
+#[tokio::test]
+async fn a_look_passes_over_an_endpoint_that_leads_to_another_agent() {
+    let net = Played(|to: &Endpoint| {
+        let found = agent(&identity(if to.host() == "tokyo" { 2 } else { 3 }), Duration::ZERO);
+        Box::pin(async { Ok(found) }) as BoxFuture<_>
+    });
+    let (node, _dir) = member_on(net).await;
+    let wish = |endpoints: &[&str], seed| AddPeer {
+        endpoints: endpoints.iter().map(|endpoint| endpoint.parse().unwrap()).collect(),
+        name: None,
+        public_key: Some(SigningKey::from_seed([seed; 32]).public()),
+    };
+    let found = node.examine_peer(&wish(&["10.0.0.2", "tokyo"], 2)).await.unwrap();
+    assert_eq!((found.endpoint.host(), json!(found.peer_id)), ("tokyo", identity(2)["peer_id"].clone()));
+    let refused = node.examine_peer(&wish(&["10.0.0.2", "tokyo"], 4)).await.unwrap_err();
+    assert_eq!((refused.code, refused.text.as_str()), (Code::HandshakeFailed, "handshake failed: invalid signature"));
+}
+
+#[tokio::test]
+async fn a_trusted_peer_is_refused_only_where_it_is_known_to_be() {
+    let net = Played(|_: &Endpoint| {
+        let found = agent(&identity(2), Duration::ZERO);
+        Box::pin(async { Ok(found) }) as BoxFuture<_>
+    });
+    let (node, _dir) = member_on(net).await;
+    let (peer, key) =
+        (identity(2)["peer_id"].as_str().unwrap().parse().unwrap(), SigningKey::from_seed([2; 32]).public());
+    let row = PeerRow::trusted(peer, key, vec!["10.0.0.2".parse().unwrap()], node.env().clock.unix());
+    node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
+    let look = async |endpoint: &str| {
+        let wish = AddPeer { endpoints: vec![endpoint.parse().unwrap()], name: None, public_key: None };
+        node.examine_peer(&wish).await.map(|found| found.peer_id).map_err(|refused| refused.code)
+    };
+    assert_eq!(look("10.0.0.2").await, Err(Code::AlreadyExists));
+    assert_eq!(look("10.0.0.3").await, Ok(peer));
+}
+
+#[tokio::test]
+async fn a_stream_to_a_peer_that_is_called_around_does_not_try_its_endpoints() {
+    let called = Arc::new(Mutex::new(0));
+    let count = called.clone();
+    let net = Played(move |_: &Endpoint| {
+        *count.lock().unwrap() += 1;
+        Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }) as BoxFuture<_>
+    });
+    let (node, _dir) = member_on(net).await;
+    let (now, mut rng) = (node.env().clock.unix(), Rng::from_seed([5; 32]));
+    let (peer, key) = (PeerId::mint(now, &mut rng), SigningKey::from_seed([5; 32]).public());
+    let row = PeerRow::trusted(peer, key, vec!["10.0.0.5".parse().unwrap()], now);
+    node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
+    let who = OnBehalf { client_id: ClientId::mint(now, &mut rng), scopes: ScopeSet::admin(), proxied: true };
+    let open =
+        async || node.open_stream(peer, &PeerCall::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
+
+    node.reached().handle_silence(peer, node.env().clock.mono());
+    node.reached().handle_detour(peer, Some((Detour::Reverse, None)));
+    assert_eq!(open().await.unwrap_err().code, Code::PeerUnreachable);
+    assert_eq!(*called.lock().unwrap(), 0);
+    open().await.unwrap_err();
+    assert_eq!(*called.lock().unwrap(), 1, "the detour does not serve any more");
+}

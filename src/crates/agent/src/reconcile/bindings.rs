@@ -1,0 +1,31 @@
+//! NAT bindings that no longer fit the routes (dataplane.md §7).
+//!
+//! The kernel decides a flow's source NAT at its first packet. A flow that enters the IP tunnel keeps its source, and one
+//! that takes plain routing may be masqueraded. A phone or a VPN keeps one UDP flow alive for ever, so its tracking entry
+//! must be deleted when a route starts or stops covering it. Its next packet then gets the right binding.
+
+use arctic_core::{routing::Forwarding, wire::ip::TCP};
+use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
+use std::sync::Arc;
+
+/// Selects the flows whose binding contradicts these routes.
+pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
+    Box::new(move |flow: &TrackedFlow| {
+        let TrackedFlow { source, dest, .. } = *flow;
+        let is_routed = |from, to| tunnelled.select(from, to, None).is_some();
+        if flow.protocol == TCP {
+            false
+        } else if flow.mark & mask.bits() == mask.carried() {
+            // After a flush, conntrack may have seen the server's packet first.
+            let may_be_routed = |from, to| is_routed(from, to) || tunnelled.select_of_interfaces(from, to).is_some();
+            !may_be_routed(source, dest) && !may_be_routed(dest, source)
+        } else {
+            flow.is_masqueraded && !alias_network(Family::of(source)).contains(&source) && is_routed(source, dest)
+        }
+    })
+}
+
+/// Selects every flow that is bound to the IP tunnel, for when the rules are removed.
+pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
+    stale(mask, Arc::default())
+}

@@ -1,0 +1,75 @@
+//! What the reconcilers say of each service after a pass.
+
+use super::{
+    desired::{Compiled, Desired, Skipped},
+    network::{Worked, interface_specs},
+    status::{Condition, ConditionStatus, Reconciler, Status},
+};
+use arctic_core::model::{ServiceId, UnixTime};
+
+impl Condition {
+    fn applied(reconciler: Reconciler, message: &str, observed_version: u64, at: UnixTime) -> Self {
+        let (status, reason) = (ConditionStatus::Applied, "APPLIED".to_owned());
+        Self { reconciler, status, reason, message: message.to_owned(), observed_version, at }
+    }
+}
+
+/// `worked`: what became of the interfaces.
+pub(super) fn set_interface_conditions(status: &mut Status, desired: &Desired, worked: &Worked, at: UnixTime) {
+    let by = Reconciler::Network;
+    let (specs, _) = interface_specs(desired);
+    let left: Vec<ServiceId> = status.conditions.keys().copied().collect();
+    for id in left {
+        if !worked.skipped.contains_key(&id) && !specs.iter().any(|spec| spec.service == id) {
+            status.drop_condition(id, by);
+        }
+    }
+    for service in &desired.services {
+        let said = match worked.skipped.get(&service.id) {
+            Some(skipped) => Some(skipped.clone()),
+            None => specs.iter().find(|spec| spec.service == service.id).and_then(|spec| spec.shortfall(worked)),
+        };
+        let about_it = worked.facts.contains_key(&service.id) || said.is_some();
+        let applied = || Condition::applied(by, "its interface is in the kernel", service.version, at);
+        let condition = said.map_or_else(applied, |skipped| skipped.condition(by, service.version, at));
+        if about_it {
+            status.set_condition(service.id, condition);
+        }
+    }
+}
+
+/// `intact`: the kernel is not known to differ from what was applied last.
+pub(super) fn set_conditions(
+    status: &mut Status,
+    compiled: &Compiled,
+    firewall: Result<(), &str>,
+    intact: bool,
+    at: UnixTime,
+) {
+    status.conditions.retain(|id, _| compiled.versions.contains_key(id));
+    for (&id, &version) in &compiled.versions {
+        let skipped = |by| compiled.skipped.get(&(id, by)).map(|s| s.condition(by, version, at));
+        let applied = |by, message| Condition::applied(by, message, version, at);
+        let tproxy = skipped(Reconciler::Tproxy);
+        status.set_condition(id, tproxy.unwrap_or_else(|| applied(Reconciler::Tproxy, "the engine carries it")));
+        let tunnelled = compiled.ruleset.tunnel.is_some() && compiled.forwarding.services.contains_key(&id);
+        match skipped(Reconciler::Iptun) {
+            Some(tunnel) => status.set_condition(id, tunnel),
+            None if tunnelled => status.set_condition(id, applied(Reconciler::Iptun, "the IP tunnel carries the rest")),
+            None => status.drop_condition(id, Reconciler::Iptun),
+        }
+        if !compiled.outgoing.contains(&id) {
+            continue;
+        }
+        let by = Reconciler::Firewall;
+        let holds = |c: &Condition| c.observed_version == version && c.status == ConditionStatus::Applied;
+        let condition = match (firewall, skipped(by)) {
+            (_, Some(skipped)) => skipped,
+            (Ok(()), None) => applied(by, "its rules are in the kernel"),
+            // The last good state stays, and it was of this version.
+            (Err(_), None) if intact && status.condition(id, by).is_some_and(holds) => continue,
+            (Err(reason), None) => Skipped::failed("KERNEL_REFUSED", reason).condition(by, version, at),
+        };
+        status.set_condition(id, condition);
+    }
+}

@@ -1,0 +1,482 @@
+//! What should be, compiled from what the cluster says. Pure but for `StoreSource`.
+
+use super::{
+    report::log,
+    status::{Condition, ConditionStatus, Reconciler},
+};
+use crate::store::{PeerRow, Revision, Store, StoreError};
+use arctic_cluster::license::{Entitlement, Features, IP_TUNNEL, KCP};
+use arctic_core::{
+    model::{DEFAULT_API_PORT, PeerId, Service, ServiceId, Transport, UnixTime},
+    routing::{CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, choose, sort_routes},
+    wire::ip::{TCP, UDP},
+};
+use arctic_host::kernel::{BoxFuture, Capture, Family, Intercept, MarkMask, PeerSocket, Ruleset};
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+use tokio::sync::watch;
+
+/// Reason of the condition of a service whose traffic is still taken, and comes to nothing until its target answers.
+pub const TARGET_UNREACHABLE: &str = "TARGET_UNREACHABLE";
+
+/// The input of one pass: everything that decides about kernel and engines.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Desired {
+    /// None while the host belongs to no cluster.
+    pub local: Option<PeerId>,
+    pub revision: u64,
+    /// Trusted peers whose record is held, without the local one.
+    pub peers: BTreeMap<PeerId, PeerPath>,
+    /// Of their targets the one in use comes first: at the source by `paths`, at a target this peer.
+    pub services: Vec<Service>,
+    /// False while the license is suspended or absent.
+    pub data_plane_runs: bool,
+    /// What the license includes; nothing while it is absent.
+    pub features: Features,
+    /// Peers refuse this host because another live copy of its identity is heard (cluster.md §7).
+    pub contested: bool,
+    /// Peers to which traffic is not shaped (dataplane.md §9).
+    pub unshaped: BTreeSet<PeerId>,
+    /// Addresses of the host names in endpoints, as far as they are known.
+    pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// Networks of this host that a route covers among others (`network::own_networks`).
+    pub own_networks: BTreeSet<IpNet>,
+    /// How the targets of outgoing services are reached.
+    pub paths: Paths,
+}
+
+impl Desired {
+    /// Nothing to do.
+    pub fn idle(local: Option<PeerId>) -> Self {
+        Self {
+            local,
+            revision: 0,
+            peers: BTreeMap::new(),
+            services: vec![],
+            data_plane_runs: false,
+            features: Features::default(),
+            contested: false,
+            unshaped: BTreeSet::new(),
+            addresses: BTreeMap::new(),
+            own_networks: BTreeSet::new(),
+            paths: Paths::new(),
+        }
+    }
+
+    /// What the cluster says to `local`: services, and the way to each trusted peer.
+    pub fn from_rows(local: PeerId, services: Vec<Service>, trusted: Vec<PeerRow>, paths: Paths) -> Self {
+        let mut desired = Self { services, paths, ..Self::idle(Some(local)) };
+        for row in trusted.into_iter().filter(|row| row.peer_id != local) {
+            if !row.qos_enabled {
+                desired.unshaped.insert(row.peer_id);
+            }
+            let endpoints = row.all_endpoints();
+            let Some(body) = row.body else { continue };
+            let path = PeerPath {
+                public_key: row.public_key,
+                x25519_key: body.x25519_key,
+                endpoints,
+                data_ports: body.data_ports,
+            };
+            desired.peers.insert(row.peer_id, path);
+        }
+        desired.led()
+    }
+
+    /// The same with the target in use first in each service.
+    pub(super) fn led(mut self) -> Self {
+        for service in self.services.iter_mut().filter(|s| !s.body.fallback_peer_ids.is_empty()) {
+            let target = if Some(service.body.source_peer_id) == self.local {
+                choose(service.body.targets().filter(|target| self.peers.contains_key(target)), &self.paths)
+            } else {
+                service.body.targets().find(|target| Some(*target) == self.local)
+            };
+            if let Some(target) = target {
+                service.body.lead_to(target);
+            }
+        }
+        self
+    }
+}
+
+/// Why to look again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// `desired` may have another answer than at its last call. Nothing is written if it has not.
+    State,
+    /// A full pass is wanted, whatever `desired` says.
+    Asked,
+}
+
+/// Where `Desired` comes from.
+pub trait Source: Send + 'static {
+    fn desired(&mut self) -> Result<Desired, StoreError>;
+    /// Returns when it is time to look again.
+    fn changed(&mut self) -> BoxFuture<'_, Change>;
+    /// Which service had which mark when the agent ran last.
+    fn marks(&self) -> BTreeMap<u32, ServiceId> {
+        BTreeMap::new()
+    }
+    fn keep_marks(&self, _marks: BTreeMap<u32, ServiceId>) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// The store and the license of this host.
+pub struct StoreSource {
+    store: Store,
+    local: watch::Receiver<Option<PeerId>>,
+    revision: watch::Receiver<Revision>,
+    entitlement: watch::Receiver<Option<Arc<Entitlement>>>,
+    addresses: watch::Receiver<BTreeMap<String, BTreeSet<IpAddr>>>,
+    paths: watch::Receiver<Paths>,
+}
+
+impl StoreSource {
+    /// `local`: this peer, from the moment at which the rest counts. `addresses`: the host names in endpoints of peers,
+    /// resolved; each publication asks for a full pass.
+    pub fn new(
+        store: Store,
+        local: watch::Receiver<Option<PeerId>>,
+        entitlement: watch::Receiver<Option<Arc<Entitlement>>>,
+        addresses: watch::Receiver<BTreeMap<String, BTreeSet<IpAddr>>>,
+        paths: watch::Receiver<Paths>,
+    ) -> Self {
+        Self { revision: store.revision(), store, local, entitlement, addresses, paths }
+    }
+}
+
+impl Source for StoreSource {
+    fn desired(&mut self) -> Result<Desired, StoreError> {
+        let revision = self.revision.borrow_and_update().0;
+        let entitlement = self.entitlement.borrow_and_update().clone();
+        let data_plane_runs = entitlement.as_ref().is_some_and(|e| e.data_plane_runs());
+        let features = entitlement.map(|e| e.document.features().clone()).unwrap_or_default();
+        let addresses = self.addresses.borrow_and_update().clone();
+        let paths = self.paths.borrow_and_update().clone();
+        let Some(local) = *self.local.borrow_and_update() else {
+            return Ok(Desired { revision, ..Desired::idle(None) });
+        };
+        let (services, rows, contested) = self
+            .store
+            .read(|v| Ok::<_, StoreError>((v.services()?.to_vec(), v.trusted_peers()?, v.is_contested()?)))?;
+        let said = Desired::from_rows(local, services, rows, paths);
+        Ok(Desired { revision, data_plane_runs, features, contested, addresses, ..said })
+    }
+
+    fn changed(&mut self) -> BoxFuture<'_, Change> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = change_of(&mut self.addresses) => Change::Asked,
+                () = change_of(&mut self.local) => Change::State,
+                () = change_of(&mut self.revision) => Change::State,
+                () = change_of(&mut self.entitlement) => Change::State,
+                () = change_of(&mut self.paths) => Change::State,
+            }
+        })
+    }
+
+    fn marks(&self) -> BTreeMap<u32, ServiceId> {
+        self.store.read(|v| v.marks()).unwrap_or_else(|e| {
+            log!(warn, Reconciler::Firewall, format_args!("services get new marks: {e}"));
+            BTreeMap::new()
+        })
+    }
+
+    fn keep_marks(&self, marks: BTreeMap<u32, ServiceId>) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(self.store.write(move |tx| tx.set_marks(&marks)))
+    }
+}
+
+/// A channel whose sender is gone never changes again.
+pub(super) async fn change_of<T>(receiver: &mut watch::Receiver<T>) {
+    if receiver.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// The marks of outgoing services: one stays with its service while that exists, also when the agent starts anew.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Marks {
+    by_service: BTreeMap<ServiceId, u32>,
+    avoided: BTreeSet<u32>,
+}
+
+impl Marks {
+    /// As they were given before.
+    pub(super) fn given(by_mark: BTreeMap<u32, ServiceId>) -> Self {
+        Self { by_service: by_mark.into_iter().map(|(mark, id)| (id, mark)).collect(), avoided: BTreeSet::new() }
+    }
+
+    /// By mark, so that nothing that is kept gives one to two services.
+    pub(super) fn by_mark(&self) -> BTreeMap<u32, ServiceId> {
+        self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
+    }
+
+    /// No service is given one of these from now on.
+    pub fn avoid(&mut self, marks: BTreeSet<u32>) {
+        self.avoided = marks;
+    }
+
+    /// Frees marks of services that are gone and gives new services the smallest free ones, while there are any. A service
+    /// whose mark others have begun to look for gets one above it, or it would take their packets; above, since marks up to
+    /// the last one tell which connections are captured.
+    pub fn assign(&mut self, mask: MarkMask, services: &BTreeSet<ServiceId>) {
+        self.by_service.retain(|id, mark| services.contains(id) && mask.services().contains(mark));
+        let mut taken: BTreeSet<u32> = self.by_service.values().copied().collect();
+        for mark in self.by_service.values_mut().filter(|mark| self.avoided.contains(mark)) {
+            let is_free = |next: &u32| next > mark && !taken.contains(next) && !self.avoided.contains(next);
+            if let Some(next) = mask.services().find(is_free) {
+                taken.insert(next);
+                *mark = next;
+            }
+        }
+        let mut free = mask.services().filter(|mark| !taken.contains(mark) && !self.avoided.contains(mark));
+        for id in services {
+            if !self.by_service.contains_key(id) {
+                let Some(mark) = free.next() else { return };
+                self.by_service.insert(*id, mark);
+            }
+        }
+    }
+
+    pub fn of(&self, id: ServiceId) -> Option<u32> {
+        self.by_service.get(&id).copied()
+    }
+}
+
+/// What kernel and engines shall hold, and what is wrong with each service.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Compiled {
+    pub ruleset: Ruleset,
+    pub forwarding: Forwarding,
+    /// Services of which the local peer is source or target, with the version that was compiled.
+    pub versions: BTreeMap<ServiceId, u64>,
+    /// Outgoing services, which are those with rules here.
+    pub outgoing: BTreeSet<ServiceId>,
+    /// Why a service, or a part of it, is left out; by the reconciler that leaves it out.
+    pub skipped: BTreeMap<(ServiceId, Reconciler), Skipped>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Skipped {
+    pub status: ConditionStatus,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Skipped {
+    pub(super) fn failed(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { status: ConditionStatus::Failed, reason, message: message.into() }
+    }
+    pub(super) fn pending(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { status: ConditionStatus::Pending, reason, message: message.into() }
+    }
+
+    pub(super) fn condition(&self, reconciler: Reconciler, version: u64, at: UnixTime) -> Condition {
+        Condition {
+            reconciler,
+            status: self.status,
+            reason: self.reason.to_owned(),
+            message: self.message.clone(),
+            observed_version: version,
+            at,
+        }
+    }
+}
+
+/// Pure: the same input gives the same output, but for `marks`, which remembers.
+pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
+    let local = |peer| Some(peer) == desired.local;
+    let ours = |s: &&Service| local(s.body.source_peer_id) || local(s.body.target_peer_id);
+    let involved: Vec<&Service> = desired.services.iter().filter(ours).collect();
+    let outgoing: BTreeSet<_> = involved.iter().filter(|s| local(s.body.source_peer_id)).map(|s| s.id).collect();
+    marks.assign(mask, &outgoing);
+
+    let mut skipped = BTreeMap::new();
+    let mut carried = vec![];
+    for service in &involved {
+        let is_outgoing = outgoing.contains(&service.id);
+        let unmarked = || {
+            let lacks_mark = is_outgoing && marks.of(service.id).is_none();
+            lacks_mark.then(|| Skipped::failed("MARKS_EXHAUSTED", "FWMARK_MASK has no mark left for this service"))
+        };
+        match obstacle(desired, service).or_else(unmarked) {
+            Some(reason) => {
+                if is_outgoing {
+                    skipped.insert((service.id, Reconciler::Firewall), reason.clone());
+                }
+                skipped.insert((service.id, Reconciler::Tproxy), reason);
+            }
+            None => carried.push(*service),
+        }
+    }
+    for service in carried.iter().filter(|s| outgoing.contains(&s.id)) {
+        if desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down) {
+            let is_only = service.body.fallback_peer_ids.is_empty();
+            let message = if is_only { "the target does not answer" } else { "none of the targets answers" };
+            let down = Skipped::failed(TARGET_UNREACHABLE, message);
+            skipped.insert((service.id, Reconciler::Tproxy), down);
+        }
+    }
+    if !desired.features.allows(IP_TUNNEL) {
+        let tcp_only =
+            || lacks_feature(format!("the license does not include the feature {IP_TUNNEL}: only TCP is carried"));
+        let without = carried.iter().filter(|s| outgoing.contains(&s.id));
+        skipped.extend(without.map(|s| ((s.id, Reconciler::Iptun), tcp_only())));
+    }
+    let entries = carried.iter().map(|s| (s.id, forwarded(desired, s, marks))).collect();
+    let sources = carried.iter().filter(|s| outgoing.contains(&s.id)).copied();
+    let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
+    forwarding.own_networks.clone_from(&desired.own_networks);
+    let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
+    let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
+    forwarding.unreachable = targets.into_iter().filter(is_down).collect();
+    let guarded = || involved.iter().copied().filter(|s| s.body.fail_closed && outgoing.contains(&s.id));
+    if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
+        // What is passed on into an inactive fail-closed service meets its guard.
+        let own = carried.iter().copied().filter(|s| outgoing.contains(&s.id)).chain(guarded());
+        forwarding.onward = Onward::new(local, own, &desired.services);
+    }
+    let captures: Vec<_> = forwarding.routes().iter().filter_map(|route| capture(route, marks)).collect();
+    for (id, reason) in unheard(&captures, intercept) {
+        skipped.insert((id, Reconciler::Firewall), reason);
+    }
+    let own_networks = desired.own_networks.clone();
+    Compiled {
+        ruleset: Ruleset {
+            mask,
+            intercept,
+            peers: peer_sockets(desired),
+            captures,
+            guards: guards(guarded()),
+            own_networks,
+            ..Ruleset::default()
+        },
+        forwarding,
+        versions: involved.iter().map(|s| (s.id, s.version)).collect(),
+        outgoing,
+        skipped,
+    }
+}
+
+/// Whether this peer dials with the addresses of clients for some service (dataplane.md §4).
+pub(super) fn has_transparent_exit(desired: &Desired) -> bool {
+    let here = |s: &&Service| s.body.fully_transparent && Some(s.body.target_peer_id) == desired.local;
+    desired.services.iter().filter(here).any(|s| obstacle(desired, s).is_none())
+}
+
+/// Why nothing of a service of this peer can be carried.
+fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
+    let body = &service.body;
+    let is_outgoing = Some(body.source_peer_id) == desired.local;
+    let other = if is_outgoing { body.target_peer_id } else { body.source_peer_id };
+    if !desired.data_plane_runs {
+        return Some(Skipped::pending("LICENSE_SUSPENDED", "the license does not permit traffic"));
+    }
+    if desired.contested {
+        return Some(Skipped::pending("IDENTITY_CONFLICT", "another live copy of this peer's identity exists"));
+    }
+    if let Some(feature) = desired.features.missing_for(body) {
+        return Some(lacks_feature(format!("the license does not include the feature {feature}")));
+    }
+    if body.transport_type != Transport::Tcp && body.fully_transparent {
+        return Some(Skipped::failed("TRANSPORT_UNAVAILABLE", "a fully transparent service needs transport tcp"));
+    }
+    if body.fully_transparent && !body.requires_interface {
+        return Some(Skipped::failed(
+            "TRANSPARENT_UNAVAILABLE",
+            "transparent mode needs an interface and transport tcp",
+        ));
+    }
+    if Some(other) == desired.local {
+        return Some(Skipped::failed("SAME_PEER", "source and target are this peer"));
+    }
+    if !desired.peers.contains_key(&other) {
+        return Some(Skipped::pending("PEER_UNKNOWN", format!("{other} is not a trusted peer with a known record")));
+    }
+    None
+}
+
+pub(super) fn lacks_feature(message: String) -> Skipped {
+    Skipped::failed("LICENSE_FEATURE_DISABLED", message)
+}
+
+fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedService {
+    let body = &service.body;
+    ForwardedService {
+        source: body.source_peer_id,
+        target: body.target_peer_id,
+        other_targets: body.fallback_peer_ids.clone(),
+        transport: match body.transport_type {
+            Transport::Auto if body.fully_transparent || !desired.features.allows(KCP) => Transport::Tcp,
+            transport => transport,
+        },
+        transparent: body.fully_transparent,
+        limit_mbps: body.limit_towards(!desired.unshaped.contains(&body.target_peer_id)),
+        mark: marks.of(service.id),
+        routes: body.routes.iter().map(|r| (r.source_cidr, r.dest_cidr)).collect(),
+        whole_interface: body.requires_interface && body.routes.is_empty(),
+    }
+}
+
+pub(super) fn capture(route: &CompiledRoute, marks: &Marks) -> Option<Capture> {
+    Some(marked(route, marks.of(route.service)?))
+}
+
+fn guards<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Capture> {
+    let mut routes: Vec<_> = services.flat_map(CompiledRoute::of).collect();
+    sort_routes(&mut routes);
+    routes.iter().map(|route| marked(route, 0)).collect()
+}
+
+fn marked(route: &CompiledRoute, mark: u32) -> Capture {
+    Capture {
+        service: route.service,
+        route: route.route,
+        source: route.source,
+        dest: route.dest,
+        interface: route.interface.clone(),
+        mark,
+    }
+}
+
+/// Services with routes of a family in which no listener takes captured connections.
+pub(super) fn unheard(captures: &[Capture], intercept: Intercept) -> BTreeMap<ServiceId, Skipped> {
+    let deaf = |family| intercept.of(family).is_none();
+    let mut found = BTreeMap::new();
+    for capture in captures {
+        let family = capture.source.or(capture.dest).map(|net| Family::of(net.addr()));
+        let name = match family {
+            Some(f) if deaf(f) => f.name(),
+            None if Family::BOTH.into_iter().all(deaf) => "IPv4 or IPv6",
+            _ => continue,
+        };
+        let message = format!("the engine has no listener for {name}, so route {capture} captures nothing");
+        found.entry(capture.service).or_insert_with(|| Skipped::failed("ENGINE_UNAVAILABLE", message));
+    }
+    found
+}
+
+/// API and data ports of every endpoint whose address is known (dataplane.md §8).
+fn peer_sockets(desired: &Desired) -> BTreeSet<PeerSocket> {
+    let mut sockets = BTreeSet::new();
+    for path in desired.peers.values() {
+        for endpoint in &path.endpoints {
+            let named = desired.addresses.get(endpoint.host()).into_iter().flatten().copied();
+            let ports = path.data_ports;
+            for ip in endpoint.ip().into_iter().chain(named) {
+                let tcp = [DEFAULT_API_PORT, endpoint.port(), ports.tproxy].map(|port| (TCP, port));
+                let udp = [ports.kcp, ports.iptun].map(|port| (UDP, port));
+                let all = tcp.into_iter().chain(udp);
+                sockets.extend(all.map(|(protocol, port)| PeerSocket { ip, protocol, port }));
+            }
+        }
+    }
+    sockets
+}

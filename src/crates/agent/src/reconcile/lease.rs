@@ -1,0 +1,242 @@
+//! Leases of interfaces without a desired address: one task each drives the client of `dhcp`.
+
+use super::{desired::change_of, report::log, status::Reconciler::Network};
+use arctic_core::{
+    dhcp::Client,
+    model::{Rng, ServiceId, interface_name},
+};
+use arctic_host::{
+    env::Clock,
+    kernel::{FramePort, Kernel, Mac},
+};
+use ipnet::{IpNet, Ipv4Net};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+/// Before a link that cannot be listened on is tried again.
+const PORT_RETRY: Duration = Duration::from_secs(1);
+/// The timers of a machine stand while it sleeps: so often its clocks are compared, and this apart they tell of it.
+const WAKE_CHECK: Duration = Duration::from_secs(60);
+const SLEPT_MIN: Duration = Duration::from_secs(30);
+/// To give an address back.
+const RELEASE_MAX: Duration = Duration::from_secs(1);
+
+/// Addresses by service.
+pub type Leased = BTreeMap<ServiceId, Ipv4Net>;
+
+/// The clients that run.
+pub struct Leases {
+    kernel: Arc<dyn Kernel>,
+    clock: Arc<dyn Clock>,
+    rng: Rng,
+    leased: watch::Sender<Leased>,
+    running: BTreeMap<ServiceId, Running>,
+}
+
+struct Running {
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+    /// What somebody else has.
+    declined: watch::Sender<Option<Ipv4Addr>>,
+}
+
+impl Leases {
+    pub fn new(kernel: Arc<dyn Kernel>, clock: Arc<dyn Clock>, rng: Rng) -> Self {
+        Self { kernel, clock, rng, leased: watch::Sender::default(), running: BTreeMap::new() }
+    }
+
+    /// Changes with each address that is leased or lost.
+    pub fn watch(&self) -> watch::Receiver<Leased> {
+        self.leased.subscribe()
+    }
+
+    pub fn address_of(&self, service: ServiceId) -> Option<IpNet> {
+        self.leased.borrow().get(&service).copied().map(IpNet::V4)
+    }
+
+    /// Gives back what is leased for others than these; their interfaces are still there.
+    pub async fn keep(&mut self, wanted: &BTreeSet<ServiceId>) {
+        let ended: Vec<ServiceId> = self.running.keys().filter(|id| !wanted.contains(id)).copied().collect();
+        for service in ended {
+            if let Some(Running { stop, task, .. }) = self.running.remove(&service) {
+                stop.cancel();
+                // One that does not end in time ends with its interface.
+                drop(timeout(RELEASE_MAX, task).await);
+            }
+        }
+    }
+
+    /// Somebody else has what was leased.
+    pub fn decline(&self, service: ServiceId, address: IpAddr) {
+        if let (Some(running), IpAddr::V4(v4)) = (self.running.get(&service), address) {
+            running.declined.send_replace(Some(v4));
+        }
+    }
+
+    /// Begins to ask for those that are new.
+    pub fn begin(&mut self, wanted: &BTreeSet<ServiceId>) {
+        for service in wanted {
+            if !self.running.contains_key(service) {
+                let stop = CancellationToken::new();
+                let run = Lessee {
+                    service: *service,
+                    kernel: self.kernel.clone(),
+                    clock: self.clock.clone(),
+                    rng: self.rng.fork(),
+                    leased: self.leased.clone(),
+                };
+                let declined = watch::Sender::default();
+                let task = tokio::spawn(run.run(stop.clone(), declined.subscribe()));
+                self.running.insert(*service, Running { stop, task, declined });
+            }
+        }
+    }
+}
+
+impl Drop for Leases {
+    fn drop(&mut self) {
+        self.running.values().for_each(|running| running.task.abort());
+    }
+}
+
+/// One client and what it needs.
+struct Lessee {
+    service: ServiceId,
+    kernel: Arc<dyn Kernel>,
+    clock: Arc<dyn Clock>,
+    rng: Rng,
+    leased: watch::Sender<Leased>,
+}
+
+enum Heard {
+    Frame(std::io::Result<Vec<u8>>),
+    /// Somebody else has the address.
+    Conflict,
+    Time,
+}
+
+impl Lessee {
+    async fn run(mut self, stop: CancellationToken, mut declined: watch::Receiver<Option<Ipv4Addr>>) {
+        let mut before = (self.clock.mono(), self.clock.unix());
+        let mut client = Client::new(Mac::of_service(self.service).0, self.clock.mono());
+        let mut port = self.open().await;
+        loop {
+            let wait = client.poll_timeout().saturating_since(self.clock.mono());
+            let heard = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                frame = receive(&mut port) => Heard::Frame(frame),
+                () = change_of(&mut declined) => Heard::Conflict,
+                () = sleep(wait.min(WAKE_CHECK)), if port.is_some() => Heard::Time,
+            };
+            let (now, unix) = (self.clock.mono(), self.clock.unix());
+            if unix.saturating_since(before.1) > now.saturating_since(before.0) + SLEPT_MIN {
+                client.handle_wake(now, &mut self.rng);
+            }
+            before = (now, unix);
+            match heard {
+                Heard::Frame(Ok(frame)) => {
+                    if let Err(reason) = client.handle_frame(now, &frame, &mut self.rng) {
+                        log!(debug, Network, "a frame of DHCP was passed over", service = %self.service, %reason);
+                    }
+                }
+                // The link is down or went away; after a pause it may be back, as another one.
+                Heard::Frame(Err(_)) if port.is_some() => port = None,
+                Heard::Frame(Err(_)) => port = self.open().await,
+                Heard::Conflict => {
+                    let address = *declined.borrow_and_update();
+                    address.into_iter().for_each(|ip| client.handle_conflict(ip, now, &mut self.rng));
+                }
+                Heard::Time => client.handle_timeout(now, &mut self.rng),
+            }
+            if !send(&mut client, &mut port) {
+                client.handle_unsent(now);
+            }
+            self.publish(&client);
+        }
+        client.handle_release(self.clock.mono(), &mut self.rng);
+        if !send(&mut client, &mut port) {
+            log!(debug, Network, "the lease was not given back", service = %self.service);
+        }
+        self.publish(&client);
+    }
+
+    async fn open(&self) -> Option<Box<dyn FramePort>> {
+        self.kernel.frame_port(&interface_name(self.service)).await.ok()
+    }
+
+    fn publish(&self, client: &Client) {
+        let address = client.lease().map(|lease| lease.address);
+        self.leased.send_if_modified(|leased| match address {
+            Some(address) => leased.insert(self.service, address) != Some(address),
+            None => leased.remove(&self.service).is_some(),
+        });
+    }
+}
+
+async fn receive(port: &mut Option<Box<dyn FramePort>>) -> std::io::Result<Vec<u8>> {
+    match port {
+        Some(port) => port.receive().await,
+        None => {
+            sleep(PORT_RETRY).await;
+            Err(std::io::ErrorKind::NotConnected.into())
+        }
+    }
+}
+
+/// Whether all was sent.
+fn send(client: &mut Client, port: &mut Option<Box<dyn FramePort>>) -> bool {
+    let mut all = true;
+    while let Some(frame) = client.poll_frame() {
+        match port.as_ref().map(|port| port.send(&frame)) {
+            Some(Ok(())) => {}
+            Some(Err(e)) => {
+                log!(debug, Network, "a frame of DHCP was not sent", error = %e);
+                *port = None;
+                all = false;
+            }
+            None => all = false,
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::UnixTime;
+    use arctic_host::{
+        env::SystemClock,
+        kernel::{FakeKernel, Link},
+    };
+    use tokio::task::yield_now;
+
+    #[tokio::test]
+    async fn a_link_that_is_down_is_looked_at_again_after_a_pause() {
+        let service = ServiceId::mint(UnixTime::from_ms(1), &mut Rng::from_seed([1; 32]));
+        let kernel = Arc::new(FakeKernel::new());
+        kernel.set_link(2, Some(Link { name: interface_name(service), up: false, ..Link::default() }));
+        let mut leases = Leases::new(kernel.clone(), Arc::new(SystemClock::default()), Rng::from_seed([2; 32]));
+        leases.begin(&[service].into());
+        for _ in 0..100 {
+            yield_now().await;
+        }
+        assert_eq!(kernel.ports_opened(), 1);
+        let again = async {
+            while kernel.ports_opened() == 1 {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(10 * PORT_RETRY, again).await.expect("it is looked at again");
+    }
+}

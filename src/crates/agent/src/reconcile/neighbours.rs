@@ -1,0 +1,139 @@
+//! Fits the rules to what others on the host leave them, and says who stands in the way of what.
+
+use super::{
+    desired::{Compiled, Skipped, unheard},
+    status::Reconciler,
+};
+use arctic_core::model::{Finding, PeerId, ServiceId};
+use arctic_host::kernel::{
+    Expression, Family, ForeignRule, HostFacts, Kernel, KernelError, Link, Neighbours, POLICY_PLACES, Ruleset,
+    place_before,
+};
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+
+/// Puts what is found on the host into what was compiled; what the operator should know of it.
+pub(super) async fn complete(
+    compiled: &mut Compiled,
+    found: &Neighbours,
+    kernel: &dyn Kernel,
+    local: Option<PeerId>,
+) -> Result<Vec<Finding>, KernelError> {
+    let ruleset = &mut compiled.ruleset;
+    let (place, before) = place_before(&found.rules, ruleset.mask);
+    (ruleset.place, ruleset.bridged, ruleset.lacks) = (place, found.bridged.clone(), found.lacks.clone());
+    (ruleset.foreign_marks, ruleset.is_v6_off) = (found.marks(ruleset.mask), found.is_v6_off);
+    if found.is_v6_off {
+        ruleset.intercept.v6 = None;
+        for (id, reason) in unheard(&ruleset.captures, ruleset.intercept) {
+            compiled.skipped.entry((id, Reconciler::Firewall)).or_insert(reason);
+        }
+    }
+    let mut findings: Vec<Finding> = before.map(|rule| led_away(compiled, rule)).into_iter().collect();
+    findings.extend(found.lacks.iter().map(|expression| without(compiled, *expression, local)));
+    if !found.bridged.is_empty() && !compiled.ruleset.captures.is_empty() {
+        findings.extend(hidden_by_bridges(compiled, &kernel.read_host().await?));
+    }
+    Ok(findings)
+}
+
+/// Whether rules that were applied are still those for this host.
+pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
+    let (place, _) = place_before(&found.rules, ruleset.mask);
+    (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)
+        && (&ruleset.foreign_marks, ruleset.is_v6_off) == (&found.marks(ruleset.mask), found.is_v6_off)
+}
+
+fn led_away(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
+    let cause = format!("policy rule `{rule}` of {} takes captured packets before Arctic's rules can", rule.owner());
+    let services: Vec<ServiceId> = compiled.ruleset.captures.iter().map(|capture| capture.service).collect();
+    skip(compiled, services, Reconciler::Firewall, "POLICY_RULE_BEFORE", &cause);
+    let ip = if rule.family == Family::V4 { "ip" } else { "ip -6" };
+    let behind = POLICY_PLACES.end() + 100;
+    let fix = format!("{ip} rule add priority {behind} {} && {ip} rule del priority {}", rule.text, rule.priority);
+    Finding::new("rule.before", cause, fix)
+}
+
+/// What a kernel without it cannot do.
+pub fn lacking(expression: Expression) -> Finding {
+    let loss = match expression {
+        Expression::Socket | Expression::Tproxy => "TCP is not captured",
+        Expression::Masquerade => "what is not TCP does not leave here",
+        Expression::SourceNat => "what others masquerade may miss the routes that name its source",
+    };
+    let module = format!("nft_{}", expression.text());
+    let cause = format!("the kernel has no nftables expression `{}` (module {module}): {loss}", expression.text());
+    // The kernel loads modules on demand, so the module is more likely missing than not loaded.
+    let fix =
+        format!("Check whether `modprobe {module}` succeeds. If not, install the module or a kernel that has it.");
+    Finding::new("kernel.expression", cause, fix)
+}
+
+fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId>) -> Finding {
+    let finding = lacking(expression);
+    let by = match expression {
+        Expression::Socket | Expression::Tproxy => Reconciler::Firewall,
+        Expression::Masquerade | Expression::SourceNat => Reconciler::Iptun,
+    };
+    let leaving = compiled.forwarding.services.iter().filter(|(_, service)| Some(service.target) == local);
+    let services: Vec<ServiceId> = match expression {
+        Expression::Socket | Expression::Tproxy => compiled.ruleset.captures.iter().map(|c| c.service).collect(),
+        Expression::Masquerade => leaving.map(|(id, _)| *id).collect(),
+        Expression::SourceNat => vec![],
+    };
+    skip(compiled, services, by, "KERNEL_LACKS_EXPRESSION", &finding.cause);
+    finding
+}
+
+/// TCP that enters by a bridge is left alone where br_netfilter is on, as it would be lost.
+fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Finding> {
+    let bridged = compiled.ruleset.bridged.clone();
+    let is_bridged = |net: &IpNet| bridged.contains(&Family::of(net.addr()));
+    let served = |link: &Link| link.up && link.is_bridge() && link.set_addresses().any(|net| is_bridged(&net));
+    let bridges: Vec<&Link> = host.links.values().filter(|link| served(link)).collect();
+    let behind_one = |source: IpNet| {
+        is_bridged(&source) && bridges.iter().any(|link| link.set_addresses().any(|net| net.contains(&source)))
+    };
+    let on_one = |service| {
+        let parent = host.links.values().find(|link| link.is_of(service)).and_then(|link| link.parent);
+        parent.and_then(|parent| host.links.get(&parent)).is_some_and(Link::is_bridge)
+    };
+    let hidden = compiled.ruleset.captures.iter().filter(|capture| match &capture.interface {
+        Some(_) => on_one(capture.service),
+        None => capture.source.is_some_and(behind_one),
+    });
+    let hidden: BTreeSet<ServiceId> = hidden.map(|capture| capture.service).collect();
+    if bridges.is_empty() && hidden.is_empty() {
+        return None;
+    }
+    let names = bridges.iter().map(|link| format!(" {}", link.name)).collect::<String>();
+    let setting = |family: &Family| match family {
+        Family::V4 => "net.bridge.bridge-nf-call-iptables",
+        Family::V6 => "net.bridge.bridge-nf-call-ip6tables",
+    };
+    let settings: Vec<&str> = bridged.iter().map(setting).collect();
+    let cause = format!(
+        "{}=1, as container engines and firewalls of virtual machines set it, hides TCP that enters by a bridge{names}: it \
+         is not captured and takes its plain way",
+        settings.join("=1, "),
+    );
+    skip(compiled, hidden, Reconciler::Firewall, "HIDDEN_BY_BRIDGE", &cause);
+    let fix = format!(
+        "Check whether other software, such as Docker or Kubernetes, needs this setting. If not, turn it off with \
+         `sysctl -w {}=0`.",
+        settings.join("=0 ")
+    );
+    Some(Finding::new("bridge.netfilter", cause, fix))
+}
+
+fn skip(
+    compiled: &mut Compiled,
+    services: impl IntoIterator<Item = ServiceId>,
+    by: Reconciler,
+    reason: &'static str,
+    message: &str,
+) {
+    for service in services {
+        compiled.skipped.entry((service, by)).or_insert_with(|| Skipped::failed(reason, message));
+    }
+}

@@ -1,0 +1,460 @@
+//! `network`: the MACVLANs of services whose source is this peer (dataplane.md §5).
+
+use super::{
+    desired::{Desired, Skipped, has_transparent_exit, lacks_feature},
+    lease::Leases,
+    probe::{ProbeResult, Probes, Question},
+    status::InterfaceFacts,
+};
+use arctic_core::{
+    model::{Finding, Route, Service, ServiceId, interface_name},
+    routing::{covers_among_others, network_of},
+};
+use arctic_host::kernel::{
+    DefaultRoute, HostFacts, HostSetting, Interface, InterfaceChange, Kernel, KernelError, Link, MACVLAN, Mac,
+};
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+/// A service that is to have an interface here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InterfaceSpec {
+    pub service: ServiceId,
+    /// While nothing may be carried it is kept, and down.
+    pub up: bool,
+    pub addresses: BTreeSet<IpNet>,
+    /// Its address is to be leased.
+    pub leases: bool,
+}
+
+impl InterfaceSpec {
+    /// What is missing of the interface though nothing is wrong.
+    pub(super) fn shortfall(&self, worked: &Worked) -> Option<Skipped> {
+        let (reason, message) = match worked.facts.get(&self.service) {
+            None => ("NOT_CREATED", "its interface is not there yet"),
+            Some(_) if !self.up => ("NOT_CARRIED", "nothing may be carried: its interface is down"),
+            Some(facts) if facts.ipv4.is_some() || facts.ipv6.is_some() => return None,
+            Some(_) if self.leases => ("NO_ADDRESS", "its interface has no address yet: no DHCP server has leased one"),
+            Some(_) => {
+                ("NO_ADDRESS", "its interface has no address yet: its network is asked whether somebody has that")
+            }
+        };
+        Some(Skipped::pending(reason, message))
+    }
+}
+
+/// What to do, in order; each step concerns one interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum InterfaceStep {
+    /// By name.
+    Remove(String),
+    Set(Interface),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct InterfacePlan {
+    pub steps: Vec<InterfaceStep>,
+    /// What the host shall hold when they are done.
+    pub wanted: BTreeMap<ServiceId, Interface>,
+    pub skipped: BTreeMap<ServiceId, Skipped>,
+}
+
+/// The interfaces that `desired` asks for, and those that it must not have.
+pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<ServiceId, Skipped>) {
+    let here = |s: &&Service| s.body.requires_interface && Some(s.body.source_peer_id) == desired.local;
+    let here = desired.services.iter().filter(here);
+    // While no license runs, interfaces are kept.
+    if desired.data_plane_runs && !desired.features.allows(MACVLAN) {
+        let unlicensed = || lacks_feature("the license does not include the feature macvlan".to_owned());
+        return (vec![], here.map(|service| (service.id, unlicensed())).collect());
+    }
+    let spec = |service: &Service| {
+        let addresses = [service.body.desired_ipv4_cidr, service.body.desired_ipv6_cidr];
+        let addresses: BTreeSet<IpNet> = addresses.into_iter().flatten().collect();
+        let up = desired.data_plane_runs && !desired.contested;
+        InterfaceSpec { service: service.id, up, leases: addresses.is_empty(), addresses }
+    };
+    (here.map(spec).collect(), BTreeMap::new())
+}
+
+/// The steps from what `host` has to what `specs` ask for. `parent`: `PARENT_INTERFACE`; `default_link`: see `Kernel`.
+pub fn plan_interfaces(
+    specs: &[InterfaceSpec],
+    host: &HostFacts,
+    default_link: Option<u32>,
+    parent: Option<&str>,
+) -> InterfacePlan {
+    let mut plan = InterfacePlan::default();
+    let mut taken: BTreeMap<IpNet, ServiceId> = BTreeMap::new();
+    for spec in specs {
+        match wanted(spec, host, default_link, parent, &taken) {
+            Ok(interface) => {
+                taken.extend(interface.addresses.iter().map(|net| (host_net(net), spec.service)));
+                plan.wanted.insert(spec.service, interface);
+            }
+            Err(reason) => drop(plan.skipped.insert(spec.service, reason)),
+        }
+    }
+    plan.steps = steps(&plan.wanted, host);
+    plan
+}
+
+fn steps(wanted: &BTreeMap<ServiceId, Interface>, host: &HostFacts) -> Vec<InterfaceStep> {
+    let is_wanted = |link: &Link| wanted.keys().any(|service| link.is_of(*service));
+    let stale = host.links.values().filter(|link| link.is_ours() && !is_wanted(link));
+    let missing = wanted.values().filter(|wanted| !host.links.values().any(|link| link.holds(wanted)));
+    let removed = stale.map(|link| InterfaceStep::Remove(link.name.clone()));
+    removed.chain(missing.cloned().map(InterfaceStep::Set)).collect()
+}
+
+/// An address alone, as a network.
+fn host_net(net: &IpNet) -> IpNet {
+    IpNet::from(net.addr())
+}
+
+fn wanted(
+    spec: &InterfaceSpec,
+    host: &HostFacts,
+    default_link: Option<u32>,
+    parent: Option<&str>,
+    taken: &BTreeMap<IpNet, ServiceId>,
+) -> Result<Interface, Skipped> {
+    let name = interface_name(spec.service);
+    let foreign = |link: &&Link| link.name == name && !link.is_of(spec.service);
+    if let Some(link) = host.links.values().find(foreign).filter(|link| !link.is_ours()) {
+        let kind = link.kind.as_deref().unwrap_or("a device");
+        return Err(Skipped::failed(
+            "NAME_TAKEN",
+            format!("another device is named {name} already ({kind}): remove or rename it"),
+        ));
+    }
+    for net in &spec.addresses {
+        let own = |link: &Link| link.is_ours() || link.is_of(spec.service);
+        let holds = |link: &&Link| !own(link) && link.addresses.iter().any(|held| held.addr() == net.addr());
+        if let Some(link) = host.links.values().find(holds) {
+            let message = format!("{} is an address of {} already", net.addr(), link.name);
+            return Err(Skipped::failed("ADDRESS_IN_USE", message));
+        }
+        if let Some(other) = taken.get(&host_net(net)) {
+            let message = format!("{} is the address of service {other} already", net.addr());
+            return Err(Skipped::failed("ADDRESS_IN_USE", message));
+        }
+    }
+    let (parent, link) =
+        choose_parent(spec, host, default_link, parent).map_err(|m| Skipped::failed("NO_PARENT", m))?;
+    let (service, up, addresses) = (spec.service, spec.up, spec.addresses.clone());
+    Ok(Interface { service, parent, carrier: link.carrier(parent), mtu: link.mtu, up, addresses })
+}
+
+fn choose_parent<'a>(
+    spec: &InterfaceSpec,
+    host: &'a HostFacts,
+    default_link: Option<u32>,
+    parent: Option<&str>,
+) -> Result<(u32, &'a Link), String> {
+    let ethernet = |link: &Link| link.mac.is_some() && !link.is_ours() && !link.is_of(spec.service);
+    let suitable = |link: &Link| ethernet(link) && !link.wireless;
+    let unfit = |link: &Link| match link.wireless {
+        true => "is a station of a Wi-Fi network, which delivers to its own MAC only",
+        false => "cannot carry a MACVLAN",
+    };
+    if let Some(name) = parent {
+        let (index, link) = host
+            .links
+            .iter()
+            .find(|(_, link)| link.name == name)
+            .ok_or_else(|| format!("PARENT_INTERFACE={name} names no interface of this host"))?;
+        return if suitable(link) {
+            Ok((*index, link))
+        } else {
+            Err(format!("PARENT_INTERFACE={name} names an interface that {}", unfit(link)))
+        };
+    }
+    let within = |link: &Link, net: &IpNet| {
+        let length = |held: &IpNet| held.contains(&net.addr()).then(|| held.prefix_len());
+        link.set_addresses().filter_map(|held| length(&held)).max()
+    };
+    for net in &spec.addresses {
+        let holding = host
+            .links
+            .iter()
+            .filter(|(_, link)| suitable(link))
+            .filter_map(|(index, link)| Some((within(link, net)?, std::cmp::Reverse(*index), link)));
+        if let Some((_, index, link)) = holding.max_by_key(|(length, index, _)| (*length, *index)) {
+            return Ok((index.0, link));
+        }
+    }
+    let default = default_link.and_then(|index| Some((index, host.links.get(&index)?)));
+    match default {
+        Some((index, link)) if suitable(link) => Ok((index, link)),
+        Some((_, link)) => Err(format!("{}, where the default route leads, {}: {SET_IT}", link.name, unfit(link))),
+        None => Err(format!("no interface has a network of {}, and there is no default route: {SET_IT}", nets(spec))),
+    }
+}
+
+const SET_IT: &str = "set PARENT_INTERFACE";
+
+fn nets(spec: &InterfaceSpec) -> String {
+    let nets: Vec<String> = spec.addresses.iter().map(IpNet::to_string).collect();
+    if nets.is_empty() { "the service".to_owned() } else { nets.join(" or ") }
+}
+
+/// What one look at the interfaces did.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Worked {
+    /// For the log, one line each.
+    pub lines: Vec<String>,
+    /// Own state had been changed by someone else, and is put back.
+    pub repaired: Vec<String>,
+    pub skipped: BTreeMap<ServiceId, Skipped>,
+    pub facts: BTreeMap<ServiceId, InterfaceFacts>,
+    /// Of the host, covered by a route among others.
+    pub own_networks: BTreeSet<IpNet>,
+    pub findings: Vec<Finding>,
+    /// The first that the kernel refused.
+    pub failure: Option<String>,
+}
+
+/// What is known of the interfaces.
+#[derive(Debug, Default)]
+pub struct Network {
+    applied: BTreeMap<ServiceId, Interface>,
+}
+
+impl Network {
+    /// Makes the interfaces what they should be. What the kernel refuses of one does not hold up the others.
+    pub async fn work(
+        &mut self,
+        kernel: &dyn Kernel,
+        leases: &mut Leases,
+        probes: &mut Probes,
+        desired: &Desired,
+        parent: Option<&str>,
+    ) -> Result<Worked, KernelError> {
+        let (mut specs, unlicensed) = interface_specs(desired);
+        for spec in specs.iter_mut().filter(|spec| spec.leases) {
+            spec.addresses.extend(leases.address_of(spec.service));
+        }
+        let host = kernel.read_host().await?;
+        // Only where it may decide: a host can have very many routes.
+        let default_route = match !specs.is_empty() || takes_everything(desired) {
+            true => kernel.default_route().await?,
+            false => None,
+        };
+        let mut plan = plan_interfaces(&specs, &host, default_route.map(|route| route.link), parent);
+        let mut worked = Worked { skipped: unlicensed, ..Worked::default() };
+        worked.own_networks = own_networks(desired, &host, default_route.and_then(|route| route.gateway));
+        worked.skipped.extend(std::mem::take(&mut plan.skipped));
+        let questions = questions(&plan, &host, default_route);
+        let answers = questions.iter().map(|(id, question)| (*id, probes.answer(*id, question))).collect();
+        hold_back(&mut plan, &host, &answers);
+        let leasing = |spec: &&InterfaceSpec| spec.leases && spec.up && plan.wanted.contains_key(&spec.service);
+        let leasing: BTreeSet<ServiceId> = specs.iter().filter(leasing).map(|spec| spec.service).collect();
+        leases.keep(&leasing).await;
+        for step in &plan.steps {
+            self.apply(kernel, step, &plan.wanted, &mut worked).await;
+        }
+        self.applied.retain(|service, _| plan.wanted.contains_key(service));
+        leases.begin(&leasing);
+        probes.ask(questions.into_iter().filter(|(id, _)| !worked.skipped.contains_key(id)).collect());
+        let settings = needed_settings(desired, &plan.wanted, &host);
+        for (service, interface) in plan.wanted {
+            if !worked.skipped.contains_key(&service) {
+                self.applied.insert(service, interface);
+            }
+        }
+        match kernel.set_host_settings(&settings).await {
+            Ok(change) => {
+                worked.lines.extend(change.set.into_iter().map(|text| format!("set {text}")));
+                worked.lines.extend(change.restored.into_iter().map(|text| format!("put back {text}")));
+            }
+            Err(e) => worked.failure = worked.failure.take().or(Some(e.to_string())),
+        }
+        let host = if plan.steps.is_empty() { host } else { kernel.read_host().await? };
+        worked.facts = self.applied.keys().filter_map(|id| Some((*id, facts(*id, &host)?))).collect();
+        for (service, answer) in answers {
+            for (address, _) in answer.held.iter().filter(|_| leasing.contains(&service)) {
+                leases.decline(service, *address);
+            }
+            if let Some((obstacle, finding)) = obstacle(service, &answer, &self.applied, &host) {
+                worked.skipped.entry(service).or_insert(obstacle);
+                worked.findings.extend(finding);
+            }
+        }
+        Ok(worked)
+    }
+
+    async fn apply(
+        &mut self,
+        kernel: &dyn Kernel,
+        step: &InterfaceStep,
+        wanted: &BTreeMap<ServiceId, Interface>,
+        worked: &mut Worked,
+    ) {
+        match step {
+            InterfaceStep::Remove(name) => match kernel.remove_interface(name).await {
+                Ok(()) => worked.lines.push(format!("removed interface {name}")),
+                Err(e) => worked.failure = worked.failure.take().or(Some(e.to_string())),
+            },
+            InterfaceStep::Set(interface) => match kernel.set_interface(interface).await {
+                Ok(change) => {
+                    let text = describe(interface, change);
+                    let before = self.applied.get(&interface.service);
+                    if before.is_some() && before == wanted.get(&interface.service) {
+                        worked.repaired.push(text.clone());
+                    }
+                    worked.lines.push(text);
+                }
+                Err(e) => {
+                    worked.skipped.insert(interface.service, Skipped::failed("KERNEL_REFUSED", e.to_string()));
+                    worked.failure = worked.failure.take().or(Some(e.to_string()));
+                }
+            },
+        }
+    }
+
+    /// Removes every interface of ours (`ON_STOP=clear`).
+    pub async fn clear(
+        &mut self,
+        kernel: &dyn Kernel,
+        leases: &mut Leases,
+        probes: &mut Probes,
+    ) -> Result<(), KernelError> {
+        self.applied.clear();
+        probes.ask(BTreeMap::new());
+        leases.keep(&BTreeSet::new()).await;
+        let removed = remove_interfaces(kernel).await;
+        removed.and(kernel.set_host_settings(&BTreeSet::new()).await.map(drop))
+    }
+}
+
+/// Whether a route leads all destinations away, among them the gateway of this host.
+fn takes_everything(desired: &Desired) -> bool {
+    own_routes(desired).any(|route| route.dest_cidr.is_none_or(|dest| dest.prefix_len() == 0))
+}
+
+fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
+    desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
+}
+
+/// The networks of the host that a route covers among others, and its gateway where it is in none of them.
+fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) -> BTreeSet<IpNet> {
+    let mut networks = host.networks();
+    networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));
+    let covered = |net: &IpNet| own_routes(desired).any(|r| covers_among_others(r.source_cidr, r.dest_cidr, *net));
+    networks.into_iter().filter(covered).collect()
+}
+
+/// What there is to ask for interfaces that are up.
+fn questions(
+    plan: &InterfacePlan,
+    host: &HostFacts,
+    default_route: Option<DefaultRoute>,
+) -> BTreeMap<ServiceId, Question> {
+    let question = |wanted: &Interface| {
+        let parent = host.links.get(&wanted.parent)?.name.clone();
+        let gateway = default_route.filter(|route| route.link == wanted.parent).and_then(|route| route.gateway);
+        let addresses = wanted.addresses.iter().map(IpNet::addr).collect();
+        Some(Question { interface: wanted.name(), parent, addresses, gateway })
+    };
+    let up = plan.wanted.iter().filter(|(_, wanted)| wanted.up);
+    up.filter_map(|(service, wanted)| Some((*service, question(wanted)?))).collect()
+}
+
+/// An address is given when nobody else has it; one that an interface has already it keeps meanwhile.
+fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, answers: &BTreeMap<ServiceId, ProbeResult>) {
+    for (service, wanted) in plan.wanted.iter_mut().filter(|(_, wanted)| wanted.up) {
+        let link = host.links.values().find(|link| link.is_of(*service) && link.parent == wanted.carrier);
+        let answer = answers.get(service);
+        wanted.addresses.retain(|net| {
+            let held = answer.is_some_and(|answer| answer.held.contains_key(&net.addr()));
+            let free = answer.is_some_and(|answer| answer.free.contains(&net.addr()));
+            free || !held && link.is_some_and(|link| link.addresses.contains(net))
+        });
+    }
+    plan.steps = steps(&plan.wanted, host);
+}
+
+/// What a network said that keeps a service from its traffic.
+fn obstacle(
+    service: ServiceId,
+    answer: &ProbeResult,
+    applied: &BTreeMap<ServiceId, Interface>,
+    host: &HostFacts,
+) -> Option<(Skipped, Option<Finding>)> {
+    let parent = &host.links.get(&applied.get(&service)?.parent)?.name;
+    let found = |reason, id, cause: String, fix: String| {
+        (Skipped::failed(reason, cause.clone()), Some(Finding::new(id, format!("service {service}: {cause}"), fix)))
+    };
+    if let Some((address, mac)) = answer.held.first_key_value() {
+        let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
+        let cause = format!("{address} belongs to {mac} already, in the network of {parent}");
+        let fix = format!("arctic services update {service} --desired-{family} ADDRESS/LENGTH");
+        return Some(found("ADDRESS_IN_USE", "address.in_use", cause, fix));
+    }
+    if let Some(gateway) = answer.one_mac {
+        let cause = format!(
+            "the network of {parent} delivers to one MAC only: {gateway} answers {parent}, and not the service's interface"
+        );
+        let fix = format!(
+            "Check that the network of {parent} allows several MAC addresses (VMware: forged transmits, Hyper-V: MAC \
+             address spoofing). If it cannot, as in most clouds, use a service without an interface."
+        );
+        return Some(found("ONE_MAC_ONLY", "network.one_mac", cause, fix));
+    }
+    let unknown = |e: &KernelError| format!("whether somebody has its address is not known yet: {e}");
+    answer.failure.as_ref().map(|e| (Skipped::pending("NO_ADDRESS", unknown(e)), None))
+}
+
+/// What the host must do, or not do, while there are these interfaces and while this peer dials with clients' addresses.
+fn needed_settings(
+    desired: &Desired,
+    wanted: &BTreeMap<ServiceId, Interface>,
+    host: &HostFacts,
+) -> BTreeSet<HostSetting> {
+    let parents = wanted.values().filter(|interface| interface.up).filter_map(|i| host.links.get(&i.parent));
+    let mut needed: BTreeSet<_> = parents.map(|link| HostSetting::OwnArpOnly { link: link.name.clone() }).collect();
+    if has_transparent_exit(desired) {
+        let foreign = host.links.values().filter(|link| link.up && link.name != "lo" && !link.is_ours());
+        needed.extend(foreign.map(|link| HostSetting::LooseReversePath { link: link.name.clone() }));
+        needed.insert(HostSetting::Forwarding);
+    }
+    let captures = |s: &Service| Some(s.body.source_peer_id) == desired.local;
+    if has_transparent_exit(desired) || desired.data_plane_runs && desired.services.iter().any(captures) {
+        needed.insert(HostSetting::UnmarkedReversePath);
+    }
+    needed
+}
+
+/// Removes every interface of ours.
+pub async fn remove_interfaces(kernel: &dyn Kernel) -> Result<(), KernelError> {
+    let host = kernel.read_host().await?;
+    let mut result = Ok(());
+    for link in host.links.values().filter(|link| link.is_ours()) {
+        result = result.and(kernel.remove_interface(&link.name).await);
+    }
+    result
+}
+
+fn describe(interface: &Interface, change: InterfaceChange) -> String {
+    let verb = if change == InterfaceChange::Created { "created" } else { "changed" };
+    let addresses: Vec<String> = interface.addresses.iter().map(IpNet::to_string).collect();
+    let state = if interface.up { "up" } else { "down" };
+    let with = if addresses.is_empty() { "no address".to_owned() } else { addresses.join(", ") };
+    format!(
+        "{verb} interface {} of service {}: {state}, {with}, MAC {}, on link {}",
+        interface.name(),
+        interface.service,
+        interface.mac(),
+        interface.parent,
+    )
+}
+
+fn facts(service: ServiceId, host: &HostFacts) -> Option<InterfaceFacts> {
+    let link = host.links.values().find(|link| link.is_of(service))?;
+    let first = |v4: bool| link.set_addresses().find(|net| net.addr().is_ipv4() == v4);
+    Some(InterfaceFacts { mac: Mac::of_service(service), up: link.up, ipv4: first(true), ipv6: first(false) })
+}

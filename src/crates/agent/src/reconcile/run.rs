@@ -1,0 +1,420 @@
+//! The loop: what wakes the reconcilers, and what each waking leads to.
+
+mod pass;
+
+use super::{
+    bindings,
+    desired::{Change, Desired, Marks, Source, change_of, compile},
+    firewall::Firewall,
+    iptun::IpTunnel,
+    lease::{Leased, Leases},
+    network::Network,
+    pace::{Changes, Looks, Pace, Rewrite},
+    probe::{Answers, Probes},
+    report::Report,
+    status::{Reconciler, Status},
+    tproxy::{EngineState, Publisher, publish},
+};
+use arctic_core::{
+    model::{Finding, Findings, Rng, ServiceId},
+    routing::Forwarding,
+};
+use arctic_host::{
+    env::{Clock, TunnelState},
+    kernel::{FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask},
+};
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+const MARKS_KEPT_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub mask: MarkMask,
+    /// `PARENT_INTERFACE`.
+    pub parent_interface: Option<String>,
+    /// For the leases of interfaces.
+    pub lease_rng: Rng,
+    /// `ON_STOP=clear`: a clean stop removes tables, rules and routes.
+    pub clear_on_stop: bool,
+    /// The engines are about to start: what an agent before this one has left in the kernel stays until they have, or have
+    /// not. Its rules are for connections that go on.
+    pub awaits_engines: bool,
+    /// Cancelled before a stop after which another agent takes over at once: it finds everything as it is.
+    pub hands_over: CancellationToken,
+    /// Where the reconcilers tell what stands in their way.
+    pub findings: Findings,
+    /// Where they tell how they are doing.
+    pub status: Arc<watch::Sender<Status>>,
+    /// What the engines read.
+    pub forwarding: Publisher,
+    pub tunnel: watch::Receiver<TunnelState>,
+    /// Whether clients are answered by the engine (`Ruleset::engine_answers`); read when the engines have changed.
+    pub engine_answers: watch::Receiver<bool>,
+    pub pace: Pace,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            mask: MarkMask::default(),
+            parent_interface: None,
+            lease_rng: Rng::from_seed([0; 32]),
+            clear_on_stop: true,
+            awaits_engines: false,
+            hands_over: CancellationToken::new(),
+            findings: Findings::default(),
+            status: Arc::default(),
+            forwarding: Publisher::default(),
+            tunnel: watch::Sender::default().subscribe(),
+            engine_answers: watch::Sender::default().subscribe(),
+            pace: Pace::default(),
+        }
+    }
+}
+
+/// The reconcilers of one host, before they run.
+pub struct Reconcile<S> {
+    kernel: Arc<dyn Kernel>,
+    clock: Arc<dyn Clock>,
+    source: S,
+    settings: Settings,
+    marks: Marks,
+    /// Those that the next start will find.
+    kept_marks: BTreeMap<u32, ServiceId>,
+    network: Network,
+    leases: Leases,
+    leased: watch::Receiver<Leased>,
+    probes: Probes,
+    answers: watch::Receiver<Answers>,
+    own_networks: BTreeSet<IpNet>,
+    firewall: Firewall,
+    tunnel: IpTunnel,
+    reports: Reports,
+    failures_in_a_row: u32,
+    /// The routes have changed since NAT bindings were last checked against them.
+    has_stale_bindings: bool,
+    /// The input of the last pass, if that succeeded.
+    settled: Option<Desired>,
+}
+
+struct Reports {
+    network: Report,
+    firewall: Report,
+    tproxy: Report,
+    iptun: Report,
+}
+
+impl Reports {
+    fn all(&mut self) -> [&mut Report; 4] {
+        [&mut self.network, &mut self.firewall, &mut self.tproxy, &mut self.iptun]
+    }
+}
+
+enum Wake {
+    Stop,
+    Liveness,
+    Pass,
+    Links,
+    Engines,
+    Changed(Change),
+    /// Changes are to be acted upon.
+    Act,
+    Hint,
+}
+
+/// What happens at a time, and when.
+struct Due {
+    pass: Instant,
+    liveness: Instant,
+    links: Option<Instant>,
+    changes: Option<Instant>,
+}
+
+impl<S: Source> Reconcile<S> {
+    pub fn new(kernel: Arc<dyn Kernel>, clock: Arc<dyn Clock>, source: S, settings: Settings) -> Self {
+        let leases = Leases::new(kernel.clone(), clock.clone(), settings.lease_rng.clone());
+        let probes = Probes::new(kernel.clone());
+        let kept_marks = source.marks();
+        Self {
+            leased: leases.watch(),
+            leases,
+            answers: probes.watch(),
+            probes,
+            own_networks: BTreeSet::new(),
+            kernel,
+            clock,
+            source,
+            settings,
+            marks: Marks::given(kept_marks.clone()),
+            kept_marks,
+            network: Network::default(),
+            firewall: Firewall::default(),
+            tunnel: IpTunnel::default(),
+            reports: Reports {
+                network: Report::new(Reconciler::Network),
+                firewall: Report::new(Reconciler::Firewall),
+                tproxy: Report::new(Reconciler::Tproxy),
+                iptun: Report::new(Reconciler::Iptun),
+            },
+            failures_in_a_row: 0,
+            has_stale_bindings: false,
+            settled: None,
+        }
+    }
+
+    /// What the engines read. Start them with it, and tell `run` where they listen.
+    pub fn forwarding(&self) -> watch::Receiver<Arc<Forwarding>> {
+        self.settings.forwarding.subscribe()
+    }
+
+    /// Runs until `stop`; then the kernel state is removed or left, as set. Not cancel-safe otherwise.
+    pub async fn run(mut self, mut engines: watch::Receiver<EngineState>, stop: CancellationToken) {
+        self.reports.network.info("started");
+        self.reports.tproxy.info("started");
+        self.reports.iptun.info("started");
+        self.reports.firewall.info(&format!("started, marks {}", self.settings.mask));
+        if self.settings.awaits_engines {
+            // They trust the right peers from the moment in which they listen.
+            if let Ok(desired) = self.source.desired() {
+                // None is given for good before it is known which ones others look for.
+                let mut marks = self.marks.clone();
+                let compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
+                publish(&self.settings.forwarding, &compiled.forwarding);
+            }
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                _ = engines.wait_for(|state| *state != EngineState::Off) => {}
+            }
+        }
+        let mut hints = self.kernel.changes();
+        let mut seen = *hints.borrow_and_update();
+        let mut next_pass = Instant::now();
+        let mut next_liveness = Instant::now() + self.settings.pace.liveness;
+        let mut links = Looks::default();
+        let mut changes = Changes::default();
+        loop {
+            let due = Due { pass: next_pass, liveness: next_liveness, links: links.due, changes: changes.due_at() };
+            match self.wake(&stop, &mut engines, &mut hints, due).await {
+                Wake::Stop => break,
+                Wake::Liveness => {
+                    next_liveness = Instant::now() + self.settings.pace.liveness;
+                    if self.feed_liveness().await.is_err() || !self.fits().await {
+                        next_pass = Instant::now();
+                    }
+                    self.hold_settings().await;
+                    self.delete_stale_bindings().await;
+                }
+                Wake::Pass => {
+                    let drift = self.firewall.drift(&*self.kernel).await;
+                    next_pass = self.repairing_pass(&engines, drift, Rewrite::Always).await;
+                }
+                Wake::Links => {
+                    links.done();
+                    // To read what is desired is to have seen its change.
+                    if !self.is_settled() {
+                        next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await;
+                    } else if !self.look_at_links().await {
+                        next_pass = next_pass.min(Instant::now() + self.settings.pace.retry_first);
+                    } else if self.settled.as_ref().is_some_and(|done| done.own_networks != self.own_networks) {
+                        next_pass = Instant::now();
+                    }
+                }
+                Wake::Engines => next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await,
+                Wake::Changed(change) => changes.note(change, self.settings.pace.coalesce, Instant::now()),
+                Wake::Act => {
+                    let asked = changes.take() == Some(Change::Asked);
+                    if asked || !self.is_settled() {
+                        let rewrite = if asked { Rewrite::Always } else { Rewrite::IfChanged };
+                        let began = Instant::now();
+                        let again = self.repairing_pass(&engines, Ok(None), rewrite).await;
+                        // A pass that may have left the tables alone does not put off the one that writes them.
+                        next_pass = if asked { again } else { next_pass.min(again) };
+                        changes.passed(began.elapsed(), self.settings.pace.rest_longest, Instant::now());
+                    }
+                }
+                Wake::Hint => {
+                    sleep(self.settings.pace.coalesce).await;
+                    let now = *hints.borrow_and_update();
+                    if now.put_back != seen.put_back {
+                        self.reports.firewall.repaired("tables are gone");
+                        self.publish(|_| {});
+                    }
+                    let ours = (now.tables, now.policy) != (seen.tables, seen.policy);
+                    if now.links != seen.links {
+                        links.ask(self.settings.pace.links);
+                    }
+                    seen = now;
+                    let drift = if ours { self.firewall.drift(&*self.kernel).await } else { Ok(None) };
+                    if !matches!(drift, Ok(None)) || ours && !self.fits().await {
+                        next_pass = self.repairing_pass(&engines, drift, Rewrite::Always).await;
+                    }
+                }
+            }
+        }
+        self.stop().await;
+    }
+
+    async fn wake(
+        &mut self,
+        stop: &CancellationToken,
+        engines: &mut watch::Receiver<EngineState>,
+        hints: &mut watch::Receiver<Hints>,
+        due: Due,
+    ) -> Wake {
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => Wake::Stop,
+            () = sleep_until(due.liveness) => Wake::Liveness,
+            () = sleep_until(due.pass) => Wake::Pass,
+            () = sleep_until(due.links.unwrap_or(due.pass)), if due.links.is_some() => Wake::Links,
+            () = sleep_until(due.changes.unwrap_or(due.pass)), if due.changes.is_some() => Wake::Act,
+            () = change_of(&mut self.leased) => Wake::Links,
+            () = change_of(&mut self.answers) => Wake::Links,
+            () = change_of(engines) => Wake::Engines,
+            () = change_of(&mut self.settings.tunnel) => Wake::Engines,
+            change = self.source.changed() => Wake::Changed(change),
+            () = change_of(hints) => Wake::Hint,
+        }
+    }
+
+    /// Whether the last pass succeeded with the very input that there is now, so that only the revision is new. Most
+    /// commits are about other things, as the status of peers.
+    fn is_settled(&mut self) -> bool {
+        let (Ok(now), Some(settled)) = (self.source.desired(), &self.settled) else { return false };
+        let revision = now.revision;
+        let own_networks = self.own_networks.clone();
+        let same = Desired { revision: settled.revision, own_networks, ..now } == *settled;
+        if same {
+            self.settings.status.send_modify(|s| s.applied_revision = revision);
+        }
+        same
+    }
+
+    /// Before a packet has them, unless the disk does not answer.
+    async fn keep_marks(&mut self) {
+        let marks = self.marks.by_mark();
+        if marks == self.kept_marks {
+            return;
+        }
+        match timeout(MARKS_KEPT_WITHIN, self.source.keep_marks(marks.clone())).await {
+            Ok(Ok(())) => self.kept_marks = marks,
+            Ok(Err(e)) => self.reports.firewall.debug(&format!("the marks of services are not kept: {e}")),
+            Err(_) => self.reports.firewall.debug("the marks of services are not kept yet: the disk does not answer"),
+        }
+    }
+
+    fn publish(&self, change: impl FnOnce(&mut Status)) {
+        let Reports { network, firewall, tproxy, iptun } = &self.reports;
+        self.settings.status.send_modify(|status| {
+            status.network.clone_from(&network.status);
+            status.firewall.clone_from(&firewall.status);
+            status.tproxy.clone_from(&tproxy.status);
+            status.iptun.clone_from(&iptun.status);
+            change(status);
+        });
+    }
+
+    /// Only while something is captured: the base tables need no liveness.
+    async fn feed_liveness(&mut self) -> Result<(), KernelError> {
+        if self.firewall.applied().is_none_or(|ruleset| ruleset.captures.is_empty()) {
+            return Ok(());
+        }
+        let fed = self.kernel.feed_liveness().await;
+        if let Err(e) = &fed {
+            self.reports.firewall.debug(&e.to_string());
+        }
+        fed
+    }
+
+    /// The kernel does not say when someone changes them.
+    async fn hold_settings(&mut self) {
+        let change = match self.kernel.hold_host_settings().await {
+            Ok(change) => change,
+            Err(e) => return self.reports.network.debug(&e.to_string()),
+        };
+        self.settings.findings.set("settings", change.refused.iter().map(read_only).collect());
+        if !change.set.is_empty() {
+            let what = format!("settings of the host were changed, they are again {}", change.set.join(", "));
+            self.reports.network.repaired(&what);
+            self.publish(|_| {});
+        }
+    }
+
+    /// This reads the whole connection tracking table, so it runs at the liveness tick instead of in every pass.
+    async fn delete_stale_bindings(&mut self) {
+        if std::mem::take(&mut self.has_stale_bindings) {
+            let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());
+            let tunnelled = if has_tunnel { self.settings.forwarding.borrow().clone() } else { Arc::default() };
+            self.delete_flows(bindings::stale(self.settings.mask, tunnelled)).await;
+        }
+    }
+
+    async fn delete_flows(&mut self, is_stale: FlowFilter) {
+        match self.kernel.delete_flows(is_stale).await {
+            Ok(count) => self.reports.iptun.debug(&format!("deleted {count} stale NAT bindings")),
+            Err(e) => self.reports.iptun.warn(&format!(
+                "UDP flows that are already open keep their old NAT binding until they pause ({e}); check that the \
+                 kernel module nf_conntrack_netlink is available"
+            )),
+        }
+    }
+
+    async fn fits(&self) -> bool {
+        let fits = self.firewall.fits(&*self.kernel).await;
+        fits.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).unwrap_or(true)
+    }
+
+    async fn stop(&mut self) {
+        if self.settings.hands_over.is_cancelled() {
+            return self.reports.firewall.info("stopped, the next agent has the kernel state");
+        }
+        let is_guarded = self.firewall.applied().is_some_and(|ruleset| !ruleset.guards.is_empty());
+        if !self.settings.clear_on_stop {
+            self.reports.firewall.info("stopped, kernel state is kept");
+        } else if let Err(e) = self.firewall.clear(&*self.kernel).await {
+            self.reports.firewall.failure(&e.to_string());
+        } else if is_guarded {
+            self.reports.firewall.info("stopped; fail-closed services drop their traffic until the agent runs again");
+        } else {
+            self.reports.firewall.info("stopped, kernel state is removed");
+        }
+        self.delete_flows(bindings::bound_to_tunnel(self.settings.mask)).await;
+        if self.settings.clear_on_stop
+            && let Err(reason) = self.tunnel.apply(&*self.kernel, None, &TunnelState::Off).await
+        {
+            self.reports.iptun.failure(&reason);
+        }
+        self.reports.iptun.info("stopped");
+        if self.settings.clear_on_stop {
+            match self.network.clear(&*self.kernel, &mut self.leases, &mut self.probes).await {
+                Ok(()) => self.reports.network.info("stopped, interfaces are removed"),
+                Err(e) => self.reports.network.failure(&e.to_string()),
+            }
+        } else {
+            self.reports.network.info("stopped, interfaces are kept");
+        }
+        publish(&self.settings.forwarding, &Forwarding::default());
+        self.reports.tproxy.info("stopped");
+    }
+}
+
+fn read_only(setting: &HostSetting) -> Finding {
+    let cause =
+        format!("{} has to be {}, and may not be set from here", setting.key().replace('/', "."), setting.value());
+    Finding::new(
+        "setting.read_only",
+        cause,
+        format!("Set it from outside the agent. For a container, start it with --sysctl {}", setting.assignment()),
+    )
+}

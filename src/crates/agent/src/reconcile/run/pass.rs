@@ -1,0 +1,242 @@
+//! One pass: what is desired, compiled and applied, and how that went.
+
+use super::Reconcile;
+use crate::reconcile::{
+    conditions::{set_conditions, set_interface_conditions},
+    desired::{Compiled, Desired, Skipped, Source, compile},
+    firewall::{Applied, FirewallStep, plan},
+    iptun::{self, TunnelChange},
+    neighbours,
+    pace::Rewrite,
+    status::Reconciler,
+    tproxy::{EngineState, Published, publish},
+};
+use arctic_core::model::Mono;
+use arctic_host::{env::TunnelState, kernel::KernelError};
+use std::{collections::BTreeMap, sync::Arc};
+use tokio::{sync::watch, time::Instant};
+
+impl<S: Source> Reconcile<S> {
+    /// One pass, which also repairs drift; when the next one is due.
+    pub(super) async fn repairing_pass(
+        &mut self,
+        engines: &watch::Receiver<EngineState>,
+        drift: Result<Option<&'static str>, KernelError>,
+        rewrite: Rewrite,
+    ) -> Instant {
+        let engines = engines.borrow().clone();
+        if let Err(e) = &drift {
+            self.reports.firewall.debug(&e.to_string());
+        }
+        let succeeded = self.pass(&engines, matches!(drift, Ok(None)), rewrite).await;
+        if let (true, Ok(Some(drift))) = (succeeded, drift) {
+            self.reports.firewall.repaired(drift);
+            self.publish(|_| {});
+        }
+        let pace = self.settings.pace;
+        self.failures_in_a_row = if succeeded { 0 } else { self.failures_in_a_row.saturating_add(1) };
+        Instant::now() + if succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
+    }
+
+    /// `intact`: the kernel is not known to differ from what was applied last.
+    async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> bool {
+        let started = self.clock.mono();
+        self.settled = None;
+        let mut desired = match self.source.desired() {
+            Ok(desired) => desired,
+            Err(e) => {
+                let reason = format!("reading the store: {e}");
+                self.finish(started, None, [Err(reason.as_str()); 4], intact);
+                return false;
+            }
+        };
+        let network = self.work_on_interfaces(&desired).await;
+        let neighbours = self.kernel.read_neighbours().await;
+        self.marks.avoid(neighbours.as_ref().map(|found| found.marks(self.settings.mask)).unwrap_or_default());
+        desired.own_networks.clone_from(&self.own_networks);
+        let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
+        self.keep_marks().await;
+        if let EngineState::Failed(reason) = engines {
+            without_engines(&mut compiled, reason);
+        }
+        let tunnel_state = self.settings.tunnel.borrow_and_update().clone();
+        iptun::complete(&mut compiled, &desired, &tunnel_state);
+        let findings = match &neighbours {
+            Ok(found) => neighbours::complete(&mut compiled, found, &*self.kernel, desired.local).await,
+            Err(e) => Err(e.clone()),
+        };
+        let looked = findings.map(|findings| self.settings.findings.set("firewall", findings));
+        compiled.ruleset.engine_answers =
+            !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
+        let tunnel = self.tunnel.apply(&*self.kernel, compiled.ruleset.tunnel.as_ref(), &tunnel_state).await;
+        if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
+            self.settings.status.send_if_modified(|status| {
+                std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
+            });
+        }
+        let before = self.firewall.applied().cloned();
+        let mut done = Applied::default();
+        let mut published = None;
+        let mut outcome = Ok(());
+        let there = rewrite == Rewrite::IfChanged && intact && before.as_ref() == Some(&compiled.ruleset);
+        for step in plan(before.as_ref(), &compiled.ruleset) {
+            if there && matches!(step, FirewallStep::Tables(_)) {
+                continue;
+            }
+            // The engines change between the rules that both states share and the new rules.
+            if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
+                published = Some(publish(&self.settings.forwarding, &compiled.forwarding));
+            }
+            outcome = self.firewall.apply(&*self.kernel, step, &mut done).await;
+            if outcome.is_err() {
+                break;
+            }
+        }
+        // A rule that cannot be removed must not keep a revoked peer alive in the engines.
+        let published = published.unwrap_or_else(|| publish(&self.settings.forwarding, &compiled.forwarding));
+        let new = &compiled.ruleset;
+        self.has_stale_bindings |= before.as_ref().is_none_or(|old| {
+            (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)
+        });
+        let changed = before.as_ref() != self.firewall.applied() || !done.policy.is_empty();
+        self.report(&compiled, published, &done, changed && outcome.is_ok(), started);
+        let firewall = looked.and(outcome).map_err(|e| e.to_string());
+        self.report_tunnel(&compiled, &tunnel, started);
+        let succeeded = firewall.is_ok() && network.is_ok();
+        let tproxy = if let EngineState::Failed(reason) = engines { Err(reason.clone()) } else { Ok(()) };
+        let device = if let TunnelState::Failed(reason) = tunnel_state { Err(reason) } else { Ok(()) };
+        let outcomes = [network, firewall, tproxy, tunnel.map(drop).and(device)];
+        let outcomes = outcomes.each_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
+        self.finish(started, Some(&compiled), outcomes, intact);
+        self.settled = succeeded.then_some(desired);
+        succeeded
+    }
+
+    /// Because links changed, with nothing else to do; whether it went well.
+    pub(super) async fn look_at_links(&mut self) -> bool {
+        let started = self.clock.mono();
+        let Some(desired) = self.settled.clone() else { return true };
+        let outcome = self.work_on_interfaces(&desired).await;
+        let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
+        self.reports.network.passed(outcome.as_ref().copied().map_err(String::as_str), at, took_ms);
+        self.publish(|_| {});
+        outcome.is_ok()
+    }
+
+    async fn work_on_interfaces(&mut self, desired: &Desired) -> Result<(), String> {
+        // Before it sets what is needed now, so that what others changed is told.
+        self.hold_settings().await;
+        let parent = self.settings.parent_interface.clone();
+        let (leases, probes) = (&mut self.leases, &mut self.probes);
+        let worked = self.network.work(&*self.kernel, leases, probes, desired, parent.as_deref()).await;
+        let mut worked = worked.map_err(|e| e.to_string())?;
+        self.own_networks = std::mem::take(&mut worked.own_networks);
+        self.settings.findings.set("network", std::mem::take(&mut worked.findings));
+        let report = &mut self.reports.network;
+        worked.lines.iter().for_each(|line| report.info(line));
+        worked.repaired.iter().for_each(|what| report.repaired(what));
+        report.skipped(worked.skipped.iter().map(|(id, s)| (format!("service {id}"), s.message.clone())).collect());
+        let at = self.clock.unix();
+        self.publish(|status| {
+            set_interface_conditions(status, desired, &worked, at);
+            status.interfaces = worked.facts.clone();
+        });
+        worked.failure.map_or(Ok(()), Err)
+    }
+
+    fn took_ms(&self, started: Mono) -> u64 {
+        u64::try_from(self.clock.mono().saturating_since(started).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn report(
+        &mut self,
+        compiled: &Compiled,
+        published: Option<Published>,
+        done: &Applied,
+        firewall_changed: bool,
+        started: Mono,
+    ) {
+        let took = self.clock.mono().saturating_since(started).as_millis();
+        let revision = compiled.forwarding.revision;
+        if let Some(Published { added, changed, removed }) = published {
+            let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
+            self.reports.tproxy.info(&format!(
+                "applied engine and shaper config: {services} services (+{added} ~{changed} -{removed}), {peers} peers, \
+                 in {took} ms, revision {revision}"
+            ));
+        }
+        let text = format!(
+            "applied {} capture routes, {} excluded peer ports, policy +{} -{} at priority {}, {} transactions, in {took} \
+             ms, revision {revision}",
+            compiled.ruleset.captures.len(),
+            compiled.ruleset.peers.len(),
+            done.policy.added.len(),
+            done.policy.deleted.len(),
+            compiled.ruleset.place,
+            done.transactions,
+        );
+        if firewall_changed {
+            self.reports.firewall.info(&text);
+        } else {
+            self.reports.firewall.debug(&text);
+        }
+        self.reports.firewall.skipped(skipped_by(compiled, Reconciler::Firewall));
+        self.reports.tproxy.skipped(skipped_by(compiled, Reconciler::Tproxy));
+    }
+
+    fn report_tunnel(&mut self, compiled: &Compiled, change: &Result<TunnelChange, String>, started: Mono) {
+        let report = &mut self.reports.iptun;
+        report.skipped(skipped_by(compiled, Reconciler::Iptun));
+        let Ok(change @ (TunnelChange::Applied | TunnelChange::Repaired)) = change else { return };
+        if *change == TunnelChange::Repaired {
+            report.repaired("the device of the tunnel was gone");
+        }
+        let took = self.clock.mono().saturating_since(started).as_millis();
+        let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
+        let revision = compiled.forwarding.revision;
+        let way = match &compiled.ruleset.tunnel {
+            Some(tunnel) => format!("by {}", tunnel.device),
+            None => "without a device".to_owned(),
+        };
+        report.info(&format!(
+            "applied tunnel config: {services} services, {peers} peers, {way}, in {took} ms, revision {revision}"
+        ));
+    }
+
+    /// Tells how the pass went: of each reconciler, in their order.
+    fn finish(&mut self, started: Mono, compiled: Option<&Compiled>, outcomes: [Result<(), &str>; 4], intact: bool) {
+        let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
+        for (report, outcome) in self.reports.all().into_iter().zip(outcomes) {
+            report.passed(outcome, at, took_ms);
+        }
+        let [network, firewall, ..] = outcomes;
+        let (mask, marks) = (self.settings.mask, &self.marks);
+        let applied = self.firewall.applied();
+        self.publish(|status| {
+            if let Some(applied) = applied.filter(|applied| **applied != *status.ruleset) {
+                status.ruleset = Arc::new(applied.clone());
+            }
+            let Some(compiled) = compiled else { return };
+            set_conditions(status, compiled, firewall, intact, at);
+            status.fwmarks =
+                compiled.outgoing.iter().filter_map(|id| Some((*id, mask.service(marks.of(*id)?)))).collect();
+            let carried = compiled.forwarding.services.iter().filter(|(id, _)| compiled.outgoing.contains(id));
+            status.targets = carried.map(|(id, service)| (*id, service.target)).collect();
+            if firewall.is_ok() && network.is_ok() {
+                status.applied_revision = compiled.forwarding.revision;
+            }
+        });
+    }
+}
+
+fn without_engines(compiled: &mut Compiled, reason: &str) {
+    for id in compiled.versions.keys() {
+        let skipped = || Skipped::failed("ENGINE_UNAVAILABLE", reason);
+        compiled.skipped.entry((*id, Reconciler::Tproxy)).or_insert_with(skipped);
+    }
+}
+
+fn skipped_by(compiled: &Compiled, reconciler: Reconciler) -> BTreeMap<String, String> {
+    let of = compiled.skipped.iter().filter(|((_, by), _)| *by == reconciler);
+    of.map(|((id, _), skipped)| (format!("service {id}"), skipped.message.clone())).collect()
+}

@@ -1,0 +1,149 @@
+//! What no capture takes.
+
+use super::*;
+
+#[test]
+fn exclusions_win_over_every_route() {
+    let service = service(
+        10,
+        peer_id(HERE),
+        peer_id(THERE),
+        vec![route(1, None, net("0.0.0.0/0"), 1), route(2, None, net("::/0"), 1)],
+    );
+    let mut desired = desired(vec![service]);
+    desired.peers.get_mut(&peer_id(THERE)).unwrap().endpoints.push(Endpoint::new("tokyo", 9090).unwrap());
+    desired.addresses = BTreeMap::from([("tokyo".into(), BTreeSet::from(["2001:db8::7".parse().unwrap()]))]);
+    let tables = compiled(&desired).ruleset.tables();
+    let mut host = view();
+    host.not_forwarded.insert("10.0.0.1".parse().unwrap());
+    let verdict = |p: &Packet| classify(&tables, p, &host);
+    let entered = |p: Packet| Packet { arrival: Arrival::Entered { interface: "lan0".into() }, ..p };
+
+    let captured = packet("10.0.0.9", "198.51.100.1");
+    assert!(matches!(verdict(&captured), Verdict::Captured { .. }));
+    assert!(matches!(verdict(&entered(captured.clone())), Verdict::Captured { .. }));
+    let dest = |dest: &str, dest_port| Packet { dest_port, ..packet("10.0.0.9", dest) };
+    let excluded = [
+        dest("10.0.0.1", 22),
+        dest("127.0.0.9", 22),
+        dest("169.254.1.1", 22),
+        dest("224.0.0.5", 22),
+        dest("255.255.255.255", 22),
+        dest("::1", 22),
+        dest("fe80::1", 22),
+        dest("ff02::1", 22),
+        dest("192.0.2.2", 8080),
+        dest("192.0.2.2", 61000),
+        dest("2001:db8::7", 9090),
+        Packet { reply: true, ..captured.clone() },
+        Packet { opening: false, ..captured.clone() },
+        Packet { opening: false, connection_mark: Some(!MarkMask::default().bits()), ..captured.clone() },
+        Packet { opening: false, connection_mark: Some(MarkMask::default().service(2)), ..captured.clone() },
+        Packet { opening: false, connection_mark: None, ..captured.clone() },
+        Packet { mark: MarkMask::default().own() | 5, ..captured.clone() },
+    ];
+    for packet in excluded {
+        assert!(matches!(verdict(&packet), Verdict::Excluded(_)), "{packet:?}");
+        assert!(matches!(verdict(&entered(packet.clone())), Verdict::Excluded(_)), "{packet:?}");
+    }
+    for (dest_port, protocol) in [(51840, UDP), (67, UDP), (547, UDP), (53, UDP), (0, 1)] {
+        let packet = Packet { protocol, dest_port, ..captured.clone() };
+        assert!(!matches!(verdict(&packet), Verdict::Captured { .. }), "{packet:?}");
+    }
+    for neighbour_discovery in 133..=137 {
+        let packet = Packet { protocol: 58, dest_port: neighbour_discovery, ..packet("2001:db8::1", "2001:db8::9") };
+        assert!(matches!(verdict(&packet), Verdict::Excluded(_)), "{packet:?}");
+        assert!(matches!(verdict(&entered(packet.clone())), Verdict::Excluded(_)), "{packet:?}");
+    }
+    let (opening, connection_mark) = (false, Some(MarkMask::default().service(1)));
+    let later = Packet { opening, connection_mark, ..captured.clone() };
+    assert!(matches!(verdict(&later), Verdict::Captured { .. }), "of a captured connection");
+    let established = Packet { transparent_socket: true, ..entered(captured.clone()) };
+    assert_eq!(verdict(&Packet { opening: false, reply: true, ..established.clone() }), Verdict::Diverted);
+    assert!(matches!(verdict(&established), Verdict::Captured { .. }), "a new connection where an old one rests");
+    let (opening, reply) = (false, true);
+    let from_elsewhere = entered(Packet { opening, reply, connection_mark, ..captured.clone() });
+    assert_eq!(verdict(&from_elsewhere), Verdict::Dropped, "the engine answers a captured connection");
+    host.alive = false;
+    assert!(matches!(classify(&tables, &captured, &host), Verdict::Excluded(_)), "without liveness");
+}
+
+#[test]
+fn an_exclusion_has_a_rule_where_a_route_covers_it_and_only_there() {
+    let (peer, discovery) = ("port of a peer", "neighbour discovery");
+    let of_v4 = ["loopback", "link-local", "multicast", "broadcast", peer];
+    for (source, dest, expected) in [
+        (None, net("10.0.0.0/8"), &[][..]),
+        (None, net("169.0.0.0/8"), &["link-local"]),
+        (None, net("169.254.169.254/32"), &["link-local"]),
+        (None, net("192.0.2.2/32"), &[peer]),
+        (None, net("192.0.2.0/31"), &[]),
+        (None, net("192.0.2.3/32"), &[]),
+        (None, net("192.0.0.0/2"), &["multicast", "broadcast", peer]),
+        (net("10.0.0.0/8"), None, &of_v4),
+        (None, net("2001:db8::/32"), &[discovery]),
+        (net("2001:db8::/32"), None, &["loopback", "link-local", "multicast", discovery]),
+    ] {
+        let service = service(10, peer_id(HERE), peer_id(THERE), vec![route(1, source, dest, 1)]);
+        let [_, tunnel] = compiled(&desired(vec![service])).ruleset.tables();
+        let comments = tunnel.chains[0].rules.iter().map(|rule| rule.comment.as_str());
+        let found: Vec<_> = comments.filter(|what| of_v4.contains(what) || *what == discovery).collect();
+        assert_eq!(found, expected, "{source:?} to {dest:?}");
+    }
+}
+
+#[test]
+fn a_route_for_everything_leaves_the_networks_of_the_host_alone_unless_a_route_names_them() {
+    let routes = vec![route(1, None, net("0.0.0.0/0"), 1), route(2, None, net("10.1.2.0/25"), 1)];
+    let everything_of_one = vec![route(1, net("10.9.0.0/16"), None, 1)];
+    let services = vec![
+        service(10, peer_id(HERE), peer_id(THERE), routes),
+        service(11, peer_id(HERE), peer_id(THERE), everything_of_one),
+    ];
+    let own_networks = ["10.1.0.0/16", "10.1.2.0/24"].map(|net| net.parse().unwrap()).into();
+    let compiled = compiled(&Desired { own_networks, ..desired(services) });
+    for (source, dest, by) in [
+        ("10.8.0.1", "198.51.100.1", Some((10, 1))),
+        ("10.9.0.1", "198.51.100.1", Some((11, 1))),
+        ("10.8.0.1", "10.1.7.7", None),
+        ("10.9.0.1", "10.1.7.7", None),
+        ("10.8.0.1", "10.1.2.200", None),
+        ("10.8.0.1", "10.1.2.7", Some((10, 2))),
+        ("10.9.0.1", "10.1.2.7", Some((10, 2))),
+    ] {
+        let comment = by.map(|(seed, route)| format!("{}/{route}", service_id(seed)));
+        for (protocol, arrival) in
+            [(TCP, Arrival::Local), (TCP, Arrival::Entered { interface: "lan0".into() }), (UDP, Arrival::Local)]
+        {
+            let mut ruleset = compiled.ruleset.clone();
+            ruleset.tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 });
+            let packet = Packet { protocol, arrival, ..packet(source, dest) };
+            let told = match classify(&ruleset.tables(), &packet, &view()) {
+                Verdict::Captured { comment, .. } => Some(comment),
+                Verdict::Excluded(_) => None,
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(told, comment, "{source} to {dest}, {protocol}");
+        }
+    }
+    let (opening, connection_mark) = (false, Some(MarkMask::default().service(1)));
+    let later = Packet {
+        arrival: Arrival::Entered { interface: "lan0".into() },
+        opening,
+        connection_mark,
+        ..packet("10.8.0.1", "10.1.2.7")
+    };
+    let deaf = classify(&compiled.ruleset.tables(), &later, &HostView { listener_v4: false, ..view() });
+    assert_eq!(deaf, Verdict::Dropped, "what was captured does not go on in clear");
+}
+
+#[test]
+fn without_a_listener_a_forwarded_packet_is_plain() {
+    let tables = compiled(&desired(vec![outgoing(10, "10.0.0.0/8")])).ruleset.tables();
+    let packet = Packet { arrival: Arrival::Entered { interface: "lan0".into() }, ..packet("192.168.0.1", "10.0.0.1") };
+    let verdict = classify(&tables, &packet, &HostView { listener_v4: false, ..view() });
+    assert_eq!(verdict, Verdict::Plain);
+    let later = Packet { opening: false, connection_mark: Some(MarkMask::default().service(1)), ..packet };
+    let verdict = classify(&tables, &later, &HostView { listener_v4: false, ..view() });
+    assert_eq!(verdict, Verdict::Dropped, "what was captured does not go on in clear");
+}

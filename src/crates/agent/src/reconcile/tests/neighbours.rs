@@ -1,0 +1,135 @@
+//! What others on the host, or its kernel, take from the rules.
+
+use super::{super::neighbours::complete, *};
+use arctic_core::model::Finding;
+use arctic_host::kernel::{Expression, ForeignRule, Link, Neighbours, Tunnel};
+
+fn incoming(seed: u8) -> Service {
+    service(seed, peer_id(THERE), peer_id(HERE), vec![route(1, None, net("10.9.0.0/16"), 100)])
+}
+
+/// What is compiled beside `found`, with a tunnel, and what is said of it.
+async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) -> (Compiled, Vec<Finding>) {
+    kernel.set_neighbours(found.clone());
+    let mut compiled = compiled(&desired(services));
+    compiled.ruleset.tunnel = Some(Tunnel { device: "arctic-tun0".into(), index: 1 });
+    let findings = complete(&mut compiled, &found, kernel, Some(peer_id(HERE))).await.unwrap();
+    (compiled, findings)
+}
+
+fn reasons(compiled: &Compiled) -> Vec<(ServiceId, Reconciler, &'static str)> {
+    compiled.skipped.iter().map(|((id, by), skipped)| (*id, *by, skipped.reason)).collect()
+}
+
+fn rule(priority: u32) -> ForeignRule {
+    ForeignRule {
+        family: Family::V4,
+        priority,
+        mark: (51820, u32::MAX),
+        inverted: true,
+        table: Some(51820),
+        protocol: 3,
+        text: "not from all fwmark 0xca6c lookup 51820".into(),
+    }
+}
+
+#[tokio::test]
+async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
+    let (out, into) = (service_id(10), service_id(11));
+    let firewall = (out, Reconciler::Firewall, "KERNEL_LACKS_EXPRESSION");
+    let exit = (into, Reconciler::Iptun, "KERNEL_LACKS_EXPRESSION");
+    let cases = [
+        (Expression::Socket, false, vec![firewall]),
+        (Expression::Tproxy, false, vec![firewall]),
+        (Expression::Masquerade, true, vec![exit]),
+        (Expression::SourceNat, true, vec![]),
+    ];
+    for (lacking, takes_tcp, conditions) in cases {
+        let kernel = FakeKernel::new();
+        let found = Neighbours { lacks: BTreeSet::from([lacking]), ..Neighbours::default() };
+        let (compiled, findings) = beside(&kernel, found, vec![outgoing(10, "10.1.0.0/16"), incoming(11)]).await;
+        assert_eq!(reasons(&compiled), conditions, "{lacking:?}");
+        assert!(findings[0].fix.contains(&format!("`modprobe nft_{}`", lacking.text())));
+        kernel.replace_tables(&compiled.ruleset).await.expect("nothing else needs it");
+        let is_captured = |protocol| {
+            let packet = Packet { protocol, ..packet("192.0.2.9", "10.1.0.1") };
+            matches!(kernel.classify(&packet, &view()), Verdict::Captured { .. })
+        };
+        assert_eq!((is_captured(TCP), is_captured(UDP)), (takes_tcp, true), "{lacking:?}");
+    }
+}
+
+#[tokio::test]
+async fn our_rules_go_before_those_of_others_and_a_rule_that_leaves_no_room_is_named() {
+    let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+    let mut running = Running::new(first.clone());
+    running.in_sync(&first).await;
+    for (others, place) in [(vec![rule(9999)], 9998), (vec![rule(9999), rule(9990)], 9989), (vec![], 10_000)] {
+        running.kernel.set_neighbours(Neighbours { rules: others, ..Neighbours::default() });
+        running.wait("the place", |s| s.ruleset.place == place).await;
+        let ruleset = Ruleset { place, ..compiled(&first).ruleset };
+        let owned = running.kernel.read_owned().await.unwrap();
+        assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);
+    }
+    running.kernel.set_neighbours(Neighbours { rules: vec![rule(3)], ..Neighbours::default() });
+    let of_the_rule = |s: &Status| {
+        let condition = s.condition(service_id(10), Reconciler::Firewall);
+        condition.is_some_and(|c| c.reason == "POLICY_RULE_BEFORE" && c.message.contains("lookup 51820` of wg-quick"))
+    };
+    running.wait("a condition", of_the_rule).await;
+}
+
+#[test]
+fn no_service_is_given_a_mark_that_a_rule_of_others_looks_for() {
+    let mask = MarkMask::default();
+    let of = |mark| ForeignRule { mark: (mark, mark), ..rule(99) };
+    let found = Neighbours { rules: vec![rule(9999), of(0x0020_0000), of(0x8030_0000)], ..Neighbours::default() };
+    let mut marks = Marks::default();
+    marks.avoid(found.marks(mask));
+    marks.assign(mask, &(1..=3).map(service_id).collect());
+    assert_eq!([1, 2, 3].map(|n| marks.of(service_id(n))), [Some(1), Some(4), Some(5)]);
+    // A rule that comes later moves a service, always upwards: its open connections stay known as captured.
+    marks.avoid(Neighbours { rules: vec![of(0x0010_0000)], ..found }.marks(mask));
+    marks.assign(mask, &(1..=3).map(service_id).collect());
+    assert_eq!([1, 2, 3].map(|n| marks.of(service_id(n))), [Some(2), Some(4), Some(5)]);
+}
+
+#[tokio::test]
+async fn where_ipv6_is_off_all_else_is_captured() {
+    let v6 = service(11, peer_id(HERE), peer_id(THERE), vec![route(1, None, net("2001:db8:2::/48"), 100)]);
+    let found = Neighbours { is_v6_off: true, ..Neighbours::default() };
+    let (compiled, _) = beside(&FakeKernel::new(), found, vec![outgoing(10, "10.1.0.0/16"), v6]).await;
+    assert_eq!(reasons(&compiled), [(service_id(11), Reconciler::Firewall, "ENGINE_UNAVAILABLE")]);
+    let items = PolicyRouting::needed_by(&compiled.ruleset).items;
+    assert!(!items.is_empty() && items.iter().all(|item| item.family() == Family::V4));
+}
+
+#[tokio::test]
+async fn what_br_netfilter_hides_is_left_alone_and_told() {
+    let kernel = FakeKernel::new();
+    let bridge = |name: &str, net: &str| Link {
+        name: name.into(),
+        kind: Some("bridge".into()),
+        up: true,
+        addresses: [net.parse().unwrap()].into(),
+        ..Link::default()
+    };
+    let found = Neighbours { bridged: BTreeSet::from([Family::V4]), ..Neighbours::default() };
+    let of_containers =
+        service(11, peer_id(HERE), peer_id(THERE), vec![route(1, net("172.17.0.0/24"), net("10.2.0.0/16"), 100)]);
+    let services = vec![outgoing(10, "10.1.0.0/16"), of_containers];
+    let (without, findings) = beside(&kernel, found.clone(), services.clone()).await;
+    assert_eq!((reasons(&without), findings), (vec![], vec![]), "there is no bridge");
+    kernel.set_link(7, Some(bridge("docker0", "172.17.0.1/16")));
+    let (compiled, findings) = beside(&kernel, found, services).await;
+    assert_eq!(reasons(&compiled), [(service_id(11), Reconciler::Firewall, "HIDDEN_BY_BRIDGE")]);
+    assert!(findings[0].cause.contains("bridge docker0:"), "{findings:?}");
+    kernel.replace_tables(&compiled.ruleset).await.unwrap();
+    let verdict = |interface: &str, protocol| {
+        let arrival = Arrival::Entered { interface: interface.into() };
+        kernel.classify(&Packet { arrival, protocol, ..packet("172.17.0.2", "10.1.0.1") }, &view())
+    };
+    assert!(matches!(verdict("docker0", TCP), Verdict::Excluded(_)));
+    assert!(matches!(verdict("docker0", UDP), Verdict::Captured { .. }));
+    assert!(matches!(verdict("eth0", TCP), Verdict::Captured { .. }));
+}

@@ -1,0 +1,208 @@
+//! A backup: one SQLite file with the whole database of a host, its identity, and the other files that belong to it.
+
+use super::{
+    StoreError, Tx, View,
+    disk::copy_into_memory,
+    files::{force, remove_if_present, remove_journals, with_suffix},
+    integrity::{self, Flaw},
+    log, migrate,
+    services::ParsedServices,
+};
+use arctic_cluster::license::LicenseDocument;
+use arctic_core::model::{SigningKey, UnixTime};
+use rusqlite::{Connection, OptionalExtension, params};
+use std::{
+    fs,
+    io::{ErrorKind, Read},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+use zeroize::Zeroizing;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("cannot read {path}")]
+    Unreadable { path: PathBuf, source: std::io::Error },
+    #[error("{path} is not a valid backup: {reason}")]
+    Unsound { path: PathBuf, reason: String },
+    #[error("{path} exists")]
+    Exists { path: PathBuf },
+    #[error("cannot write {path}")]
+    Unwritable { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// What a backup holds from outside the data directory. Older backups have none of it.
+#[derive(Clone, Default)]
+pub struct HostFiles {
+    /// The key that renews a self-made license. It is saved only if it signed the license of this host.
+    pub license_key: Option<SigningKey>,
+    /// The text of the service's settings file.
+    pub settings: Option<String>,
+}
+
+/// What a backup holds, found whole and sound. It lives in memory: the file is not needed any more.
+pub struct Backup {
+    content: Connection,
+    identity: Zeroizing<String>,
+    saved_at: UnixTime,
+    files: HostFiles,
+}
+
+impl Backup {
+    /// The first bytes of every SQLite database, and so of every backup.
+    pub const MAGIC: &[u8] = b"SQLite format 3\0";
+
+    /// [`Backup::save_with`] without files from outside the data directory.
+    pub fn save(database: &Path, identity: &str, now: UnixTime, to: &Path) -> Result<(), BackupError> {
+        Self::save_with(database, identity, &HostFiles::default(), now, to)
+    }
+
+    /// Writes a new file that only its owner may read. The agent of the database may run, or not.
+    pub fn save_with(
+        database: &Path,
+        identity: &str,
+        files: &HostFiles,
+        now: UnixTime,
+        to: &Path,
+    ) -> Result<(), BackupError> {
+        // SQLite makes it readable for all, unless it is there and empty.
+        let made = fs::File::options().write(true).create_new(true).mode(0o600).open(to);
+        made.map_err(|source| match source.kind() {
+            ErrorKind::AlreadyExists => BackupError::Exists { path: to.to_owned() },
+            _ => BackupError::Unwritable { path: to.to_owned(), source },
+        })?;
+        let saved = copy(database, to).and_then(|()| {
+            let copy = Connection::open(to)?;
+            let owner = license_in(&copy)?.and_then(|license| license.owner_key());
+            let key = files.license_key.as_ref().filter(|key| Some(key.public()) == owner);
+            let seed = key.map(SigningKey::seed);
+            // All in one table: every version drops this table when it restores, so no secret stays in a database.
+            copy.execute_batch(
+                "CREATE TABLE backup (identity TEXT NOT NULL, saved_at TEXT NOT NULL, license_key BLOB, settings TEXT)",
+            )?;
+            let values = params![identity, now.to_string(), seed, files.settings];
+            copy.execute("INSERT INTO backup VALUES (?1, ?2, ?3, ?4)", values)?;
+            drop(copy);
+            force(to)
+        });
+        if saved.is_err() {
+            remove_if_present(to)?;
+        }
+        Ok(saved?)
+    }
+
+    pub fn open(path: &Path) -> Result<Self, BackupError> {
+        let unsound = |reason: String| BackupError::Unsound { path: path.to_owned(), reason };
+        let foreign = || unsound("`arctic backup save` did not write it".into());
+        // SQLite's own errors for a missing or foreign file do not help an operator.
+        let mut beginning = Vec::new();
+        let length = Self::MAGIC.len() as u64;
+        let readable = fs::File::open(path).and_then(|file| file.take(length).read_to_end(&mut beginning));
+        readable.map_err(|source| BackupError::Unreadable { path: path.to_owned(), source })?;
+        if beginning != Self::MAGIC {
+            return Err(foreign());
+        }
+        let mut content = copy_into_memory(path).map_err(|e| unsound(arctic_core::model::with_causes(&e)))?;
+        let row = |row: &rusqlite::Row<'_>| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?));
+        let is_backup = content.table_exists(None, "backup").map_err(|e| unsound(e.to_string()))?;
+        if !is_backup {
+            return Err(foreign());
+        }
+        let found = content.query_row("SELECT identity, saved_at FROM backup", [], row).optional();
+        let (identity, saved_at) =
+            found.map_err(|e| unsound(e.to_string()))?.ok_or_else(|| unsound("it is empty".into()))?;
+        let saved_at = saved_at.parse().map_err(|_| unsound(format!("its time is {saved_at}")))?;
+        let files = host_files(&content).map_err(|e| unsound(e.to_string()))?;
+        migrate::upgrade(&mut content, path)?;
+        match integrity::check(&content) {
+            Ok(()) => Ok(Self { content, identity: Zeroizing::new(identity), saved_at, files }),
+            Err(Flaw::Damaged(reason)) => Err(unsound(reason)),
+            Err(Flaw::Unread(e)) => Err(e.into()),
+        }
+    }
+
+    pub fn identity(&self) -> &str {
+        &self.identity
+    }
+
+    pub fn saved_at(&self) -> UnixTime {
+        self.saved_at
+    }
+
+    pub fn read<T>(&self, f: impl FnOnce(&View<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        f(&View { connection: &self.content, parsed: &ParsedServices::default(), kept: None })
+    }
+
+    pub fn files(&self) -> &HostFiles {
+        &self.files
+    }
+
+    pub fn license(&self) -> Result<Option<LicenseDocument>, StoreError> {
+        license_in(&self.content)
+    }
+
+    /// Changes the copy in memory. The file stays as it is.
+    pub fn write<T>(&self, f: impl FnOnce(&Tx<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
+    }
+
+    /// Replaces the database at `path`, whose agent must not run.
+    #[deprecated(note = "use node::backup::restore, which replaces the database and the key together")]
+    pub fn restore(&self, path: &Path) -> Result<(), StoreError> {
+        let staged = with_suffix(path, ".restored");
+        self.write(|tx| tx.set_pending_confirm(None))?;
+        self.write_database(&staged)?;
+        remove_journals(path)?;
+        fs::rename(&staged, path).map_err(|source| StoreError::Files { path: path.to_owned(), source })?;
+        force(path)
+    }
+
+    /// Writes the database alone to a file of its own, and forces it to disk.
+    pub fn write_database(&self, path: &Path) -> Result<(), StoreError> {
+        remove_if_present(path)?;
+        remove_if_present(&with_suffix(path, "-journal"))?;
+        self.content.execute_batch("DROP TABLE IF EXISTS backup")?;
+        self.content.execute("VACUUM INTO ?1", [path.to_string_lossy()])?;
+        force(path)
+    }
+}
+
+fn host_files(backup: &Connection) -> rusqlite::Result<HostFiles> {
+    if !backup.column_exists(None, "backup", "license_key")? {
+        return Ok(HostFiles::default());
+    }
+    backup.query_row("SELECT license_key, settings FROM backup", [], |row| {
+        let seed: Option<[u8; 32]> = row.get(0)?;
+        Ok(HostFiles { license_key: seed.map(SigningKey::from_seed), settings: row.get(1)? })
+    })
+}
+
+fn license_in(connection: &Connection) -> Result<Option<LicenseDocument>, StoreError> {
+    let stored = View { connection, parsed: &ParsedServices::default(), kept: None }.license()?;
+    stored.map(|value| LicenseDocument::from_value(&value).map_err(|e| StoreError::corrupt("license", e))).transpose()
+}
+
+/// The license in the database at `path`. It changes no file, and its signature is not checked.
+pub fn stored_license(path: &Path) -> Result<Option<LicenseDocument>, StoreError> {
+    license_in(&copy_into_memory(path)?)
+}
+
+/// Removes a database that no agent uses. The log goes last: the database without it would be an older state.
+pub fn remove_database(path: &Path) -> Result<(), StoreError> {
+    remove_if_present(path)?;
+    remove_journals(path)
+}
+
+fn copy(database: &Path, to: &Path) -> Result<(), StoreError> {
+    let source = Connection::open(database)?;
+    source.busy_timeout(migrate::BUSY_TIMEOUT)?;
+    source.execute("VACUUM INTO ?1", [to.to_string_lossy()])?;
+    Ok(())
+}
+
+/// For a database whose agent does not run: the next start would do the same.
+pub fn drop_foreign_log(database: &Path) -> Result<(), StoreError> {
+    log::drop_foreign(database)
+}

@@ -1,0 +1,254 @@
+//! The database on a disk that may refuse writes. Opening it for writing takes some space already: where that fails, what
+//! it holds is read into memory and served from there, until the disk takes writes again.
+
+use super::{
+    Reader, StoreError,
+    files::with_suffix,
+    integrity::{self, Flaw},
+    log, migrate,
+};
+use arctic_core::model::{Finding, Findings, lock};
+use rusqlite::{Connection, ErrorCode, OpenFlags, config::DbConfig};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+/// Who looks for findings here.
+const LOOKER: &str = "database";
+
+pub(super) struct Disk {
+    path: PathBuf,
+    /// None while it cannot be opened for writing; every write tries again.
+    writer: Option<Connection>,
+    reader: Arc<Mutex<Reader>>,
+    findings: Findings,
+    refuses: bool,
+    /// A longer log is emptied.
+    log_limit: u64,
+}
+
+impl Disk {
+    pub fn open(path: &Path, findings: Findings) -> Result<Self, StoreError> {
+        let (writer, reader) = match migrate::open(path) {
+            Ok(writer) => (Some(writer), migrate::open_reader(path)?),
+            Err(e) if e.disk_refused().is_some() && path.exists() => {
+                let Ok(copy) = read_into_memory(path) else { return Err(e) };
+                (None, copy)
+            }
+            Err(e) => return Err(e),
+        };
+        let reader = Arc::new(Mutex::new(Reader::from(reader)));
+        let mut disk =
+            Self { path: path.to_owned(), writer, reader, findings, refuses: false, log_limit: log::MAX_BYTES };
+        disk.check_journal();
+        disk.settle();
+        Ok(disk)
+    }
+
+    /// SQLite goes on without a log where the file system cannot share memory, and says so only if asked.
+    fn check_journal(&self) {
+        let mode = |c: &Connection| c.pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));
+        if let Some(Ok(mode)) = self.writer.as_ref().map(mode)
+            && mode != "wal"
+        {
+            let path = self.path.display();
+            let cause =
+                format!("the file system of {path} takes no write-ahead log: reads and writes hold each other up");
+            let fix = "Move the data directory to a local disk and set DATA_DIR to it.";
+            self.findings.set("journal", vec![Finding::new("database.journal", cause, fix)]);
+        }
+    }
+
+    pub fn reader(&self) -> Arc<Mutex<Reader>> {
+        self.reader.clone()
+    }
+
+    pub fn refuses(&self) -> bool {
+        self.refuses
+    }
+
+    /// Runs a write; whether it changed anything. What comes of it is also what is known of the disk.
+    pub fn write(&mut self, f: impl FnOnce(&mut Connection) -> rusqlite::Result<bool>) -> Result<bool, StoreError> {
+        let written = match self.writer() {
+            Ok(writer) => f(writer).map_err(|e| {
+                if e.sqlite_error_code() == Some(ErrorCode::ReadOnly) {
+                    self.withdraw();
+                }
+                StoreError::commit(&e)
+            }),
+            Err(e) => Err(e),
+        };
+        // What changed nothing says nothing.
+        if !matches!(written, Ok(false)) {
+            self.tell(written.as_ref().err());
+            self.keep_log_short();
+        }
+        written
+    }
+
+    /// SQLite would begin a long log anew without its number.
+    fn keep_log_short(&mut self) {
+        let length = log::length(&self.path);
+        if length > self.log_limit {
+            let is_empty = self.writer.as_ref().is_some_and(|writer| matches!(log::empty(writer), Ok(true)));
+            self.log_limit = if is_empty { log::MAX_BYTES } else { length + log::MAX_BYTES };
+        }
+    }
+
+    /// Connections that once found the disk read-only would find it so for ever.
+    fn withdraw(&mut self) {
+        if let Ok(copy) = read_into_memory(&self.path) {
+            *lock(&self.reader) = copy.into();
+            self.writer = None;
+        }
+    }
+
+    /// The connection that writes, opened where it is not yet.
+    fn writer(&mut self) -> Result<&mut Connection, StoreError> {
+        let opened = match self.writer.take() {
+            Some(writer) => writer,
+            None => self.open_again()?,
+        };
+        Ok(self.writer.insert(opened))
+    }
+
+    fn open_again(&self) -> Result<Connection, StoreError> {
+        // What SQLite says of a disk that does not let it open a database names no cause.
+        let probe = with_suffix(&self.path, "-probe");
+        let taken = fs::write(&probe, [0; 4096]);
+        drop(fs::remove_file(&probe));
+        taken.map_err(|e| StoreError::Disk(e.to_string()))?;
+        let writer = migrate::open(&self.path)?;
+        let reader = migrate::open_reader(&self.path)?;
+        *lock(&self.reader) = reader.into();
+        Ok(writer)
+    }
+
+    /// Empties the log, which is also how a disk shows that it takes writes again. Whether that was done.
+    pub fn settle(&mut self) -> bool {
+        matches!(self.write(|writer| log::empty(writer)), Ok(true))
+    }
+
+    fn tell(&mut self, failure: Option<&StoreError>) {
+        let refused = failure.and_then(|e| self.finding(e));
+        if self.refuses || refused.is_some() {
+            self.refuses = refused.is_some();
+            self.findings.set(LOOKER, refused.into_iter().collect());
+        }
+    }
+
+    fn finding(&self, failure: &StoreError) -> Option<Finding> {
+        let (path, directory) = (self.path.display(), self.path.parent().unwrap_or(&self.path).display());
+        if let StoreError::Locked = failure {
+            let cause = format!("another program holds {path} locked: changes are refused");
+            return Some(Finding::new(
+                "database.locked",
+                cause,
+                format!("Check which program it is: `fuser -v {path}`."),
+            ));
+        }
+        let reason = failure.disk_refused()?;
+        let cause = format!("{path} cannot be written ({reason}): changes are refused, what is configured goes on");
+        let fix = format!("Check that the disk has free space and is mounted read-write: `df -h {directory}`.");
+        Some(Finding::new("database.disk", cause, fix))
+    }
+}
+
+/// What the database holds, its log included, read without a lock, an index file or anything else that would be written.
+fn read_into_memory(path: &Path) -> Result<Connection, StoreError> {
+    let mut copy = copy_into_memory(path)?;
+    migrate::upgrade(&mut copy, path)?;
+    match integrity::check(&copy) {
+        Ok(()) => Ok(copy),
+        Err(Flaw::Damaged(reason)) => Err(integrity::put_aside(path, reason)),
+        Err(Flaw::Unread(e)) => Err(e),
+    }
+}
+
+/// As it is, sound or not.
+pub(super) fn copy_into_memory(path: &Path) -> Result<Connection, StoreError> {
+    let way = if log::is_own(path) { "vfs=unix-none" } else { "immutable=1" };
+    let name = path.to_string_lossy().replace('%', "%25").replace('?', "%3f").replace('#', "%23");
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let read = || {
+        let source = Connection::open_with_flags(format!("file:{name}?{way}"), flags)?;
+        source.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        // The index of the log is then in memory, too.
+        source.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
+        integrity::in_memory(&source)
+    };
+    read().map_err(StoreError::opening(path, "cannot be read into memory"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Store;
+    use super::*;
+
+    fn counted(store: &Store) -> u64 {
+        store.read::<_, StoreError>(|v| v.own_version()).unwrap()
+    }
+
+    async fn count(store: &Store, version: u64) -> Result<(), StoreError> {
+        store.write(move |tx| tx.set_own_version(version)).await
+    }
+
+    fn found(findings: &Findings) -> Vec<&'static str> {
+        findings.all().iter().map(|finding| finding.id).collect()
+    }
+
+    #[tokio::test]
+    async fn what_cannot_be_opened_for_writing_is_served_until_it_can() {
+        let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let path = life.path().join("arctic.db");
+        let before = Store::open(&path).unwrap();
+        count(&before, 7).await.unwrap();
+        let killed = after.path().join("arctic.db");
+        for suffix in ["", "-wal"] {
+            fs::copy(with_suffix(&path, suffix), with_suffix(&killed, suffix)).unwrap();
+        }
+        // As on a full disk: the index of the log cannot be made.
+        let obstacle = with_suffix(&killed, "-shm");
+        fs::create_dir(&obstacle).unwrap();
+        let findings = Findings::default();
+        let store = Store::open_telling(&killed, findings.clone()).unwrap();
+        assert_eq!(counted(&store), 7, "what stood in the log only is there");
+        assert!(matches!(count(&store, 8).await, Err(StoreError::Disk(_))));
+        assert_eq!((counted(&store), found(&findings)), (7, vec!["database.disk"]));
+        fs::remove_dir(&obstacle).unwrap();
+        count(&store, 9).await.unwrap();
+        assert_eq!((counted(&store), found(&findings)), (9, vec![]));
+        drop(store);
+        assert_eq!(counted(&Store::open(&killed).unwrap()), 9);
+    }
+
+    #[tokio::test]
+    async fn a_write_that_another_program_holds_up_says_so() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("arctic.db");
+        let findings = Findings::default();
+        let store = Store::open_telling(&path, findings.clone()).unwrap();
+        let other = Connection::open(&path).unwrap();
+        other.execute_batch("BEGIN IMMEDIATE").unwrap();
+        let refused = arctic_core::model::Refused::from(count(&store, 1).await.unwrap_err());
+        assert!(refused.text.contains("another program") && refused.hint.is_some(), "{refused:?}");
+        assert_eq!(found(&findings), ["database.locked"]);
+        other.execute_batch("ROLLBACK").unwrap();
+        count(&store, 1).await.unwrap();
+        assert!(found(&findings).is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_file_system_without_shared_memory_is_named_and_used() {
+        let directory = tempfile::tempdir().unwrap();
+        // SQLite's own name for such a one.
+        let path = PathBuf::from(format!("file:{}/arctic.db?vfs=unix-dotfile", directory.path().display()));
+        let findings = Findings::default();
+        let store = Store::open_telling(&path, findings.clone()).unwrap();
+        assert_eq!(found(&findings), ["database.journal"]);
+        count(&store, 3).await.unwrap();
+        assert_eq!(counted(&store), 3);
+    }
+}

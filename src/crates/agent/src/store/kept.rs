@@ -1,0 +1,40 @@
+//! What a connection that only reads has read of one state of the database: who asks again before the next commit is
+//! answered from here.
+
+use super::{StoreError, View};
+use arctic_cluster::membership::PeerRow;
+use arctic_core::model::Service;
+use std::{cell::RefCell, sync::Arc};
+
+#[derive(Default)]
+pub(super) struct Kept(RefCell<Lists>);
+
+#[derive(Default)]
+pub(super) struct Lists {
+    state: i64,
+    pub services: Option<Arc<[Service]>>,
+    pub peers: Option<Arc<[PeerRow]>>,
+}
+
+impl View<'_> {
+    /// The list at `slot`, read only if it was not yet read of this state.
+    pub(super) fn kept_or_read<T>(
+        &self,
+        slot: impl Fn(&mut Lists) -> &mut Option<Arc<[T]>>,
+        read: impl FnOnce() -> Result<Arc<[T]>, StoreError>,
+    ) -> Result<Arc<[T]>, StoreError> {
+        let Some(kept) = self.kept else { return read() };
+        // Another one after each commit of another connection, and as old as the transaction (sqlite.org/pragma.html).
+        let state = self.connection.prepare_cached("PRAGMA data_version")?.query_row([], |row| row.get(0))?;
+        if kept.0.borrow().state != state {
+            *kept.0.borrow_mut() = Lists { state, ..Lists::default() };
+        }
+        let known = slot(&mut kept.0.borrow_mut()).clone();
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        let list = read()?;
+        *slot(&mut kept.0.borrow_mut()) = Some(list.clone());
+        Ok(list)
+    }
+}

@@ -1,0 +1,155 @@
+//! Facts of this host: cluster, license, counters.
+
+use super::{StoreError, Tx, View};
+use arctic_cluster::membership::{PendingConfirm, Places};
+use arctic_core::model::{ServiceId, UnixTime};
+use rusqlite::OptionalExtension;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+pub(super) const CLUSTER: &str = "cluster";
+const LICENSE: &str = "license";
+const LICENSE_CLOCK: &str = "license_clock";
+pub(super) const OWN_VERSION: &str = "own_version";
+pub(super) const START_COUNTER: &str = "start_counter";
+const LEAVING: &str = "leaving";
+pub(super) const CONTESTED: &str = "contested";
+const PENDING_CONFIRM: &str = "pending_confirm";
+const RESTORED_FROM: &str = "restored_from";
+const PLACES: &str = "places";
+const MARKS: &str = "marks";
+
+impl View<'_> {
+    pub(super) fn meta<T: DeserializeOwned>(&self, key: &'static str) -> Result<Option<T>, StoreError> {
+        let text: Option<String> = self
+            .connection
+            .prepare_cached("SELECT value FROM meta WHERE key = ?1")?
+            .query_row([key], |row| row.get(0))
+            .optional()?;
+        let read = |text: String| {
+            serde_json::from_str(&text).map_err(|e| match e.is_data() {
+                true => StoreError::NewerFact { what: key, text: e.to_string() },
+                false => StoreError::corrupt(key, e),
+            })
+        };
+        text.map(read).transpose()
+    }
+
+    /// Whether every fact can be read.
+    pub(super) fn check_facts(&self) -> Result<(), StoreError> {
+        self.cluster()?;
+        self.license()?;
+        self.license_clock::<Value>()?;
+        self.starts()?;
+        self.own_version().map(drop)
+    }
+
+    /// The license document as it was given.
+    pub fn license(&self) -> Result<Option<Value>, StoreError> {
+        self.meta(LICENSE)
+    }
+
+    /// The persisted state of the license clock.
+    pub fn license_clock<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
+        self.meta(LICENSE_CLOCK)
+    }
+
+    /// Whether this peer has said that it leaves the cluster, and has yet to forget it.
+    pub fn is_leaving(&self) -> Result<bool, StoreError> {
+        Ok(self.meta(LEAVING)?.unwrap_or(false))
+    }
+
+    /// What is undone unless it is confirmed (compose.md §5).
+    pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
+        Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
+    }
+
+    /// When the backup was saved from which this database comes, until the database has caught up with the cluster.
+    pub fn restored_from(&self) -> Result<Option<UnixTime>, StoreError> {
+        Ok(self.meta::<Option<UnixTime>>(RESTORED_FROM)?.flatten())
+    }
+
+    /// Refuses a change that starts from the content of an own record while peers may hold a newer version of it.
+    pub fn check_caught_up(&self) -> Result<(), StoreError> {
+        self.restored_from()?.map_or(Ok(()), |saved_at| Err(StoreError::Behind { saved_at }))
+    }
+
+    /// Where this host is and was, as far as that is known.
+    pub fn places(&self) -> Result<Places, StoreError> {
+        Ok(self.meta(PLACES)?.unwrap_or_default())
+    }
+
+    /// Which service of this host has which mark on packets.
+    pub fn marks(&self) -> Result<BTreeMap<u32, ServiceId>, StoreError> {
+        Ok(self.meta(MARKS)?.unwrap_or_default())
+    }
+}
+
+impl Tx<'_> {
+    pub(super) fn set_meta(&self, key: &'static str, value: &impl Serialize) -> Result<(), StoreError> {
+        let text = serde_json::to_string(value).map_err(|e| StoreError::corrupt(key, e))?;
+        self.connection
+            .prepare_cached(
+                "INSERT INTO meta (key, value) VALUES (?1, ?2) \
+                 ON CONFLICT (key) DO UPDATE SET value = excluded.value WHERE value <> excluded.value",
+            )?
+            .execute([key, text.as_str()])?;
+        Ok(())
+    }
+
+    pub fn set_license(&self, document: &Value) -> Result<(), StoreError> {
+        self.set_meta(LICENSE, document)
+    }
+
+    pub fn set_license_clock(&self, snapshot: &impl Serialize) -> Result<(), StoreError> {
+        self.set_meta(LICENSE_CLOCK, snapshot)
+    }
+
+    /// Counts starts of the agent on this database (cluster.md §7); returns the new count. Whether another copy lives,
+    /// each start finds out anew.
+    pub fn count_start(&self) -> Result<u64, StoreError> {
+        let count = self.starts()? + 1;
+        self.set_meta(START_COUNTER, &count)?;
+        if self.is_contested()? {
+            self.set_contested(false)?;
+        }
+        Ok(count)
+    }
+
+    /// From here on this peer is no member any more, whatever happens to the process.
+    pub fn set_leaving(&self) -> Result<(), StoreError> {
+        self.set_meta(LEAVING, &true)
+    }
+
+    /// Empties the database, so that the peer is not bootstrapped. What it counts goes on: a record that it writes as a
+    /// member again is newer than all before.
+    pub fn clear_membership(&self) -> Result<(), StoreError> {
+        let tables: Vec<String> = self
+            .connection
+            .prepare("SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite_%'")?
+            .query_map([], |row| row.get(0))?
+            .collect::<Result<_, _>>()?;
+        for table in tables.iter().filter(|name| *name != "meta") {
+            self.connection.execute(&format!("DELETE FROM \"{table}\""), [])?;
+        }
+        self.connection.execute("DELETE FROM meta WHERE key NOT IN (?1, ?2)", [OWN_VERSION, START_COUNTER])?;
+        Ok(())
+    }
+
+    pub fn set_pending_confirm(&self, pending: Option<&PendingConfirm>) -> Result<(), StoreError> {
+        self.set_meta(PENDING_CONFIRM, &pending)
+    }
+
+    pub fn set_restored_from(&self, saved_at: Option<UnixTime>) -> Result<(), StoreError> {
+        self.set_meta(RESTORED_FROM, &saved_at)
+    }
+
+    pub fn set_places(&self, places: &Places) -> Result<(), StoreError> {
+        self.set_meta(PLACES, places)
+    }
+
+    pub fn set_marks(&self, marks: &BTreeMap<u32, ServiceId>) -> Result<(), StoreError> {
+        self.set_meta(MARKS, marks)
+    }
+}

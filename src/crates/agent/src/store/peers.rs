@@ -1,0 +1,156 @@
+//! The local view of peers: held keys, trust, local names.
+
+use super::{StoreError, Tx, View};
+use arctic_cluster::membership::PeerRow;
+use arctic_core::model::{PeerId, UnixTime};
+use rusqlite::{Params, Row, params};
+
+const COLUMNS: &str = "peer_id, public_key, trusted, endpoints, license_id, local_name, qos_enabled, created_at";
+
+impl View<'_> {
+    pub(super) fn select_peers(&self, which: &str, parameters: impl Params) -> Result<Vec<PeerRow>, StoreError> {
+        let mut statement = self.connection.prepare_cached(&format!("SELECT {COLUMNS} FROM peers {which}"))?;
+        let rows: Vec<_> = statement.query_map(parameters, |row| Ok(read_peer(row)))?.collect::<Result<_, _>>()?;
+        let with_body = |row: Result<PeerRow, StoreError>| {
+            let row = row?;
+            let record = self.record(&row.record_key())?;
+            Ok(row.with_record(record.as_ref()))
+        };
+        rows.into_iter().map(with_body).collect()
+    }
+}
+
+impl Tx<'_> {
+    /// Sets the local view of a peer; false when it is unknown.
+    pub fn set_peer_view(&self, id: PeerId, local_name: Option<&str>, qos: Option<bool>) -> Result<bool, StoreError> {
+        let changed = self
+            .connection
+            .prepare_cached(
+                "UPDATE peers SET local_name = coalesce(?2, local_name), qos_enabled = coalesce(?3, qos_enabled) \
+                 WHERE peer_id = ?1",
+            )?
+            .execute(params![id.to_string(), local_name, qos])?;
+        Ok(changed > 0)
+    }
+}
+
+fn read_peer(row: &Row<'_>) -> Result<PeerRow, StoreError> {
+    let text = |i: usize| row.get::<_, String>(i);
+    let license: Option<String> = row.get(4)?;
+    Ok(PeerRow {
+        peer_id: text(0)?.parse().map_err(|e| StoreError::corrupt("peer id", e))?,
+        public_key: text(1)?.parse().map_err(|e| StoreError::corrupt("public key", e))?,
+        trusted: row.get(2)?,
+        endpoints: serde_json::from_str(&text(3)?).map_err(|e| StoreError::corrupt("endpoint list", e))?,
+        license_id: license.map(|l| l.parse().map_err(|e| StoreError::corrupt("license id", e))).transpose()?,
+        local_name: row.get(5)?,
+        qos_enabled: row.get(6)?,
+        created_at: UnixTime::from_ms(row.get::<_, i64>(7)?.unsigned_abs()),
+        body: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{Author, Store};
+    use arctic_cluster::gossip::{RevocationStatus, Revocations};
+    use arctic_core::{
+        model::{PublicKey, Rng, SigningKey},
+        wire::record::{AnsweredRevocation, ReadmissionBody, Record, RevocationBody, RevocationReason, kind},
+    };
+    use std::collections::BTreeSet;
+
+    const NOW: UnixTime = UnixTime::from_secs(1_800_000_000);
+
+    fn author(seed: u8) -> Author {
+        let key = SigningKey::from_seed([seed; 32]);
+        Author { peer_id: PeerId::mint(NOW, &mut Rng::from_seed([seed; 32])), key }
+    }
+
+    fn revocation(by: &Author, of: &Author, version: u64) -> Record {
+        let body = RevocationBody {
+            peer_id: Some(of.peer_id),
+            public_key: Some(of.key.public()),
+            client_id: None,
+            reason: RevocationReason::Deleted,
+            revoked_at: NOW,
+        };
+        record(by, kind::REVOCATION, of, version, &body)
+    }
+
+    fn readmission(by: &Author, of: &Author, version: u64, answers: &[&Record]) -> Record {
+        let answer = |r: &&Record| AnsweredRevocation { issuer: r.key.owner, version: r.version };
+        let body = ReadmissionBody {
+            peer_id: of.peer_id,
+            public_key: of.key.public(),
+            answers: answers.iter().map(answer).collect(),
+            readmitted_at: NOW,
+        };
+        record(by, kind::READMISSION, of, version, &body)
+    }
+
+    fn record(by: &Author, kind: &str, of: &Author, version: u64, body: &impl serde::Serialize) -> Record {
+        let body = serde_json::to_value(body).unwrap();
+        Record::sign(&by.key, by.peer_id, kind, &of.peer_id.to_string(), version, body).unwrap()
+    }
+
+    async fn revoked(records: Vec<Record>) -> BTreeSet<(PeerId, PublicKey)> {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(&dir.path().join("arctic.db")).unwrap();
+        let write = store.write(move |tx| records.iter().try_for_each(|r| tx.put_verified(r).map(drop)));
+        write.await.map_err(|e: StoreError| e).unwrap();
+        store.read(|v| v.revoked_identities()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn peers_that_were_read_before_are_those_of_the_database() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(&dir.path().join("arctic.db")).unwrap();
+        let names = || -> Vec<String> {
+            let peers = store.read(|v| v.peers()).unwrap();
+            peers.iter().map(PeerRow::display_name).collect()
+        };
+        assert!(names().is_empty());
+        let Author { peer_id: id, key } = author(1);
+        let row = PeerRow::trusted(id, key.public(), vec![], NOW);
+        store.write::<_, StoreError, _>(move |tx| tx.put_peer(&row)).await.unwrap();
+        assert_eq!(names(), [id.to_string()]);
+        store.write::<_, StoreError, _>(move |tx| tx.set_peer_view(id, Some("tokyo"), None)).await.unwrap();
+        assert_eq!(names(), ["tokyo"]);
+        store.write::<_, StoreError, _>(move |tx| tx.forget_peer(id)).await.unwrap();
+        assert!(names().is_empty());
+    }
+
+    #[tokio::test]
+    async fn nobody_readmits_itself_and_no_removed_peer_readmits_another() {
+        let (a, b, c) = (author(1), author(2), author(3));
+        let identity = |who: &Author| (who.peer_id, who.key.public());
+        let of_c = revocation(&a, &c, 1);
+        assert_eq!(revoked(vec![of_c.clone()]).await, BTreeSet::from([identity(&c)]));
+        let by_itself = readmission(&c, &c, 1, &[&of_c]);
+        assert_eq!(revoked(vec![of_c.clone(), by_itself]).await, BTreeSet::from([identity(&c)]));
+        let by_b = readmission(&b, &c, 1, &[&of_c]);
+        assert_eq!(revoked(vec![of_c.clone(), by_b.clone()]).await, BTreeSet::new());
+        let of_b = revocation(&a, &b, 2);
+        assert_eq!(revoked(vec![of_c, by_b, of_b]).await, BTreeSet::from([identity(&b), identity(&c)]));
+    }
+
+    #[test]
+    fn a_readmission_answers_what_an_earlier_one_answered() {
+        let (a, b, c) = (author(1), author(2), author(3));
+        let of_c = revocation(&b, &c, 3);
+        let first = readmission(&a, &c, 5, &[&of_c]);
+        let again = revocation(&a, &c, 7);
+        let held = Revocations::of([&of_c, &first, &again]);
+        let against = held.against(c.peer_id, &c.key.public());
+        assert_eq!(against.len(), 2);
+        // It takes the place of the first, which has the same kind, id and owner.
+        let second = readmission(&a, &c, 8, &[&of_c, &again]);
+        assert_eq!(second.key, first.key);
+        let answers = second.body_as::<ReadmissionBody>().unwrap().answers;
+        assert!(answers.len() == against.len() && against.iter().all(|revocation| answers.contains(revocation)));
+        let held = Revocations::of([&of_c, &again, &second]);
+        assert_eq!(held.standing(c.peer_id, Some(&c.key.public())), RevocationStatus::Clear);
+    }
+}

@@ -1,0 +1,18 @@
+//! Arguments of the commands that decide who may join.
+
+use arctic_core::wire::record::AdmissionMode;
+use clap::{Args, builder::PossibleValuesParser};
+
+#[derive(Args)]
+pub struct AdmissionArgs {
+    /// The mode to set: with license every host that has the license can join, with approval an operator must agree
+    #[arg(value_name = "MODE", value_parser = PossibleValuesParser::new(AdmissionMode::ALL.map(AdmissionMode::text)))]
+    pub mode: Option<String>,
+}
+
+#[derive(Args)]
+pub struct WaitingHostArgument {
+    /// Id or name of the host, as `arctic peers pending` shows it
+    #[arg(value_name = "HOST")]
+    pub host: String,
+}

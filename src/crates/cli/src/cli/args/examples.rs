@@ -1,0 +1,193 @@
+//! Lines to copy, at the end of each command's `--help`. Words in capitals stand for values that nobody can guess.
+
+use arctic_agent::node::SETTINGS;
+use clap::Command;
+
+/// The words of a command, and what follows them in each of its examples. One that is not listed here is its own example;
+/// an example that names its command is a whole line.
+const EXAMPLES: &[(&str, &[&str])] = &[
+    ("up", &["--name london", "--name london --license-file license.json", "--name tokyo --join INVITATION"]),
+    (
+        "bootstrap",
+        &[
+            "--url http://lima:8080 --license-file license.json --name lima",
+            "--url http://lima:8080 --license-file - --set-current < license.json",
+        ],
+    ),
+    (
+        "login",
+        &[
+            "--url http://tokyo:8080 --recovery-token-file recovery.token",
+            "--url http://tokyo:8080 --client-id CLIENT_ID --client-secret-file secret.txt",
+        ],
+    ),
+    ("peers list", &["", "--remote --status healthy", "-o wide"]),
+    ("peers get", &["tokyo", "tokyo -j | jq -r .public_key"]),
+    ("peers add", &["lima:8080 --name lima", "lima:8080 --debug"]),
+    ("peers pending", &["", "--peer tokyo"]),
+    ("peers approve", &["lima"]),
+    ("peers reject", &["lima"]),
+    ("cluster admission", &["", "approval", "license"]),
+    ("peers update", &["tokyo --name tokyo-2", "tokyo --qos=false"]),
+    ("peers delete", &["tokyo --dry-run", "tokyo --yes"]),
+    ("peers remove-self", &["--yes"]),
+    ("services list", &["", "--target-peer tokyo -j | jq -r '.[].id'"]),
+    ("services get", &["lon-tyo", "lon-tyo -o yaml"]),
+    (
+        "services create",
+        &[
+            "--target-peer tokyo",
+            "--target-peer tokyo --or oslo",
+            "--source-peer oslo --target-peer tokyo --bandwidth-limit 500Mbit",
+        ],
+    ),
+    ("services update", &["lon-tyo --bandwidth-limit 1G --wait", "lon-tyo --name lt"]),
+    ("services delete", &["lon-tyo --yes", "--all --target-peer tokyo --yes"]),
+    ("routes list", &["", "--service lon-tyo"]),
+    (
+        "routes add",
+        &[
+            "10.92.0.0/16 --via tokyo",
+            "--service lon-tyo --dest-cidr 192.168.100.0/24",
+            "--service lon-tyo --source-cidr 10.0.0.0/8 --dest-cidr 0.0.0.0/0 --priority 9",
+        ],
+    ),
+    (
+        "routes update",
+        &["--service lon-tyo --route 1 --priority 200", "--service lon-tyo --route 1 --dest-cidr 192.168.101.0/24"],
+    ),
+    (
+        "routes explain",
+        &["--src 10.71.1.2 --dst 10.71.2.2 --dport 443", "--src 10.71.1.2 --dst 10.71.2.2 --proto udp --dport 53"],
+    ),
+    ("routes delete", &["10.71.2.0/24", "--service lon-tyo --route 1 --yes"]),
+    ("compose init", &["--file new.yaml", "--file -"]),
+    ("compose export", &["--file live.yaml", "| head"]),
+    ("compose fmt", &["cluster.yaml", "--check"]),
+    ("compose validate", &["", "cluster.yaml --strict"]),
+    ("compose diff", &["", "--prune --exit-code --out plan.json"]),
+    ("compose apply", &["", "cluster.yaml --dry-run", "cluster.yaml --prune --yes --wait --confirm-within 2m"]),
+    ("compose schema", &["> cluster.schema.json"]),
+    ("compose graph", &["", "cluster.yaml -o dot"]),
+    ("compose rollback", &["--yes", "1 --dry-run"]),
+    ("credentials create", &["--scopes peers.read,services.read --description monitoring"]),
+    ("credentials revoke", &["CLIENT_ID --yes"]),
+    ("credentials rotate", &["--update-config"]),
+    ("credentials replace", &["--yes"]),
+    ("cluster identity", &["--url http://tokyo:8080"]),
+    ("cluster status", &["", "-j | jq .converged"]),
+    ("cluster init", &["", "--force --yes"]),
+    ("cluster lock clear", &["", "--force --yes"]),
+    ("license status", &["", "--url http://tokyo:8080"]),
+    ("license create", &["--name Nordwind", "--renew"]),
+    ("license update", &["--license-file license.json", "--license-file license.json --all"]),
+    ("remove-self", &["--yes", "--url http://lima:8080 --yes"]),
+    ("doctor", &["", "-j | jq -r '.[] | select(.status == \"fail\").fix'"]),
+    ("ping", &["tokyo", "tokyo --count 50"]),
+    ("perf", &["tokyo", "tokyo --compare", "tokyo --compare --reverse"]),
+    ("test", &["10.71.2.10:443", "10.71.2.10:443 --src 10.71.1.10"]),
+    ("flows", &["", "lon-tyo --state refused", "-f"]),
+    ("top", &["", "--peer tokyo"]),
+    ("events", &["--since 1h --type 'peer.*'", "-f"]),
+    ("audit list", &["--limit 20"]),
+    ("logs", &["--since 10m", "--peer tokyo --level warn", "-f --level debug"]),
+    ("support bundle", &["", "tokyo.tar.gz --peer tokyo"]),
+    ("health", &["", "--readyz"]),
+    ("version", &["", "-v"]),
+    ("config view", &["", "--show-origin"]),
+    ("config use-cluster", &["CLUSTER_ID"]),
+    ("config rename-cluster", &["CLUSTER_ID prod"]),
+    ("config delete-cluster", &["CLUSTER_ID --yes"]),
+    ("config add-peer", &["http://oslo:8080 --name oslo"]),
+    ("config delete-peer", &["tokyo"]),
+    ("config set", &["default_peer tokyo", "output_format json"]),
+    ("explain", &["bandwidth_limit_mbps", "service.state"]),
+    ("api", &["GET /v1/peers", "PUT /v1/peers/PEER --data '{\"qos_enabled\": false}'"]),
+    ("completion", &["source <(arctic completion bash)"]),
+    ("man", &["--dir man1", "> arctic.1"]),
+    ("help", &["services create", "exit-codes", "CLUSTER_LOCKED"]),
+    ("backup save", &["", "/srv/backups/london.backup"]),
+    ("backup inspect", &["london.backup"]),
+    ("backup restore", &["london.backup --dry-run", "london.backup --yes"]),
+    ("agent check", &["", "-j"]),
+    ("agent install", &["", "--env API_PORT=9090"]),
+    ("agent upgrade", &["--from ./arctic"]),
+    ("agent uninstall", &["", "--purge --yes"]),
+];
+
+/// The command with the examples of all that is below it.
+pub(super) fn with_examples(command: Command) -> Command {
+    at(command, "")
+}
+
+fn at(command: Command, path: &str) -> Command {
+    let names: Vec<String> = command.get_subcommands().map(|c| c.get_name().to_owned()).collect();
+    let command = names.iter().fold(command, |command, name| {
+        let below = if path.is_empty() { name.clone() } else { format!("{path} {name}") };
+        command.mut_subcommand(name, |inner| at(inner, &below))
+    });
+    let command = if path == "agent run" { command.long_about(about_settings()) } else { command };
+    match command.has_subcommands() || command.is_hide_set() {
+        true => command,
+        false => command.after_help(format!("Examples:\n  {}", examples(path).join("\n  "))),
+    }
+}
+
+fn examples(path: &str) -> Vec<String> {
+    let command = format!("arctic {path}");
+    let listed = EXAMPLES.iter().find(|(words, _)| *words == path).map_or(&[""][..], |(_, rests)| *rests);
+    let line = |rest: &&str| match rest.contains(&command) {
+        true => (*rest).to_owned(),
+        false => format!("{command} {rest}").trim_end().to_owned(),
+    };
+    listed.iter().map(line).collect()
+}
+
+fn about_settings() -> String {
+    let width = SETTINGS.iter().map(|(variable, ..)| variable.len()).max().unwrap_or(0);
+    let line = |(variable, default, what): &(&str, &str, &str)| format!("  {variable:width$}  {what} [{default}]\n");
+    let lines: String = SETTINGS.iter().map(line).collect();
+    format!(
+        "Run the agent in the foreground (needs root)\n\n\
+         Its settings are variables of the environment, and of /etc/arctic/agent.env where it is installed:\n\n{lines}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Cli, command};
+    use super::*;
+
+    /// Clap folds longer ones, and a folded line cannot be copied.
+    const MAX_LINE_CHARS: usize = 96;
+
+    #[test]
+    fn every_command_has_examples_of_its_own_and_each_parses() {
+        fn walk(command: &Command, path: &str, found: &mut Vec<String>) {
+            for inner in command.get_subcommands().filter(|c| !c.is_hide_set()) {
+                let path = format!("{path} {}", inner.get_name());
+                if inner.has_subcommands() {
+                    walk(inner, &path, found);
+                } else {
+                    assert!(inner.get_after_help().is_some(), "{path}");
+                    found.push(path.trim_start().to_owned());
+                }
+            }
+        }
+        let mut commands = Vec::new();
+        walk(&command(), "", &mut commands);
+        for (words, _) in EXAMPLES {
+            assert!(commands.iter().any(|command| command == words), "{words}");
+        }
+        for words in &commands {
+            for line in examples(words) {
+                let own = line.split([' ']).take_while(|w| !["|", ">", "<"].contains(w)).collect::<Vec<_>>();
+                assert!(line.contains(&format!("arctic {words}")), "{words}: {line}");
+                assert!(line.len() <= MAX_LINE_CHARS, "{line}");
+                if !line.contains(['\'', '(']) {
+                    assert!(Cli::try_parse_args(own.iter().map(|&w| w.into()).collect()).is_ok(), "{line}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! What a host needs beside its data directory: the key of a self-made license, the settings of the service, and a
+//! credential in the operator's config file.
+
+use super::failed;
+use crate::{
+    cli::{
+        args::Globals,
+        config::{ClusterEntry, Config, PeerEntry, peer_entry},
+        errors::{CliError, Exit},
+        install,
+        license_create::{self, LICENSE_FILE},
+        log::Log,
+    },
+    daemon::settings_file::PATH as SETTINGS,
+};
+use arctic_agent::{node::backup::HostBackup, store::HostFiles};
+use arctic_cluster::license::LicenseDocument;
+use arctic_core::model::{Endpoint, Rng, SigningKey, UnixTime};
+use std::{
+    fs, io,
+    net::{IpAddr, Ipv4Addr},
+    path::{Path, PathBuf},
+};
+
+/// The settings file belongs to the backup only where the agent is the service of this host.
+pub fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError> {
+    let key_file = license_create::default_key_file().ok().filter(|file| file.exists());
+    let license_key = key_file.and_then(|file| {
+        let unread = |_| log.warn(&format!("{} is not in the backup, because it cannot be read", file.display()));
+        license_create::read_key(&file).map_err(unread).ok()
+    });
+    let cannot_read = |e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot read {SETTINGS}: {e}"));
+    let settings = if is_service { settings_text().map_err(cannot_read)? } else { None };
+    Ok(HostFiles { license_key, settings })
+}
+
+fn settings_text() -> io::Result<Option<String>> {
+    match fs::read(SETTINGS) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => Ok(Some(String::from_utf8_lossy(&read?).into_owned())),
+    }
+}
+
+/// Settings are not restored, because they may name addresses and directories that the new machine does not have.
+pub fn warn_of_settings(backup: &HostBackup, log: &Log) {
+    let Some(saved) = &backup.files().settings else { return };
+    let present = settings_text().ok().flatten().unwrap_or_default();
+    let missing = missing_settings(saved, &present);
+    for line in &missing {
+        log.warn(&format!("the saved host had this setting, and this host does not: {line}"));
+    }
+    if !missing.is_empty() {
+        log.hint(&format!("Add the settings that still apply to {SETTINGS}, then run: systemctl reload arctic"));
+    }
+}
+
+fn missing_settings<'a>(saved: &'a str, present: &str) -> Vec<&'a str> {
+    let settings = saved.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+    settings.filter(|line| !present.lines().any(|other| other.trim() == *line)).collect()
+}
+
+/// A new credential that is part of what will be restored, and the config file that is to hold it.
+pub struct Login {
+    path: PathBuf,
+    entry: ClusterEntry,
+}
+
+impl Login {
+    /// None where the config file already has a credential that the restored agent accepts. A credential is created
+    /// instead of saved, because a saved one may have been revoked since, and older backups hold none.
+    pub fn prepare(globals: &Globals, backup: &HostBackup, now: UnixTime, log: &Log) -> Result<Option<Self>, CliError> {
+        let Some((cluster_id, license)) = backup.summary.cluster_id.zip(backup.license.as_ref()) else {
+            return Ok(None);
+        };
+        let (path, config) = match Config::of(globals) {
+            Ok(found) => found,
+            Err(e) => {
+                log.warn(&format!("no credential is stored for you ({}); get one with `arctic login`", e.text));
+                return Ok(None);
+            }
+        };
+        for client_id in config.clusters.values().filter_map(|entry| entry.client_id.parse().ok()) {
+            if backup.accepts(client_id).map_err(failed)? {
+                return Ok(None);
+            }
+        }
+        let issued = backup.issue_credential(now, &mut Rng::from_seed(license_create::seed()?)).map_err(failed)?;
+        Ok(issued.map(|(client_id, secret)| {
+            let entry = ClusterEntry {
+                cluster_id: cluster_id.to_string(),
+                customer_id: license.customer_id().to_string(),
+                client_id: client_id.to_string(),
+                client_secret: secret.reveal().to_owned(),
+                peers: peers_of(backup),
+                ..ClusterEntry::default()
+            };
+            Self { path, entry }
+        }))
+    }
+}
+
+/// The restored host comes first, at its local address, because the machine may have another public one now.
+fn peers_of(backup: &HostBackup) -> Vec<PeerEntry> {
+    let own = backup.summary.peer_id;
+    let mut members: Vec<_> = backup.members.iter().collect();
+    members.sort_by_key(|peer| peer.peer_id != own);
+    let entries = members.into_iter().map(|peer| {
+        let local = (peer.peer_id == own).then(local_agent).flatten();
+        let others = peer.all_endpoints().into_iter().filter(|endpoint| Some(endpoint) != local.as_ref());
+        let addresses: Vec<Endpoint> = local.clone().into_iter().chain(others).collect();
+        peer_entry(&peer.peer_id.to_string(), &peer.display_name(), &addresses)
+    });
+    entries.collect()
+}
+
+fn local_agent() -> Option<Endpoint> {
+    let bind = install::settings_in_force().ok()?.api_bind;
+    let ip = if bind.ip().is_unspecified() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { bind.ip() };
+    Endpoint::new(&ip.to_string(), bind.port()).ok()
+}
+
+/// Writes the operator's files after the data directory was restored with `license`.
+pub fn restore_files(
+    backup: &HostBackup,
+    license: Option<&LicenseDocument>,
+    login: Option<Login>,
+    log: &Log,
+) -> Result<(), CliError> {
+    if let Some((key, license)) = backup.files().license_key.as_ref().zip(license) {
+        restore_license_key(&license_create::default_key_file()?, key, license, log)?;
+    }
+    if let Some(Login { path, entry }) = login {
+        let client_id = entry.client_id.clone();
+        Config::update(&path, |config| config.log_in(entry))
+            .map_err(|e| e.with_hint("get a credential with `arctic login`"))?;
+        log.hint(&format!("Your new credential {client_id} is stored in {}", path.display()));
+    }
+    Ok(())
+}
+
+/// Puts the key and its license where `arctic up` had them. Files of another cluster are renamed, never overwritten.
+fn restore_license_key(file: &Path, key: &SigningKey, license: &LicenseDocument, log: &Log) -> Result<(), CliError> {
+    if !license_create::read_key(file).is_ok_and(|present| present.public() == key.public()) {
+        move_aside(file, log)?;
+        license_create::write_key(file, key)?;
+        log.hint(&format!("The key of the license is restored to {}", file.display()));
+    }
+    let file = file.with_file_name(LICENSE_FILE);
+    if !license_create::read_license(&file).is_ok_and(|present| present.owner_key() == Some(key.public())) {
+        move_aside(&file, log)?;
+        license_create::write_license(&file, license)?;
+    }
+    Ok(())
+}
+
+fn move_aside(file: &Path, log: &Log) -> Result<(), CliError> {
+    if !file.exists() {
+        return Ok(());
+    }
+    let numbered = |n: u32| PathBuf::from(format!("{}.before-restore-{n}", file.display()));
+    let aside = (1..u32::MAX).map(numbered).find(|path| !path.exists()).expect("some number is free");
+    fs::rename(file, &aside)
+        .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot rename {}: {e}", file.display())))?;
+    log.warn(&format!("{} belonged to another license, and is now {}", file.display(), aside.display()));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_the_new_host_lacks_are_named_and_comments_are_not() {
+        let saved = "# Zurich\n#API_PORT=8080\n\nAPI_ACCESS=internal\n LOG_LEVEL=debug\nAPI_PORT=9090\n";
+        let present = "#API_ACCESS=internal\nLOG_LEVEL=debug\nAPI_PORT=9091\n";
+        assert_eq!(missing_settings(saved, present), ["API_ACCESS=internal", "API_PORT=9090"]);
+    }
+}

@@ -1,0 +1,310 @@
+//! `arctic agent check` (operations.md §5): whether this host can run the agent. It asks what the agent itself asks when it
+//! starts, and changes nothing.
+
+use super::{
+    args::Globals,
+    errors::{CliError, Exit},
+    install::{Settings, command_to_set},
+    output::{Column, Noun, cell_plain, render_list},
+    session::{output_of, print},
+};
+use crate::daemon::{
+    self,
+    ports::{Available, Port},
+    preflight::{Obstacle, stored_membership},
+    settings_file,
+};
+use arctic_agent::{
+    node::{Config, StartError, check_data_dir},
+    reconcile::lacking,
+};
+use arctic_cluster::license::TrustRoots;
+use arctic_core::model::{Check, Finding, UnixTime, with_causes};
+use arctic_dataplane::examine_answers;
+use arctic_host::{
+    env::{Clock, SystemClock},
+    kernel::{Expression, Kernel, KernelError},
+};
+use arctic_linux::{LinuxKernel, capability, tun};
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, fs, io, net::SocketAddr, time::Duration};
+
+const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN"), (capability::NET_RAW, "CAP_NET_RAW")];
+/// Files carry the time of a build machine, whose clock may be a little ahead.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(24 * 60 * 60);
+
+const NOUN: Noun = Noun {
+    keys: &["check", "ok", "text", "fix"],
+    columns: &[
+        Column::new("CHECK", "check", cell_plain),
+        Column::new("OK", "ok", cell_plain),
+        Column::new("TEXT", "text", cell_plain),
+        Column::new("FIX", "fix", cell_plain),
+    ],
+};
+
+/// What was looked at, and what is so.
+struct Line {
+    check: &'static str,
+    text: String,
+    /// As `Finding::fix`. Absent if nothing is wrong.
+    fix: Option<String>,
+}
+
+impl Line {
+    fn ok(check: &'static str, text: impl Into<String>) -> Self {
+        Self { check, text: text.into(), fix: None }
+    }
+
+    fn wrong(check: &'static str, text: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { check, text: text.into(), fix: Some(fix.into()) }
+    }
+
+    /// The same for `arctic doctor`.
+    fn check(&self) -> Option<Check> {
+        let id = match self.check {
+            "settings" => "config.settings",
+            "privileges" => "caps",
+            "kernel" => "kernel.expression",
+            "answers" => "answers.unheard",
+            "tunnel" => "kernel.tun",
+            "API_PORT" => "port.api",
+            "TPROXY_PORT" => "port.tproxy",
+            "KCP_PORT" => "port.kcp",
+            "IPTUN_PORT" => "port.iptun",
+            "DATA_DIR" => "data.writable",
+            "clock" => "clock.host",
+            // It is as it is.
+            _ => return None,
+        };
+        let found = |fix: &String| Finding::new(id, self.text.as_str(), fix.as_str()).into();
+        Some(self.fix.as_ref().map_or_else(|| Check::passed(id), found))
+    }
+
+    fn for_people(&self) -> String {
+        match &self.fix {
+            None => format!("ok     {}\n", self.text),
+            Some(fix) => format!("WRONG  {}\n       {}\n", self.text, Finding::labelled(fix)),
+        }
+    }
+
+    fn object(&self) -> Value {
+        json!({ "check": self.check, "ok": self.fix.is_none(), "text": self.text, "fix": self.fix })
+    }
+}
+
+pub async fn run(globals: &Globals) -> Result<(), CliError> {
+    let (view, _) = output_of(globals)?;
+    let lines = examine(&globals.trust_roots).await;
+    if view.is_structured() {
+        print(&render_list(&NOUN, lines.iter().map(Line::object).collect(), &view)?);
+    } else {
+        print(&lines.iter().map(Line::for_people).collect::<String>());
+    }
+    match lines.iter().filter(|line| line.fix.is_some()).count() {
+        0 => Ok(()),
+        wrong => {
+            let text = format!("this host cannot run the agent as it is: {wrong} of {} checks fail", lines.len());
+            Err(CliError::new(Exit::General, "HOST_UNFIT", text))
+        }
+    }
+}
+
+/// What the host says while no agent runs.
+pub async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
+    examine(roots).await.iter().filter_map(Line::check).collect()
+}
+
+/// What is wrong with the settings of this host. An agent without a cluster cannot be asked for that.
+pub fn settings_checks() -> Vec<Check> {
+    Settings::in_force().iter().flat_map(settings).filter_map(|line| line.check()).collect()
+}
+
+async fn examine(roots: &TrustRoots) -> Vec<Line> {
+    let (config, mut lines) = match Settings::in_force() {
+        Ok(found) => (found.config.clone(), settings(&found)),
+        Err(e) => (
+            Config::default(),
+            vec![Line::wrong("settings", e.text, "Run the check again as root: `sudo arctic agent check`.")],
+        ),
+    };
+    let runs = matches!(daemon::claim(), Err(daemon::DaemonError::SecondAgent));
+    let privileges = privileges(&fs::read_to_string("/proc/self/status").unwrap_or_default());
+    let may_ask = privileges.fix.is_none();
+    lines.push(privileges);
+    if may_ask {
+        lines.extend(expressions(lacks().await));
+        // An agent that runs has them to itself.
+        let finding = if runs { None } else { examine_answers(config.fwmark_mask.own()) };
+        lines.push(match finding {
+            None => Line::ok("answers", "the kernel gives the agent the answers to clients"),
+            Some(finding) => Line::wrong("answers", finding.cause, finding.fix),
+        });
+    }
+    lines.push(tunnel(tun::open_clone_device().map(drop)));
+    for which in Port::ALL {
+        lines.push(port(which, &config, runs).await);
+    }
+    lines.push(data(&config, roots));
+    lines.push(clock(SystemClock::new().unix(), program_made()));
+    lines.push(supervisor());
+    lines
+}
+
+/// A line for each problem of the settings file, and for each invalid value from the environment.
+fn settings(settings: &Settings) -> Vec<Line> {
+    let edit = format!("$EDITOR {}", settings_file::PATH);
+    let of_file =
+        settings.file.problems().into_iter().map(|problem| Line::wrong("settings", problem.to_string(), &edit));
+    let of_environment = settings.invalid.iter().filter(|e| settings.file.get(e.variable) != Some(&e.value));
+    let of_environment =
+        of_environment.map(|e| Line::wrong("settings", e.to_string(), format!("unset {}", e.variable)));
+    of_file.chain(of_environment).collect()
+}
+
+/// `status`: `/proc/self/status`.
+fn privileges(status: &str) -> Line {
+    let lacking = CAPABILITIES.iter().filter(|(number, _)| !capability::has(status, *number)).map(|(_, name)| *name);
+    let lacking = lacking.collect::<Vec<_>>().join(" and ");
+    if lacking.is_empty() {
+        return Line::ok("privileges", "this user may change the network of this host");
+    }
+    let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
+    let fix = if is_root {
+        "start the container with --cap-add NET_ADMIN --cap-add NET_RAW"
+    } else {
+        "sudo arctic agent check"
+    };
+    Line::wrong("privileges", format!("{lacking}: not held by this user"), fix)
+}
+
+async fn lacks() -> Result<BTreeSet<Expression>, KernelError> {
+    Ok(LinuxKernel::open()?.read_neighbours().await?.lacks)
+}
+
+fn expressions(lacks: Result<BTreeSet<Expression>, KernelError>) -> Vec<Line> {
+    match lacks {
+        Err(e) => {
+            let fix = "Check that the kernel supports nftables: `modprobe nf_tables` must succeed.";
+            vec![Line::wrong("kernel", format!("nftables cannot be read: {e}"), fix)]
+        }
+        Ok(lacks) if lacks.is_empty() => vec![Line::ok("kernel", "the kernel has every nftables expression it needs")],
+        Ok(lacks) => lacks.into_iter().map(lacking).map(|f| Line::wrong("kernel", f.cause, f.fix)).collect(),
+    }
+}
+
+fn tunnel(opened: io::Result<()>) -> Line {
+    match opened {
+        Ok(()) => Line::ok("tunnel", "/dev/net/tun can be opened"),
+        Err(e) => Line::wrong(
+            "tunnel",
+            format!("cannot open /dev/net/tun, so UDP and ICMP cannot be carried: {e}"),
+            "Check that `modprobe tun` succeeds and that this user may open the device. A container needs `--device /dev/net/tun`.",
+        ),
+    }
+}
+
+async fn port(port: Port, config: &Config, agent_runs: bool) -> Line {
+    let (setting, address) = (port.setting(), port.address(config));
+    let name = format!("port {}/{}", address.port(), port.protocol());
+    let error = match port.examine(config, agent_runs).await {
+        Ok(Available::Free) => return Line::ok(setting, format!("{name} is free")),
+        Ok(Available::HeldByAgent) => return Line::ok(setting, format!("{name} is held by the agent that runs")),
+        Ok(Available::HolderUnknown) => {
+            return Line::ok(setting, format!("{name} is in use; this user cannot see whether the agent holds it"));
+        }
+        Err(e) => e,
+    };
+    let show_holder = format!("ss -tulnp sport = :{}", address.port());
+    let text = format!("{name} cannot be bound: {error}; `{show_holder}` shows which program holds it");
+    if let obstacle @ Obstacle::ForeignAddress(_) = Obstacle::of_port(port, address, error) {
+        return Line::wrong(setting, obstacle.to_string(), "Set API_BIND to an address of this host, or remove it.");
+    }
+    for number in (address.port()..=u16::MAX).skip(1) {
+        if port.try_bind(SocketAddr::new(address.ip(), number)).await.is_ok() {
+            return Line::wrong(setting, text, command_to_set(&format!("{setting}={number}")));
+        }
+    }
+    Line::wrong(setting, text, format!("Check which program holds the port: `{show_holder}`."))
+}
+
+fn data(config: &Config, roots: &TrustRoots) -> Line {
+    let directory = config.data_dir.display();
+    if let Err(e) = check_data_dir(&config.data_dir) {
+        return Line::wrong(
+            "DATA_DIR",
+            with_causes(&e),
+            "Check that DATA_DIR names the right directory, that the agent's user may write to it, and that its disk is mounted read-write.",
+        );
+    }
+    match stored_membership(&config.data_dir, roots) {
+        Ok(_) => Line::ok("DATA_DIR", format!("{directory} can be written")),
+        Err(e) => {
+            let text = format!("this program cannot start with the data in {directory}: {}", with_causes(&e));
+            let fix = match e {
+                StartError::License { .. } => "Install a build of arctic that has the key of this license's vendor.",
+                _ => "Follow the advice in the message above.",
+            };
+            Line::wrong("DATA_DIR", text, fix)
+        }
+    }
+}
+
+/// When this program was written to its file.
+fn program_made() -> UnixTime {
+    let modified = std::env::current_exe().and_then(fs::metadata).and_then(|found| found.modified());
+    let since_1970 = modified.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
+    UnixTime::from_secs(since_1970.as_secs())
+}
+
+fn clock(now: UnixTime, made: UnixTime) -> Line {
+    if now.plus(CLOCK_TOLERANCE) >= made {
+        return Line::ok("clock", format!("the clock says {now}"));
+    }
+    let text = format!("the clock says {now}, but this program is of {made}: peers refuse calls that are 60 s off");
+    Line::wrong("clock", text, "Check the time and its synchronisation, for example with `timedatectl`.")
+}
+
+fn supervisor() -> Line {
+    Line::ok(
+        "systemd",
+        match sd_notify::booted() {
+            Ok(true) => "systemd runs this host, for `arctic agent install`",
+            _ => "without systemd there is no `arctic agent install`: let a supervisor run `arctic agent run`",
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_missing_capability_is_named_with_the_way_to_have_it() {
+        let line = |uid: u32, held: u64| privileges(&format!("Name:\tarctic\nUid:\t{uid}\t0\nCapEff:\t{held:016x}\n"));
+        assert!(line(1000, 1 << 12 | 1 << 13).fix.is_none());
+        let lacking = line(0, 1 << 12);
+        assert!(lacking.text.starts_with("CAP_NET_RAW:") && lacking.fix.unwrap().contains("--cap-add"));
+        let lacking = line(1000, 0);
+        assert!(lacking.text.starts_with("CAP_NET_ADMIN and CAP_NET_RAW:") && lacking.fix.unwrap().starts_with("sudo"));
+    }
+
+    #[test]
+    fn a_kernel_without_an_expression_is_wrong_and_so_is_one_that_does_not_answer() {
+        let fixes = |lacks| expressions(lacks).into_iter().map(|line| line.fix).collect::<Vec<_>>();
+        assert_eq!(fixes(Ok(BTreeSet::new())), [None]);
+        let lacks = [Expression::Socket, Expression::Tproxy].into();
+        let commands = |lacks| -> Vec<String> {
+            fixes(lacks).iter().flatten().map(|fix| fix.split('`').nth(1).unwrap().to_owned()).collect()
+        };
+        assert_eq!(commands(Ok(lacks)), ["modprobe nft_socket", "modprobe nft_tproxy"]);
+        assert_eq!(commands(Err(KernelError::new("asking", "no"))), ["modprobe nf_tables"]);
+    }
+
+    #[test]
+    fn a_clock_before_the_program_was_made_is_wrong() {
+        let made = UnixTime::from_secs(1_800_000_000);
+        assert!(clock(made, made).fix.is_none() && clock(made.minus(CLOCK_TOLERANCE), made).fix.is_none());
+        assert!(clock(UnixTime::from_secs(0), made).fix.is_some());
+    }
+}

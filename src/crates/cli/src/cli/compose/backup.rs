@@ -1,0 +1,148 @@
+//! Export, backups before each applied change, and their history (compose.md §5).
+
+use super::{offline::cannot_write, survey};
+use crate::{
+    cli::{
+        args::Globals,
+        errors::{CliError, Exit},
+        files,
+        output::{Column, Noun, cell_plain, cell_time},
+        session::{self, CliSession, print_list},
+    },
+    compose::{self, ClusterFile, Live, Rules, SCHEMA_LINE},
+};
+use arctic_host::env::{Clock, SystemClock};
+use serde_json::{Value, json};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+const RETENTION_DEFAULT: u64 = 5;
+
+const BACKUP: Noun = Noun {
+    keys: &["number", "time", "peers", "services", "change", "file"],
+    columns: &[
+        Column::new("N", "number", cell_plain),
+        Column::new("TIME", "time", cell_time),
+        Column::new("PEERS", "peers", cell_plain),
+        Column::new("SERVICES", "services", cell_plain),
+        Column::new("BEFORE", "change", cell_plain),
+        Column::wide("FILE", "file", cell_plain),
+    ],
+};
+
+pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    let mut live = survey::of_session(&session).await?;
+    survey::all_views(&session, &mut live).await;
+    let export = compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
+    for warning in &export.warnings {
+        session.log.warn(warning);
+    }
+    match file.filter(|path| path.as_os_str() != "-") {
+        Some(path) => {
+            files::replace(path, &export.text).map_err(|e| cannot_write(path, &e))?;
+            let written = path.display().to_string();
+            session.print_result(&format!("{written} written"), json!({ "file": written }))
+        }
+        None => session.print_result(&export.text, json!({ "file": export.text })),
+    }
+}
+
+const BEFORE: &str = "# Before: ";
+
+/// Keeps the live state before a change, and the newest backups only.
+pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -> Result<PathBuf, CliError> {
+    let dir = directory(cluster_id)?;
+    let now = SystemClock::new().unix().to_string();
+    let comment = format!("# State of {cluster_id} at {now}, before a change.");
+    let path = dir.join(format!("{}.yaml", now.replace([':', '-'], "")));
+    let change: String = change.chars().filter(|c| !c.is_control()).collect();
+    let text = compose::export(live, &[comment, format!("{BEFORE}{change}")], true).text;
+    files::write_private(&path, &text).map_err(|e| cannot_write(&path, &e).with_hint("nothing was changed"))?;
+    let retention = session.config.preferences.as_ref().and_then(|p| p.backup_retention).unwrap_or(RETENTION_DEFAULT);
+    for old in backups(&dir).into_iter().skip(usize::try_from(retention.max(1)).unwrap_or(usize::MAX)) {
+        if let Err(e) = fs::remove_file(&old) {
+            session.log.debug(&format!("backup {} stays: {e}", old.display()));
+        }
+    }
+    Ok(path)
+}
+
+fn directory(cluster_id: &str) -> Result<PathBuf, CliError> {
+    let state = files::state_dir().ok_or_else(|| {
+        let text = "no place for backups: neither HOME nor XDG_STATE_HOME is set";
+        CliError::new(Exit::General, "INTERNAL", text)
+    })?;
+    Ok(state.join("backups").join(cluster_id))
+}
+
+/// The newest first.
+fn backups(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
+    let mut found: Vec<PathBuf> = entries.filter(|p| p.extension().is_some_and(|e| e == "yaml")).collect();
+    // Times have as many decimals as they need: `…01Z` is before `…01.5Z`.
+    found.sort_by_key(|path| path.file_stem().map(|stem| stem.to_string_lossy().trim_end_matches('Z').to_owned()));
+    found.reverse();
+    found
+}
+
+fn current_directory(globals: &Globals) -> Result<PathBuf, CliError> {
+    let session = CliSession::without_agent(globals)?;
+    let key = session.config.choose_cluster(session::given(&globals.cluster))?;
+    let entry = &session.config.clusters[key];
+    directory(if entry.cluster_id.is_empty() { key } else { &entry.cluster_id })
+}
+
+pub fn history(globals: &Globals) -> Result<(), CliError> {
+    let (view, log) = session::output_of(globals)?;
+    let found = backups(&current_directory(globals)?);
+    let rows: Vec<Value> = found.iter().enumerate().map(|(i, path)| row(i + 1, path)).collect();
+    print_list(&view, log, &BACKUP, rows, "No backups: `compose apply` makes one before each change.")
+}
+
+fn row(number: usize, path: &Path) -> Value {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let read = compose::parse(&text).ok().and_then(|d| compose::read(&d, Rules::Backup, &|_| None).ok());
+    let count = |of: fn(&ClusterFile) -> usize| read.as_ref().map(|(file, _)| of(file));
+    json!({
+        "number": number,
+        "time": text.lines().next().and_then(|l| l.split(" at ").nth(1)).map(|l| l.trim_end_matches(", before a change.")),
+        "peers": count(|f| f.peers.len()),
+        "services": count(|f| f.services.len()),
+        "change": text.lines().take_while(|line| line.starts_with('#')).find_map(|line| line.strip_prefix(BEFORE)),
+        "file": path.display().to_string(),
+    })
+}
+
+/// The backup of this number, the newest is 1, or the named file.
+pub fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliError> {
+    let number = match wanted {
+        None => 1,
+        Some(text) => match text.parse::<usize>() {
+            Ok(number) => number,
+            Err(_) => return Ok(PathBuf::from(text)),
+        },
+    };
+    let found = backups(&current_directory(globals)?);
+    number.checked_sub(1).and_then(|i| found.get(i).cloned()).ok_or_else(|| {
+        let text = format!("there is no backup {number}");
+        CliError::not_found(text).with_hint("arctic compose history")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_backup_comes_first_also_within_a_second() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = ["20260101T000000Z", "20260101T000000.5Z", "20260101T000000.51Z", "20260101T000001Z"];
+        names.iter().for_each(|name| fs::write(dir.path().join(format!("{name}.yaml")), "").unwrap());
+        let found: Vec<String> =
+            backups(dir.path()).iter().map(|p| p.file_stem().unwrap().to_string_lossy().into_owned()).collect();
+        assert_eq!(found, names.into_iter().rev().collect::<Vec<_>>());
+    }
+}

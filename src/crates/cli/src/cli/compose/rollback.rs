@@ -1,0 +1,130 @@
+//! `compose rollback` (compose.md §5): services and routes as a backup has them.
+
+use super::{
+    apply::carry_out,
+    backup::choose,
+    load::{Loaded, load},
+    run::{Job, services_of},
+    survey::{self, Survey},
+};
+use crate::{
+    cli::{
+        args::{EnvArg, Globals, ReachArgs},
+        errors::CliError,
+        session::CliSession,
+    },
+    compose::{self, ClusterFile, Contact, Live, LivePeer, Rules},
+};
+use arctic_core::model::{PeerId, same_name};
+use std::collections::BTreeMap;
+
+/// Services and routes become as they were. Peers that were added stay, peers removed since are reported.
+pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
+    super::refuse_peer_flag(globals)?;
+    let path = choose(globals, backup)?;
+    let Loaded { mut file, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
+    let mut session = CliSession::open(globals).await?;
+    let live = survey::of_session(&session).await?;
+    // The lock and what is written under it belong to one agent.
+    session.client.settle();
+    let then = Members { ids: compose::peer_ids(&text), live: &live };
+    for name in then.leave_out_removed(&mut file) {
+        session.log.warn(&format!("peer {name} has been removed since: its services cannot come back"));
+    }
+    let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
+    let plan = services_of(compose::plan(&file, &live, &contacts, true));
+    let job = Job {
+        purpose: "compose rollback".to_owned(),
+        may_replan: globals.yes,
+        only_services: true,
+        file,
+        plan,
+        reach: ReachArgs { prune: true, ..ReachArgs::default() },
+        license: None,
+        save_config: false,
+        confirm_within: None,
+    };
+    session.log.hint(&format!("Back to {}", path.display()));
+    let seat = survey::called(&live);
+    let survey = Survey { session, live, contacts, away: Vec::new(), seat };
+    carry_out(globals, survey, job).await
+}
+
+/// Who the peers of a backup are today.
+struct Members<'a> {
+    ids: BTreeMap<String, PeerId>,
+    live: &'a Live,
+}
+
+impl Members<'_> {
+    /// By id. Where the backup has none, or that peer is gone, by address and then by name: a host may have been installed
+    /// anew since.
+    fn find(&self, peer: &compose::Peer) -> Option<PeerId> {
+        let known = self.ids.get(&peer.name).filter(|id| self.live.peer(**id).is_some());
+        let others: Vec<&LivePeer> =
+            self.live.peers.iter().filter(|l| !self.ids.values().any(|id| *id == l.id)).collect();
+        let one = |is_it: &dyn Fn(&LivePeer) -> bool| others.iter().find(|l| is_it(l)).map(|l| l.id);
+        known
+            .copied()
+            .or_else(|| one(&|l| l.endpoints.iter().any(|e| peer.endpoints.contains(e))))
+            .or_else(|| one(&|l| l.name == peer.name))
+            .or_else(|| one(&|l| same_name(&l.name, &peer.name)))
+    }
+
+    /// Takes peers that are no members any more out of the file, with their services; their names.
+    fn leave_out_removed(&self, file: &mut ClusterFile) -> Vec<String> {
+        let removed: Vec<String> =
+            file.peers.iter().filter(|p| self.find(p).is_none()).map(|p| p.name.clone()).collect();
+        file.peers.retain(|p| !removed.contains(&p.name));
+        let stays = |peer: &String| !removed.contains(peer);
+        file.services.retain_mut(|s| stays(&s.source_peer) && s.retain_targets(stays));
+        removed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::{Rng, UnixTime};
+
+    fn id(n: u8) -> PeerId {
+        PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([n; 32]))
+    }
+
+    fn live(peers: &[(u8, &str, &str)]) -> Live {
+        let peer = |(n, name, host): &(u8, &str, &str)| LivePeer {
+            id: id(*n),
+            name: (*name).to_owned(),
+            endpoints: vec![host.parse().unwrap()],
+            qos_enabled: true,
+            api_access: None,
+            views: BTreeMap::new(),
+        };
+        Live { peers: peers.iter().map(peer).collect(), ..Live::default() }
+    }
+
+    /// Who the peers of a backup, made of `then`, are in `now`; `None` has left.
+    fn found(then: &Live, now: &Live, with_ids: bool) -> Vec<Option<PeerId>> {
+        let text = compose::export(then, &[], true).text;
+        let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Backup, &|_| None).unwrap();
+        let ids = if with_ids { compose::peer_ids(&text) } else { BTreeMap::new() };
+        let members = Members { ids, live: now };
+        file.peers.iter().map(|peer| members.find(peer)).collect()
+    }
+
+    #[test]
+    fn peers_of_a_backup_are_known_by_id_also_after_names_and_addresses_were_swapped() {
+        let then = live(&[(1, "a", "h1"), (2, "b", "h2")]);
+        let both = vec![Some(id(1)), Some(id(2))];
+        assert_eq!(found(&then, &live(&[(2, "a", "h1"), (1, "b", "h2")]), true), both);
+        assert_eq!(found(&then, &live(&[(1, "b", "h1"), (2, "a", "h2")]), false), both, "by address without ids");
+        assert_eq!(found(&then, &live(&[(1, "A", "h3"), (2, "B", "h4")]), false), both, "by name in the end");
+    }
+
+    #[test]
+    fn a_host_that_was_installed_anew_takes_its_place_and_one_that_left_is_missing() {
+        let then = live(&[(1, "a", "h1"), (2, "b", "h2")]);
+        assert_eq!(found(&then, &live(&[(1, "a", "h1"), (3, "new", "h2")]), true), [Some(id(1)), Some(id(3))]);
+        assert_eq!(found(&then, &live(&[(1, "b", "h2")]), true), [Some(id(1)), None]);
+    }
+}

@@ -1,0 +1,655 @@
+//! The steps of a plan (compose.md §4), those on services several at a time. What a failed step was needed for is skipped,
+//! the rest goes on.
+
+use super::{
+    PENDING_CONFIRM, id_of,
+    lease::Lease,
+    survey::{self, Seat, Survey, TAKES_NO_OPERATORS, is_member, view_of},
+};
+use crate::{
+    cli::{
+        access::tell_all,
+        args::{Globals, ReachArgs},
+        bootstrap::{self, BootstrapRequest, entry_of},
+        client::{ApiCall, Auth},
+        config::{ClusterEntry, Config, PeerEntry, peer_entry},
+        errors::{CliError, Exit},
+        output,
+        peers::{ADD_PATIENCE, fold_newcomer},
+        session::CliSession,
+        together::together,
+    },
+    compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
+};
+use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name};
+use arctic_host::env::{Clock, SystemClock};
+use serde_json::{Map, Value, json, value::RawValue};
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering},
+    },
+    time::Duration,
+};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// A newcomer is introduced to all members by then.
+const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
+/// A write is known to all members by then.
+const HEARD_WITHIN: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Services that are written at a time: agents bring what comes together to the disk together.
+const LANES_AT_ONCE: usize = 32;
+
+/// A plan that is ready to be carried out.
+pub struct Job {
+    pub purpose: String,
+    /// Whether a plan that nobody has seen may be carried out.
+    pub may_replan: bool,
+    /// Peers stay as they are, and need not answer.
+    pub only_services: bool,
+    pub file: ClusterFile,
+    pub plan: Plan,
+    pub reach: ReachArgs,
+    pub license: Option<Box<RawValue>>,
+    pub save_config: bool,
+    pub confirm_within: Option<Duration>,
+}
+
+impl Job {
+    pub fn plan(&self, live: &Live, contacts: &[Contact]) -> Plan {
+        let plan = compose::plan(&self.file, live, contacts, self.reach.prune);
+        if self.only_services { services_of(plan) } else { plan }
+    }
+}
+
+/// The changes of services alone.
+pub fn services_of(plan: Plan) -> Plan {
+    let changes = plan.changes.into_iter().filter(|c| c.kind == "service").collect();
+    Plan { changes, warnings: Vec::new() }
+}
+
+/// What came of a run.
+#[derive(Default)]
+pub struct RunSummary {
+    pub done: Vec<String>,
+    pub failed: Vec<(String, CliError)>,
+    /// With the reason.
+    pub skipped: Vec<(String, String)>,
+    pub interrupted: Option<Exit>,
+    /// The first write that `--wait` gave up waiting for.
+    pub not_applied: Option<CliError>,
+}
+
+/// What owners keep until the operator confirms.
+struct WayBack {
+    id: String,
+    owners: Vec<PeerId>,
+}
+
+/// Why a step is not done.
+enum Undone {
+    Skipped(String),
+    Failed(CliError),
+}
+
+/// SIGINT and SIGTERM let the steps in progress finish. A second one ends the process at once.
+pub struct Interrupts(Arc<AtomicU8>);
+
+impl Interrupts {
+    pub fn watch() -> Result<Self, CliError> {
+        let seen = Arc::new(AtomicU8::new(0));
+        for (kind, exit) in [(SignalKind::interrupt(), Exit::Interrupted), (SignalKind::terminate(), Exit::Terminated)]
+        {
+            let mut signals = signal(kind)
+                .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("cannot watch for signals: {e}")))?;
+            let seen = Arc::clone(&seen);
+            tokio::spawn(async move {
+                while signals.recv().await.is_some() {
+                    if seen.swap(exit as u8, Ordering::Relaxed) != 0 {
+                        std::process::exit(exit as i32);
+                    }
+                }
+            });
+        }
+        Ok(Self(seen))
+    }
+
+    fn seen(&self) -> Option<Exit> {
+        match self.0.load(Ordering::Relaxed) {
+            0 => None,
+            code if code == Exit::Terminated as u8 => Some(Exit::Terminated),
+            _ => Some(Exit::Interrupted),
+        }
+    }
+}
+
+pub struct Run<'a> {
+    globals: &'a Globals,
+    session: &'a mut CliSession,
+    job: &'a Job,
+    /// Ids of listed peers, by name in the file.
+    peers: BTreeMap<String, PeerId>,
+    /// Ids of services that this run made, by name.
+    services: RefCell<BTreeMap<String, ServiceId>>,
+    /// Owners of the services that the plan changes.
+    owners: BTreeMap<ServiceId, PeerId>,
+    /// Whether this run has deleted a service.
+    deleted_any: Cell<bool>,
+    seat: Option<PeerId>,
+    lease: Option<Lease>,
+    interrupts: Interrupts,
+    interrupted: Cell<Option<Exit>>,
+    lock_lost: RefCell<Option<CliError>>,
+    /// Steps in all, and those whose turn has come.
+    total: usize,
+    reached: Cell<usize>,
+    unmet: BTreeSet<Need>,
+    not_applied: RefCell<Option<CliError>>,
+    outcome: RunSummary,
+}
+
+impl<'a> Run<'a> {
+    pub fn new(
+        globals: &'a Globals,
+        survey: &'a mut Survey,
+        job: &'a Job,
+        lease: Option<Lease>,
+        interrupts: Interrupts,
+    ) -> Self {
+        let Survey { session, live, contacts, seat, .. } = survey;
+        let mut peers = BTreeMap::new();
+        let mut unmet = BTreeSet::new();
+        for (peer, contact) in job.file.peers.iter().zip(contacts) {
+            let by_name = || live.peers.iter().find(|l| same_name(&l.name, &peer.name)).map(|l| l.id);
+            let id = match contact {
+                Contact::Bootstrapped(id) => Some(*id),
+                Contact::Unreachable => by_name(),
+                Contact::Unbootstrapped => None,
+            };
+            if *contact == Contact::Unreachable {
+                unmet.insert(Need::Peer(peer.name.clone()));
+            }
+            peers.extend(id.map(|id| (peer.name.clone(), id)));
+        }
+        let owners = live.services.iter().map(|s| (s.id, s.source)).collect();
+        Run {
+            globals,
+            session,
+            job,
+            peers,
+            services: RefCell::default(),
+            owners,
+            deleted_any: Cell::new(false),
+            seat: *seat,
+            lease,
+            interrupts,
+            interrupted: Cell::new(None),
+            lock_lost: RefCell::default(),
+            total: 0,
+            reached: Cell::new(0),
+            unmet,
+            not_applied: RefCell::default(),
+            outcome: RunSummary::default(),
+        }
+    }
+
+    /// Carries the steps out: on peers one after the other, then on services, stage by stage.
+    pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
+        self.total = steps.len();
+        let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
+        for step in &on_peers {
+            let result = match self.begin(step, &self.unmet).await {
+                Ok(()) => self.change_peers(&step.work).await.map_err(Undone::Failed),
+                Err(reason) => Err(Undone::Skipped(reason)),
+            };
+            self.note(step, result);
+        }
+        let mut way_back = None;
+        if self.job.confirm_within.is_some() && !on_services.is_empty() && self.may_go_on().await.is_ok() {
+            // Nothing may change before every owner keeps the way back.
+            way_back = self.arm(&on_services).await?;
+        }
+        let before = (self.outcome.done.len(), self.outcome.failed.len());
+        for lanes in stages(on_services) {
+            let ended = together(lanes.iter().map(|lane| self.change_service(lane)), LANES_AT_ONCE).await;
+            ended.into_iter().flatten().for_each(|(step, result)| self.note(step, result));
+        }
+        // What gave no answer may have been done.
+        let failed = &self.outcome.failed[before.1..];
+        let may_have_changed =
+            self.outcome.done.len() > before.0 || failed.iter().any(|(_, e)| e.exit == Exit::Unreachable);
+        if let (Some(way_back), false) = (&way_back, may_have_changed) {
+            self.disarm(way_back).await;
+        }
+        let lost = self.lock_lost.take().map(|e| ("keep the cluster lock".to_owned(), e));
+        self.outcome.failed.extend(lost);
+        self.sync().await;
+        if self.job.save_config {
+            self.save_config().await;
+        }
+        if let (Some(within), true, true) = (self.job.confirm_within, way_back.is_some(), may_have_changed) {
+            let seconds = within.as_secs();
+            self.session
+                .log
+                .hint(&format!("Unless confirmed within {seconds} s the changes are undone: arctic compose confirm"));
+        }
+        let (interrupted, not_applied) = (self.interrupted.get(), self.not_applied.take());
+        Ok(RunSummary { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
+    }
+
+    /// Says that the turn of a step has come, or why it is skipped.
+    async fn begin(&self, step: &Step, unmet: &BTreeSet<Need>) -> Result<(), String> {
+        let turn = self.reached.get() + 1;
+        self.reached.set(turn);
+        self.may_go_on().await?;
+        if let Some(need) = step.needs.iter().find(|need| unmet.contains(*need)) {
+            return Err(need_words(need));
+        }
+        self.session.log.hint(&format!("[{turn}/{}] {}", self.total, step.title));
+        Ok(())
+    }
+
+    /// Or why no further step may begin.
+    async fn may_go_on(&self) -> Result<(), String> {
+        if let Some(exit) = self.interrupts.seen() {
+            self.interrupted.set(Some(exit));
+            return Err("interrupted".to_owned());
+        }
+        let is_lost = self.lock_lost.borrow().is_some();
+        if let (Some(lease), false) = (&self.lease, is_lost) {
+            let renewed = lease.renew(self.session).await;
+            renewed.unwrap_or_else(|e| drop(self.lock_lost.replace(Some(e))));
+        }
+        let lost = self.lock_lost.borrow();
+        lost.as_ref().map_or(Ok(()), |e| Err(format!("the cluster lock was lost: {}", e.text)))
+    }
+
+    fn note(&mut self, step: &Step, result: Result<(), Undone>) {
+        let title = step.title.clone();
+        if result.is_err() {
+            self.unmet.extend(step.makes.clone());
+        }
+        match result {
+            Ok(()) => self.outcome.done.push(title),
+            Err(Undone::Skipped(reason)) => self.outcome.skipped.push((title, reason)),
+            Err(Undone::Failed(e)) => self.outcome.failed.push((title, e)),
+        }
+    }
+
+    /// Gives the lock back, and tells all members so: the next write at any of them is free.
+    pub async fn finish(mut self) -> Result<(), CliError> {
+        let Some(lease) = self.lease.take() else { return Ok(()) };
+        let released = lease.give_back(self.session).await;
+        self.sync().await;
+        released
+    }
+
+    async fn change_peers(&mut self, work: &Work) -> Result<(), CliError> {
+        match work {
+            Work::Bootstrap { peer } => self.bootstrap(peer).await,
+            Work::Join { peer } => self.join(peer).await,
+            Work::Views { viewer } => self.views(viewer).await,
+            on_service => self.write_service(on_service).await,
+        }
+    }
+
+    /// The steps on one service, in their order.
+    async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), Undone>)> {
+        let mut unmet = self.unmet.clone();
+        let mut ended = Vec::with_capacity(lane.len());
+        for step in lane {
+            let result = match self.begin(step, &unmet).await {
+                Ok(()) => self.write_service(&step.work).await.map_err(Undone::Failed),
+                Err(reason) => Err(Undone::Skipped(reason)),
+            };
+            if result.is_err() {
+                unmet.extend(step.makes.clone());
+            }
+            ended.push((step, result));
+        }
+        ended
+    }
+
+    async fn write_service(&self, work: &Work) -> Result<(), CliError> {
+        match work {
+            Work::CreateService { name, source, target, body } => {
+                let mut body = self.with_ids(body)?;
+                body.insert("source_peer_id".to_owned(), json!(self.peer_id(source)?));
+                body.insert("target_peer_id".to_owned(), json!(self.peer_id(target)?));
+                let body = Value::Object(body);
+                let made = self.write_once_free(|| ApiCall::post("/v1/services", &body)).await?;
+                self.services.borrow_mut().insert(name.clone(), id_of(&made["id"])?);
+                Ok(())
+            }
+            Work::Update { id, route, version, body } => {
+                let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
+                self.write_once_free(|| ApiCall::put(path.clone(), &body).if_match(*version)).await.map(drop)
+            }
+            Work::Delete { id, route, version } => {
+                self.gone(ApiCall::delete(path_of(*id, *route)).if_match(*version)).await?;
+                self.deleted_any.set(self.deleted_any.get() || route.is_none());
+                Ok(())
+            }
+            Work::AddRoutes { service, id, routes } => {
+                let is_new = id.is_none();
+                let id = id.or_else(|| self.services.borrow().get(service).copied());
+                let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not made")))?;
+                let (path, body) = (format!("/v1/services/{id}/routes"), json!({ "routes": routes }));
+                let add = || ApiCall::post(path.clone(), &body);
+                // An owner reads only so many long bodies at one time.
+                let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
+                self.write_once_heard(add, is_early).await.map(drop)
+            }
+            Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } => {
+                let text = format!("the step on peer {peer} comes among those on services");
+                Err(CliError::new(Exit::General, "INTERNAL", text))
+            }
+        }
+    }
+
+    async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
+        let answer = self.session.call(self.session.writing.call(call.applied())).await?;
+        self.session.show_notices(&answer);
+        if let Err(e) = self.session.writing.check(&answer) {
+            self.not_applied.borrow_mut().get_or_insert(e);
+        }
+        Ok(answer)
+    }
+
+    /// As `write`, for what may need a name or a place that this run made free.
+    async fn write_once_free(&self, call: impl Fn() -> ApiCall) -> Result<Value, CliError> {
+        let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
+        self.write_once_heard(call, |code| self.deleted_any.get() && is_taken(code)).await
+    }
+
+    /// As `write`, for what rests on an earlier write of this run: the agent that has to know of that may hear of it a moment
+    /// later. `is_early` knows the refusals until then.
+    async fn write_once_heard(
+        &self,
+        call: impl Fn() -> ApiCall,
+        is_early: impl Fn(&str) -> bool,
+    ) -> Result<Value, CliError> {
+        let clock = SystemClock::new();
+        let started = clock.mono();
+        loop {
+            match self.write(call()).await {
+                Err(e) if is_early(&e.code) && clock.mono() - started <= HEARD_WITHIN => {}
+                other => return other,
+            }
+            self.sync().await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// What somebody else has deleted meanwhile is as gone as it should be.
+    async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
+        match self.write(call).await {
+            Err(e) if e.code != "NOT_FOUND" => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    fn peer(&self, name: &str) -> Result<&'a Peer, CliError> {
+        let unknown = || CliError::not_found(format!("peer {name} is not listed"));
+        self.job.file.peers.iter().find(|p| p.name == name).ok_or_else(unknown)
+    }
+
+    /// A body as the API takes it, which names peers by id.
+    fn with_ids(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, CliError> {
+        let mut body = body.clone();
+        if let Some(Value::Array(peers)) = body.get_mut(FALLBACKS) {
+            for peer in peers {
+                *peer = json!(self.peer_id(&output::plain(peer))?);
+            }
+        }
+        Ok(body)
+    }
+
+    fn peer_id(&self, name: &str) -> Result<PeerId, CliError> {
+        self.peers.get(name).copied().ok_or_else(|| CliError::not_found(format!("peer {name} has not joined")))
+    }
+
+    /// The credential is kept as soon as it is known: it is given out this once.
+    async fn bootstrap(&mut self, name: &str) -> Result<(), CliError> {
+        let peer = self.peer(name)?;
+        let first = self.seat.is_none();
+        if first && !self.job.save_config {
+            let text = "the first peer's credential would be lost with --save-config=false";
+            return Err(CliError::usage(text));
+        }
+        let license = self.job.license.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
+        let endpoints = Some(peer.endpoints.as_slice());
+        let request = BootstrapRequest { license: Some(license), invitation: None, name: Some(name), endpoints };
+        let client = survey::public_client(self.session, peer.endpoints.clone());
+        let answer = bootstrap::send(&client, || request.call(), None).await?;
+        let id: PeerId = id_of(&answer["peer_id"])?;
+        self.peers.insert(name.to_owned(), id);
+        let agent = client.agent().or(peer.endpoints.first());
+        if let (true, Some(path), Some(agent)) = (self.job.save_config, &self.session.config_path, agent) {
+            let entry = entry_of(agent, name, license, &answer);
+            let key = entry.cluster_id.clone();
+            Config::update(path, |config| config.take_up_bootstrap(entry, first))?;
+            if first {
+                self.session.reload(key)?;
+            } else if let Some(cluster) = self.session.cluster.clone() {
+                self.session.reload(cluster)?;
+            }
+        }
+        if first {
+            self.seat = Some(id);
+            let seat = Seat { peer, id, cluster_id: output::plain(&answer["cluster_id"]) };
+            survey::use_agent_of(self.globals, self.session, &seat)?;
+            self.lease = Some(Lease::take(self.session, &seat.cluster_id, &self.job.purpose).await?);
+        }
+        Ok(())
+    }
+
+    async fn join(&mut self, name: &str) -> Result<(), CliError> {
+        let peer = self.peer(name)?;
+        if self.peers.get(name).is_some_and(|id| Some(*id) == self.seat) {
+            return Ok(());
+        }
+        let body = json!({ "endpoints": peer.endpoints, "name": name });
+        match self.session.call(ApiCall::post("/v1/peers", &body).patience(ADD_PATIENCE)).await {
+            Ok(added) => {
+                let id: PeerId = id_of(&added["id"])?;
+                self.peers.insert(name.to_owned(), id);
+                self.session.log.warnings_of(&added);
+            }
+            // By gossip since the plan was made.
+            Err(e) if e.code == "ALREADY_EXISTS" && self.peers.contains_key(name) => {}
+            Err(e) => return Err(e),
+        }
+        if let (true, Some(id)) = (self.job.save_config, self.peers.get(name).copied())
+            && let Some(surviving) = fold_newcomer(self.session, &id.to_string()).await?
+        {
+            self.session.reload(surviving)?;
+        }
+        Ok(())
+    }
+
+    /// Names and QoS of all listed peers on one of them, as soon as it knows them all.
+    async fn views(&mut self, name: &str) -> Result<(), CliError> {
+        let viewer = self.peer_id(name)?;
+        let wanted: Vec<(&Peer, PeerId)> =
+            self.job.file.peers.iter().filter_map(|p| self.peers.get(&p.name).map(|id| (p, *id))).collect();
+        let rows = match self.rows_once_known(viewer, &wanted).await {
+            Err(e) if e.code == TAKES_NO_OPERATORS => {
+                self.session.log.warn(&compose::left_alone(name));
+                return Ok(());
+            }
+            rows => rows?,
+        };
+        for (peer, id) in wanted {
+            let Some(row) = row_of(&rows, id) else { continue };
+            let seen = view_of(row);
+            let settings = PeerSettings {
+                name: (seen.name != peer.name).then(|| peer.name.clone()),
+                qos_enabled: (id != viewer && seen.qos_enabled != peer.qos_enabled).then_some(peer.qos_enabled),
+            };
+            if settings != PeerSettings::default() {
+                let call = ApiCall::put(format!("/v1/peers/{id}"), &json!(settings));
+                self.session.call(self.at(call, viewer)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The called agent handles its own calls.
+    fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
+        if Some(peer) == self.seat { call } else { call.at(peer) }
+    }
+
+    async fn rows_once_known(&self, viewer: PeerId, wanted: &[(&Peer, PeerId)]) -> Result<Vec<Value>, CliError> {
+        let clock = SystemClock::new();
+        let started = clock.mono();
+        loop {
+            let rows = match Some(viewer) == self.seat {
+                true => self.session.peers().await?,
+                false => survey::peers_at(self.session, viewer).await?,
+            };
+            let missing = wanted.iter().find(|(peer, id)| {
+                !self.unmet.contains(&Need::Peer(peer.name.clone())) && !row_of(&rows, *id).is_some_and(is_member)
+            });
+            let Some((peer, _)) = missing else { return Ok(rows) };
+            if clock.mono() - started > INTRODUCED_WITHIN {
+                let text = format!("peer {} is not known there yet", peer.name);
+                return Err(
+                    CliError::new(Exit::General, "NOT_FOUND", text).with_hint("arctic cluster sync, then apply again")
+                );
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Every owner keeps the reverse of what will be changed (compose.md §5), or none does.
+    async fn arm(&self, steps: &[Step]) -> Result<Option<WayBack>, CliError> {
+        let Some(within) = self.job.confirm_within else { return Ok(None) };
+        let mut by_owner: BTreeMap<PeerId, Vec<String>> = BTreeMap::new();
+        for step in steps {
+            let (owner, service) = match &step.work {
+                Work::CreateService { name, source, .. } => (self.peers.get(source).copied(), name.clone()),
+                Work::Update { id, .. } | Work::Delete { id, .. } | Work::AddRoutes { id: Some(id), .. } => {
+                    (self.owners.get(id).copied(), id.to_string())
+                }
+                _ => continue,
+            };
+            if let Some(owner) = owner {
+                let services = by_owner.entry(owner).or_default();
+                if !services.contains(&service) {
+                    services.push(service);
+                }
+            }
+        }
+        let mut way_back: Option<WayBack> = None;
+        for (owner, services) in by_owner {
+            let mut body = json!({ "within_s": within.as_secs(), "services": services });
+            if let Some(way_back) = &way_back {
+                body["id"] = json!(way_back.id);
+            }
+            let call = ApiCall::post(PENDING_CONFIRM, &body);
+            match self.session.call(self.at(call, owner)).await {
+                Ok(armed) => {
+                    let new = || WayBack { id: output::plain(&armed["pending"]["id"]), owners: Vec::new() };
+                    way_back.get_or_insert_with(new).owners.push(owner);
+                }
+                Err(e) => {
+                    if let Some(mut way_back) = way_back {
+                        // It may keep it all the same, if it gave no answer.
+                        way_back.owners.push(owner);
+                        self.disarm(&way_back).await;
+                    }
+                    return Err(e);
+                }
+            }
+        }
+        Ok(way_back)
+    }
+
+    /// Where nothing was changed there is nothing to undo but what others do until the deadline.
+    async fn disarm(&self, way_back: &WayBack) {
+        let ended = self.session.call(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
+        let is_kept_at = |answer: &Value, owner: &PeerId| {
+            answer["unreached"].as_array().is_some_and(|silent| silent.contains(&json!(owner)))
+        };
+        let is_ended = ended.is_ok_and(|answer| !way_back.owners.iter().any(|owner| is_kept_at(&answer, owner)));
+        if !is_ended {
+            let text = "what was kept to undo this apply is still there, and would undo later changes: end it by";
+            self.session.log.warn(&format!("{text} arctic compose confirm"));
+        }
+    }
+
+    async fn sync(&self) {
+        if self.seat.is_some() {
+            tell_all(self.session, None).await;
+        }
+    }
+
+    /// Lists the peers of the file in the entry of their cluster, a new one for a credential that was given.
+    async fn save_config(&self) {
+        let Some(path) = &self.session.config_path else { return };
+        let Some(fresh) = self.entry_to_save().await else { return };
+        let known = self.session.config.clusters.get(&fresh.cluster_id).map(|c| c.peers.as_slice()).unwrap_or_default();
+        let lists = |e: &PeerEntry| known.iter().any(|p| p.peer_id == e.peer_id && p.name == e.name);
+        if fresh.peers.iter().all(lists) {
+            return;
+        }
+        let saved = Config::update(path, |config| {
+            let key = fresh.cluster_id.clone();
+            config.current_cluster.get_or_insert_with(|| key.clone());
+            let entry = config.clusters.entry(key).or_insert_with(|| ClusterEntry { peers: vec![], ..fresh.clone() });
+            for new in &fresh.peers {
+                match entry.peers.iter_mut().find(|p| p.peer_id == new.peer_id) {
+                    Some(old) => old.name.clone_from(&new.name),
+                    None => entry.peers.push(new.clone()),
+                }
+            }
+        });
+        if let Err(e) = saved {
+            self.session.log.warn(&format!("the config file was not updated: {}", e.text));
+        }
+    }
+
+    /// The entry as this run knows it; `cluster_id` is its key. None where no credential could be kept with it.
+    async fn entry_to_save(&self) -> Option<ClusterEntry> {
+        let mut entry = match (&self.session.cluster, &self.session.client.auth) {
+            (Some(key), _) => ClusterEntry { cluster_id: key.clone(), ..ClusterEntry::default() },
+            (None, Auth::Credential { client_id, client_secret }) => {
+                let identity = self.session.call(ApiCall::get("/v1/cluster/identity").public()).await.ok()?;
+                let (client_id, client_secret) = (client_id.clone(), client_secret.reveal().to_owned());
+                let cluster_id = output::plain(&identity["cluster_id"]);
+                ClusterEntry { cluster_id, client_id, client_secret, ..ClusterEntry::default() }
+            }
+            _ => return None,
+        };
+        for peer in &self.job.file.peers {
+            let Some(id) = self.peers.get(&peer.name).filter(|_| !peer.endpoints.is_empty()) else { continue };
+            if !self.unmet.contains(&Need::Peer(peer.name.clone())) {
+                entry.peers.push(peer_entry(&id.to_string(), &peer.name, &peer.endpoints));
+            }
+        }
+        Some(entry)
+    }
+}
+
+fn path_of(service: ServiceId, route: Option<RouteId>) -> String {
+    let route = route.map(|id| format!("/routes/{id}")).unwrap_or_default();
+    format!("/v1/services/{service}{route}")
+}
+
+fn row_of(rows: &[Value], id: PeerId) -> Option<&Value> {
+    let id = id.to_string();
+    rows.iter().find(|row| row["id"] == id.as_str())
+}
+
+fn need_words(need: &Need) -> String {
+    match need {
+        Need::Peer(name) => format!("peer {name} is not there"),
+        Need::License(name) => format!("peer {name} has no license"),
+        Need::Service(name) => format!("service {name} is not there"),
+        Need::Gone(name) => format!("the old service {name} is still there"),
+    }
+}

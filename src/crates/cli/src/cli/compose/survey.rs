@@ -1,0 +1,390 @@
+//! Who answers at the listed endpoints, and what the cluster is (compose.md §4, step 2).
+
+use super::{applied, id_of};
+use crate::{
+    cli::{
+        args::{Globals, ReachArgs},
+        client::{ApiCall, Auth, Client},
+        config::{ClusterEntry, Config},
+        errors::{CliError, Exit},
+        files, output,
+        session::{CliSession, agent_address, given, list_of},
+        together::together,
+        tokens::TokenCache,
+    },
+    compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, View},
+};
+use arctic_core::model::{Endpoint, PeerId, Secret};
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde_json::Value;
+use std::{collections::BTreeMap, path::Path};
+
+/// Of an agent with `API_ACCESS=internal`, also where another one passes the request on.
+pub const TAKES_NO_OPERATORS: &str = "API_ACCESS_INTERNAL";
+
+pub struct Survey {
+    pub session: CliSession,
+    pub live: Live,
+    /// One for each peer of the file, in its order.
+    pub contacts: Vec<Contact>,
+    /// Names and reasons of those that did not answer.
+    pub away: Vec<(String, String)>,
+    /// The member whose agent is called: a listed one whose credential is known here, or that of `--url`. Absent when the
+    /// first peer has yet to be bootstrapped for that.
+    pub seat: Option<PeerId>,
+}
+
+/// Asks every listed peer who it is, then the cluster what it is.
+pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
+    let session = CliSession::without_agent(globals)?;
+    let answers = ask_all(&session, &file.peers).await;
+    let mut survey = Survey { session, live: Live::default(), contacts: Vec::new(), away: Vec::new(), seat: None };
+    let mut clusters = Vec::new();
+    for (peer, answer) in file.peers.iter().zip(answers) {
+        let (contact, cluster) = answer.unwrap_or_else(|e| {
+            survey.away.push((peer.name.clone(), e.text));
+            (Contact::Unreachable, String::new())
+        });
+        survey.contacts.push(contact);
+        clusters.push(cluster);
+    }
+    if let (false, [(name, reason), ..]) = (reach.ignore_unreachable, survey.away.as_slice()) {
+        let text = format!("peer {name} does not answer: {reason}");
+        let error = CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text);
+        let error = survey.away.iter().skip(1).fold(error, |e, (name, reason)| e.with_fact(name, reason));
+        return Err(error.with_hint("--ignore-unreachable goes on without it"));
+    }
+    if survey.away.len() == file.peers.len() {
+        return Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", "no listed peer answers"));
+    }
+    let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
+    let seats = seats(globals, &survey.session, file, &survey.contacts, &clusters, &credentials);
+    let mut seats = seats.into_iter().peekable();
+    while let Some(seat) = seats.next() {
+        survey.live = match sit(globals, &mut survey.session, &seat, &credentials).await {
+            Err(e) if e.code == TAKES_NO_OPERATORS && seats.peek().is_some() => continue,
+            live => live?,
+        };
+        survey.seat = called(&survey.live).or(Some(seat.id));
+        survey.add_listed_views(file, reach.ignore_unreachable).await?;
+        break;
+    }
+    Ok(survey)
+}
+
+impl Survey {
+    /// How the listed members see each other, but for the called one, which has been asked.
+    pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
+        for (contact, peer) in self.contacts.iter_mut().zip(&file.peers) {
+            let Contact::Bootstrapped(viewer) = *contact else { continue };
+            // A peer that is no member yet cannot be asked; the called agent has been.
+            if self.live.peer(viewer).is_none_or(|p| p.views.contains_key(&viewer)) {
+                continue;
+            }
+            match peers_at(&self.session, viewer).await {
+                Ok(rows) => add_view(&mut self.live, viewer, &rows)?,
+                // The plan says so.
+                Err(e) if e.code == TAKES_NO_OPERATORS => {}
+                Err(e) if e.exit == Exit::Unreachable && ignore_unreachable => {
+                    *contact = Contact::Unreachable;
+                    self.away.push((peer.name.clone(), e.text));
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Calls the agent of `seat` from now on; what it knows.
+async fn sit(
+    globals: &Globals,
+    session: &mut CliSession,
+    seat: &Seat<'_>,
+    credentials: &BTreeMap<String, GivenCredential>,
+) -> Result<Live, CliError> {
+    use_agent_of(globals, session, seat)?;
+    if let Some(given) = credentials.get(&seat.peer.name).or_else(|| credentials.get(&seat.id.to_string()))
+        && matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. })
+    {
+        let client_secret = Secret::from_input(&given.client_secret);
+        session.client.auth = Auth::Credential { client_id: given.client_id.clone(), client_secret };
+    }
+    if matches!(session.client.auth, Auth::Nobody) {
+        let text = format!("no credential for the cluster of peer {} is known here", seat.peer.name);
+        let error = CliError::new(Exit::Denied, "UNAUTHORIZED", text);
+        return Err(error.with_hint("--credentials-file FILE, --token or --recovery-token-file"));
+    }
+    of_session(session).await
+}
+
+/// The member whose agent gave this state, as long as no other one was asked.
+pub fn called(live: &Live) -> Option<PeerId> {
+    live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
+}
+
+/// The listed members of one cluster with a known credential, the first of which is called if it takes operators: of the
+/// cluster that most of them are in, else of the current one. Where none is known and the first peer of the file has no
+/// license yet, that one will be the seat; else the first member, which then says who may call it.
+fn seats<'f>(
+    globals: &Globals,
+    session: &CliSession,
+    file: &'f ClusterFile,
+    contacts: &[Contact],
+    clusters: &[String],
+    credentials: &BTreeMap<String, GivenCredential>,
+) -> Vec<Seat<'f>> {
+    let is_at_url = given(&globals.url).is_some();
+    let chosen = is_at_url || given(&globals.cluster).is_some();
+    let is_token = !matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. });
+    let all = file.peers.iter().zip(contacts).zip(clusters);
+    let members = all.filter_map(|((peer, contact), cluster)| match contact {
+        Contact::Bootstrapped(id) => Some(Seat { peer, id: *id, cluster_id: cluster.clone() }),
+        _ => None,
+    });
+    let mut members: Vec<Seat<'f>> = members.collect();
+    let is_known = |seat: &Seat<'_>| {
+        let given = [&seat.peer.name, &seat.id.to_string()].iter().any(|key| credentials.contains_key(*key));
+        chosen || is_token || given || seat.entry(&session.config).is_some()
+    };
+    // A newcomer that was bootstrapped, but has not joined, is a cluster of its own until then.
+    let current = session.config.choose_cluster(given(&globals.cluster)).ok();
+    let weight = |seat: &&Seat<'_>| {
+        let listed = members.iter().filter(|other| other.cluster_id == seat.cluster_id).count();
+        (listed, current.is_some() && seat.entry(&session.config).as_deref() == current)
+    };
+    // Of equals the last one is taken: the first in the file.
+    let Some(best) = members.iter().rev().filter(|seat| is_known(seat)).max_by_key(weight) else {
+        let first_is_new = contacts.first() == Some(&Contact::Unbootstrapped);
+        members.truncate(usize::from(!first_is_new));
+        return members;
+    };
+    let cluster_id = best.cluster_id.clone();
+    members.retain(|seat| seat.cluster_id == cluster_id && is_known(seat));
+    // All of them would be asked at the same address.
+    members.truncate(if is_at_url { 1 } else { members.len() });
+    members
+}
+
+/// The peer whose agent is called.
+pub struct Seat<'f> {
+    pub peer: &'f Peer,
+    pub id: PeerId,
+    pub cluster_id: String,
+}
+
+impl Seat<'_> {
+    /// The key of the config entry of its cluster.
+    fn entry(&self, config: &Config) -> Option<String> {
+        let id = self.id.to_string();
+        let is_it = |c: &ClusterEntry| c.cluster_id == self.cluster_id || c.peers.iter().any(|p| p.peer_id == id);
+        config.clusters.iter().find(|(_, c)| !c.client_secret.is_empty() && is_it(c)).map(|(key, _)| key.clone())
+    }
+}
+
+/// The agent of `seat` is called from now on, or that of `--url`.
+pub fn use_agent_of(globals: &Globals, session: &mut CliSession, seat: &Seat<'_>) -> Result<(), CliError> {
+    let agents = match given(&globals.url) {
+        Some(url) => vec![agent_address(url)?],
+        None => seat.peer.endpoints.clone(),
+    };
+    let cluster = match given(&globals.cluster) {
+        Some(wanted) => Some(session.config.find_cluster(wanted)?.to_owned()),
+        None => entry_at_url(globals, session, &agents).or_else(|| seat.entry(&session.config)),
+    };
+    session.use_agents(agents, cluster);
+    Ok(())
+}
+
+/// The entry that lists the agent of `--url`, which may be in another cluster than the seat.
+fn entry_at_url(globals: &Globals, session: &CliSession, agents: &[Endpoint]) -> Option<String> {
+    given(&globals.url)?;
+    let key = session.config.cluster_at(agents.first()?)?;
+    (!session.config.clusters[key].client_secret.is_empty()).then(|| key.to_owned())
+}
+
+/// Holds a secret, hence no `Debug`.
+#[derive(Deserialize)]
+struct GivenCredential {
+    client_id: String,
+    client_secret: String,
+}
+
+/// By names of peers in the file, or by their ids.
+fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliError> {
+    let wrong = |reason: String| {
+        let error = CliError::new(Exit::Config, "CONFIG_INVALID", "cannot read the credentials file");
+        error.with_fact(&path.display().to_string(), reason)
+    };
+    if path.as_os_str() != "-" && files::is_shared(path).map_err(|e| wrong(e.to_string()))? {
+        return Err(wrong("it is readable by others".to_owned()).with_hint(format!("chmod 600 {}", path.display())));
+    }
+    let text = files::read_input(path).map_err(|e| wrong(e.to_string()))?;
+    // The parser's words could quote a secret.
+    serde_json::from_str(&text)
+        .map_err(|e| wrong(format!("not {{\"PEER\": {{\"client_id\", \"client_secret\"}}}} in line {}", e.line())))
+}
+
+/// What somebody is, and the id of their cluster.
+type Answered = (Contact, String);
+
+/// One identity question to each peer, all at once.
+async fn ask_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Answered, CliError>> {
+    let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone())).collect();
+    let mut answers = together(clients.iter().map(who), clients.len()).await;
+    // Behind its first endpoint a peer may list what is another's now, which answers where it does not.
+    let found = clients.iter().zip(peers).zip(&answers).map(|((client, peer), answer)| match answer {
+        Ok((Contact::Bootstrapped(id), _)) => {
+            Some((*id, peer.endpoints.iter().position(|e| Some(e) == client.agent())))
+        }
+        _ => None,
+    });
+    let found: Vec<Option<(PeerId, Option<usize>)>> = found.collect();
+    for (n, answer) in answers.iter_mut().enumerate() {
+        let Some((id, at)) = found[n] else { continue };
+        let is_of_another = |(other, found): (usize, &Option<(PeerId, Option<usize>)>)| {
+            other != n && found.is_some_and(|(found, place)| found == id && place <= at)
+        };
+        if found.iter().enumerate().any(is_of_another) {
+            let text = "another listed peer answers at its endpoints";
+            *answer = Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text));
+        }
+    }
+    answers
+}
+
+/// A client that calls these agents without any credential.
+pub fn public_client(session: &CliSession, agents: Vec<Endpoint>) -> Client {
+    let log = session.log;
+    let mut client = Client::new(agents, Auth::Nobody, TokenCache::new(None, log), log);
+    client.timeout = session.client.timeout;
+    client.timeout_is_chosen = session.client.timeout_is_chosen;
+    client
+}
+
+async fn who(client: &Client) -> Result<Answered, CliError> {
+    let identity = client.json(ApiCall::get("/v1/cluster/identity").public()).await?;
+    match identity["cluster_id"].as_str() {
+        None | Some("") => Ok((Contact::Unbootstrapped, String::new())),
+        Some(cluster) => Ok((Contact::Bootstrapped(id_of(&identity["peer_id"])?), cluster.to_owned())),
+    }
+}
+
+/// The peers as another member sees them.
+pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<Value>, CliError> {
+    let answer = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
+    Ok(list_of(answer, "peers"))
+}
+
+/// Asks every member that can be reached how it sees the others; what differs is worth a warning.
+pub async fn all_views(session: &CliSession, live: &mut Live) {
+    for id in live.peers.iter().map(|p| p.id).collect::<Vec<_>>() {
+        if live.peers.iter().any(|p| p.views.contains_key(&id)) {
+            continue;
+        }
+        let seen = session.call(ApiCall::get("/v1/peers").at(id)).await;
+        if let Err(e) = seen.and_then(|answer| add_view(live, id, &list_of(answer, "peers"))) {
+            session.log.debug(&format!("peer {id} was not asked: {}", e.text));
+        }
+    }
+}
+
+fn add_view(live: &mut Live, viewer: PeerId, rows: &[Value]) -> Result<(), CliError> {
+    for row in rows.iter().filter(|row| is_member(row)) {
+        let id: PeerId = id_of(&row["id"])?;
+        if let Some(peer) = live.peers.iter_mut().find(|p| p.id == id) {
+            peer.views.insert(viewer, view_of(row));
+        }
+    }
+    Ok(())
+}
+
+/// Who is not trusted yet has no record, and so no name of its own.
+pub fn is_member(row: &Value) -> bool {
+    !row["self_name"].is_null()
+}
+
+pub fn view_of(row: &Value) -> View {
+    View { name: output::plain(&row["name"]), qos_enabled: row["qos_enabled"] != false }
+}
+
+/// What the called agent knows: members as it sees them, services with their routes.
+pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
+    let mut live = Live { cluster_id: Some(output::plain(&identity["cluster_id"])), ..Live::default() };
+    let rows = session.peers().await?;
+    let own = rows.iter().find(|row| row["is_local"] == true);
+    for row in rows.iter().filter(|row| is_member(row)) {
+        live.peers.push(peer_of(session, row)?);
+    }
+    live.peers.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    if let Some(own) = own {
+        add_view(&mut live, id_of(&own["id"])?, &rows)?;
+    }
+    for service in session.services_with_routes().await? {
+        live.services.push(service_of(&service)?);
+    }
+    live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    applied::mark(&mut live);
+    Ok(live)
+}
+
+fn peer_of(session: &CliSession, row: &Value) -> Result<LivePeer, CliError> {
+    let listed = row["endpoints"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let mut endpoints: Vec<Endpoint> = listed.filter_map(|e| e.parse().ok()).collect();
+    let id: PeerId = id_of(&row["id"])?;
+    if endpoints.is_empty() {
+        endpoints = endpoints_in_config(session, row, id);
+    }
+    let View { name, qos_enabled } = view_of(row);
+    let api_access = serde_json::from_value(row["api_access"].clone()).unwrap_or_default();
+    Ok(LivePeer { id, name, endpoints, qos_enabled, api_access, views: BTreeMap::new() })
+}
+
+/// An agent may not know the addresses that others reach it at: those of the config file count, then the called one.
+fn endpoints_in_config(session: &CliSession, row: &Value, id: PeerId) -> Vec<Endpoint> {
+    let id = id.to_string();
+    let entry = session.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id));
+    let listed = entry.map(|p| p.addresses()).unwrap_or_default();
+    match listed.is_empty() && row["is_local"] == true {
+        true => session.client.agent().cloned().into_iter().collect(),
+        false => listed,
+    }
+}
+
+fn service_of(row: &Value) -> Result<LiveService, CliError> {
+    let cidr = |value: &Value| value.as_str().and_then(|t| t.parse::<IpNet>().ok());
+    let mut service = LiveService {
+        id: id_of(&row["id"])?,
+        version: row["version"].as_u64().unwrap_or_default(),
+        name: output::plain(&row["name"]),
+        source: id_of(&row["source_peer_id"])?,
+        target: id_of(&row["target_peer_id"])?,
+        fallbacks: row["fallback_peer_ids"].as_array().into_iter().flatten().map(id_of).collect::<Result<_, _>>()?,
+        transport: row["transport_type"].as_str().and_then(|t| t.parse().ok()).unwrap_or_default(),
+        fully_transparent: row["fully_transparent"] == true,
+        fail_closed: row["fail_closed"] == true,
+        requires_interface: row["requires_interface"] == true,
+        ipv4: cidr(&row["desired_ipv4_cidr"]),
+        ipv6: cidr(&row["desired_ipv6_cidr"]),
+        bandwidth_limit_mbps: number(&row["bandwidth_limit_mbps"]).unwrap_or_default(),
+        routes: Vec::new(),
+    };
+    for route in row["routes"].as_array().into_iter().flatten() {
+        let Some(id) = number(&route["id"]) else { continue };
+        service.routes.push(LiveRoute {
+            id,
+            version: route["version"].as_u64().unwrap_or_default(),
+            source: cidr(&route["source_cidr"]),
+            dest: cidr(&route["dest_cidr"]),
+            priority: number(&route["priority"]).unwrap_or_default(),
+            is_applied: false,
+        });
+    }
+    Ok(service)
+}
+
+fn number<T: TryFrom<u64>>(value: &Value) -> Option<T> {
+    value.as_u64().and_then(|n| T::try_from(n).ok())
+}

@@ -1,0 +1,497 @@
+//! The config file (cli.md §4): clusters, their credentials and peers. Keys that are not known here are kept.
+
+use super::{
+    args::Globals,
+    errors::CliError,
+    exchange::mask_secrets,
+    files::{self, FileLock},
+    log::Log,
+    values::{agent_url, parse_agent_url, parse_duration},
+};
+use arctic_core::model::{Endpoint, same_name, shell_word};
+use serde::{Deserialize, Serialize, de::Error as _};
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+};
+
+type Extra = BTreeMap<String, Value>;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Config {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current_cluster: Option<String>,
+    #[serde(deserialize_with = "null_as_default")]
+    pub clusters: BTreeMap<String, ClusterEntry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preferences: Option<Preferences>,
+    #[serde(flatten)]
+    pub extra: Extra,
+}
+
+/// One cluster and how to reach it. Holds a secret, hence no `Debug`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterEntry {
+    pub cluster_id: String,
+    pub customer_id: String,
+    pub client_id: String,
+    pub client_secret: String,
+    /// Id of the peer that is asked first; empty: the first one.
+    pub default_peer: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    #[serde(deserialize_with = "null_as_default")]
+    pub peers: Vec<PeerEntry>,
+    #[serde(flatten)]
+    pub extra: Extra,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PeerEntry {
+    pub peer_id: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    #[serde(deserialize_with = "null_as_default")]
+    pub endpoints: Vec<String>,
+    /// The old form of a single endpoint.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub url: String,
+    #[serde(flatten)]
+    pub extra: Extra,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Preferences {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub output_format: Option<String>,
+    /// Seconds.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "seconds")]
+    pub timeout: Option<u64>,
+    /// Seconds that completions are fresh.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "seconds")]
+    pub cache_ttl: Option<u64>,
+    /// Backups of compose that are kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_retention: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub color: Option<bool>,
+    #[serde(flatten)]
+    pub extra: Extra,
+}
+
+fn null_as_default<'de, D: serde::Deserializer<'de>, T: Default + Deserialize<'de>>(d: D) -> Result<T, D::Error> {
+    Ok(Option::<T>::deserialize(d)?.unwrap_or_default())
+}
+
+/// A number of seconds, or a time as flags take it: `30s`.
+fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Error> {
+    match Value::deserialize(d)? {
+        Value::Null => Ok(None),
+        Value::String(text) => parse_duration(&text).map(|time| Some(time.as_secs())).map_err(D::Error::custom),
+        value => value.as_u64().map(Some).ok_or_else(|| D::Error::custom("expected seconds, or a time like 30s")),
+    }
+}
+
+impl PeerEntry {
+    /// Its addresses in order. Those that cannot be read are left out, and [`ClusterEntry::check_addresses`] names them.
+    pub fn addresses(&self) -> Vec<Endpoint> {
+        self.address_texts().filter_map(|t| parse_agent_url(t).ok()).collect()
+    }
+
+    /// The old single form comes last.
+    fn address_texts(&self) -> impl Iterator<Item = &String> {
+        self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()))
+    }
+
+    /// Whether both mean one peer: the same id or a common address.
+    fn is_same(&self, other: &PeerEntry) -> bool {
+        let same_id = !self.peer_id.is_empty() && self.peer_id == other.peer_id;
+        let theirs = other.addresses();
+        same_id || self.addresses().iter().any(|a| theirs.contains(a))
+    }
+}
+
+impl ClusterEntry {
+    /// The default peer, then the others as listed.
+    pub fn peers_in_order(&self) -> impl Iterator<Item = &PeerEntry> {
+        let is_default = |p: &&PeerEntry| !self.default_peer.is_empty() && p.peer_id == self.default_peer;
+        self.peers.iter().filter(is_default).chain(self.peers.iter().filter(move |p| !is_default(p)))
+    }
+
+    /// Addresses in the order they are tried.
+    pub fn addresses(&self) -> Vec<Endpoint> {
+        let mut all: Vec<Endpoint> = Vec::new();
+        for address in self.peers_in_order().flat_map(PeerEntry::addresses) {
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
+        all
+    }
+
+    /// Names the endpoints that cannot be used: in warnings while another one is left, and otherwise in an error.
+    pub fn check_addresses(&self, log: Log) -> Result<(), CliError> {
+        let texts = self.peers_in_order().flat_map(PeerEntry::address_texts);
+        let unusable = texts.filter_map(|text| {
+            let reason = parse_agent_url(text).err()?;
+            Some(format!("the endpoint `{text}` in the config file cannot be used: {reason}"))
+        });
+        let has_usable = !self.addresses().is_empty();
+        for text in unusable {
+            if !has_usable {
+                return Err(CliError::config(text).with_hint("correct it in the config file, or pass --url"));
+            }
+            log.warn(&text);
+        }
+        Ok(())
+    }
+
+    /// How many of the addresses, from the first, are those of one peer.
+    pub fn addresses_of_first(&self) -> usize {
+        let first = self.peers_in_order().map(PeerEntry::addresses).find(|a| !a.is_empty()).unwrap_or_default();
+        self.addresses().iter().take_while(|address| first.contains(address)).count()
+    }
+
+    /// Takes a peer off the list, but for the last one: nothing would be left to call.
+    pub fn forget_peer(&mut self, peer_id: &str) {
+        if self.peers.iter().any(|p| p.peer_id != peer_id) {
+            self.peers.retain(|p| p.peer_id != peer_id);
+            if self.default_peer == peer_id {
+                self.default_peer.clear();
+            }
+        }
+    }
+
+    /// Lists a peer that is not listed yet.
+    pub fn list_peer(&mut self, peer: PeerEntry) {
+        if !self.peers.iter().any(|p| p.is_same(&peer)) {
+            self.peers.push(peer);
+        }
+    }
+}
+
+impl Config {
+    /// The file as it is, and where; an empty one where there is none.
+    pub fn of(globals: &Globals) -> Result<(PathBuf, Config), CliError> {
+        let path = path_or_default(globals.config.as_ref())?;
+        let config = Config::read(&path)?.unwrap_or_default();
+        Ok((path, config))
+    }
+
+    /// Reads the file. `None`: there is none.
+    pub fn read(path: &Path) -> Result<Option<Config>, CliError> {
+        let failed = |e: io::Error| CliError::config(format!("cannot read config file {}: {e}", path.display()));
+        let text = match files::read_input(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            other => other.map_err(failed)?,
+        };
+        let config = Config::parse(&text).map_err(|e| e.with_fact("file", path.display().to_string()))?;
+        let holds_secrets = config.clusters.values().any(|c| !c.client_secret.is_empty());
+        if holds_secrets && path.as_os_str() != "-" && files::is_shared(path).map_err(failed)? {
+            return Err(CliError::config("config file with secrets is readable by others")
+                .with_fact("file", path.display().to_string())
+                .with_hint(format!("chmod 600 {}", shell_word(&path.to_string_lossy()))));
+        }
+        Ok(Some(config))
+    }
+
+    pub fn parse(text: &str) -> Result<Config, CliError> {
+        if text.trim().is_empty() {
+            return Ok(Config::default());
+        }
+        serde_saphyr::from_str::<Option<Config>>(text).map(Option::unwrap_or_default).map_err(|e| {
+            let place =
+                e.location().map_or_else(String::new, |l| format!(" at line {}, column {}", l.line(), l.column()));
+            // The parser's full message quotes source lines, which may hold secrets.
+            let reason = mask_secrets(e.without_snippet().to_string().lines().next().unwrap_or_default());
+            CliError::config(format!("config file is not valid{place}")).with_fact("reason", reason)
+        })
+    }
+
+    pub fn render(&self) -> Result<String, CliError> {
+        serde_saphyr::to_string(self).map_err(|e| CliError::config(format!("cannot write the config as YAML: {e}")))
+    }
+
+    /// Reads, changes and writes the file while holding its lock.
+    pub fn update<T>(path: &Path, change: impl FnOnce(&mut Config) -> T) -> Result<T, CliError> {
+        let failed = |e: io::Error| CliError::config(format!("cannot write config file {}: {e}", path.display()));
+        let _lock = FileLock::acquire(path).map_err(failed)?;
+        let mut config = Config::read(path)?.unwrap_or_default();
+        let result = change(&mut config);
+        files::write_private(path, &config.render()?).map_err(failed)?;
+        Ok(result)
+    }
+
+    /// The same for one cluster, if it is still listed.
+    pub fn update_cluster(path: &Path, key: &str, change: impl FnOnce(&mut ClusterEntry)) -> Result<(), CliError> {
+        Config::update(path, |config| {
+            if let Some(entry) = config.clusters.get_mut(key) {
+                change(entry);
+            }
+        })
+    }
+
+    /// The key of a cluster named by key, id or name.
+    pub fn find_cluster(&self, wanted: &str) -> Result<&str, CliError> {
+        if let Some((key, _)) = self.clusters.get_key_value(wanted) {
+            return Ok(key);
+        }
+        let named = |(_, c): &(&String, &ClusterEntry)| {
+            c.cluster_id == wanted || c.name.as_deref().is_some_and(|n| same_name(n, wanted))
+        };
+        let found: Vec<&str> = self.clusters.iter().filter(named).map(|(k, _)| k.as_str()).collect();
+        match found.as_slice() {
+            [one] => Ok(one),
+            [] => {
+                let names = self.clusters.iter().flat_map(|(k, c)| [Some(k.as_str()), c.name.as_deref()]).flatten();
+                let error = CliError::config(format!("cluster `{wanted}` is not in the config file"));
+                Err(error.with_near(wanted, names))
+            }
+            many => {
+                Err(CliError::usage(format!("cluster `{wanted}` is ambiguous"))
+                    .with_fact("candidates", many.join(", ")))
+            }
+        }
+    }
+
+    /// The cluster commands go to: `--cluster`, else the current one.
+    pub fn choose_cluster(&self, wanted: Option<&str>) -> Result<&str, CliError> {
+        let wanted = wanted.or(self.current_cluster.as_deref()).filter(|c| !c.is_empty());
+        match wanted {
+            Some(c) => self.find_cluster(c),
+            None => Err(no_current_cluster()),
+        }
+    }
+
+    /// The cluster that lists this address.
+    pub fn cluster_at(&self, address: &Endpoint) -> Option<&str> {
+        let lists = |c: &ClusterEntry| c.peers.iter().any(|p| p.addresses().contains(address));
+        let current = self.current_cluster.as_deref().and_then(|c| self.clusters.get_key_value(c));
+        current.into_iter().chain(self.clusters.iter()).find(|(_, entry)| lists(entry)).map(|(key, _)| key.as_str())
+    }
+
+    /// Takes up a freshly bootstrapped cluster by the rules of cli.md §5. Returns whether it is now the current one.
+    ///
+    /// The agent was unbootstrapped a moment ago, so no older entry can reach another cluster through it: it is taken
+    /// off their lists. Their credentials stay, because members that are not listed may still accept them.
+    pub fn take_up_bootstrap(&mut self, entry: ClusterEntry, set_current: bool) -> bool {
+        for other in self.clusters.values_mut() {
+            other.peers.retain(|p| !entry.peers.iter().any(|new| new.is_same(p)));
+        }
+        let current = self.current_cluster.as_ref().and_then(|c| self.clusters.get(c));
+        let keeps = current.is_some_and(|c| !c.peers.is_empty() && c.customer_id == entry.customer_id);
+        let becomes_current = set_current || !keeps;
+        if becomes_current {
+            self.current_cluster = Some(entry.cluster_id.clone());
+        }
+        self.clusters.insert(entry.cluster_id.clone(), entry);
+        becomes_current
+    }
+
+    /// Takes up a credential that works: the entry of its cluster keeps what else it says, and is the current one.
+    pub fn log_in(&mut self, new: ClusterEntry) {
+        let (key, listed) = (new.cluster_id.clone(), new.peers.clone());
+        for (_, other) in self.clusters.iter_mut().filter(|(id, _)| **id != key) {
+            other.peers.retain(|p| !listed.iter().any(|member| member.is_same(p)));
+        }
+        let entry = self.clusters.entry(key.clone()).or_insert_with(|| ClusterEntry { peers: vec![], ..new.clone() });
+        (entry.client_id, entry.client_secret) = (new.client_id, new.client_secret);
+        listed.into_iter().for_each(|peer| entry.list_peer(peer));
+        self.current_cluster = Some(key);
+    }
+
+    /// The single-peer entry of a peer in another cluster than `caller`.
+    pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
+        let is_it = |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id);
+        self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
+    }
+
+    /// Folds the newcomer's entry into the caller's, under the surviving cluster id (cli.md §5).
+    pub fn fold_newcomer(&mut self, caller: &str, peer_id: &str, surviving: &str, credential: SharedCredential) {
+        let newcomer_id = self.newcomer(caller, peer_id).map(|c| c.cluster_id.clone());
+        let Some(mut merged) = self.clusters.remove(caller) else { return };
+        let newcomer = newcomer_id.as_ref().and_then(|id| self.clusters.remove(id));
+        let gone = [Some(caller.to_owned()), newcomer_id].into_iter().flatten();
+        if gone.into_iter().any(|id| self.current_cluster.as_deref() == Some(&id)) {
+            self.current_cluster = Some(surviving.to_owned());
+        }
+        if let Some(newcomer) = newcomer {
+            if credential == SharedCredential::Newcomers {
+                merged.client_id = newcomer.client_id;
+                merged.client_secret = newcomer.client_secret;
+            }
+            let listed = merged.peers.clone();
+            merged.peers.extend(newcomer.peers.into_iter().filter(|p| !listed.iter().any(|l| l.is_same(p))));
+        }
+        surviving.clone_into(&mut merged.cluster_id);
+        self.clusters.insert(surviving.to_owned(), merged);
+    }
+}
+
+/// Whose credential is the shared one after a merge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SharedCredential {
+    Callers,
+    Newcomers,
+}
+
+pub fn no_current_cluster() -> CliError {
+    CliError::config("no current cluster set")
+        .with_hint("on a host whose agent runs: arctic up --name NAME; or pass --url")
+}
+
+/// Where the config file is: `--config`, else the default place.
+pub fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
+    // Units and containers have no HOME: then the user database knows it.
+    let at_home =
+        || std::env::home_dir().map(|home| home.join(".config/arctic/config.yaml")).filter(|p| p.is_absolute());
+    given.cloned().or_else(files::default_config).or_else(at_home).ok_or_else(|| {
+        CliError::config("no place for the config file: neither HOME nor XDG_CONFIG_HOME is set")
+            .with_hint("pass --config FILE")
+    })
+}
+
+/// An entry of the config file for one peer that answers at `addresses`.
+pub fn peer_entry(peer_id: &str, name: &str, addresses: &[Endpoint]) -> PeerEntry {
+    PeerEntry {
+        peer_id: peer_id.to_owned(),
+        name: name.to_owned(),
+        endpoints: addresses.iter().map(agent_url).collect(),
+        ..PeerEntry::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::errors::Exit;
+
+    fn entry(id: &str, customer: &str, peers: &[(&str, &str)]) -> ClusterEntry {
+        ClusterEntry {
+            cluster_id: id.to_owned(),
+            customer_id: customer.to_owned(),
+            client_id: format!("cli_of_{id}"),
+            client_secret: format!("sec_of_{id}"),
+            peers: peers.iter().map(|(id, host)| peer_entry(id, "", &[host.parse().unwrap()])).collect(),
+            ..ClusterEntry::default()
+        }
+    }
+
+    fn config(entries: Vec<ClusterEntry>) -> Config {
+        let current_cluster = entries.first().map(|e| e.cluster_id.clone());
+        let clusters = entries.into_iter().map(|e| (e.cluster_id.clone(), e)).collect();
+        Config { current_cluster, clusters, ..Config::default() }
+    }
+
+    #[test]
+    fn unknown_keys_and_odd_strings_survive_a_rewrite() {
+        let text = "current_cluster: clu_1\nfuture: [1, {a: b}]\nclusters:\n  clu_1:\n    cluster_id: clu_1\n    client_secret: 'no'\n    \
+                    description: hello\n    peers:\n      - peer_id: peer_1\n        name: '123'\n        zone: 7\n        url: http://old:81\n\
+                    preferences:\n  timeout: 12\n  cache_ttl: 3600\n";
+        let config = Config::parse(&Config::parse(text).unwrap().render().unwrap()).unwrap();
+        let cluster = &config.clusters["clu_1"];
+        assert_eq!(config.extra["future"], serde_json::json!([1, {"a": "b"}]));
+        assert_eq!((cluster.client_secret.as_str(), &cluster.extra["description"]), ("no", &Value::from("hello")));
+        assert_eq!((cluster.peers[0].name.as_str(), &cluster.peers[0].extra["zone"]), ("123", &Value::from(7)));
+        assert_eq!(cluster.addresses(), ["old:81".parse().unwrap()]);
+        let preferences = config.preferences.unwrap();
+        assert_eq!((preferences.timeout, preferences.cache_ttl), (Some(12), Some(3600)));
+        let preferences = Config::parse("preferences: { timeout: 30s, cache_ttl: 1h }").unwrap().preferences.unwrap();
+        assert_eq!((preferences.timeout, preferences.cache_ttl), (Some(30), Some(3600)));
+    }
+
+    #[test]
+    fn a_broken_file_is_named_with_line_and_column_but_never_quoted() {
+        let error = Config::parse("clusters:\n  clu_1: sec_hidden\n").err().unwrap();
+        assert_eq!(error.exit, Exit::Config);
+        assert!(error.text.starts_with("config file is not valid at line "), "{}", error.text);
+        assert!(!error.render_text(false).contains("hidden"), "{}", error.render_text(false));
+        assert!(Config::parse("").unwrap().clusters.is_empty());
+        assert!(Config::parse("clusters:\n").unwrap().clusters.is_empty());
+    }
+
+    #[test]
+    fn the_default_peer_is_asked_first_then_the_others_in_order() {
+        let mut cluster = entry("clu_1", "c", &[("peer_a", "a"), ("peer_b", "b"), ("peer_c", "c")]);
+        cluster.default_peer = "peer_b".to_owned();
+        cluster.peers[1].endpoints.push("http://b2:81".to_owned());
+        let hosts: Vec<String> = cluster.addresses().iter().map(Endpoint::to_string).collect();
+        assert_eq!(hosts, ["b:8080", "b2:81", "a:8080", "c:8080"]);
+    }
+
+    #[test]
+    fn bootstrap_changes_the_current_cluster_only_for_another_customer_or_when_told() {
+        let first = || config(vec![entry("clu_1", "c", &[("peer_a", "a")])]);
+        let newcomer = |customer| entry("clu_2", customer, &[("peer_b", "b")]);
+        let current_after = |mut config: Config, entry, set| {
+            let told = config.take_up_bootstrap(entry, set);
+            assert_eq!(told, config.current_cluster.as_deref() == Some("clu_2"));
+            config.current_cluster.unwrap()
+        };
+        assert_eq!(current_after(first(), newcomer("c"), false), "clu_1");
+        assert_eq!(current_after(first(), newcomer("c"), true), "clu_2");
+        assert_eq!(current_after(first(), newcomer("other"), false), "clu_2");
+        assert_eq!(current_after(Config::default(), newcomer("c"), false), "clu_2");
+    }
+
+    #[test]
+    fn an_agent_bootstrapped_again_leaves_its_old_cluster_whose_credential_stays() {
+        let mut config = config(vec![entry("clu_1", "c", &[("peer_a", "a")])]);
+        assert!(config.take_up_bootstrap(entry("clu_2", "c", &[("peer_a", "a")]), false));
+        assert_eq!(config.current_cluster.as_deref(), Some("clu_2"));
+        assert!(config.clusters["clu_1"].peers.is_empty());
+        assert_eq!(config.clusters["clu_1"].client_secret, "sec_of_clu_1");
+        assert_eq!(config.cluster_at(&"a".parse().unwrap()), Some("clu_2"));
+    }
+
+    #[test]
+    fn a_newcomer_is_folded_into_the_surviving_cluster() {
+        let both = || config(vec![entry("clu_2", "c", &[("peer_a", "a")]), entry("clu_1", "c", &[("peer_b", "b")])]);
+        let mut caller_wins = both();
+        caller_wins.fold_newcomer("clu_2", "peer_b", "clu_2", SharedCredential::Callers);
+        assert_eq!(caller_wins.current_cluster.as_deref(), Some("clu_2"));
+        assert_eq!(caller_wins.clusters.len(), 1);
+        let merged = &caller_wins.clusters["clu_2"];
+        assert_eq!((merged.peers.len(), merged.client_id.as_str()), (2, "cli_of_clu_2"));
+
+        let mut newcomer_wins = both();
+        newcomer_wins.fold_newcomer("clu_2", "peer_b", "clu_1", SharedCredential::Newcomers);
+        assert_eq!(newcomer_wins.current_cluster.as_deref(), Some("clu_1"));
+        let merged = &newcomer_wins.clusters["clu_1"];
+        assert_eq!((merged.cluster_id.as_str(), merged.client_secret.as_str()), ("clu_1", "sec_of_clu_1"));
+        assert_eq!(merged.peers.iter().map(|p| p.peer_id.as_str()).collect::<Vec<_>>(), ["peer_a", "peer_b"]);
+    }
+
+    #[test]
+    fn clusters_are_chosen_by_id_or_name_and_typos_are_named() {
+        let mut config = config(vec![entry("clu_1", "c", &[])]);
+        config.clusters.get_mut("clu_1").unwrap().name = Some("Prod".to_owned());
+        assert_eq!(config.choose_cluster(None).unwrap(), "clu_1");
+        assert_eq!(config.choose_cluster(Some("prod")).unwrap(), "clu_1");
+        let error = config.choose_cluster(Some("prdo")).unwrap_err();
+        assert_eq!((error.exit, error.hint.as_deref()), (Exit::Config, Some("did you mean Prod?")));
+        config.current_cluster = None;
+        assert_eq!(config.choose_cluster(None).unwrap_err().text, "no current cluster set");
+    }
+
+    #[test]
+    fn secrets_readable_by_others_are_refused() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.yaml");
+        Config::update(&path, |c| *c = config(vec![entry("clu_1", "c", &[])])).unwrap();
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert!(Config::read(&path).unwrap().is_some());
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        let error = Config::read(&path).err().unwrap();
+        assert_eq!(error.exit, Exit::Config);
+        assert_eq!(error.hint.as_deref(), Some(format!("chmod 600 {}", path.display()).as_str()));
+        assert!(Config::read(&dir.path().join("none")).unwrap().is_none());
+    }
+}

@@ -1,0 +1,170 @@
+//! `arctic flows` (api.md §5): who uses which service, and who was refused.
+
+use super::{
+    amounts::{both_ways, bytes_text, rate_text},
+    args::{FlowsArgs, Format, Globals},
+    client::ApiCall,
+    errors::CliError,
+    output::{self, Column, Noun, View, cell_plain, cell_time},
+    session::{CliSession, list_of, print},
+};
+use arctic_agent::api::FlowView;
+use serde_json::Value;
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Flows that begin or end between two polls, and are shown.
+const FOLLOWED_MAX: u32 = 1000;
+const ELSEWHERE: &str = "An agent knows the flows of services that begin or end there: --peer asks another one";
+
+const FLOW: Noun = Noun {
+    keys: FlowView::KEYS,
+    columns: &[
+        Column::new("CLIENT", "client", |flow, key, _| address_of(flow, key)),
+        Column::new("DESTINATION", "destination", |flow, key, _| address_of(flow, key)),
+        Column::new("SERVICE", "service_name", |flow, _, _| service_of(flow)),
+        Column::new("BYTES", "bytes", |flow, _, _| bytes_text(both_ways(flow, "bytes"))),
+        Column::new("RATE", "rate", |flow, _, _| rate_text(both_ways(flow, "bps"))),
+        // How it ended, or why it was refused, says that it did.
+        Column::new("STATE", "state", |flow, key, _| output::named(flow, "reason", key)),
+        Column::new("PROTOCOL", "protocol", cell_plain),
+        Column::wide("CARRIER", "carrier", cell_plain),
+        Column::wide("TARGET", "target_peer_name", cell_plain),
+        Column::wide("RTT", "rtt_ms", cell_rtt),
+        Column::wide("STARTED", "started_at", cell_time),
+    ],
+};
+
+/// The client or the destination of a flow. Where a protocol has no ports, the API gives 0 or the id of a ping, which is
+/// not shown.
+pub fn address_of(flow: &Value, key: &str) -> String {
+    let text = output::plain(&flow[key]);
+    let is_icmp = output::plain(&flow["protocol"]).starts_with("icmp");
+    match text.parse::<SocketAddr>() {
+        Ok(address) if is_icmp || address.port() == 0 => address.ip().to_string(),
+        _ => text,
+    }
+}
+
+/// By its id once it is gone.
+fn service_of(flow: &Value) -> String {
+    output::named(flow, "service_name", "service_id")
+}
+
+fn cell_rtt(flow: &Value, key: &'static str, _: &View) -> String {
+    flow[key].as_f64().map_or_else(|| "unknown".to_owned(), |ms| format!("{ms}ms"))
+}
+
+pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
+    let mut session = CliSession::open(globals).await?;
+    let service = match &args.service {
+        Some(service) => Some(session.service_id(service).await?),
+        None => None,
+    };
+    if let Some(id) = &service {
+        tell_who_knows(&session, id).await?;
+    }
+    let asked = |limit: u32| {
+        let state = args.state.as_ref().map(|state| ("state", state.to_lowercase()));
+        let service = service.clone().map(|id| ("service_id", id));
+        let query: Vec<_> = [state, service, Some(("limit", limit.to_string()))].into_iter().flatten().collect();
+        ApiCall::get("/v1/flows").with_query(&query)
+    };
+    if args.follow {
+        return follow(&mut session, || asked(FOLLOWED_MAX)).await;
+    }
+    let answer = session.call(asked(args.limit)).await?;
+    let open = answer["open"].as_u64().unwrap_or(0);
+    let flows = list_of(answer, "flows");
+    let shown = flows.iter().filter(|flow| flow["state"] == "open").count() as u64;
+    session.print_list(&FLOW, flows, &format!("No flows. {ELSEWHERE}"))?;
+    if shown > 0 && shown < open && !session.view.is_structured() {
+        session.log.hint(&format!("{shown} of {open} open flows: --limit shows more"));
+    }
+    Ok(())
+}
+
+/// Only the ends of a service see its flows.
+async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> {
+    let service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
+    // An agent of an earlier version has no such field.
+    if service.get("traffic").is_some_and(Value::is_null) {
+        let [source, target] = ["source_peer_name", "target_peer_name"].map(|key| output::plain(&service[key]));
+        let name = output::plain(&service["name"]);
+        session.log.hint(&format!("This agent is no end of {name}, which leads from {source} to {target}. Ask there:"));
+        session.log.hint(&format!("  arctic flows {name} --peer {source}"));
+    }
+    Ok(())
+}
+
+/// Prints what opens, ends and is refused, until the operator has enough.
+async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<(), CliError> {
+    let mut known: Option<BTreeSet<String>> = None;
+    loop {
+        let flows = list_of(session.call(call()).await?, "flows");
+        // Another agent would know others.
+        session.client.settle();
+        let change = |flow: &Value| format!("{} {}", output::plain(&flow["id"]), output::plain(&flow["state"]));
+        let now: BTreeSet<String> = flows.iter().map(change).collect();
+        if let Some(known) = known.replace(now) {
+            let news: Vec<&Value> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
+            if news.len() == FOLLOWED_MAX as usize {
+                session.log.warn("more flows came and went within a second than are shown");
+            }
+            for flow in news {
+                match session.view.format {
+                    Format::Table if session.view.columns.is_empty() => print(&news_line(flow)),
+                    _ => session.print_next(&FLOW, flow.clone())?,
+                }
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn news_line(flow: &Value) -> String {
+    let word = |key: &str| output::visible(&output::plain(&flow[key]));
+    let service = output::visible(&service_of(flow));
+    let [client, destination] = ["client", "destination"].map(|key| output::visible(&address_of(flow, key)));
+    let ways = match word("protocol").as_str() {
+        "" | "tcp" => format!("{client} -> {destination}"),
+        protocol => format!("{client} -> {destination} ({protocol})"),
+    };
+    let rest = match flow["state"].as_str() {
+        Some("ended") => format!("{}, {}", word("reason"), bytes_text(both_ways(flow, "bytes"))),
+        _ => word("reason"),
+    };
+    format!("{:7}  {ways:43}  {service}  {rest}", word("state")).trim_end().to_owned() + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_flow_on_one_line() {
+        let flow = json!({"client": "10.71.1.2:40000", "destination": "10.71.2.2:81", "service_name": "lon-tyo",
+            "service_id": "svc_1", "bytes_to_target": 0, "bytes_to_source": 0, "bps_to_target": 0, "bps_to_source": 0,
+            "protocol": "tcp", "state": "refused", "reason": "destination refused the connection"});
+        let mut ended = flow.clone();
+        ended["state"] = json!("ended");
+        ended["reason"] = json!("closed");
+        ended["bytes_to_source"] = json!(1_234_567);
+        let mut ping = ended.clone();
+        ping["protocol"] = json!("icmpv6");
+        ping["client"] = json!("[fd91::2]:4711");
+        ping["destination"] = json!("[fd92::10]:0");
+        let view = View {
+            format: Format::Table,
+            columns: vec![],
+            headers: true,
+            sort_by: None,
+            filter: vec![],
+            ages_from_ms: None,
+            width: None,
+        };
+        let list = output::render_list(&FLOW, vec![flow.clone(), ended.clone(), ping.clone()], &view).unwrap();
+        insta::assert_snapshot!([list, news_line(&flow), news_line(&ended), news_line(&ping)].concat());
+    }
+}

@@ -1,0 +1,499 @@
+//! `arctic agent install|upgrade|uninstall` (operations.md §5): the agent as a service of systemd on this host.
+
+use super::{
+    args::Globals,
+    errors::{CliError, Exit},
+    files,
+    log::Log,
+    prompt::{confirm, must_ask},
+    running::{Running, reloadable_agent},
+    service_user,
+    session::{output_of, print, print_result},
+    systemd::{SERVICE, failed, started, systemctl},
+};
+use crate::daemon::{
+    self,
+    settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, is_setting},
+};
+use arctic_agent::node::{self, Config, ConfigError, made_in};
+use serde_json::json;
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+const UNIT: &str = include_str!("arctic.service");
+const UNIT_FILE: &str = "/etc/systemd/system/arctic.service";
+const PROGRAM: &str = "/usr/local/bin/arctic";
+const SETTINGS_DIR: &str = "/etc/arctic";
+/// What the settings file begins with, as in the package.
+const FIRST_SETTINGS: &str = include_str!("agent.env");
+const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/arctic.service";
+
+/// The settings of the service: what stands in the file, and what is read from it.
+pub struct Settings {
+    pub file: SettingsFile,
+    /// Has the default for each invalid setting.
+    pub config: Config,
+    /// An agent does not start with any of these.
+    pub invalid: Vec<ConfigError>,
+}
+
+pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
+    let (view, log) = output_of(globals)?;
+    needs_systemd_and_root()?;
+    not_packaged(NEW_PACKAGE)?;
+    let settings = Settings::of_file()?.changed(env)?;
+    settings.warn(log);
+    let own = std::env::current_exe().map_err(|e| failed("this program", &e))?;
+    let unit = settings.unit();
+    let holds = |file: &str, wanted: &[u8]| fs::read(file).is_ok_and(|found| found == wanted);
+    let program = fs::read(&own).map_err(|e| failed(&own, &e))?;
+    let same = holds(PROGRAM, &program) && holds(UNIT_FILE, unit.as_bytes()) && holds(SETTINGS, settings.file.bytes());
+    if !globals.dry_run {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(SETTINGS_DIR).map_err(|e| failed(SETTINGS_DIR, &e))?;
+        service_user::prepare(&settings.config)?;
+        let before =
+            [(PROGRAM, 0o755), (UNIT_FILE, 0o644), (SETTINGS, 0o600)].map(|(file, mode)| (file, fs::read(file), mode));
+        replace(PROGRAM, &program, 0o755)?;
+        replace(UNIT_FILE, unit.as_bytes(), 0o644)?;
+        // It may hold addresses and names that are nobody else's business.
+        replace(SETTINGS, settings.file.bytes(), 0o600)?;
+        systemctl(&["daemon-reload"])?;
+        systemctl(&["enable", SERVICE])?;
+        if same {
+            started(systemctl(&["start", SERVICE]))?;
+        } else if reloadable_agent().is_none() {
+            started(systemctl(&["restart", SERVICE]))?;
+        } else if let Err(e) = started(systemctl(&["reload", SERVICE])) {
+            // The old agent still runs, and the next boot must find files that work.
+            for (file, content, mode) in before {
+                match content {
+                    Ok(content) => replace(file, &content, mode)?,
+                    Err(_) => gone(Path::new(file), fs::remove_file(file))?,
+                }
+            }
+            systemctl(&["daemon-reload"])?;
+            return Err(e.with_text("the new agent cannot start, so the running one continues with the old settings"));
+        }
+    }
+    let port = settings.config.api_bind.port();
+    let text = match globals.dry_run {
+        true => format!("{PROGRAM}, {UNIT_FILE} and {SETTINGS} would be written, and the agent started"),
+        false => format!("The agent runs, and starts with this host; its API is on port {port}"),
+    };
+    print_result(
+        &view,
+        &text,
+        json!({ "program": PROGRAM, "unit": UNIT_FILE, "settings": SETTINGS, "api_port": port }),
+    )?;
+    log.hint("Next: arctic status; its log: journalctl -u arctic");
+    Ok(())
+}
+
+pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliError> {
+    let (view, log) = output_of(globals)?;
+    needs_systemd_and_root()?;
+    not_packaged(NEW_PACKAGE)?;
+    // Beside the installed program, because the temporary directory may forbid running one.
+    let directory = Path::new(PROGRAM).parent().unwrap_or(Path::new("/"));
+    let piped = from.is_some_and(files::is_stdio).then(|| files::ScratchFile::from_stdin(directory, b"\x7fELF", 0o700));
+    let piped = piped.transpose().map_err(|e| failed("stdin", &e))?;
+    let from = match from {
+        Some(file) => piped.as_ref().map_or_else(|| file.to_owned(), files::ScratchFile::path),
+        None => std::env::current_exe().map_err(|e| failed("this program", &e))?,
+    };
+    let [old, new] = [Path::new(PROGRAM), &from].map(version_of);
+    let (old, new) = (old?, new?);
+    let program = fs::read(&from).map_err(|e| failed(&from, &e))?;
+    let before = fs::read(PROGRAM).map_err(|e| failed(PROGRAM, &e))?;
+    let text = format!("{old} -> {new}");
+    if program == before {
+        return print_result(
+            &view,
+            &format!("The agent is this program already: {new}"),
+            json!({ "from": old, "to": new }),
+        );
+    }
+    let settings = Settings::of_file()?.valid()?;
+    settings.warn(log);
+    let mut running = Running::find(globals, &settings.config).await?;
+    let cut = running.ending;
+    let object = json!({ "from": old, "to": new, "connections_cut": cut });
+    if globals.dry_run {
+        return print_result(
+            &view,
+            &format!("The agent would be upgraded: {text}; {} connections would end", shown(cut)),
+            object,
+        );
+    }
+    if cut != Some(0) {
+        log.warn(&format!("{} connections run through this host, and end now", shown(cut)));
+    }
+    running.halt().await?;
+    let copy = match Saved::of(&settings.config.data_dir) {
+        Ok(copy) => copy,
+        // As on a full disk: nothing has changed yet.
+        Err(e) => {
+            running.begin()?;
+            return Err(e);
+        }
+    };
+    let outcome = replace(PROGRAM, &program, 0o755).and_then(|()| running.begin());
+    if let Err(e) = outcome {
+        running.give_up();
+        replace(PROGRAM, &before, 0o755)?;
+        copy.restore()?;
+        running.begin()?;
+        return Err(e.with_text(&format!("{new} does not start: {old} runs again, with its data")));
+    }
+    copy.remove();
+    print_result(&view, &format!("The agent is upgraded: {text}"), object)
+}
+
+fn shown(connections: Option<u64>) -> String {
+    connections.map_or_else(|| "an unknown number of".to_owned(), |n| n.to_string())
+}
+
+pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
+    let (view, log) = output_of(globals)?;
+    needs_systemd_and_root()?;
+    not_packaged(if purge {
+        ["apt purge arctic", "rpm -e arctic && rm -r /opt/tillered /etc/arctic && userdel arctic"]
+    } else {
+        ["apt remove arctic", "rpm -e arctic"]
+    })?;
+    let settings = Settings::of_file()?;
+    settings.warn(log);
+    let mut goes = vec![format!("the service {SERVICE}, {UNIT_FILE}"), PROGRAM.to_owned()];
+    if purge {
+        goes.push(format!("{SETTINGS_DIR} with all settings"));
+        goes.push(format!("{} with the identity of this host and its database", settings.config.data_dir.display()));
+    }
+    if must_ask(globals)? {
+        confirm("Uninstall the agent of this host?", &goes)?;
+    }
+    if !globals.dry_run {
+        if Path::new(UNIT_FILE).exists() {
+            systemctl(&["disable", "--now", SERVICE])?;
+        }
+        settings.clear_kernel().await?;
+        for file in [UNIT_FILE, PROGRAM] {
+            gone(Path::new(file), fs::remove_file(file))?;
+        }
+        systemctl(&["daemon-reload"])?;
+        if purge {
+            for path in settings.made() {
+                let removed = fs::remove_file(&path).or_else(|e| match e.kind() {
+                    io::ErrorKind::IsADirectory => fs::remove_dir(&path),
+                    _ => Err(e),
+                });
+                let is_used = removed.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::DirectoryNotEmpty);
+                if !is_used {
+                    gone(&path, removed)?;
+                }
+            }
+            gone(Path::new(SETTINGS_DIR), fs::remove_dir_all(SETTINGS_DIR))?;
+            service_user::remove()?;
+        }
+    }
+    let verb = if globals.dry_run { "would go" } else { "are gone" };
+    let kept = if purge { "" } else { "; its data and settings stay (--purge)" };
+    print_result(&view, &format!("The agent and all it set in the kernel {verb}{kept}"), json!({ "purged": purge }))
+}
+
+/// Where the agent of this host keeps its data.
+pub(super) fn data_dir() -> Result<PathBuf, CliError> {
+    Ok(settings_in_force()?.data_dir)
+}
+
+/// Does `work` while the service is stopped, where it runs.
+pub(super) fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
+    let runs = sd_notify::booted().unwrap_or(false) && systemctl(&["is-active", SERVICE]).is_ok();
+    if runs {
+        systemctl(&["stop", SERVICE])?;
+    }
+    let done = work();
+    if runs {
+        started(systemctl(&["start", SERVICE]))?;
+    }
+    done
+}
+
+/// `arctic agent clear`, for who removes the package: what it prints is what a purge removes.
+pub async fn clear(globals: &Globals) -> Result<(), CliError> {
+    let settings = Settings::of_file()?;
+    settings.warn(Log::new(globals, None));
+    let made = settings.made().into_iter().map(|path| path.display().to_string());
+    // One that looks like two would have another file removed.
+    print(&made.filter(|path| !path.contains('\n')).map(|path| path + "\n").collect::<String>());
+    settings.clear_kernel().await
+}
+
+/// `arctic agent prepare`, for the unit and for the packages. A bad setting is reported, and does not make it fail.
+pub fn prepare(globals: &Globals) -> Result<(), CliError> {
+    let settings = Settings::in_force()?;
+    settings.warn(Log::new(globals, None));
+    service_user::prepare(&settings.config)
+}
+
+/// The valid settings of an agent that starts now.
+pub fn settings_in_force() -> Result<Config, CliError> {
+    Ok(Settings::in_force()?.config)
+}
+
+/// One command that gives the agent of this host another setting.
+pub fn command_to_set(setting: &str) -> String {
+    if !sd_notify::booted().unwrap_or(false) {
+        format!("{setting} arctic agent run")
+    } else if Path::new(PACKAGED_UNIT).exists() {
+        let name = setting.split('=').next().unwrap_or_default();
+        let edit = format!("sed -i '/^{name}=/d' {SETTINGS} && echo {setting} >>{SETTINGS}");
+        format!("{edit} && systemctl reload-or-restart {SERVICE}")
+    } else {
+        format!("arctic agent install --env {setting}")
+    }
+}
+
+/// One command after which an agent runs on this host.
+pub fn command_to_start() -> &'static str {
+    if is_installed() {
+        "systemctl start arctic"
+    } else if sd_notify::booted().unwrap_or(false) {
+        "arctic agent install"
+    } else {
+        "arctic agent run"
+    }
+}
+
+fn is_installed() -> bool {
+    [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists())
+}
+
+/// Whether systemd started this process for the unit, and so with the same environment as the agent.
+fn is_run_by_unit() -> bool {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    groups.split(['/', '\n']).any(|group| group.strip_suffix(".service") == Some(SERVICE))
+}
+
+fn settings_file() -> Result<SettingsFile, CliError> {
+    let file = SettingsFile::read().map_err(|e| failed(SETTINGS, &e))?;
+    Ok(file.unwrap_or_else(|| SettingsFile::parse(FIRST_SETTINGS.into())))
+}
+
+/// The settings file as others may see it: what is no setting of the agent is left out.
+pub fn settings_shown() -> Result<String, CliError> {
+    let file = settings_file()?;
+    // After a quote that is not closed, a value holds the following lines as well.
+    let line = |name| Some(format!("{name}={}\n", file.get(name)?.lines().next().unwrap_or_default()));
+    Ok(node::SETTINGS.iter().filter_map(|(name, ..)| line(*name)).collect())
+}
+
+impl Settings {
+    /// The settings of an agent that starts now. An installed service never sees the variables of the operator's shell,
+    /// where `DATA_DIR` or `LOG_LEVEL` may be meant for another program.
+    pub fn in_force() -> Result<Self, CliError> {
+        let environment_counts = !is_installed() || is_run_by_unit();
+        Ok(Self::new(settings_file()?, |name| std::env::var(name).ok().filter(|_| environment_counts)))
+    }
+
+    fn of_file() -> Result<Self, CliError> {
+        Ok(Self::new(settings_file()?, |_| None))
+    }
+
+    fn new(file: SettingsFile, environment: impl Fn(&str) -> Option<String>) -> Self {
+        let of_file = |name: &str| {
+            let value = file.get(name).filter(|value| !value.is_empty())?;
+            // The service runs in the root directory.
+            let is_relative = PATH_SETTINGS.contains(&name) && !value.starts_with('/');
+            Some(if is_relative { format!("/{value}") } else { value.to_owned() })
+        };
+        let (config, invalid) =
+            Config::read_valid(|name| environment(name).filter(|value| !value.is_empty()).or_else(|| of_file(name)));
+        Self { file, config, invalid }
+    }
+
+    fn valid(self) -> Result<Self, CliError> {
+        match self.invalid.first() {
+            Some(e) => Err(CliError::usage(e.to_string())),
+            None => Ok(self),
+        }
+    }
+
+    fn warn(&self, log: Log) {
+        self.file.problems().iter().for_each(|problem| log.warn(&problem.to_string()));
+    }
+
+    /// Applies `changes`, each `NAME=VALUE`. Comments and the order of lines stay.
+    fn changed(&self, changes: &[String]) -> Result<Self, CliError> {
+        let mut file = SettingsFile::parse(self.file.bytes().to_vec());
+        for change in changes {
+            let assignment = change.split_once('=').filter(|(name, _)| !name.is_empty());
+            let Some((name, value)) = assignment.filter(|_| !change.contains(['\n', '\r']) && !change.ends_with('\\'))
+            else {
+                return Err(CliError::usage(format!("--env {change}: expected NAME=VALUE")));
+            };
+            if !is_setting(name) {
+                let names = BTreeSet::from(node::SETTINGS.map(|(known, ..)| known));
+                let names = names.into_iter().collect::<Vec<_>>().join(", ");
+                return Err(CliError::usage(format!("the agent has no setting {name}")).with_fact("settings", names));
+            }
+            file = file.with(name, value);
+            if let Some(problem) = file.problems().into_iter().find(|p| Some(p.line) == file.line_of(name)) {
+                return Err(CliError::usage(problem.reason));
+            }
+        }
+        Self::new(file, |_| None).valid()
+    }
+
+    /// Where the agent writes, besides `/etc/arctic`.
+    fn directories(&self) -> BTreeSet<PathBuf> {
+        let token = self.config.recovery_token_path.parent().map(Path::to_path_buf);
+        let all = [Some(self.config.data_dir.clone()), token];
+        all.into_iter().flatten().filter(|directory| !directory.starts_with(SETTINGS_DIR)).collect()
+    }
+
+    fn unit(&self) -> String {
+        let usual = Config::default().data_dir;
+        let others = self.directories().into_iter().filter(|directory| *directory != usual);
+        let paths: String = others.map(|path| format!(" \"{}\"", path.display())).collect();
+        UNIT.replace("ReadWritePaths=/etc/arctic", &format!("ReadWritePaths=/etc/arctic{paths}"))
+    }
+
+    /// What the agent has made outside `/etc/arctic`, in an order in which it can be removed.
+    fn made(&self) -> Vec<PathBuf> {
+        let mut made = made_in(&self.config.data_dir);
+        made.push(self.config.recovery_token_path.clone());
+        made.retain(|path| !path.starts_with(SETTINGS_DIR));
+        made
+    }
+
+    async fn clear_kernel(&self) -> Result<(), CliError> {
+        let cleared = daemon::clear_kernel_of(&self.config).await;
+        cleared.map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("rules of the agent stay: {e}")))
+    }
+}
+
+/// The files of a stopped agent, as they were before a new program touches them.
+struct Saved {
+    data: PathBuf,
+    copy: PathBuf,
+}
+
+impl Saved {
+    fn of(data: &Path) -> Result<Self, CliError> {
+        let saved = Self { data: data.to_owned(), copy: data.join("before-upgrade") };
+        saved.remove();
+        let made = fs::DirBuilder::new().mode(0o700).create(&saved.copy);
+        made.map_err(|e| failed(&saved.copy, &e))?;
+        copy_files(&saved.data, &saved.copy)?;
+        Ok(saved)
+    }
+
+    fn restore(&self) -> Result<(), CliError> {
+        for entry in files_in(&self.data)? {
+            gone(&entry, fs::remove_file(&entry))?;
+        }
+        copy_files(&self.copy, &self.data)?;
+        self.remove();
+        Ok(())
+    }
+
+    fn remove(&self) {
+        drop(fs::remove_dir_all(&self.copy));
+    }
+}
+
+fn files_in(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let cannot = |e| failed(directory, &e);
+    let entries = fs::read_dir(directory).map_err(cannot)?.collect::<Result<Vec<_>, _>>().map_err(cannot)?;
+    Ok(entries.into_iter().map(|entry| entry.path()).filter(|path| path.is_file()).collect())
+}
+
+fn copy_files(from: &Path, to: &Path) -> Result<(), CliError> {
+    for file in files_in(from)? {
+        let copy = to.join(file.file_name().unwrap_or_default());
+        let copied = fs::copy(&file, &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
+        copied.map_err(|e| failed(&copy, &e))?;
+    }
+    Ok(())
+}
+
+/// A program that does not run, or is none, is found before the old one stops.
+fn version_of(program: &Path) -> Result<String, CliError> {
+    let ran = Command::new(program).arg("--version").output();
+    let said = ran.map(|out| (out.status.success(), String::from_utf8_lossy(&out.stdout).trim().to_owned()));
+    match said {
+        Ok((true, version)) if version.starts_with("arctic ") => Ok(version),
+        Ok((_, other)) => {
+            let error =
+                CliError::new(Exit::General, "FILE_INVALID", format!("{} is no arctic program", program.display()));
+            Err(error.with_fact("said", other))
+        }
+        Err(e) => Err(failed(program, &e)),
+    }
+}
+
+fn needs_systemd_and_root() -> Result<(), CliError> {
+    if !sd_notify::booted().unwrap_or(false) {
+        let error = CliError::new(Exit::General, "CONFLICT", "systemd does not run this host");
+        return Err(error.with_hint("let its supervisor run: arctic agent run"));
+    }
+    if !fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0) {
+        return Err(CliError::new(Exit::Denied, "FORBIDDEN", "only root installs a service").with_hint("use sudo"));
+    }
+    Ok(())
+}
+
+const NEW_PACKAGE: [&str; 2] = ["apt install ./arctic_VERSION.deb", "rpm -U arctic-VERSION.rpm"];
+
+/// What a package manager has installed is changed by its commands: of Debian and of others.
+fn not_packaged([debian, other]: [&str; 2]) -> Result<(), CliError> {
+    if !Path::new(PACKAGED_UNIT).exists() {
+        return Ok(());
+    }
+    let command = if Path::new("/var/lib/dpkg/info/arctic.list").exists() { debian } else { other };
+    let error = CliError::new(Exit::General, "CONFLICT", "the agent of this host belongs to the package arctic");
+    Err(error.with_fact("settings", format!("{SETTINGS}, then systemctl reload {SERVICE}")).with_hint(command))
+}
+
+/// Whoever runs the old file goes on with it.
+fn replace(file: &str, content: &[u8], mode: u32) -> Result<(), CliError> {
+    let new = format!("{file}.new");
+    files::write_new(Path::new(&new), content, mode)
+        // Whatever the umask says.
+        .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(mode)))
+        .and_then(|()| fs::rename(&new, file))
+        .map_err(|e| failed(file, &e))
+}
+
+fn gone(file: &Path, removed: io::Result<()>) -> Result<(), CliError> {
+    files::gone(removed).map_err(|e| failed(file, &e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_keep_their_lines_and_unknown_ones_are_refused() {
+        let old = "# our port\nAPI_PORT=8080\nOTHER=1\n";
+        let of = |text: &str| Settings::new(SettingsFile::parse(text.into()), |_| None);
+        let changed = |changes: &[&str]| {
+            of(old).changed(&changes.iter().map(|&c| c.to_owned()).collect::<Vec<_>>()).map_err(|e| e.text)
+        };
+        let new = changed(&["API_PORT=9090", "DATA_DIR=/srv/a b"]).unwrap();
+        assert_eq!(new.file.bytes(), b"# our port\nAPI_PORT=9090\nOTHER=1\nDATA_DIR=/srv/a b\n");
+        assert_eq!(new.config.api_bind.port(), 9090);
+        assert!(new.unit().contains("\nReadWritePaths=/etc/arctic \"/srv/a b\" "), "{}", new.unit());
+        assert_eq!(of(FIRST_SETTINGS).unit(), UNIT, "that of the package");
+        for (bad, why) in [("DATADIR=/x", "no setting DATADIR"), ("API_PORT=0", "API_PORT=0"), ("x", "NAME=VALUE")] {
+            let refused = changed(&[bad]).err().unwrap();
+            assert!(refused.contains(why), "{refused}");
+        }
+        assert!(changed(&["DATA_DIR=~/arctic"]).err().unwrap().contains("absolute path"));
+    }
+}

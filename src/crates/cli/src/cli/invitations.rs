@@ -1,0 +1,64 @@
+//! `arctic peers invite` (cli.md §6): the line that makes the next host a member.
+
+use super::{args::Globals, client::ApiCall, errors::CliError, output, session::CliSession};
+use arctic_core::model::Invitation;
+use serde_json::Value;
+use std::ffi::OsString;
+
+pub const NEXT_HOST: &str = "On the next host, while its agent runs:";
+
+/// `peers invite`.
+pub async fn invite(globals: &Globals) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    let made = make(&session).await?;
+    session.log.hint(NEXT_HOST);
+    session.print_result(&line_of(&made), made.clone())?;
+    session.log.hint(&good_for(&made));
+    Ok(())
+}
+
+pub async fn make(session: &CliSession) -> Result<Value, CliError> {
+    session
+        .write(ApiCall::post_empty("/v1/invitations"))
+        .await
+        .map_err(|e| if e.code == "NOT_FOUND" { too_old(e) } else { e })
+}
+
+/// It works as it is pasted, because without `--name` a host joins under its host name.
+pub fn line_of(made: &Value) -> String {
+    format!("arctic up --join {}", output::plain(&made["invitation"]))
+}
+
+pub fn good_for(made: &Value) -> String {
+    format!(
+        "The line is good for one host until {}. That host joins under its host name unless you add --name. \
+         For another line: arctic peers invite",
+        output::plain(&made["expires_at"])
+    )
+}
+
+/// Makes one argument of an invitation that blanks have split, so that no usage error repeats a part of the secret. One
+/// that can be read is put into its plain form, which agents of every release accept.
+pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
+    let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--join" || arg.starts_with("--join="));
+    let Some(flag) = args.iter().position(is_flag) else { return args };
+    let words: Vec<String> = args[flag..].iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let whole = (1..=words.len()).find_map(|count| Some((count, words[..count].join(" ").parse::<Invitation>().ok()?)));
+    let (count, joined) = match whole {
+        Some((count, invitation)) => (count, format!("--join={}", *invitation.reveal())),
+        None => {
+            // `up` has no positional arguments, so everything up to the next flag is a part of the damaged invitation.
+            let count = 1 + words[1..].iter().take_while(|word| !word.starts_with('-')).count();
+            (count, words[..count].join(" ").replacen("--join ", "--join=", 1))
+        }
+    };
+    args.drain(flag + 1..flag + count);
+    args[flag] = joined.into();
+    args
+}
+
+pub fn too_old(error: CliError) -> CliError {
+    error
+        .with_text("this agent is of an older version, which knows no invitations")
+        .with_hint("upgrade it, or use the long way: arctic bootstrap, then arctic peers add at a member")
+}

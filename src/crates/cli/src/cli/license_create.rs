@@ -1,0 +1,205 @@
+//! `arctic license create` (licensing.md §2): licenses for open builds, signed by the key of whoever runs the hosts.
+
+use super::{
+    args::{Globals, LICENSE_DAYS, LicenseCreateArgs},
+    config,
+    errors::{CliError, Exit},
+    files,
+    session::{output_of, print_result},
+};
+use arctic_cluster::license::{Features, LicenseDocument, Terms};
+use arctic_core::model::{CustomerId, LicenseId, Rng, SigningKey, UnixTime, shell_word};
+use arctic_host::env::{Clock, SystemClock, system_seed};
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use serde_json::json;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use zeroize::Zeroizing;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// More than any cluster has.
+const LIMIT: u32 = 100_000;
+const KEY_FILE: &str = "license.key";
+/// Beside the key.
+pub const LICENSE_FILE: &str = "license.json";
+
+pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> {
+    let (view, log) = output_of(globals)?;
+    let (license, key_file) = make(args, globals.dry_run)?;
+    let object = json!({
+        "license_id": license.license_id(),
+        "customer_id": license.customer_id(),
+        "expires_at": license.expires_at(),
+        "license_file": args.out,
+        "key_file": key_file,
+    });
+    let to_stdout = files::is_stdio(&args.out);
+    let out = if to_stdout { "stdout".to_owned() } else { args.out.display().to_string() };
+    let verb = if globals.dry_run { "would be written to" } else { "written to" };
+    let text = format!("License {} {verb} {out}, expires {}", license.license_id(), license.expires_at());
+    if !globals.dry_run && (to_stdout || (files::is_stdio(&key_file) && !args.renew)) {
+        log.hint(&text);
+    } else {
+        print_result(&view, &text, object)?;
+    }
+    if !globals.trust_roots.is_open() {
+        log.warn("this build accepts only its vendor's licenses: the new one is for agents of an open build");
+    }
+    if !args.renew {
+        let key = if files::is_stdio(&key_file) { "the key".to_owned() } else { key_file.display().to_string() };
+        log.hint(&format!("Keep {key} and the license secret: either lets a host join. Renewals need the key"));
+    }
+    if !to_stdout {
+        let out = shell_word(&out);
+        log.hint(&match args.renew {
+            true => format!("Next: arctic license update --license-file {out} --all"),
+            false => format!("Next: arctic up --license-file {out}"),
+        });
+    }
+    Ok(())
+}
+
+/// Where the key is unless `--key-file` names another place.
+pub fn default_key_file() -> Result<PathBuf, CliError> {
+    Ok(config::path_or_default(None)?.with_file_name(KEY_FILE))
+}
+
+/// The license for the operator's own hosts, for which nobody asked: the one beside the config file, made if there is none.
+pub fn own(config: &Path) -> Result<PathBuf, CliError> {
+    let (out, key_file) = (config.with_file_name(LICENSE_FILE), config.with_file_name(KEY_FILE));
+    if !out.exists() {
+        let args = LicenseCreateArgs {
+            name: None,
+            renew: key_file.exists(),
+            days: LICENSE_DAYS,
+            max_nodes: None,
+            max_services: None,
+            out: out.clone(),
+            key_file: Some(key_file),
+        };
+        make(&args, false)?;
+    }
+    Ok(out)
+}
+
+/// The license that was made, or would be, and the file of the key that signs it.
+fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, PathBuf), CliError> {
+    let key_file = args.key_file.clone().map_or_else(default_key_file, Ok)?;
+    if !args.renew && key_file == args.out {
+        return Err(CliError::usage("--out and --key-file name the same file"));
+    }
+    if !dry_run {
+        files::refuse_terminal(&args.out, "the license, which is a secret,")?;
+        if !args.renew {
+            files::refuse_terminal(&key_file, "the secret key")?;
+        }
+    }
+    let key = if args.renew { read_key(&key_file).map_err(lost_key)? } else { new_key(&key_file, &args.out)? };
+    // `arctic up` uses the license beside the key, so a renewal keeps that one current, too.
+    let beside_key = key_file.with_file_name(LICENSE_FILE);
+    let is_of_key = |license: &LicenseDocument| license.owner_key() == Some(key.public());
+    let has_copy = args.renew && !files::is_stdio(&key_file);
+    let copy = has_copy.then(|| read_license(&beside_key).ok()).flatten().filter(is_of_key);
+    let replaced = if args.renew { replaced_license(&args.out, &key, &key_file)? } else { None };
+    let old = copy.iter().chain(&replaced).max_by_key(|license| license.issued_at());
+    let now = UnixTime::from_secs(SystemClock::new().unix().as_secs());
+    let limit = |wanted: Option<u32>, old: Option<u32>| wanted.or(old).unwrap_or(LIMIT);
+    let terms = Terms {
+        license_id: LicenseId::mint(now, &mut Rng::from_seed(seed()?)),
+        customer_id: CustomerId::from_bytes([0; 16]), // that of the key
+        customer_name: args.name.clone().or_else(|| old.and_then(|o| o.customer_name()).map(str::to_owned)),
+        issued_at: now,
+        expires_at: now.plus(DAY * args.days),
+        max_nodes: limit(args.max_nodes, old.map(LicenseDocument::max_nodes)),
+        max_services: limit(args.max_services, old.map(LicenseDocument::max_services)),
+        features: Features::every(),
+    };
+    let license = LicenseDocument::certify(&key, terms).map_err(|e| failed(&args.out, &e.reason()))?;
+    if !dry_run {
+        if !args.renew {
+            write_key(&key_file, &key)?;
+        }
+        write_license(&args.out, &license)?;
+        if copy.is_some() {
+            write_license(&beside_key, &license)?;
+        }
+    }
+    Ok((license, key_file))
+}
+
+fn new_key(key_file: &Path, out: &Path) -> Result<SigningKey, CliError> {
+    for file in [key_file, out] {
+        if !files::is_stdio(file) && file.exists() {
+            let error = CliError::new(Exit::General, "CONFLICT", format!("{} exists", file.display()));
+            return Err(error.with_hint(
+                "--renew makes another license for the same hosts; --key-file and --out name the files of another cluster",
+            ));
+        }
+    }
+    Ok(SigningKey::from_seed(seed()?))
+}
+
+pub fn read_key(file: &Path) -> Result<SigningKey, CliError> {
+    let text = Zeroizing::new(files::read_input(file).map_err(|e| failed(file, &e.to_string()))?);
+    let seed = Zeroizing::new(BASE64.decode(text.trim()).unwrap_or_default());
+    let seed = seed.as_slice().try_into().map_err(|_| failed(file, "it holds no key of `arctic license create`"))?;
+    Ok(SigningKey::from_seed(seed))
+}
+
+fn lost_key(error: CliError) -> CliError {
+    error.with_hint(
+        "renew on the host that made the license, or name its key with --key-file; a backup of that host holds the key. \
+         A self-made license keeps working without a renewal",
+    )
+}
+
+pub fn read_license(file: &Path) -> Result<LicenseDocument, CliError> {
+    let text = files::read_input(file).map_err(|e| failed(file, &e.to_string()))?;
+    LicenseDocument::parse(text.as_bytes()).map_err(|e| failed(file, &e.reason()))
+}
+
+/// The license that a renewal writes over, if there is one. It must be of the same key.
+fn replaced_license(file: &Path, key: &SigningKey, key_file: &Path) -> Result<Option<LicenseDocument>, CliError> {
+    if files::is_stdio(file) || !file.exists() {
+        return Ok(None);
+    }
+    let old = read_license(file)?;
+    if old.owner_key() != Some(key.public()) {
+        let text = format!("{} was not signed with this key, so it is not replaced", file.display());
+        let hint = match old.is_self_made() {
+            true => "name the key of that license with --key-file, or another file with --out",
+            false => "only its vendor can renew that license; to renew your own, name another file with --out",
+        };
+        let error = CliError::new(Exit::General, "CONFLICT", text).with_fact("key", key_file.display().to_string());
+        return Err(error.with_fact("customer of the file", old.customer_id().to_string()).with_hint(hint));
+    }
+    Ok(Some(old))
+}
+
+pub fn write_key(file: &Path, key: &SigningKey) -> Result<(), CliError> {
+    write_secret(file, &Zeroizing::new(format!("{}\n", *Zeroizing::new(BASE64.encode(key.seed())))))
+}
+
+pub fn write_license(file: &Path, license: &LicenseDocument) -> Result<(), CliError> {
+    write_secret(file, &format!("{:#}\n", license.as_value()))
+}
+
+fn write_secret(file: &Path, text: &str) -> Result<(), CliError> {
+    let written = match files::is_stdio(file) {
+        true => files::copy_to_stdout(text.as_bytes()),
+        false => files::write_private(file, text),
+    };
+    written.map_err(|e| failed(file, &e.to_string()))
+}
+
+pub fn seed() -> Result<[u8; 32], CliError> {
+    let cannot = |e| CliError::new(Exit::General, "INTERNAL", format!("cannot read randomness of the system: {e}"));
+    system_seed().map_err(cannot)
+}
+
+fn failed(file: &Path, reason: &str) -> CliError {
+    CliError::new(Exit::General, "FILE_INVALID", format!("{} cannot be used", file.display()))
+        .with_fact("reason", reason)
+}

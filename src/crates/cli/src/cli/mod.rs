@@ -1,0 +1,236 @@
+//! The operator's commands (cli.md): parse, call an agent, print.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `args`, `values` | the command line; values of its flags |
+//! | `session` | one run: config, credential, agents and view from flags, environment and config |
+//! | `client`, `anywhere`, `exchange`, `tokens` | which agent answers and with which token; which requests another one may answer; one HTTP exchange and its trace; the token cache |
+//! | `config`, `files` | the config file; private files written atomically |
+//! | `output`, `errors`, `log`, `prompt` | stdout; failures and exit codes; the rest of stderr; confirmations |
+//! | `names`, `route_choice` | what an argument names |
+//! | `screen` | a terminal that one command has for itself |
+//! | `amounts` | bytes and rates for people |
+//! | `access` | the operator's own credential: `login`, and another one before it ends |
+//! | `this_host` | where the agent of this host listens, and its recovery token |
+//! | `together` | several calls at a time |
+//! | `up`, `via` | the short forms: a member by one line, a network by way of a peer |
+//! | `bootstrap`, `peers`, `services`, `routes`, `credentials`, `cluster`, `license`, `license_create`, `install`, `service_user`, `check`, `backup`, `health`, `status`, `doctor`, `ask`, `flows`, `top`, `events`, `config_command` | one file for each noun |
+//! | `compose` | the cluster file against live agents |
+//! | `cache`, `completion`, `typed`, `help_topics`, `manual`, `fields` | what helps at the keyboard, without any agent but for `cache refresh` |
+//! | `raw_api` | `arctic api`: any request |
+//!
+//! Objects stay JSON values from the answer to stdout: fields that this version does not know are shown too.
+//! Data goes to stdout, everything else to stderr. `agent run` is not run here: `bin` starts the daemon.
+
+mod access;
+mod amounts;
+mod anywhere;
+mod args;
+mod ask;
+mod backup;
+mod bootstrap;
+mod cache;
+mod check;
+mod client;
+mod cluster;
+mod completion;
+mod compose;
+mod config;
+mod config_command;
+mod credentials;
+mod doctor;
+mod errors;
+mod events;
+mod exchange;
+mod fields;
+mod files;
+mod flows;
+mod health;
+mod help_topics;
+mod install;
+mod invitations;
+mod license;
+mod license_create;
+mod log;
+mod logs;
+mod manual;
+mod names;
+mod output;
+mod peers;
+mod prompt;
+mod raw_api;
+mod route_choice;
+mod routes;
+mod running;
+mod screen;
+mod service_user;
+mod services;
+mod session;
+mod status;
+mod subscription;
+mod support;
+mod systemd;
+mod this_host;
+mod together;
+mod tokens;
+mod top;
+mod typed;
+mod up;
+mod values;
+mod via;
+
+#[cfg(test)]
+mod tests;
+
+pub use args::{AgentCommand, Cli, Command, command};
+
+use arctic_cluster::license::TrustRoots;
+use args::{Format, Globals};
+use clap::{error::ContextKind, error::ContextValue, error::ErrorKind};
+use errors::{CliError, Exit};
+use std::{
+    ffi::OsString,
+    io::{self, Write},
+    process::ExitCode,
+};
+
+/// Parses the command line. Help and usage errors are printed; their exit code is the error.
+pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
+    let args = invitations::rejoin(args.into_iter().collect());
+    let wants_json = asks_for_json(&args);
+    Cli::try_parse_args(args).map_err(|e| {
+        if !e.use_stderr() {
+            session::print(&e.render().to_string());
+            return ExitCode::from(Exit::Done as u8);
+        }
+        if e.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+            let _ = write!(io::stderr(), "{}", e.render());
+            return ExitCode::from(Exit::Usage as u8);
+        }
+        report(&usage_error(&e), wants_json, false)
+    })
+}
+
+/// Runs a command. `trust_roots` are the license keys of the program.
+pub fn run(cli: &Cli, trust_roots: TrustRoots) -> ExitCode {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(e) => {
+            let error = CliError::new(Exit::General, "INTERNAL", format!("cannot start the runtime: {e}"));
+            return report(&error, cli.globals.json, false);
+        }
+    };
+    match runtime.block_on(dispatch(&Globals { trust_roots, ..cli.globals.clone() }, &cli.command)) {
+        Ok(()) => ExitCode::from(Exit::Done as u8),
+        Err(e) => report(&e, wants_error_object(&cli.globals), wants_color(&cli.globals)),
+    }
+}
+
+async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> {
+    match command {
+        Command::Up(args) => up::run(globals, args).await,
+        Command::Bootstrap(args) => bootstrap::run(globals, args).await,
+        Command::Login(args) => access::login(globals, args).await,
+        Command::Peers(command) => peers::run(globals, command).await,
+        Command::RemoveSelf => peers::remove_self(globals).await,
+        Command::Services(command) => services::run(globals, command).await,
+        Command::Routes(command) => routes::run(globals, command).await,
+        Command::Credentials(command) => credentials::run(globals, command).await,
+        Command::Config(command) => config_command::run(globals, command).await,
+        Command::Cache(command) => cache::run(globals, command).await,
+        Command::Status => status::run(globals).await,
+        Command::Doctor => doctor::run(globals).await,
+        Command::Ping(args) => ask::ping(globals, args).await,
+        Command::Perf(args) => ask::perf(globals, args).await,
+        Command::Test(args) => ask::test(globals, args).await,
+        Command::Events(args) => events::events(globals, args).await,
+        Command::Logs(args) => logs::run(globals, args).await,
+        Command::Flows(args) => flows::run(globals, args).await,
+        Command::Top => top::run(globals).await,
+        Command::Audit(command) => events::audit(globals, command).await,
+        Command::Explain { field } => fields::run(globals, field),
+        Command::Api(args) => raw_api::run(globals, args).await,
+        Command::Completion { shell } => session::print_text(globals, completion::script(*shell)),
+        Command::Complete(args) => {
+            completion::complete(args);
+            Ok(())
+        }
+        Command::Man { dir } => manual::run(globals, dir.as_deref()),
+        Command::Help { topic } => session::print_text(globals, &help_topics::help(topic)?),
+        Command::Compose(command) => compose::run(globals, command).await,
+        Command::Cluster(command) => cluster::run(globals, command).await,
+        Command::License(command) => license::run(globals, command).await,
+        Command::Health { readyz } => health::health(globals, *readyz).await,
+        Command::Version => health::version(globals).await,
+        Command::Support(command) => support::run(globals, command).await,
+        Command::Backup(command) => backup::run(globals, command),
+        Command::Agent(AgentCommand::Check) => check::run(globals).await,
+        Command::Agent(AgentCommand::Install { env }) => install::install(globals, env),
+        Command::Agent(AgentCommand::Upgrade { from }) => install::upgrade(globals, from.as_deref()).await,
+        Command::Agent(AgentCommand::Uninstall { purge }) => install::uninstall(globals, *purge).await,
+        Command::Agent(AgentCommand::Reload) => running::reload(&globals.trust_roots).await,
+        Command::Agent(AgentCommand::Prepare) => install::prepare(globals),
+        Command::Agent(AgentCommand::Clear) => install::clear(globals).await,
+        Command::Agent(AgentCommand::Run { .. }) => {
+            Err(CliError::usage("agent run is started by the arctic program itself"))
+        }
+    }
+}
+
+/// Prints a failure on stderr in the style of cli.md §2.
+fn report(error: &CliError, as_object: bool, color: bool) -> ExitCode {
+    let text = if as_object { error.render_object().to_string() } else { error.render_text(color) };
+    let _ = writeln!(io::stderr().lock(), "{text}");
+    ExitCode::from(error.exit as u8)
+}
+
+/// Whether failures are shown as objects.
+fn wants_error_object(globals: &Globals) -> bool {
+    globals.json || matches!(globals.output, Some(Format::Json | Format::Jsonl))
+}
+
+fn wants_color(globals: &Globals) -> bool {
+    let path = config::path_or_default(globals.config.as_ref()).ok().filter(|path| path.as_os_str() != "-");
+    let config = path.and_then(|path| config::Config::read(&path).ok().flatten());
+    log::Log::new(globals, config.and_then(|config| config.preferences?.color)).color
+}
+
+/// Whether objects are wanted by arguments that could not be parsed.
+fn asks_for_json(args: &[OsString]) -> bool {
+    let texts: Vec<&str> = args.iter().skip(1).map_while(|a| a.to_str()).take_while(|a| *a != "--").collect();
+    let format_at = |n: usize| match texts[n] {
+        "-o" | "--output" => texts.get(n + 1).copied(),
+        text => ["--output=", "-o=", "-o"].iter().find_map(|flag| text.strip_prefix(flag)),
+    };
+    let by_variable = std::env::var("ARCTIC_OUTPUT").ok();
+    let format = (0..texts.len()).rev().find_map(format_at).or(by_variable.as_deref());
+    texts.iter().any(|a| matches!(*a, "-j" | "--json")) || matches!(format, Some("json" | "jsonl"))
+}
+
+/// Clap's finding in our error style: its first sentence, its suggestion, or else the usage line.
+fn usage_error(e: &clap::Error) -> CliError {
+    let rendered = e.render().to_string();
+    let sentence: Vec<&str> = rendered.lines().map(str::trim).take_while(|l| !l.is_empty()).collect();
+    let sentence = sentence.join(" ");
+    let error = CliError::usage(sentence.strip_prefix("error: ").unwrap_or(&sentence));
+    let suggested = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
+    let suggestion = suggested.into_iter().find_map(|kind| match e.get(kind) {
+        Some(ContextValue::String(s)) => Some(s.clone()),
+        // Clap sorts by likeness, the best one last.
+        Some(ContextValue::Strings(all)) => all.last().cloned(),
+        _ => None,
+    });
+    let line = |start: &str| rendered.lines().find_map(|l| l.trim_start().strip_prefix(start));
+    match (suggestion, line("Usage: ")) {
+        (Some(s), _) => error.with_hint(format!("did you mean {s}?")),
+        (None, Some(usage)) => {
+            let error = error.with_fact("usage", usage);
+            // How a name that begins with a dash is given.
+            match line("tip: ") {
+                Some(tip) => error.with_hint(tip),
+                None => error,
+            }
+        }
+        (None, None) => error,
+    }
+}

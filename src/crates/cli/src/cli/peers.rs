@@ -1,0 +1,281 @@
+//! `arctic peers …` (api.md §4).
+
+pub(super) mod approval;
+
+use super::{
+    access::{Ending, listed},
+    args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
+    client::ApiCall,
+    config::{Config, SharedCredential},
+    errors::CliError,
+    invitations,
+    names::{check_name, service_line, sort_by_name},
+    output::{self, Column, Noun, View, cell_plain, cell_time},
+    prompt::{confirm, must_ask},
+    session::CliSession,
+};
+use arctic_agent::api::PeerView;
+use arctic_core::model::{Endpoint, PeerSettings, check_peer_name};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// `peers add` lasts until the handshake succeeded or failed for the third time (api.md §2: 60 s).
+pub const ADD_PATIENCE: Duration = Duration::from_secs(65);
+
+pub const PEER: Noun = Noun {
+    keys: PeerView::KEYS,
+    columns: &[
+        Column::new("ID", "id", cell_plain),
+        Column::new("NAME", "name", cell_plain),
+        Column::new("ADDRESS", "address", cell_plain),
+        Column::new("STATUS", "status", cell_plain),
+        Column::new("RTT", "rtt_ms", cell_rtt),
+        Column::new("VERSION", "version", cell_plain),
+        Column::new("LAST-SEEN", "last_seen", cell_last_seen),
+        Column::wide("REACHED-BY", "reached_by", cell_plain),
+        Column::wide("LOCAL", "is_local", cell_plain),
+        Column::wide("ENDPOINTS", "endpoints", cell_plain),
+        Column::wide("SERVICES-AT", "services_at", cell_plain),
+        Column::wide("LICENSE", "license_state", cell_plain),
+        Column::wide("API-ACCESS", "api_access", cell_plain),
+    ],
+};
+
+fn is_local(peer: &Value) -> bool {
+    peer["is_local"] == true
+}
+
+/// And by what way, where it is not one of its endpoints.
+fn cell_rtt(peer: &Value, key: &'static str, _: &View) -> String {
+    let way = peer["reached_by"].as_str().filter(|way| *way != "endpoint");
+    match peer[key].as_f64() {
+        _ if is_local(peer) => "local".to_owned(),
+        Some(ms) => format!("{ms:.1}ms{}", way.map(|way| format!(" by {way}")).unwrap_or_default()),
+        None => "unknown".to_owned(),
+    }
+}
+
+fn cell_last_seen(peer: &Value, key: &'static str, view: &View) -> String {
+    if is_local(peer) { "now".to_owned() } else { cell_time(peer, key, view) }
+}
+
+pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliError> {
+    match command {
+        PeersCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
+        PeersCommand::Get(PeerArgument { peer }) => get(&CliSession::open(globals).await?, peer).await,
+        PeersCommand::Add(args) => add(globals, args).await,
+        PeersCommand::Invite => invitations::invite(globals).await,
+        PeersCommand::Pending => approval::pending(&CliSession::open(globals).await?).await,
+        PeersCommand::Approve(args) => approval::approve(&CliSession::open(globals).await?, &args.host).await,
+        PeersCommand::Reject(args) => approval::reject(&CliSession::open(globals).await?, &args.host).await,
+        PeersCommand::Update(args) => update(globals, args).await,
+        PeersCommand::Delete(PeerArgument { peer }) => delete(globals, peer).await,
+        PeersCommand::RemoveSelf => remove_self(globals).await,
+    }
+}
+
+async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError> {
+    let mut peers = session.peers().await?;
+    peers.retain(|p| !(args.remote && is_local(p) || args.local && !is_local(p)));
+    if let Some(status) = &args.status {
+        peers.retain(|p| p["status"] == status.as_str());
+    }
+    sort_by_name(&mut peers);
+    session.print_list(&PEER, peers, "No peers. Add one with: arctic peers add HOST:8080")
+}
+
+async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {
+    let id = session.peer_id("peer", peer).await?;
+    let peer = session.call(ApiCall::get(format!("/v1/peers/{id}"))).await?;
+    session.print_one(&PEER, peer)
+}
+
+async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
+    let body = new_peer(args)?;
+    let session = CliSession::open(globals).await?;
+    session.log.debug(&format!("handshake with {}", args.endpoints.join(", ")));
+    let peer = join(&session, &body).await?;
+    session.print_one(&PEER, peer)
+}
+
+/// Makes another agent and the called one peers, and brings the config file in line.
+pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Value, CliError> {
+    let call = ApiCall::post("/v1/peers", body).patience(ADD_PATIENCE);
+    let peer = session.write(call).await?;
+    session.log.warnings_of(&peer);
+    if session.writing.dry_run {
+        return Ok(peer);
+    }
+    let peer_id = peer["id"].as_str().unwrap_or_default();
+    let listed = match fold_newcomer(session, peer_id).await {
+        Ok(key) => list_in_config(session, key.as_ref().or(session.cluster.as_ref()), &peer),
+        Err(e) => Err(e),
+    };
+    if let Err(e) = listed {
+        session.log.warn(&format!("the peer was added, but the config file was not updated: {}", e.text));
+    }
+    Ok(peer)
+}
+
+pub(super) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
+    let endpoints = args.endpoints.iter().map(|e| Endpoint::of_peer(e));
+    let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>().map_err(|e| CliError::usage(e.to_string()))?;
+    let mut body = json!({ "endpoints": endpoints });
+    if let Some(name) = &args.name {
+        check_name(name, check_peer_name)?;
+        body["name"] = json!(name);
+    }
+    if let Some(key) = &args.public_key {
+        body["public_key"] = json!(key);
+    }
+    Ok(body)
+}
+
+/// A peer that was not bootstrapped from here is called too, when others do not answer.
+fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Value) -> Result<(), CliError> {
+    let (Some(cluster), Some(path)) = (cluster, &session.config_path) else { return Ok(()) };
+    let peer = listed(session, peer);
+    Config::update_cluster(path, cluster, |entry| entry.list_peer(peer))
+}
+
+/// Brings the config in line with the merge (cli.md §5).
+///
+/// Returns the key of the entry that the caller's has become, if that changed.
+pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
+    let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
+    let surviving = identity["cluster_id"].as_str().filter(|id| !id.is_empty()).unwrap_or(caller);
+    let newcomer = session.config.newcomer(caller, peer_id);
+    if newcomer.is_none() && surviving == caller {
+        return Ok(None);
+    }
+    if newcomer.is_none() && session.config.clusters.contains_key(surviving) {
+        // The called agent itself is the newcomer, of a cluster that is listed.
+        let own = output::plain(&identity["peer_id"]);
+        Config::update(path, |config| config.fold_newcomer(surviving, &own, surviving, SharedCredential::Callers))?;
+        return Ok(Some(surviving.to_owned()));
+    }
+    let credential = match newcomer.filter(|n| n.cluster_id == surviving) {
+        // The winner's credential is the shared one, but it must have reached the called agent to be of use.
+        Some(n) if session.client.accepts(&n.client_id, &n.client_secret).await => SharedCredential::Newcomers,
+        _ => SharedCredential::Callers,
+    };
+    Config::update(path, |config| config.fold_newcomer(caller, peer_id, surviving, credential))?;
+    session.log.debug(&format!("config: peers of both clusters are now listed under {surviving}"));
+    Ok(Some(surviving.to_owned()))
+}
+
+async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliError> {
+    if let Some(name) = &args.name {
+        check_name(name, check_peer_name)?;
+    }
+    let settings = PeerSettings { name: args.name.clone(), qos_enabled: args.qos.given() };
+    if settings == PeerSettings::default() {
+        return Err(CliError::missing("--name or --qos"));
+    }
+    let session = CliSession::open(globals).await?;
+    let id = session.peer_id_here("peer", &args.argument.peer).await?;
+    let peer = session.write(ApiCall::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
+    if let (Some(name), false) = (&args.name, session.writing.dry_run)
+        && let Err(e) = rename_in_config(&session, &id, name)
+    {
+        session.log.warn(&format!("the peer was renamed, but the config file was not: {}", e.text));
+    }
+    session.print_one(&PEER, peer.clone())?;
+    session.writing.check(&peer)
+}
+
+/// A new name is also written to the local config (cli.md §3).
+fn rename_in_config(session: &CliSession, id: &str, name: &str) -> Result<(), CliError> {
+    let listed = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id && p.name != name));
+    let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, listed) else { return Ok(()) };
+    Config::update_cluster(path, cluster, |entry| {
+        entry.peers.iter_mut().filter(|p| p.peer_id == id).for_each(|p| name.clone_into(&mut p.name));
+    })
+}
+
+async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
+    let asks = must_ask(globals)?;
+    let session = CliSession::open(globals).await?;
+    let id = session.peer_id_here("peer", peer).await?;
+    let gone = session.doomed("/v1/peers", &id).await?;
+    // This is read first, because the credential of this session may end with the peer.
+    let admission = approval::read_mode(&session).await;
+    // The agent itself refuses to delete its own peer, and one that it does not know.
+    if gone["is_local"] == false {
+        let ending = Ending::with(&session, &id).await?;
+        if asks {
+            let mut goes = what_goes(&session.services().await?, &id);
+            goes.extend(ending.words(&session));
+            confirm(&format!("Delete peer {}?", output::title(&gone)), &goes)?;
+        }
+        ending.keep_access(&session).await?;
+    }
+    let answer = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
+    forget_in_config(&session, &id);
+    session.tell_name(&gone);
+    session.print_deleted("Peer", &id, &answer)?;
+    approval::tell_mode_after_delete(&session, &id, admission);
+    Ok(())
+}
+
+/// A peer that went is not called any more.
+fn forget_in_config(session: &CliSession, id: &str) {
+    let lists_it = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id));
+    let goes = lists_it && !session.writing.dry_run;
+    let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, goes) else { return };
+    if let Err(e) = Config::update_cluster(path, cluster, |entry| entry.forget_peer(id)) {
+        session.log.warn(&format!("the config file still lists the peer: {}", e.text));
+    }
+}
+
+/// `peers remove-self` and `remove-self`: the called agent leaves its cluster and stops.
+pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
+    let asks = must_ask(globals)?;
+    let session = CliSession::open(globals).await?;
+    session.refuse_unnamed_agent(globals, "remove-self").await?;
+    let leaving = session.own_peer().await?;
+    let (id, title) = (output::plain(&leaving["id"]), output::title(&leaving));
+    let ending = Ending::with(&session, &id).await?;
+    if asks {
+        let database = "the database of the agent: license, credentials, peers; peer.key stays";
+        let mut goes = vec![format!("peer {title} from every member of the cluster"), database.to_owned()];
+        // A suspended agent shows no services, and may still leave.
+        match session.services().await {
+            Ok(services) => goes.extend(what_goes(&services, &id).iter().map(|s| format!("traffic of {s}"))),
+            Err(e) => session.log.warn(&format!("services cannot be listed: {}", e.text)),
+        }
+        goes.extend(ending.words(&session));
+        confirm(&format!("Take {title} out of its cluster?"), &goes)?;
+    }
+    ending.keep_access(&session).await?;
+    let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
+    forget_in_config(&session, &id);
+    session.tell_name(&leaving);
+    let text = match session.writing.dry_run {
+        true => format!("Peer {id} would leave the cluster"),
+        false => format!("Peer {id} left the cluster; its agent stops"),
+    };
+    session.print_result(&text, announcement)
+}
+
+/// The services from a peer, and those that lead to no other, with their routes.
+fn what_goes(services: &[Value], peer_id: &str) -> Vec<String> {
+    let has_other = |s: &Value| s["fallback_peer_ids"].as_array().is_some_and(|others| !others.is_empty());
+    let leads_there = |s: &Value| s["target_peer_id"] == peer_id && !has_other(s);
+    let involved = services.iter().filter(|s| s["source_peer_id"] == peer_id || leads_there(s));
+    involved.map(service_line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_services_that_involve_the_peer_go_with_it() {
+        let service = |id: &str, source: &str, target: &str| json!({"id":id,"name":id,"source_peer_id":source,"target_peer_id":target,"route_count":2});
+        let all = [service("a", "p1", "p2"), service("b", "p2", "p3"), service("c", "p3", "p1")];
+        let goes = what_goes(&all, "p1");
+        assert_eq!(goes, ["service a (a) with 2 routes", "service c (c) with 2 routes"]);
+    }
+}

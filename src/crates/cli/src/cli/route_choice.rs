@@ -1,0 +1,108 @@
+//! Which route `routes delete` means: one that is named by its id, or by its networks as `routes add` took them.
+
+use super::{
+    args::RoutesDeleteArgs,
+    errors::{CliError, Exit},
+    output::plain,
+    session::CliSession,
+    values::network,
+};
+use arctic_core::model::{RouteId, parse_route_cidr, shell_word};
+use ipnet::IpNet;
+use serde_json::Value;
+
+/// The most routes that an error lists.
+const LISTED_MAX: usize = 5;
+
+pub enum RouteChoice<'a> {
+    ById { service: &'a str, route: RouteId },
+    ByNetworks { source: Option<IpNet>, dest: Option<IpNet>, service: Option<&'a str>, via: Option<&'a str> },
+}
+
+impl<'a> RouteChoice<'a> {
+    /// Checks the arguments without calling an agent.
+    pub fn of(args: &'a RoutesDeleteArgs) -> Result<Self, CliError> {
+        let cidr = |given: Option<&String>| given.map(|text| network(text, parse_route_cidr)).transpose();
+        let (source, dest) =
+            (cidr(args.source_cidr.as_ref())?, cidr(args.network.as_ref().or(args.dest_cidr.as_ref()))?);
+        let (service, via) = (args.service.as_deref(), args.via.as_deref());
+        if source.or(dest).is_some() {
+            return Ok(Self::ByNetworks { source, dest, service, via });
+        }
+        if via.is_some() {
+            return Err(CliError::missing("--source-cidr or --dest-cidr"));
+        }
+        let by_network = "or name the route by its network: arctic routes delete NETWORK";
+        let service = service.ok_or_else(|| CliError::missing("--service").with_hint(by_network))?;
+        let list = format!("arctic routes list --service {}", shell_word(service));
+        Ok(Self::ById { service, route: args.route.ok_or_else(|| CliError::missing("--route").with_hint(list))? })
+    }
+
+    /// Returns the id of the service and the id of the route.
+    pub async fn find(&self, session: &CliSession) -> Result<(String, RouteId), CliError> {
+        let (source, dest, service, via) = match *self {
+            Self::ById { service, route } => return Ok((session.service_id(service).await?, route)),
+            Self::ByNetworks { source, dest, service, via } => (source, dest, service, via),
+        };
+        // Other hosts may route the same network, and their routes are deleted only when their service is named.
+        let mut required = match service {
+            Some(service) => vec![("id", session.service_id(service).await?)],
+            None => vec![("source_peer_id", plain(&session.own_peer().await?["id"]))],
+        };
+        if let Some(peer) = via {
+            required.push(("target_peer_id", session.peer_id_here("peer", peer).await?));
+        }
+        let services = session.services_with_routes().await?;
+        let all: Vec<Candidate<'_>> = services.iter().flat_map(Candidate::all_of).collect();
+        let is_meant = |c: &&Candidate<'_>| {
+            (c.source, c.dest) == (source, dest) && required.iter().all(|(key, id)| c.service[*key] == id.as_str())
+        };
+        let wanted = networks_text(source, dest);
+        match all.iter().filter(is_meant).collect::<Vec<_>>().as_slice() {
+            [one] => Ok((plain(&one.service["id"]), one.id)),
+            [] => {
+                let error = CliError::not_found("route not found").with_fact("asked for", wanted);
+                let is_similar =
+                    |c: &&Candidate<'_>| (dest.is_some() && c.dest == dest) || (source.is_some() && c.source == source);
+                Err(with_candidates(error, "similar", &all.iter().filter(is_similar).collect::<Vec<_>>()))
+            }
+            many => {
+                let text = format!("{} routes lead from {wanted}: name one of them", many.len());
+                Err(with_candidates(CliError::new(Exit::Usage, "AMBIGUOUS", text), "candidate", many))
+            }
+        }
+    }
+}
+
+struct Candidate<'a> {
+    service: &'a Value,
+    id: RouteId,
+    source: Option<IpNet>,
+    dest: Option<IpNet>,
+}
+
+impl<'a> Candidate<'a> {
+    fn all_of(service: &'a Value) -> impl Iterator<Item = Self> {
+        service["routes"].as_array().into_iter().flatten().filter_map(move |route| {
+            let cidr = |key: &str| route[key].as_str().and_then(|text| text.parse().ok());
+            let id = RouteId::try_from(route["id"].as_u64()?).ok()?;
+            Some(Self { service, id, source: cidr("source_cidr"), dest: cidr("dest_cidr") })
+        })
+    }
+}
+
+fn with_candidates(mut error: CliError, label: &str, candidates: &[&Candidate<'_>]) -> CliError {
+    for Candidate { service, id, source, dest } in candidates.iter().take(LISTED_MAX) {
+        let name = plain(&service["name"]);
+        error = error.with_fact(label, format!("--service {name} --route {id} ({})", networks_text(*source, *dest)));
+    }
+    match candidates {
+        [] => error.with_hint("arctic routes list"),
+        _ => error.with_hint("arctic routes delete --service SERVICE --route ID"),
+    }
+}
+
+fn networks_text(source: Option<IpNet>, dest: Option<IpNet>) -> String {
+    let [source, dest] = [source, dest].map(|cidr| cidr.map_or_else(|| "any".to_owned(), |cidr| cidr.to_string()));
+    format!("{source} to {dest}")
+}

@@ -1,0 +1,152 @@
+//! The agent that runs as a service of this host, and how another program or other settings take its place. Where both can,
+//! the old process goes on with its connections (`node::handover`).
+
+use super::{
+    args::Globals,
+    client::ApiCall,
+    errors::{CliError, Exit},
+    session::{CliSession, agent_address},
+    systemd::{SERVICE, failed, started, systemctl},
+};
+use crate::daemon::preflight;
+use arctic_agent::node::{
+    Config,
+    handover::{Other, State},
+};
+use arctic_cluster::license::TrustRoots;
+use arctic_core::model::with_causes;
+use std::{
+    process::{Child, Command},
+    time::Duration,
+};
+use tokio::time::{sleep, timeout};
+
+const METRICS_PATIENCE: Duration = Duration::from_secs(2);
+/// Less than systemd waits for a reload.
+const SERVES_WITHIN: Duration = Duration::from_secs(60);
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A service about to have another program.
+pub struct Running {
+    /// Set where it retires instead of ending.
+    retires: Option<Other>,
+    /// Connections that end; unknown where the agent does not tell.
+    pub ending: Option<u64>,
+}
+
+impl Running {
+    /// Fails if no program could take over with the settings in `config`.
+    pub async fn find(globals: &Globals, config: &Config) -> Result<Self, CliError> {
+        if let Some(mut other) = reloadable_agent()
+            && let Ok(state) = other.state().await
+        {
+            check_successor(config, &state, &globals.trust_roots).await?;
+            return Ok(Self { retires: Some(other), ending: Some(state.ending) });
+        }
+        Ok(Self { retires: None, ending: open_connections(globals, config.api_bind.port()).await })
+    }
+
+    /// Its data is free afterwards.
+    pub async fn halt(&mut self) -> Result<(), CliError> {
+        match &mut self.retires {
+            Some(other) => other.retire().await.map_err(|e| failed("the running agent", &e)),
+            None => started(systemctl(&["stop", SERVICE])),
+        }
+    }
+
+    /// Has the program that is installed now serve.
+    pub fn begin(&mut self) -> Result<(), CliError> {
+        if self.retires.is_none() {
+            return started(systemctl(&["start", SERVICE]));
+        }
+        let reloaded = systemctl(&["reload", SERVICE]);
+        // One of an earlier release does not know how to take over.
+        let is_unknown =
+            || property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)));
+        if reloaded.is_err() && is_unknown() {
+            self.retires = None;
+            return started(systemctl(&["restart", SERVICE]));
+        }
+        started(reloaded)
+    }
+
+    /// After a program that did not start: what systemd still tries with it ends.
+    pub fn give_up(&self) {
+        if self.retires.is_none() {
+            drop(systemctl(&["stop", SERVICE]));
+        }
+    }
+}
+
+/// The agent of the service, if it runs and can hand its connections over.
+pub fn reloadable_agent() -> Option<Other> {
+    let pid = property("MainPID")?.parse().ok().filter(|_| property("CanReload").as_deref() == Some("yes"))?;
+    Other::reach(pid).ok()
+}
+
+async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> Result<(), CliError> {
+    preflight::check(config, state, roots).await.map_err(|e| cannot_take_over(&e))
+}
+
+/// This must not be a usage error, because [`Running::begin`] restarts the service after one.
+fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
+    let text = format!("the new agent cannot start, so the running one continues: {}", with_causes(reason));
+    CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
+}
+
+fn property(name: &str) -> Option<String> {
+    let said = Command::new("systemctl").args(["show", "-P", name, SERVICE]).output().ok()?;
+    Some(String::from_utf8_lossy(&said.stdout).trim().to_owned())
+}
+
+/// Those that run through the agent of this host; none where it does not tell, as with API_ACCESS=internal.
+async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
+    let here = agent_address(&format!("http://localhost:{port}"));
+    let session = here.and_then(|agent| CliSession::for_bootstrap(globals, agent)).ok()?;
+    let page = session.client.send(&ApiCall::get("/metrics").public().patience(METRICS_PATIENCE)).await;
+    let page = page.ok().filter(|answer| answer.is_success())?;
+    let page = String::from_utf8_lossy(&page.body);
+    let of_services = page.lines().filter(|line| line.starts_with("arctic_service_connections{"));
+    Some(of_services.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
+}
+
+/// `arctic agent reload`, by which `systemctl reload arctic` starts the agent anew: returns once the new one serves.
+pub async fn reload(roots: &TrustRoots) -> Result<(), CliError> {
+    let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
+    let Some(pid) = pid else { return Err(CliError::usage("the unit runs this").with_hint("systemctl reload arctic")) };
+    let state = async { Other::reach(pid)?.state().await }.await.map_err(|e| {
+        let error = failed("the running agent", &e);
+        error.with_hint("systemctl restart arctic")
+    })?;
+    // The successor checks this too, but then the reason would not be the error of this command.
+    let config = Config::read(|name| std::env::var(name).ok()).map_err(|e| cannot_take_over(&e))?;
+    check_successor(&config, &state, roots).await?;
+    let program = std::env::current_exe().map_err(|e| failed("this program", &e))?;
+    let mut next = Command::new(&program);
+    next.args(["agent", "run", "--replace", &pid.to_string()]).envs(&state.of_systemd).env_remove("WATCHDOG_PID");
+    let mut next = next.spawn().map_err(|e| failed(&program, &e))?;
+    let in_time = timeout(SERVES_WITHIN, serves(&mut next)).await;
+    let served = in_time.unwrap_or_else(|_| Err(not_started("the new agent does not serve in time")));
+    if served.is_err() {
+        drop(next.kill());
+    }
+    served
+}
+
+fn not_started(why: impl Into<String>) -> CliError {
+    CliError::new(Exit::General, "INTERNAL", why).with_hint("journalctl -u arctic")
+}
+
+async fn serves(agent: &mut Child) -> Result<(), CliError> {
+    loop {
+        if let Ok(Some(status)) = agent.try_wait() {
+            return Err(not_started(format!("the new agent ended: {status}")));
+        }
+        if let Ok(mut other) = Other::reach(agent.id())
+            && other.state().await.is_ok_and(|state| state.serves)
+        {
+            return Ok(());
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}

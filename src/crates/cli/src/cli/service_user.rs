@@ -1,0 +1,75 @@
+//! The user that the unit runs the agent as. It owns what the agent writes, and nothing else.
+
+use super::{errors::CliError, systemd::failed};
+use crate::daemon::settings_file;
+use arctic_agent::node::{Config, made_in};
+use std::{
+    fs::{self, DirBuilder, File, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown},
+    process::Command,
+};
+
+const NAME: &str = "arctic";
+const SHELL: &str = "/usr/sbin/nologin";
+
+/// Makes the user and what it needs, and gives it what root has put there, as a backup. The unit does it at each start.
+pub fn prepare(config: &Config) -> Result<(), CliError> {
+    if ids().is_none() {
+        run("useradd", &["--system", "--user-group", "--no-create-home", "--shell", SHELL, NAME])?;
+    }
+    let (user, group) = ids().ok_or_else(|| failed("/etc/passwd", &io::ErrorKind::NotFound.into()))?;
+    let token = &config.recovery_token_path;
+    let directories = [(Some(config.data_dir.as_path()), 0o700), (token.parent(), 0o755)];
+    for (directory, mode) in directories.into_iter().filter_map(|(directory, mode)| Some((directory?, mode))) {
+        let made = DirBuilder::new().recursive(true).mode(mode).create(directory);
+        made.map_err(|e| failed(directory, &e))?;
+    }
+    // Only root makes files beside the settings, which root reads.
+    let made = File::options().append(true).create(true).mode(0o600).open(token);
+    made.map_err(|e| failed(token, &e))?;
+    // As udev has it; to make a device still takes a capability. Containers may not, and some have it so already.
+    drop(fs::set_permissions("/dev/net/tun", Permissions::from_mode(0o666)));
+    for path in made_in(&config.data_dir).iter().chain([token]) {
+        lchown(path, Some(user), Some(group)).map_err(|e| failed(path, &e))?;
+    }
+    share_settings(group);
+    Ok(())
+}
+
+/// Lets the agent read its settings file, so that it can report the lines that have no effect. It gets the values from
+/// systemd in any case. A group that the operator chose stays, and a read-only `/etc` must not prevent a start.
+fn share_settings(group: u32) {
+    let path = settings_file::PATH;
+    if let Ok(found) = fs::metadata(path)
+        && [0, group].contains(&found.gid())
+        // The group may read the file, but never write it.
+        && fs::set_permissions(path, Permissions::from_mode(found.mode() & 0o707 | 0o040)).is_ok()
+    {
+        drop(chown(path, None, Some(group)));
+    }
+}
+
+/// Unless it is a person of that name.
+pub fn remove() -> Result<(), CliError> {
+    let is_ours = entry().is_some_and(|fields| fields.last().is_some_and(|shell| shell == SHELL));
+    if is_ours { run("userdel", &[NAME]) } else { Ok(()) }
+}
+
+fn ids() -> Option<(u32, u32)> {
+    let fields = entry()?;
+    Some((fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?))
+}
+
+/// Its fields in passwd(5).
+fn entry() -> Option<Vec<String>> {
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let mut users = users.lines().map(|line| line.split(':').map(str::to_owned).collect::<Vec<_>>());
+    users.find(|fields| fields[0] == NAME)
+}
+
+fn run(program: &str, arguments: &[&str]) -> Result<(), CliError> {
+    let ran = Command::new(program).args(arguments).output().map_err(|e| failed(program, &e))?;
+    let said = String::from_utf8_lossy(&ran.stderr).trim().to_owned();
+    if ran.status.success() { Ok(()) } else { Err(failed(program, &io::Error::other(said))) }
+}

@@ -1,0 +1,291 @@
+//! `arctic services …` (api.md §5).
+
+use super::{
+    amounts::traffic_text,
+    args::{
+        Globals, ServiceFields, ServicesCommand, ServicesCreateArgs, ServicesDeleteArgs, ServicesListArgs,
+        ServicesUpdateArgs,
+    },
+    client::ApiCall,
+    errors::{CliError, Exit},
+    names::{check_name, service_line, sort_by_name},
+    output::{self, Column, Noun, View, cell_plain, named},
+    prompt::{confirm, must_ask},
+    session::{CliSession, print},
+    values::cleared_or,
+};
+use arctic_agent::api::ServiceView;
+use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
+use serde_json::{Value, json};
+
+pub const SERVICE: Noun = Noun {
+    keys: ServiceView::KEYS,
+    columns: &[
+        Column::new("ID", "id", cell_plain),
+        Column::new("NAME", "name", cell_plain),
+        Column::new("SOURCE", "source_peer_name", |service, name, _| named(service, name, "source_peer_id")),
+        Column::new("TARGET", "target_peer_name", cell_target),
+        Column::new("TRANSPORT", "transport_type", cell_plain),
+        Column::new("FLAGS", "flags", cell_flags),
+        Column::new("STATE", "state", cell_plain),
+        Column::wide("ROUTES", "route_count", cell_plain),
+        Column::wide("LIMIT", "bandwidth_limit_mbps", cell_limit),
+        Column::wide("INTERFACE", "interface_name", cell_plain),
+        Column::wide("SOURCE-ID", "source_peer_id", cell_plain),
+        Column::wide("TARGET-ID", "target_peer_id", cell_plain),
+    ],
+};
+
+const LEGEND: &str = "Flags: I own interface, T fully transparent, Q bandwidth limit, C fail-closed";
+
+/// All targets; of several the one in use has a star.
+fn cell_target(service: &Value, name: &'static str, _: &View) -> String {
+    let first = named(service, name, "target_peer_id");
+    let Some(fallbacks) = service["fallback_peer_ids"].as_array().filter(|ids| !ids.is_empty()) else { return first };
+    let name_of = |(i, id)| match service["fallback_peer_names"][i].as_str() {
+        Some(name) => name.to_owned(),
+        None => output::plain(id),
+    };
+    let names = std::iter::once(first).chain(fallbacks.iter().enumerate().map(name_of));
+    let ids = std::iter::once(&service["target_peer_id"]).chain(fallbacks);
+    let star = |id: &Value| if *id == service["current_target_peer_id"] { "*" } else { "" };
+    names.zip(ids).map(|(name, id)| name + star(id)).collect::<Vec<_>>().join(", ")
+}
+
+fn flags(service: &Value) -> String {
+    let limited = service["bandwidth_limit_mbps"].as_u64().unwrap_or(0) > 0;
+    let all = [
+        (service["requires_interface"] == true, 'I'),
+        (service["fully_transparent"] == true, 'T'),
+        (limited, 'Q'),
+        (service["fail_closed"] == true, 'C'),
+    ];
+    all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
+}
+
+fn cell_flags(service: &Value, _: &'static str, _: &View) -> String {
+    let flags = flags(service);
+    if flags.is_empty() { "none".to_owned() } else { flags }
+}
+
+fn cell_limit(service: &Value, key: &'static str, _: &View) -> String {
+    match service[key].as_u64() {
+        None | Some(0) => "unlimited".to_owned(),
+        Some(mbps) => format!("{mbps}Mbit"),
+    }
+}
+
+pub async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), CliError> {
+    match command {
+        ServicesCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
+        ServicesCommand::Get { service } => get(&CliSession::open(globals).await?, service).await,
+        ServicesCommand::Create(args) => create(globals, args).await,
+        ServicesCommand::Update(args) => update(globals, args).await,
+        ServicesCommand::Delete(args) => delete(globals, args).await,
+    }
+}
+
+async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliError> {
+    let mut services = session.services().await?;
+    // Filtered here, not by the query: scripts delete what this list names.
+    for (peer, key) in [(&args.source_peer, "source_peer_id"), (&args.target_peer, "target_peer_id")] {
+        if let Some(peer) = peer {
+            let id = session.peer_id("peer", peer).await?;
+            services.retain(|s| s[key] == id.as_str());
+        }
+    }
+    if let Some(wanted) = args.requires_interface.given() {
+        services.retain(|s| (s["requires_interface"] == true) == wanted);
+    }
+    sort_by_name(&mut services);
+    let legend = services.iter().any(|s| !flags(s).is_empty()) && !session.view.is_structured();
+    let has_star = services.iter().any(|s| s["current_target_peer_id"].is_string()) && !session.view.is_structured();
+    session.print_list(
+        &SERVICE,
+        services,
+        "No services. Create one with: arctic services create --target-peer PEER",
+    )?;
+    if legend {
+        session.log.hint(LEGEND);
+    }
+    if has_star {
+        session.log.hint("Target*: in use");
+    }
+    Ok(())
+}
+
+async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
+    let id = session.service_id(service).await?;
+    print_service(session, session.call(ApiCall::get(format!("/v1/services/{id}"))).await?)
+}
+
+fn print_service(session: &CliSession, mut service: Value) -> Result<(), CliError> {
+    if let Some(traffic) = service.get_mut("traffic").filter(|_| !session.view.is_structured()) {
+        *traffic = json!(traffic_text(traffic).unwrap_or_else(|| "only its source and its target know it".to_owned()));
+    }
+    session.print_one(&SERVICE, service)
+}
+
+async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliError> {
+    let Some(target) = &args.target_peer else {
+        return Err(CliError::missing("--target-peer").with_hint("arctic peers list"));
+    };
+    let mut body = json!(settings_of(&args.fields)?);
+    let session = CliSession::open(globals).await?;
+    let target = session.peer_id_here("target peer", target).await?;
+    body["target_peer_id"] = json!(target);
+    add_fallbacks(&session, &args.fields, &mut body).await?;
+    if let Some(source) = &args.source_peer {
+        let source = session.peer_id_here("source peer", source).await?;
+        body["source_peer_id"] = json!(source);
+    }
+    let service = session.write(ApiCall::post("/v1/services", &body).applied()).await?;
+    let id = output::plain(&service["id"]);
+    if session.view.is_structured() {
+        session.print_one(&SERVICE, service.clone())?;
+        return session.writing.check(&service);
+    }
+    print(&format!("{id}\n"));
+    let name = output::plain(&service["name"]);
+    if !session.writing.dry_run {
+        session.log.hint(&format!("Service {name} created. It carries nothing until it has routes:"));
+        session.log.hint(&format!("  arctic routes add --service {id} --dest-cidr CIDR"));
+    }
+    session.writing.check(&service)
+}
+
+async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliError> {
+    let settings = settings_of(&args.fields)?;
+    if settings == ServiceSettings::default() && args.fields.fallbacks.is_empty() {
+        let error = CliError::usage("nothing to change: give at least one field");
+        return Err(error.with_hint("arctic services update --help"));
+    }
+    let session = CliSession::open(globals).await?;
+    let id = session.service_id(&args.service).await?;
+    let mut body = json!(settings);
+    add_fallbacks(&session, &args.fields, &mut body).await?;
+    let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
+    let service = session.write(call).await?;
+    print_service(&session, service.clone())?;
+    session.writing.check(&service)
+}
+
+/// `--or ""` alone means none.
+async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Value) -> Result<(), CliError> {
+    let mut ids = Vec::new();
+    for peer in args.fallbacks.iter().filter(|peer| !peer.is_empty()) {
+        ids.push(session.peer_id_here("target peer", peer).await?);
+    }
+    if !args.fallbacks.is_empty() {
+        body["fallback_peer_ids"] = json!(ids);
+    }
+    Ok(())
+}
+
+/// What was given, but for peers; the agent fills in the others.
+pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
+    if let Some(name) = &args.name {
+        check_name(name, check_service_name)?;
+    }
+    let address = |given: &Option<String>, v4| cleared_or(given.as_deref(), |text| parse_host_cidr(text, v4));
+    Ok(ServiceSettings {
+        name: args.name.clone(),
+        fallback_peer_ids: None,
+        transport_type: args.transport,
+        requires_interface: args.requires_interface.given(),
+        desired_ipv4_cidr: address(&args.desired_ipv4, true)?,
+        desired_ipv6_cidr: address(&args.desired_ipv6, false)?,
+        bandwidth_limit_mbps: args.bandwidth_limit,
+        fully_transparent: args.fully_transparent.given(),
+        fail_closed: args.fail_closed.given(),
+    })
+}
+
+async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliError> {
+    let asks = must_ask(globals)?;
+    let session = CliSession::open(globals).await?;
+    let doomed = doomed(&session, args).await?;
+    if asks && !doomed.is_empty() {
+        let goes: Vec<String> = doomed.iter().map(service_line).collect();
+        confirm(&format!("Delete {} service{}?", doomed.len(), if doomed.len() == 1 { "" } else { "s" }), &goes)?;
+    }
+    let (mut done, mut failures, mut waiting) = (Vec::new(), Vec::new(), Ok(()));
+    for service in &doomed {
+        let id = output::plain(&service["id"]);
+        match session.write(ApiCall::delete(format!("/v1/services/{id}")).applied()).await {
+            Ok(answer) => {
+                waiting = waiting.and(session.writing.check(&answer));
+                session.tell_name(service);
+                match (session.view.is_structured(), session.writing.dry_run) {
+                    (true, dry_run) => done.push(output::deleted_if(&id, !dry_run)),
+                    (false, true) => print(&format!("Service {id} would be deleted\n")),
+                    (false, false) => print(&format!("Service {id} deleted\n")),
+                }
+            }
+            Err(e) => failures.push(e.with_fact("service", id)),
+        }
+    }
+    if session.view.is_structured() && (failures.is_empty() || !done.is_empty()) {
+        session.print_list(&output::DELETED, done, "")?;
+    }
+    partial_failure(doomed.len(), failures)?;
+    waiting
+}
+
+async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<Value>, CliError> {
+    if let (true, Some(peer)) = (args.all, &args.target_peer) {
+        let peer = session.peer_id_here("target peer", peer).await?;
+        let mut services = session.services().await?;
+        services.retain(|s| s["target_peer_id"] == peer.as_str());
+        if services.is_empty() {
+            session.log.hint("No services to that peer: nothing to do.");
+        }
+        return Ok(services);
+    }
+    let mut services: Vec<Value> = Vec::new();
+    for service in &args.services {
+        let id = session.service_id(service).await?;
+        if !services.iter().any(|s| s["id"] == id.as_str()) {
+            services.push(session.doomed("/v1/services", &id).await?);
+        }
+    }
+    Ok(services)
+}
+
+/// Nothing failed: done. Everything failed: the first failure. Otherwise a partial failure (exit 6).
+fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), CliError> {
+    let failed = failures.len();
+    match failed {
+        0 => Ok(()),
+        _ if failed == wanted => Err(failures.swap_remove(0)),
+        _ => {
+            let text = format!("{failed} of {wanted} services were not deleted");
+            let mut error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
+            for e in failures {
+                let id = e.facts.last().map(|(_, id)| id.clone()).unwrap_or_default();
+                error = error.with_fact(&id, e.text);
+            }
+            Err(error)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_name_interface_transparency_and_limit() {
+        let service = json!({"requires_interface":true,"fully_transparent":true,"bandwidth_limit_mbps":5});
+        assert_eq!(flags(&service), "ITQ");
+        assert_eq!(flags(&json!({"bandwidth_limit_mbps":0})), "");
+    }
+
+    #[test]
+    fn some_failures_are_partial_and_all_failures_are_the_first_one() {
+        let failure = |id: &str| CliError::not_found("service not found").with_fact("service", id);
+        assert!(partial_failure(2, vec![]).is_ok());
+        assert_eq!(partial_failure(2, vec![failure("a")]).unwrap_err().exit, Exit::Degraded);
+        assert_eq!(partial_failure(1, vec![failure("a")]).unwrap_err().exit, Exit::General);
+    }
+}

@@ -1,0 +1,488 @@
+//! One run of the CLI: config, credential, agent and view, put together from flags, environment and config.
+
+mod joining;
+
+use super::{
+    args::{Format, Globals},
+    client::{ApiCall, Auth, Client},
+    config::{self, ClusterEntry, Config, Preferences},
+    errors::{CliError, Exit},
+    exchange::is_of_this_host,
+    files,
+    log::Log,
+    names,
+    output::{self, Noun, View},
+    together::together,
+    tokens::TokenCache,
+    values::{agent_url, parse_typed_agent_url},
+};
+use arctic_core::model::{Endpoint, PeerId, Secret, ServiceId, same_name};
+use arctic_host::env::{Clock, SystemClock};
+use clap::ValueEnum;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{
+    fmt::Display,
+    io::{self, IsTerminal, Write},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// A credential reaches a new member by then, if it does at all.
+const KNOWN_WITHIN: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// What an installed agent leaves on its host (operations.md §5).
+const AGENT_HOST_MARKS: [&str; 3] = ["/etc/arctic", "/opt/tillered", "/etc/systemd/system/arctic.service"];
+
+/// Reads of many objects.
+const CALLS_AT_ONCE: usize = 16;
+
+/// How writes are made: `--dry-run`, `--wait`.
+#[derive(Clone, Copy, Default)]
+pub struct Writing {
+    pub dry_run: bool,
+    /// Until both ends applied the change, this long at most.
+    pub wait: Option<Duration>,
+}
+
+/// Longest wait that an agent grants (api.md §2).
+const WAIT_MAX_S: u64 = 120;
+/// The answer may come this much after the wait.
+const WAIT_MARGIN: Duration = Duration::from_secs(10);
+
+impl Writing {
+    fn of(globals: &Globals) -> Result<Self, CliError> {
+        if globals.wait_timeout.as_secs() > WAIT_MAX_S {
+            return Err(CliError::usage(format!("--wait-timeout is at most {WAIT_MAX_S}s")));
+        }
+        let wait = globals.wait.then(|| globals.wait_timeout.max(Duration::from_secs(1)));
+        Ok(Self { dry_run: globals.dry_run, wait: wait.filter(|_| !globals.dry_run) })
+    }
+
+    pub fn call(self, call: ApiCall) -> ApiCall {
+        if self.dry_run {
+            return call.with_query(&[("dry_run", "true".to_owned())]);
+        }
+        match self.wait.filter(|_| call.waits) {
+            Some(wait) => {
+                let query = [("wait", "applied".to_owned()), ("timeout_s", wait.as_secs().to_string())];
+                call.with_query(&query).patience(wait + WAIT_MARGIN)
+            }
+            None => call,
+        }
+    }
+
+    /// Exit 7 where the answer to a write says that it is not applied everywhere yet.
+    pub fn check(self, answer: &Value) -> Result<(), CliError> {
+        let Some(wait) = self.wait.filter(|_| answer["applied"] == false) else { return Ok(()) };
+        let text = format!("not applied within {} s; it will be when the cause is gone", wait.as_secs());
+        let mut error = CliError::new(Exit::NotApplied, "NOT_APPLIED", text);
+        for open in answer["waiting_for"].as_array().into_iter().flatten() {
+            let word = |key: &str| output::plain(&open[key]);
+            let peer = output::named(open, "peer_name", "peer_id");
+            let what = [word("reconciler"), word("status"), word("reason"), word("message")];
+            error =
+                error.with_fact(&peer, what.iter().filter(|w| !w.is_empty()).cloned().collect::<Vec<_>>().join(" "));
+        }
+        Err(error.with_hint("arctic services get SERVICE shows its conditions"))
+    }
+}
+
+pub struct CliSession {
+    pub config: Config,
+    pub config_path: Option<PathBuf>,
+    /// Key of the config entry whose credential is used.
+    pub cluster: Option<String>,
+    pub client: Client,
+    pub view: View,
+    pub log: Log,
+    pub writing: Writing,
+    /// Neither `--url` nor config: the local agent was only a guess.
+    guessed: bool,
+}
+
+impl CliSession {
+    pub async fn open(globals: &Globals) -> Result<CliSession, CliError> {
+        let config_path = config::path_or_default(globals.config.as_ref()).ok();
+        let read = config_path.as_deref().map(Config::read).transpose()?.flatten();
+        if let (None, Some(path)) = (&read, &globals.config) {
+            return Err(CliError::config(format!("config file {} does not exist", path.display())));
+        }
+        let mut session = CliSession::prepare(globals, read.unwrap_or_default(), config_path)?;
+        let wanted = given(&globals.cluster);
+        if let Some(url) = given(&globals.url) {
+            let agent = agent_address(url)?;
+            session.cluster = match wanted {
+                Some(c) => Some(session.config.find_cluster(c)?.to_owned()),
+                None => session
+                    .config
+                    .cluster_at(&agent)
+                    .or_else(|| session.config.choose_cluster(None).ok())
+                    .map(str::to_owned),
+            };
+            session.client.call_at(vec![agent], 1);
+        } else if wanted.is_some() || !session.config.clusters.is_empty() {
+            let key = session.config.choose_cluster(wanted)?.to_owned();
+            let entry = &session.config.clusters[&key];
+            entry.check_addresses(session.log)?;
+            session.client.call_at(entry.addresses(), entry.addresses_of_first());
+            session.cluster = Some(key);
+        } else {
+            session.client.call_at(vec![super::this_host::agent().await?], 1);
+            session.guessed = true;
+        }
+        session.client.auth = match operator_auth(globals)? {
+            Some(auth) => auth,
+            None => session.entry().map_or(Auth::Nobody, credential_of),
+        };
+        if let Some(peer) = given(&globals.peer) {
+            session.client.target = Some(session.target_peer(peer).await?);
+        }
+        Ok(session)
+    }
+
+    /// A session for `bootstrap`: the config need not exist, no credential is used.
+    pub fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<CliSession, CliError> {
+        let (path, config) = Config::of(globals)?;
+        let mut session = CliSession::prepare(globals, config, Some(path))?;
+        session.client.call_at(vec![agent], 1);
+        Ok(session)
+    }
+
+    /// A session whose agent is found later, by [`CliSession::use_agents`].
+    pub fn without_agent(globals: &Globals) -> Result<CliSession, CliError> {
+        let config_path = config::path_or_default(globals.config.as_ref()).ok();
+        let config = config_path.as_deref().map(Config::read).transpose()?.flatten().unwrap_or_default();
+        let mut session = CliSession::prepare(globals, config, config_path)?;
+        if let Some(auth) = operator_auth(globals)? {
+            session.client.auth = auth;
+        }
+        Ok(session)
+    }
+
+    /// Calls this agent from now on, with what the operator gave, else the credential of the config entry `cluster`.
+    pub fn use_agents(&mut self, agents: Vec<Endpoint>, cluster: Option<String>) {
+        self.cluster = cluster;
+        let all = agents.len();
+        self.client.call_at(agents, all);
+        if matches!(self.client.auth, Auth::Nobody | Auth::Credential { .. }) {
+            self.client.auth = self.entry().map_or(Auth::Nobody, credential_of);
+        }
+    }
+
+    /// Reads the config file again, of which `cluster` is the entry in use now.
+    pub fn reload(&mut self, cluster: String) -> Result<(), CliError> {
+        if let Some(config) = self.config_path.as_deref().map(Config::read).transpose()?.flatten() {
+            self.config = config;
+            self.cluster = Some(cluster);
+        }
+        Ok(())
+    }
+
+    fn prepare(globals: &Globals, config: Config, config_path: Option<PathBuf>) -> Result<CliSession, CliError> {
+        let preferences = config.preferences.clone().unwrap_or_default();
+        let (view, log) = output_by(globals, &preferences)?;
+        let tokens = TokenCache::new(files::cache_dir().map(|dir| dir.join("tokens.json")), log);
+        let mut client = Client::new(Vec::new(), Auth::Nobody, tokens, log);
+        let preferred = preferences.timeout.filter(|s| *s > 0).map(Duration::from_secs);
+        client.timeout = globals.timeout.or(preferred).unwrap_or(client.timeout);
+        client.timeout_is_chosen = globals.timeout.is_some();
+        let writing = Writing::of(globals)?;
+        Ok(CliSession { config, config_path, cluster: None, client, view, log, writing, guessed: false })
+    }
+
+    pub fn entry(&self) -> Option<&ClusterEntry> {
+        self.cluster.as_ref().and_then(|key| self.config.clusters.get(key))
+    }
+
+    /// Calls the API. A failure to reach the agent that was only a guess says what is really missing.
+    pub async fn call(&self, call: ApiCall) -> Result<Value, CliError> {
+        self.client.json(call).await.map_err(|e| self.explain_guess(e))
+    }
+
+    /// Calls another member as one that may have joined a moment ago: until then that one does not know the credential.
+    pub async fn call_as_newcomer(&self, call: impl Fn() -> ApiCall) -> Result<Value, CliError> {
+        let clock = SystemClock::new();
+        let started = clock.mono();
+        loop {
+            match self.call(call()).await {
+                Err(e) if e.code == "UNAUTHORIZED" && clock.mono() - started < KNOWN_WITHIN => {
+                    self.log.debug(&format!("the credential is not known there yet: {}", e.text));
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    /// A write as the operator wants it made.
+    pub async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
+        let answer = self.call(self.writing.call(call)).await?;
+        if self.writing.dry_run {
+            self.log.hint("Dry run: nothing was changed.");
+        }
+        self.show_notices(&answer);
+        Ok(answer)
+    }
+
+    /// Shows what else a write changes on a host, such as IP forwarding.
+    pub fn show_notices(&self, answer: &Value) {
+        for notice in answer["notices"].as_array().into_iter().flatten() {
+            self.log.warn(&output::plain(notice));
+        }
+    }
+
+    pub fn explain_guess(&self, error: CliError) -> CliError {
+        let is_agent_host = AGENT_HOST_MARKS.iter().any(|mark| Path::new(mark).exists());
+        if self.guessed && error.exit == Exit::Unreachable && !is_agent_host {
+            return config::no_current_cluster().with_fact("tried", error.text);
+        }
+        error
+    }
+
+    pub async fn peers(&self) -> Result<Vec<Value>, CliError> {
+        self.call(ApiCall::get("/v1/peers")).await.map(|answer| list_of(answer, "peers"))
+    }
+
+    pub async fn services(&self) -> Result<Vec<Value>, CliError> {
+        self.call(ApiCall::get("/v1/services")).await.map(|answer| list_of(answer, "services"))
+    }
+
+    /// Services with their routes: in one answer, or from a released agent, whose list leaves them out, one by one.
+    pub async fn services_with_routes(&self) -> Result<Vec<Value>, CliError> {
+        let listed = list_of(self.call(ApiCall::get("/v1/services").whole()).await?, "services");
+        let whole = listed.into_iter().map(async |service| match service["routes"].is_array() {
+            true => Ok(service),
+            false => self.call(ApiCall::get(format!("/v1/services/{}", output::plain(&service["id"])))).await,
+        });
+        let whole = together(whole, CALLS_AT_ONCE).await.into_iter();
+        // Deleted since the list was made.
+        whole.filter(|service| !service.as_ref().is_err_and(|e| e.code == "NOT_FOUND")).collect()
+    }
+
+    /// The id of the peer that `argument` names; `kind` begins the error text.
+    pub async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
+        self.peer_id_by(|| ApiCall::get("/v1/peers"), kind, argument).await
+    }
+
+    /// The same for a write: each agent has names of its own for its peers.
+    pub async fn peer_id_here(&self, kind: &str, argument: &str) -> Result<String, CliError> {
+        self.peer_id_by(|| ApiCall::get("/v1/peers").here(), kind, argument).await
+    }
+
+    async fn peer_id_by(&self, list: fn() -> ApiCall, kind: &str, argument: &str) -> Result<String, CliError> {
+        match names::as_id::<PeerId>(argument) {
+            Some(id) => Ok(id),
+            None => joining::find_peer(self, list, kind, argument).await,
+        }
+    }
+
+    /// An object that will be deleted, for what is said about it; its id alone where it is gone, as the deletion will say.
+    pub async fn doomed(&self, list: &str, id: &str) -> Result<Value, CliError> {
+        match self.call(ApiCall::get(format!("{list}/{id}"))).await {
+            Err(e) if e.code == "NOT_FOUND" => Ok(json!({ "id": id })),
+            other => other,
+        }
+    }
+
+    /// Id and name of the peer whose agent is meant. One that is suspended does not tell its name: then that of the config.
+    pub async fn own_peer(&self) -> Result<Value, CliError> {
+        let identity = self.call(ApiCall::get("/v1/cluster/identity").public().here()).await?;
+        let id = output::plain(&identity["peer_id"]);
+        let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
+        let name = match self.call(ApiCall::get(format!("/v1/peers/{id}")).here()).await {
+            Ok(peer) => peer["name"].clone(),
+            Err(_) => json!(listed.map(|p| &p.name)),
+        };
+        Ok(json!({ "id": id, "name": name, "is_local": true }))
+    }
+
+    /// For what ends the membership of an agent: it is named, that of this host, or the only one that is listed.
+    pub async fn refuse_unnamed_agent(&self, globals: &Globals, command: &str) -> Result<(), CliError> {
+        let is_named = given(&globals.url).is_some() || given(&globals.peer).is_some();
+        let agent = self.client.agent().filter(|_| !is_named && self.client.lists_others());
+        match agent {
+            Some(agent) if !is_of_this_host(agent).await => Err(CliError::missing("--url or --peer")
+                .with_fact("without it", format!("the agent at {agent}, which is another host"))
+                .with_hint(format!("arctic {command} --url {}", agent_url(agent)))),
+            _ => Ok(()),
+        }
+    }
+
+    pub async fn service_id(&self, argument: &str) -> Result<String, CliError> {
+        match names::as_id::<ServiceId>(argument) {
+            Some(id) => Ok(id),
+            None => names::pick("service", ServiceId::PREFIX, argument, &self.services().await?),
+        }
+    }
+
+    async fn target_peer(&self, argument: &str) -> Result<PeerId, CliError> {
+        let known = self.entry().into_iter().flat_map(|c| &c.peers);
+        let local = known.filter(|p| same_name(&p.name, argument)).map(|p| p.peer_id.clone());
+        let local: Vec<String> = local.collect();
+        let id = match local.as_slice() {
+            [one] => one.clone(),
+            _ => self.peer_id_here("peer", argument).await?,
+        };
+        id.parse::<PeerId>().map_err(|e| CliError::usage(e.to_string()))
+    }
+
+    pub fn print_list(&self, noun: &Noun, items: Vec<Value>, hint_if_empty: &str) -> Result<(), CliError> {
+        print_list(&self.view, self.log, noun, items, hint_if_empty)
+    }
+
+    /// Prints one more of a list without an end: on a line of its own, also where one document was asked for.
+    pub fn print_next(&self, noun: &Noun, item: Value) -> Result<(), CliError> {
+        print(&match self.view.format {
+            Format::Json | Format::Jsonl => format!("{item}\n"),
+            _ => output::render_list(noun, vec![item], &View { headers: false, ..self.view.clone() })?,
+        });
+        Ok(())
+    }
+
+    pub fn print_one(&self, noun: &Noun, item: Value) -> Result<(), CliError> {
+        print(&output::render_one(noun, item, &self.view)?);
+        Ok(())
+    }
+
+    /// People know objects by name; the line on stdout is for programs and has the id.
+    pub fn tell_name(&self, object: &Value) {
+        let [id, name] = ["id", "name"].map(|key| output::plain(&object[key]));
+        if !name.is_empty() && !self.view.is_structured() {
+            self.log.hint(&format!("Name of {id}: {name}"));
+        }
+    }
+
+    /// What a deletion leaves to be said, and whether it was waited for long enough.
+    pub fn print_deleted(&self, what: &str, id: impl Display + Serialize, answer: &Value) -> Result<(), CliError> {
+        let verb = if self.writing.dry_run { "would be deleted" } else { "deleted" };
+        self.print_result(&format!("{what} {id} {verb}"), output::deleted_if(&id, !self.writing.dry_run))?;
+        self.writing.check(answer)
+    }
+
+    pub fn print_result(&self, text: &str, object: Value) -> Result<(), CliError> {
+        print_result(&self.view, text, object)
+    }
+}
+
+/// Prints a list; an empty table has headings on stdout and a hint on stderr.
+pub fn print_list(view: &View, log: Log, noun: &Noun, items: Vec<Value>, hint_if_empty: &str) -> Result<(), CliError> {
+    if items.is_empty() && !view.is_structured() {
+        log.hint(hint_if_empty);
+    }
+    print(&output::render_list(noun, items, view)?);
+    Ok(())
+}
+
+/// As [`print_result`], for a command that prints nothing else.
+pub fn say(globals: &Globals, text: &str, object: Value) -> Result<(), CliError> {
+    print_result(&output_of(globals)?.0, text, object)
+}
+
+/// Prints `text` for people, with a line end if it has none, or the object where objects were asked for.
+pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliError> {
+    match view.is_structured() {
+        true => print(&output::render_one(&output::OBJECT, object, view)?),
+        false if text.ends_with('\n') => print(text),
+        false => print(&format!("{text}\n")),
+    }
+    Ok(())
+}
+
+/// Prints a text that is no data of the cluster. Only `-j` itself makes an object of it: `ARCTIC_OUTPUT` must not change
+/// what a shell reads from `arctic completion`.
+pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
+    if globals.json {
+        print(&output::pretty(&json!({ "text": text })));
+    } else {
+        print(text);
+    }
+    Ok(())
+}
+
+/// Writes to stdout. A closed pipe ends the process silently (cli.md §2).
+pub fn print(text: &str) {
+    let mut out = io::stdout().lock();
+    if let Err(e) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        let closed = e.kind() == io::ErrorKind::BrokenPipe;
+        if !closed {
+            let _ = writeln!(io::stderr(), "Error: cannot write to stdout: {e}");
+        }
+        std::process::exit(i32::from(!closed));
+    }
+}
+
+/// An empty flag or variable counts as not given.
+pub fn given(value: &Option<String>) -> Option<&str> {
+    value.as_deref().filter(|v| !v.is_empty())
+}
+
+pub fn agent_address(url: &str) -> Result<Endpoint, CliError> {
+    let wrong = |reason| CliError::usage(format!("invalid --url `{url}`")).with_fact("reason", reason);
+    parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("write it as http://HOST:8080"))
+}
+
+pub fn list_of(mut answer: Value, key: &str) -> Vec<Value> {
+    match answer[key].take() {
+        Value::Array(list) => list,
+        _ => Vec::new(),
+    }
+}
+
+fn credential_of(entry: &ClusterEntry) -> Auth {
+    if entry.client_id.is_empty() || entry.client_secret.is_empty() {
+        return Auth::Nobody;
+    }
+    Auth::Credential { client_id: entry.client_id.clone(), client_secret: Secret::from_input(&entry.client_secret) }
+}
+
+/// What the operator gave instead of the stored credential. A recovery token wins: it works in every state.
+fn operator_auth(globals: &Globals) -> Result<Option<Auth>, CliError> {
+    let either = |typed, file: &Option<PathBuf>, what| match given(typed) {
+        Some(token) => Ok(Some(token.to_owned())),
+        None => file.as_deref().map(|file| secret_in(file, what)).transpose(),
+    };
+    if let Some(token) = either(&globals.recovery_token, &globals.recovery_token_file, "recovery token file")? {
+        return Ok(Some(Auth::Recovery(token)));
+    }
+    let token = either(&globals.token, &globals.token_file, "token file")?;
+    let token = token.or_else(|| std::env::var("ARCTIC_TOKEN").ok()).filter(|t| !t.is_empty());
+    Ok(token.map(Auth::Token))
+}
+
+pub fn secret_in(file: &Path, what: &str) -> Result<String, CliError> {
+    let failed = |e: io::Error| {
+        CliError::new(Exit::General, "INVALID_REQUEST", format!("failed to read {what}"))
+            .with_fact(&file.display().to_string(), e.to_string())
+    };
+    files::read_input(file).map(|text| text.trim().to_owned()).map_err(failed)
+}
+
+/// How a run without a session talks: its view of stdout and its log on stderr.
+pub fn output_of(globals: &Globals) -> Result<(View, Log), CliError> {
+    output_by(globals, &Preferences::default())
+}
+
+fn output_by(globals: &Globals, preferences: &Preferences) -> Result<(View, Log), CliError> {
+    let preferred = match preferences.output_format.as_deref() {
+        None | Some("") => Format::Table,
+        Some(text) => Format::from_str(text, true)
+            .map_err(|_| CliError::config(format!("preferences.output_format: `{text}` is not a format")))?,
+    };
+    let format = if globals.json { Format::Json } else { globals.output.unwrap_or(preferred) };
+    if matches!(format, Format::Dot | Format::Mermaid) {
+        return Err(CliError::usage("-o dot and -o mermaid are for `arctic compose graph`"));
+    }
+    let ages = io::stdout().is_terminal() && !globals.utc;
+    let size = terminal_size::terminal_size_of(io::stdout());
+    let view = View {
+        format,
+        columns: globals.columns.clone(),
+        headers: !globals.no_headers,
+        sort_by: globals.sort_by.clone(),
+        filter: globals.filter.clone(),
+        ages_from_ms: ages.then(|| SystemClock::new().unix().as_ms()),
+        width: size.filter(|_| format == Format::Table).map(|(width, _)| usize::from(width.0)),
+    };
+    Ok((view, Log::new(globals, preferences.color)))
+}

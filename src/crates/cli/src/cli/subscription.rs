@@ -1,0 +1,157 @@
+//! What an agent tells as server-sent events (api.md §8): all that it keeps, or what comes from now on.
+
+use super::{
+    client::ApiCall,
+    errors::{CliError, Exit},
+    output::Noun,
+    session::CliSession,
+};
+use arctic_core::model::UnixTime;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use serde_json::Value;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The id before the first that is kept.
+const ALL: &str = "0";
+/// What is kept comes at once: after this silence of an earlier agent it was all.
+const BACKLOG_SILENCE: Duration = Duration::from_millis(500);
+/// A living stream has a line every 15 s (api.md §8).
+const SILENCE_MAX: Duration = Duration::from_secs(45);
+/// One of them is far smaller.
+const LINE_MAX_BYTES: usize = 1 << 20;
+
+/// Which events or log lines are asked for.
+pub struct Subscription {
+    pub path: &'static str,
+    pub query: Vec<(&'static str, String)>,
+    /// In errors.
+    pub what: &'static str,
+    pub noun: &'static Noun,
+    /// The key of their time.
+    pub at: &'static str,
+    /// Only those from then on.
+    pub since: Option<UnixTime>,
+}
+
+impl Subscription {
+    /// All that are kept, oldest first.
+    pub async fn kept(&self, session: &CliSession) -> Result<Vec<Value>, CliError> {
+        let mut stream = self.open(session, Some(ALL)).await?;
+        let mut all = Vec::new();
+        loop {
+            let patience = if stream.end == BacklogEnd::Guessed { BACKLOG_SILENCE } else { SILENCE_MAX };
+            match timeout(patience, stream.next()).await {
+                Ok(Next::Object(object)) => all.extend(Some(object).filter(|o| self.is_wanted(o))),
+                Ok(Next::Live) => return Ok(all),
+                _ if stream.end == BacklogEnd::Guessed => return Ok(all),
+                _ => return Err(self.ended()),
+            }
+        }
+    }
+
+    /// Prints what comes until the operator has enough: a stream that ends or falls silent is taken up again where it was,
+    /// if the agent is still there.
+    pub async fn follow(&self, session: &CliSession) -> Result<(), CliError> {
+        let mut last = self.since.map(|_| ALL.to_owned());
+        loop {
+            let mut stream = self.open(session, last.as_deref()).await?;
+            let mut any = false;
+            loop {
+                match timeout(SILENCE_MAX, stream.next()).await {
+                    Ok(Next::Object(object)) => {
+                        any = true;
+                        if self.is_wanted(&object) {
+                            session.print_next(self.noun, object)?;
+                        }
+                    }
+                    Ok(Next::Live) => {}
+                    Ok(Next::End) | Err(_) => break,
+                }
+            }
+            // The first sign of life comes at once: whoever gives no second one wants no followers.
+            if !any && stream.signs < 2 {
+                return Err(self.ended());
+            }
+            last = stream.last_id.or(last);
+        }
+    }
+
+    fn is_wanted(&self, object: &Value) -> bool {
+        let at = object[self.at].as_str().and_then(|t| UnixTime::parse_rfc3339(t).ok());
+        self.since.is_none_or(|since| at.is_none_or(|at| at >= since))
+    }
+
+    fn ended(&self) -> CliError {
+        let text = format!("the agent ended the stream of {}", self.what);
+        CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", text)
+    }
+
+    async fn open(&self, session: &CliSession, last_id: Option<&str>) -> Result<Stream, CliError> {
+        let call = ApiCall::get(self.path).with_query(&self.query);
+        let body = session.client.stream(call, last_id).await.map_err(|e| session.explain_guess(e))?;
+        Ok(Stream { body, buffer: Vec::new(), end: BacklogEnd::Unknown, last_id: None, signs: 0 })
+    }
+}
+
+/// How the last of what is kept is known.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BacklogEnd {
+    /// Nothing has come yet.
+    Unknown,
+    /// The agent says it.
+    Told,
+    /// An earlier agent does not: by silence.
+    Guessed,
+}
+
+enum Next {
+    Object(Value),
+    /// All that was kept has come.
+    Live,
+    End,
+}
+
+/// Server-sent events, as far as this API uses them.
+struct Stream {
+    body: Incoming,
+    buffer: Vec<u8>,
+    end: BacklogEnd,
+    last_id: Option<String>,
+    /// Comments, which show that the agent lives.
+    signs: usize,
+}
+
+impl Stream {
+    async fn next(&mut self) -> Next {
+        loop {
+            while let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                if let Some(next) = self.take(String::from_utf8_lossy(&line).trim_end()) {
+                    return next;
+                }
+            }
+            match self.body.frame().await {
+                Some(Ok(frame)) if self.buffer.len() <= LINE_MAX_BYTES => {
+                    self.buffer.extend(frame.data_ref().into_iter().flatten());
+                }
+                _ => return Next::End,
+            }
+        }
+    }
+
+    fn take(&mut self, line: &str) -> Option<Next> {
+        if self.end == BacklogEnd::Unknown {
+            self.end = if line == ": backlog" { BacklogEnd::Told } else { BacklogEnd::Guessed };
+        }
+        self.signs += usize::from(line.starts_with(':') && line != ": backlog");
+        if let Some(id) = line.strip_prefix("id:") {
+            self.last_id = Some(id.trim_start().to_owned());
+        }
+        match line.strip_prefix("data:").map(|data| serde_json::from_str(data.trim_start())) {
+            Some(Ok(object @ Value::Object(_))) => Some(Next::Object(object)),
+            _ => (line == ": live").then_some(Next::Live),
+        }
+    }
+}

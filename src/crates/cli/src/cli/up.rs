@@ -1,0 +1,280 @@
+//! `arctic up` (cli.md §6): the first member of a cluster, and each further one by one line.
+
+use super::{
+    access,
+    args::{Globals, UpArgs},
+    bootstrap::{self, BootstrapRequest, given_recovery_token, read_license},
+    client::{ApiCall, Auth},
+    config,
+    errors::{CliError, Exit},
+    install::command_to_start,
+    invitations::{self, NEXT_HOST, too_old},
+    license_create, names, output, peers,
+    session::{CliSession, agent_address, given},
+    this_host,
+    values::agent_url,
+};
+use arctic_cluster::license::TrustRoots;
+use arctic_core::model::{Endpoint, Invitation, Secret, check_peer_name, shell_word};
+use serde_json::{Value, json, value::RawValue};
+use std::{path::Path, time::Duration};
+
+/// A new host tries some addresses, and has 30 s for it.
+const BOOTSTRAP_PATIENCE: Duration = Duration::from_secs(35);
+
+pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
+    if globals.dry_run || given(&globals.peer).is_some() {
+        return Err(CliError::usage("up is at the agent of one host and changes it: no --peer, no --dry-run"));
+    }
+    if let Some(name) = given(&args.name) {
+        names::check_name(name, check_peer_name)?;
+    }
+    let invitation = args.join.as_deref().map(read_invitation).transpose()?;
+    let agent = match given(&globals.url) {
+        Some(url) => agent_address(url)?,
+        None => this_host::agent().await?,
+    };
+    // Several sessions follow, and a token on stdin can be read only once.
+    let globals = &Globals { recovery_token: given_recovery_token(globals)?, ..globals.clone() };
+    let new = CliSession::for_bootstrap(globals, agent.clone())?;
+    let identity = new.call(ApiCall::get("/v1/cluster/identity").public()).await.map_err(not_running)?;
+    let is_new = output::plain(&identity["cluster_id"]).is_empty();
+    let session = if is_new {
+        let made = bootstrap(&new, globals, args).await?;
+        enter(globals, new, &agent, &made).await?
+    } else {
+        of_member(globals, &agent, &output::plain(&identity["cluster_id"])).await?
+    };
+    match &invitation {
+        Some(invitation) => join(&session, invitation).await,
+        None => tell_member(&session, is_new).await,
+    }
+}
+
+/// The text itself is a secret, and not repeated.
+fn read_invitation(text: &str) -> Result<Invitation, CliError> {
+    text.parse().map_err(|e: arctic_core::model::InvitationError| {
+        CliError::usage(format!("--join cannot be read: {e}"))
+            .with_hint("copy the whole line that `arctic up` or `arctic peers invite` printed at a member")
+    })
+}
+
+fn not_running(error: CliError) -> CliError {
+    match error.exit {
+        Exit::Unreachable => error.with_hint(format!("start the agent of this host: {}", command_to_start())),
+        _ => error,
+    }
+}
+
+/// Makes the agent a member: of the cluster that invites it, or the first one of its own.
+async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result<Value, CliError> {
+    let token = given(&globals.recovery_token);
+    let license = match &args.join {
+        Some(_) => None,
+        None => {
+            let place = config::path_or_default(None)?;
+            let key = place.with_file_name("license.key");
+            let had_key = key.exists();
+            let license = license_for(args.license_file.as_deref(), &globals.trust_roots, &place)?;
+            if !had_key && key.exists() {
+                let text = "A license was made. Keep this key and a copy of it, for who has it can admit hosts, and renewals need it:";
+                new.log.hint(&format!("{text}\n  {}", key.display()));
+            }
+            Some(license)
+        }
+    };
+    let (license, invitation) = (license.as_deref(), args.join.as_deref().map(str::trim));
+    let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None };
+    let made = bootstrap::send(&new.client, || request.call().patience(BOOTSTRAP_PATIENCE), token).await;
+    made.map_err(|e| match e.text.contains("unknown field `invitation`") {
+        true => too_old(e),
+        false => e,
+    })
+}
+
+/// `beside`: the config file, beside which the operator's own license and its key are.
+fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result<Box<RawValue>, CliError> {
+    match file {
+        Some(file) => read_license(file),
+        None if roots.is_open() => read_license(&license_create::own(beside)?),
+        None => Err(CliError::missing("--license-file")
+            .with_fact("reason", "this build takes licenses of its vendor alone")
+            .with_hint("arctic up --license-file license.json; to join others, --join with the line of a member")),
+    }
+}
+
+/// Keeps the credential that was given out this once, and goes on with it.
+async fn enter(globals: &Globals, mut new: CliSession, agent: &Endpoint, made: &Value) -> Result<CliSession, CliError> {
+    let [client_id, secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
+    new.client.auth = Auth::Credential { client_id, client_secret: Secret::from_input(&secret) };
+    use_recovery_token_if_internal(globals, &mut new).await?;
+    let login = access::keep_login(globals, &new, Some(made)).await?;
+    open(globals, agent, &login.cluster_id).await
+}
+
+/// An agent with `API_ACCESS=internal` accepts no credential. Any other failure is reported by the calls that follow.
+async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSession) -> Result<(), CliError> {
+    if session.client.prove().await.is_err_and(|e| e.code == "API_ACCESS_INTERNAL") {
+        match given(&globals.recovery_token) {
+            Some(token) => session.client.auth = Auth::Recovery(token.to_owned()),
+            None => access::prove_by_host(session).await?,
+        }
+    }
+    Ok(())
+}
+
+/// With the stored credential, else a new one that root on the host gets.
+async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Result<CliSession, CliError> {
+    let globals_here = Globals { url: Some(agent_url(agent)), ..globals.clone() };
+    let mut session = CliSession::open(&globals_here).await?;
+    let listed = session.config.cluster_at(agent).map(str::to_owned);
+    if let Some(key) = listed.or_else(|| session.config.clusters.get_key_value(cluster_id).map(|(key, _)| key.clone()))
+    {
+        return open(globals, agent, &key).await;
+    }
+    access::prove_by_host(&mut session).await?;
+    let login = access::keep_login(globals, &session, None).await?;
+    open(globals, agent, &login.cluster_id).await
+}
+
+async fn open(globals: &Globals, agent: &Endpoint, cluster: &str) -> Result<CliSession, CliError> {
+    let (url, cluster) = (Some(agent_url(agent)), Some(cluster.to_owned()));
+    let mut session = CliSession::open(&Globals { url, cluster, ..globals.clone() }).await?;
+    use_recovery_token_if_internal(globals, &mut session).await?;
+    Ok(session)
+}
+
+async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliError> {
+    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
+    let known = inviter_among(&session.peers().await?, &output::plain(&identity["cluster_id"]), invitation)?;
+    let is_member = known.is_some();
+    let inviter = match known {
+        Some(inviter) => inviter,
+        None => {
+            let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
+            peers::join(session, &body).await.map_err(half_way)?
+        }
+    };
+    let own = session.own_peer().await?;
+    let cluster = output::plain(&session.call(ApiCall::get("/v1/cluster/identity").public()).await?["cluster_id"]);
+    let [name, with] = [&own, &inviter].map(|peer| output::plain(&peer["name"]));
+    let already = if is_member { " already; nothing was changed" } else { "" };
+    let text = format!("{name} is a member of cluster {cluster}{already}");
+    let object = json!({ "peer_id": own["id"], "name": name, "cluster_id": cluster, "joined": inviter["id"],
+        "invitation": null, "expires_at": null });
+    session.print_result(&text, object)?;
+    tell_next(session, if with.is_empty() { "PEER" } else { &with });
+    session.log.hint("One more host: arctic peers invite");
+    Ok(())
+}
+
+/// The member that made the invitation, where the called agent is a member with it already; null where it only knows others
+/// of that cluster.
+fn inviter_among(peers: &[Value], cluster_id: &str, invitation: &Invitation) -> Result<Option<Value>, CliError> {
+    let key = invitation.public_key.to_string();
+    let is_inviter = |peer: &Value| peer["public_key"] == key.as_str();
+    let trusted = |peer: &Value| ["healthy", "unhealthy"].iter().any(|status| peer["status"] == *status);
+    let (own, others): (Vec<&Value>, Vec<&Value>) = peers.iter().partition(|peer| peer["is_local"] == true);
+    let members: Vec<&Value> = others.into_iter().filter(|peer| trusted(peer)).collect();
+    if own.into_iter().any(is_inviter) {
+        let error = CliError::usage("this agent made the invitation itself");
+        return Err(error.with_hint("type the line on the next host"));
+    }
+    match members.iter().find(|peer| is_inviter(peer)) {
+        Some(inviter) => Ok(Some(Value::clone(inviter))),
+        None if members.is_empty() => Ok(None),
+        None if cluster_id == invitation.cluster_id.to_string() => Ok(Some(Value::Null)),
+        None => Err(CliError::new(Exit::General, "CONFLICT", "this agent is a member of another cluster")
+            .with_fact("cluster", cluster_id)
+            .with_fact("other members", members.len().to_string())
+            .with_hint("nothing was changed; take it out of that cluster first: arctic remove-self")),
+    }
+}
+
+/// The agent has its license by now, and the rest can be done again.
+fn half_way(error: CliError) -> CliError {
+    match error.code.as_str() {
+        "LICENSE_MISMATCH" => error.with_hint(
+            "this agent has another license, as a cluster of its own: arctic remove-self, start it again, and repeat the line",
+        ),
+        _ if error.text.contains("has been removed") => {
+            error.with_hint("take this host back at a member: arctic peers add HOST:8080")
+        }
+        _ => error.with_hint("nothing is lost: once that is mended, type the same line again, and it goes on from here"),
+    }
+}
+
+fn tell_next(session: &CliSession, peer: &str) {
+    let peer = shell_word(peer);
+    session.log.hint(&format!("To send a network by way of {peer}: arctic routes add NETWORK --via {peer}"));
+}
+
+/// The called agent is a member: says so, and how the next host becomes one.
+async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError> {
+    let own = session.own_peer().await?;
+    let cluster = output::plain(&session.call(ApiCall::get("/v1/cluster/identity").public()).await?["cluster_id"]);
+    let name = output::plain(&own["name"]);
+    let text = match is_new {
+        true => format!("{name} is the first member of cluster {cluster}"),
+        false => format!("{name} is a member of cluster {cluster} already; nothing was changed"),
+    };
+    let made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
+    let object = json!({ "peer_id": own["id"], "name": name, "cluster_id": cluster, "joined": null,
+        "invitation": made["invitation"], "expires_at": made["expires_at"] });
+    session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
+    session.log.hint(&invitations::good_for(&made));
+    tell_next(session, "NAME");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::{ClusterId, Rng, SigningKey, UnixTime};
+
+    #[test]
+    fn an_open_build_makes_its_license_and_one_of_a_vendor_asks_for_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let beside = dir.path().join("arctic/config.yaml");
+        let of_vendor = TrustRoots::from_keys([SigningKey::from_seed([1; 32]).public()]);
+        let refused = license_for(None, &of_vendor, &beside).unwrap_err();
+        assert_eq!((refused.exit, refused.text.as_str()), (Exit::Usage, "--license-file is required"));
+        assert!(!beside.parent().unwrap().exists());
+
+        let license = license_for(None, &TrustRoots::default(), &beside).unwrap();
+        let again = license_for(None, &TrustRoots::default(), &beside).unwrap();
+        assert_eq!(license.get(), again.get(), "one license for all hosts");
+    }
+
+    #[test]
+    fn only_an_agent_alone_joins_whoever_invites_it() {
+        let mut rng = Rng::from_seed([1; 32]);
+        let [inviter, other] = [1, 2].map(|seed| SigningKey::from_seed([seed; 32]).public());
+        let [ours, theirs] = [1, 2].map(|ms| ClusterId::mint(UnixTime::from_ms(ms), &mut rng));
+        let invitation = Invitation::mint(ours, inviter, vec![], &mut rng);
+        let peer = |key, is_local: bool, status: &str| json!({"public_key":key,"is_local":is_local,"status":status});
+        let judged = |peers: &[Value], cluster: ClusterId| inviter_among(peers, &cluster.to_string(), &invitation);
+        let own = peer(other, true, "healthy");
+
+        assert_eq!(judged(std::slice::from_ref(&own), theirs), Ok(None));
+        // Removed by the others, or known by gossip alone.
+        assert_eq!(judged(&[own.clone(), peer(inviter, false, "discovered")], ours), Ok(None));
+        let member = peer(inviter, false, "unhealthy");
+        assert_eq!(judged(&[own.clone(), member.clone()], ours), Ok(Some(member)));
+        let third = peer(SigningKey::from_seed([3; 32]).public(), false, "healthy");
+        assert_eq!(judged(&[own.clone(), third.clone()], ours), Ok(Some(Value::Null)));
+        assert_eq!(judged(&[own, third], theirs).unwrap_err().text, "this agent is a member of another cluster");
+        let itself = judged(&[peer(inviter, true, "healthy")], ours).unwrap_err();
+        assert_eq!(itself.text, "this agent made the invitation itself");
+    }
+
+    #[test]
+    fn a_line_that_was_not_copied_whole_is_refused_without_showing_it() {
+        let refused = read_invitation("inv_c2VjcmV0").err().unwrap();
+        assert_eq!(
+            (refused.exit, refused.text.as_str()),
+            (Exit::Usage, "--join cannot be read: it was not copied whole")
+        );
+        assert!(!refused.render_text(false).contains("c2VjcmV0"));
+    }
+}

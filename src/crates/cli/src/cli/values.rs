@@ -1,0 +1,168 @@
+//! Values of flags: durations, rates, filters, agent addresses.
+
+use super::errors::{CliError, Exit};
+use arctic_agent::node::{CONFIRM_MAX, CONFIRM_MIN};
+use arctic_core::model::{BANDWIDTH_MAX_MBPS, CidrError, Endpoint, UnixTime, parse_whole, whole_number};
+use arctic_host::env::{Clock, SystemClock};
+use ipnet::IpNet;
+use std::time::Duration;
+
+/// `30s`, `500ms`, `2m`, `10min`, `2 hours`, or bare seconds. Zero is refused.
+pub fn parse_duration(input: &str) -> Result<Duration, String> {
+    let digits = input.find(|c: char| !c.is_ascii_digit()).unwrap_or(input.len());
+    let (number, unit) = input.split_at(digits);
+    let unit_ms = match unit.trim_start() {
+        "ms" | "msec" => 1,
+        "" | "s" | "sec" | "secs" | "second" | "seconds" => 1000,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
+        "h" | "hr" | "hour" | "hours" => 3_600_000,
+        "d" | "day" | "days" => 86_400_000,
+        _ => return Err("expected a time like 30s, 500ms or 2m".to_owned()),
+    };
+    match number.parse::<u64>().ok().and_then(|n| n.checked_mul(unit_ms)) {
+        Some(ms) if ms > 0 => Ok(Duration::from_millis(ms)),
+        _ => Err("expected a time above zero, like 30s, 500ms or 2m".to_owned()),
+    }
+}
+
+/// A time until which somebody has to confirm.
+pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
+    let within = parse_duration(input)?;
+    if (CONFIRM_MIN..=CONFIRM_MAX).contains(&within) { Ok(within) } else { Err("expected 5s to 1h".to_owned()) }
+}
+
+/// A moment of the past: `30m`, a date, or a date with a time. Without an offset it is UTC, like every time that is shown.
+pub fn parse_since(input: &str) -> Result<UnixTime, String> {
+    let start = input.replacen(' ', "T", 1);
+    let completed = ["", "Z", ":00Z", "T00:00:00Z"].map(|rest| format!("{start}{rest}"));
+    let moment = completed.iter().find_map(|text| UnixTime::parse_rfc3339(text).ok());
+    let ago = || parse_duration(input).ok().map(|ago| SystemClock::new().unix().minus(ago));
+    moment.or_else(ago).ok_or_else(|| "expected a time like 30m, 1d, 2026-01-31 or 2026-01-31T08:00:00Z".to_owned())
+}
+
+/// `500`, `500Mbit`, `1.5G`, `0` in whole Mbit/s.
+pub fn parse_rate_mbps(input: &str) -> Result<u32, String> {
+    // A capital B means bytes. Only in a unit that is all capitals may it mean bits.
+    if ["Bps", "B/s", "B"].iter().any(|unit| input.ends_with(unit)) {
+        return Err("a capital B means bytes, but limits are in bits: 100 MB/s is 800Mbit".to_owned());
+    }
+    rate_mbps(input)
+        .ok_or_else(|| format!("expected Mbit/s, as 500, 500Mbit or 1.5G: {}", whole_number(BANDWIDTH_MAX_MBPS.into())))
+}
+
+fn rate_mbps(input: &str) -> Option<u32> {
+    let digits = input.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(input.len());
+    let (number, unit) = input.split_at(digits);
+    let factor = match unit.to_ascii_lowercase().as_str() {
+        "" | "m" | "mbit" | "mbps" | "mbit/s" => 1,
+        "g" | "gbit" | "gbps" | "gbit/s" => 1000,
+        _ => return None,
+    };
+    let (whole, fraction) = match number.split_once('.') {
+        Some((whole, fraction)) => (whole, Some(fraction).filter(|f| (1..=3).contains(&f.len()))?),
+        None => (number, "0"),
+    };
+    let thousandths =
+        whole.parse::<u64>().ok()?.checked_mul(1000)?.checked_add(format!("{fraction:0<3}").parse().ok()?)?;
+    let rate = thousandths.checked_mul(factor)?;
+    u32::try_from(rate / 1000).ok().filter(|mbps| rate % 1000 == 0 && *mbps <= BANDWIDTH_MAX_MBPS)
+}
+
+pub fn parse_priority(input: &str) -> Result<u16, String> {
+    let priority = parse_whole(input, u16::MAX.into()).and_then(|n| u16::try_from(n).ok());
+    priority.ok_or_else(|| format!("expected {}", whole_number(u16::MAX.into())))
+}
+
+pub fn network(text: &str, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> Result<IpNet, CliError> {
+    parse(text).map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
+}
+
+/// A network that was given; "" clears the one that is there.
+pub fn cleared_or(
+    given: Option<&str>,
+    parse: impl Fn(&str) -> Result<IpNet, CidrError>,
+) -> Result<Option<Option<IpNet>>, CliError> {
+    let read = |text: &str| if text.is_empty() { Ok(None) } else { network(text, parse).map(Some) };
+    given.map(read).transpose()
+}
+
+pub fn parse_filter(input: &str) -> Result<(String, String), String> {
+    let (key, value) = input.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// The agent behind `http://host:port`, `host:port` or `host`.
+pub fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
+    input.parse::<Endpoint>().map_err(|e| e.reason.to_owned())
+}
+
+/// As [`parse_agent_url`], for `--url`: a mistyped IPv4 address must not send a credential to another host.
+pub fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
+    Endpoint::typed(input).map_err(|e| e.reason.to_owned())
+}
+
+pub fn agent_url(endpoint: &Endpoint) -> String {
+    format!("http://{endpoint}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_whole_megabits() {
+        let rate = |s: &str| parse_rate_mbps(s).ok();
+        assert_eq!(rate("500"), Some(500));
+        assert_eq!(rate("500Mbit"), Some(500));
+        assert_eq!(rate("1.5G"), Some(1500));
+        assert_eq!(rate("0"), Some(0));
+        assert_eq!([rate("100Mbps"), rate("100MBit"), rate("100MBPS")], [Some(100); 3]);
+        for bytes in ["100MBps", "1GBps", "100MB/s", "100MB"] {
+            assert!(parse_rate_mbps(bytes).unwrap_err().contains("bytes"), "{bytes}");
+        }
+        assert_eq!(rate("400G"), Some(BANDWIDTH_MAX_MBPS));
+        for bad in ["", "x", "-1", "1.5", "401G", "1.2345G", "1K", ".", "1.", "99999999999999999999"] {
+            assert_eq!(rate(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn durations_have_units() {
+        assert_eq!(parse_duration("30s"), Ok(Duration::from_secs(30)));
+        assert_eq!(parse_duration("30"), Ok(Duration::from_secs(30)));
+        assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
+        assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(parse_duration("10min"), Ok(Duration::from_secs(600)));
+        assert_eq!(parse_duration("2 hours"), Ok(Duration::from_secs(7200)));
+        assert_eq!(parse_duration("1d"), Ok(Duration::from_secs(86_400)));
+        for bad in ["", "0", "s", "1w", "-1s", "99999999999999999999s"] {
+            assert!(parse_duration(bad).is_err(), "{bad}");
+        }
+        assert!(parse_confirm_within("1h").is_ok() && parse_confirm_within("2h").is_err());
+        assert!(parse_confirm_within("4s").is_err());
+    }
+
+    #[test]
+    fn the_past_begins_some_time_ago_or_at_a_time() {
+        let from = SystemClock::new().unix().minus(Duration::from_secs(1800));
+        let until = from.plus(Duration::from_secs(60));
+        assert!((from..until).contains(&parse_since("30m").unwrap()));
+        assert_eq!(parse_since("1970-01-01T00:00:01Z"), Ok(UnixTime::from_secs(1)));
+        assert_eq!(parse_since("1970-01-02"), Ok(UnixTime::from_secs(86_400)));
+        for minute in ["1970-01-01 00:01", "1970-01-01T00:01:00", "1970-01-01 01:01:00+01:00"] {
+            assert_eq!(parse_since(minute), Ok(UnixTime::from_secs(60)), "{minute}");
+        }
+        assert!(parse_since("yesterday").is_err() && parse_since("2026-13-01").is_err());
+    }
+
+    #[test]
+    fn agent_addresses_need_no_scheme_or_port() {
+        let url = |s: &str| parse_agent_url(s).map(|e| agent_url(&e));
+        assert_eq!(url("http://10.0.0.1:8080/").unwrap(), "http://10.0.0.1:8080");
+        assert_eq!(url("tokyo").unwrap(), "http://tokyo:8080");
+        assert_eq!(url("http://[fd00::1]:81").unwrap(), "http://[fd00::1]:81");
+        for bad in ["https://x", "http://x/v1", "ftp://x", ""] {
+            assert!(url(bad).is_err(), "{bad}");
+        }
+    }
+}

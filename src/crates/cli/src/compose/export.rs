@@ -1,0 +1,156 @@
+//! The live state as a cluster file: exported and applied again it changes nothing.
+
+use super::{
+    layout::format,
+    live::{Live, LivePeer, LiveService},
+    plan::{one_or_all, route_body},
+    yaml::parse,
+};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Transport, name_key};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fmt::Write};
+
+/// What an editor needs to check the file while it is written; `arctic compose schema` makes the schema.
+pub const SCHEMA_LINE: &str = "# yaml-language-server: $schema=cluster.schema.json";
+
+/// A file and what it could not say.
+pub struct Export {
+    pub text: String,
+    pub warnings: Vec<String>,
+}
+
+/// The ids of the peers that a backup lists, by their names in it. One of an older version has none.
+pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
+    let read = |line: &str| {
+        let (id, name) = line.strip_prefix("# ")?.split_once(" is ")?;
+        Some((name.to_owned(), id.parse().ok()?))
+    };
+    text.lines().take_while(|line| line.starts_with('#')).filter_map(read).collect()
+}
+
+/// The whole live state. With `whole` also what no file may say: services with neither routes nor interface, and the ids
+/// of the peers. Those are comments, which every version skips.
+pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
+    let mut warnings = Vec::new();
+    let names = unique_names(live, &mut warnings);
+    let mut text = String::new();
+    for comment in comments {
+        let _ = writeln!(text, "{comment}");
+    }
+    for (id, name) in names.iter().filter(|_| whole) {
+        let _ = writeln!(text, "# {id} is {name}");
+    }
+    let peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
+    let mut services: Vec<Value> = Vec::new();
+    let mut taken: Vec<String> = Vec::new();
+    for service in &live.services {
+        let targets: Vec<&String> = service.targets().filter_map(|target| names.get(&target)).collect();
+        let (Some(source), false) = (names.get(&service.source), targets.is_empty()) else {
+            warnings.push(format!("service {} is left out: one of its peers has left the cluster", service.name));
+            continue;
+        };
+        if service.routes.is_empty() && !service.requires_interface && !whole {
+            warnings.push(format!("service {} is left out: it has neither routes nor an interface", service.name));
+            continue;
+        }
+        let name = free_name(&service.name, &taken);
+        if name != service.name {
+            warnings.push(format!("two services are named {}: one is called {name} here", service.name));
+        }
+        taken.push(name_key(&name));
+        services.push(service_of(service, [&name, source], &targets));
+    }
+    let mut file = json!({ "version": "v1", "peers": peers });
+    if !services.is_empty() {
+        file["services"] = json!(services);
+    }
+    // JSON is YAML.
+    let _ = write!(text, "\n{file:#}");
+    let text = parse(&text).map_or(text, |document| format(&document));
+    Export { text, warnings }
+}
+
+/// A text that reads back as itself: no part of it is a variable.
+fn escaped(text: &str) -> String {
+    text.replace("${", "$${")
+}
+
+fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, String> {
+    let mut taken: Vec<String> = Vec::new();
+    let mut names = BTreeMap::new();
+    for peer in &live.peers {
+        let name = free_name(&peer.name, &taken);
+        if name != peer.name {
+            let text = format!("two peers are named {}: {} is called {name} here", peer.name, peer.id);
+            warnings.push(text);
+        }
+        taken.push(name_key(&name));
+        names.insert(peer.id, name);
+    }
+    names
+}
+
+/// The name, with a number where that is taken.
+fn free_name(name: &str, taken: &[String]) -> String {
+    let numbered = (2..=taken.len() + 2).map(|n| format!("{name}-{n}"));
+    let mut all = std::iter::once(name.to_owned()).chain(numbered);
+    all.find(|n| !taken.contains(&name_key(n))).unwrap_or_else(|| name.to_owned())
+}
+
+fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warnings: &mut Vec<String>) -> Value {
+    let name = names.get(&peer.id).unwrap_or(&peer.name);
+    let mut endpoints = Vec::new();
+    for endpoint in &peer.endpoints {
+        match Endpoint::of_peer(&endpoint.to_string()) {
+            Err(e) if !whole => warnings.push(format!("an endpoint of peer {name} is left out: {e}")),
+            _ => endpoints.push(endpoint),
+        }
+    }
+    if endpoints.is_empty() {
+        warnings.push(format!("no endpoint of peer {name} is known: add it to the file"));
+    }
+    let mut value = json!({ "name": escaped(name), "endpoints": endpoints });
+    if !peer.qos_enabled {
+        value["qos_enabled"] = json!(false);
+    }
+    if peer.api_access == Some(ApiAccess::Internal) {
+        value["api_access"] = json!(peer.api_access);
+    }
+    if peer.views.values().any(|v| v.name != peer.name) {
+        warnings.push(format!("not all members call peer {} so: applying this file makes them", peer.name));
+    }
+    let others = peer.views.iter().filter(|(viewer, _)| **viewer != peer.id);
+    if others.into_iter().any(|(_, v)| v.qos_enabled != peer.qos_enabled) {
+        warnings.push(format!("members differ in the qos of peer {}: applying this file makes them agree", peer.name));
+    }
+    value
+}
+
+fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&String]) -> Value {
+    let targets = one_or_all(targets.iter().map(|target| escaped(target)).collect());
+    let mut value = json!({ "name": escaped(name), "source_peer": escaped(source), "target_peer": targets });
+    if service.transport != Transport::default() {
+        value["transport_type"] = json!(service.transport);
+    }
+    if service.fully_transparent {
+        value["fully_transparent"] = json!(true);
+    }
+    if service.fail_closed {
+        value["fail_closed"] = json!(true);
+    }
+    if service.requires_interface {
+        value["interface"] = json!({ "enabled": true });
+        for (key, net) in [("ipv4", service.ipv4), ("ipv6", service.ipv6)] {
+            if let Some(net) = net {
+                value["interface"][key] = json!(net);
+            }
+        }
+    }
+    if service.bandwidth_limit_mbps > 0 {
+        value["qos"] = json!({ "bandwidth_limit_mbps": service.bandwidth_limit_mbps });
+    }
+    if !service.routes.is_empty() {
+        value["routes"] = service.routes.iter().map(|r| route_body(r.source, r.dest, r.priority)).collect();
+    }
+    value
+}

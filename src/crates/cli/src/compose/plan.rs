@@ -1,0 +1,486 @@
+//! What has to change so that the cluster is as the file says (compose.md §3). Equal inputs give equal plans.
+
+use super::{
+    live::{Contact, Live, LivePeer, LiveRoute, LiveService},
+    model::{ClusterFile, Peer, Route, Service, route_words},
+    steps::{Lane, create_steps, delete_step, join_steps, replace_steps, update_steps},
+};
+use arctic_core::model::{
+    PeerId, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
+};
+use ipnet::IpNet;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
+
+/// The field of a request that holds ids. In a plan it holds names: some of these peers may be still to join.
+pub const FALLBACKS: &str = "fallback_peer_ids";
+
+/// The field of a file.
+const TARGET: &str = "target_peer";
+/// Changes that are named where there is little room.
+const BRIEF: usize = 3;
+
+json_words! {
+    pub enum Symbol {
+        Create, "+";
+        Change, "~";
+        Delete, "-";
+        Replace, "-/+";
+        Keep, "=";
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Plan {
+    pub changes: Vec<Change>,
+    pub warnings: Vec<String>,
+}
+
+/// One line of the plan with what is below it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Change {
+    pub symbol: Symbol,
+    /// `peer` or `service`.
+    pub kind: &'static str,
+    pub name: String,
+    /// What it is, in a few words.
+    pub about: String,
+    pub fields: Vec<FieldChange>,
+    pub routes: Vec<RouteChange>,
+    /// Names of the peers that are touched.
+    pub peers: Vec<String>,
+    /// Whether connections that run through it end.
+    pub cuts_flows: bool,
+    /// A command that would do what compose does not.
+    pub command: Option<String>,
+    /// What carries it out; `steps` puts all in order.
+    #[serde(skip)]
+    pub steps: Lane,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FieldChange {
+    pub field: String,
+    pub old: Value,
+    pub new: Value,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RouteChange {
+    pub symbol: Symbol,
+    pub source_cidr: Option<IpNet>,
+    pub dest_cidr: Option<IpNet>,
+    /// The priority there is, if the route is live.
+    pub old_priority: Option<u16>,
+    pub priority: u16,
+    pub id: Option<RouteId>,
+    #[serde(skip)]
+    pub version: u64,
+}
+
+impl RouteChange {
+    pub fn words(&self) -> String {
+        route_words(self.source_cidr, self.dest_cidr)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    pub add: usize,
+    pub change: usize,
+    pub delete: usize,
+}
+
+impl Plan {
+    pub fn counts(&self) -> Counts {
+        let count = |symbols: &[Symbol]| self.changes.iter().filter(|c| symbols.contains(&c.symbol)).count();
+        Counts {
+            add: count(&[Symbol::Create, Symbol::Replace]),
+            change: count(&[Symbol::Change]),
+            delete: count(&[Symbol::Delete, Symbol::Replace]),
+        }
+    }
+    /// Whether there is nothing to do.
+    pub fn is_empty(&self) -> bool {
+        self.changes.iter().all(|c| c.symbol == Symbol::Keep)
+    }
+    /// What happens to what, for a line of a list: `+ service a, ~ peer b and 3 more`.
+    pub fn in_brief(&self) -> String {
+        let changes: Vec<_> = self.changes.iter().filter(|c| c.symbol != Symbol::Keep).collect();
+        let named = changes.iter().take(BRIEF).map(|c| format!("{} {} {}", c.symbol.text(), c.kind, c.name));
+        let text = named.collect::<Vec<_>>().join(", ");
+        match changes.len().saturating_sub(BRIEF) {
+            0 => text,
+            more => format!("{text} and {more} more"),
+        }
+    }
+    /// `Plan: 2 to add, 1 to change, 0 to delete`.
+    pub fn summary(&self) -> String {
+        let Counts { add, change, delete } = self.counts();
+        format!("Plan: {add} to add, {change} to change, {delete} to delete")
+    }
+}
+
+/// `contacts` has one entry for each peer of the file, in its order.
+pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
+    let matched: Vec<Option<&LivePeer>> =
+        file.peers.iter().zip(contacts).map(|(peer, contact)| find_peer(peer, *contact, live)).collect();
+    let planning = Planning { file, live, contacts, matched, prune };
+    let mut warnings = Vec::new();
+    let mut changes = planning.peers(&mut warnings);
+    changes.extend(planning.services());
+    Plan { changes, warnings }
+}
+
+/// Whether a live service is meant by one of the file.
+type Fits<'f> = &'f dyn Fn(&Service, &LiveService) -> bool;
+
+/// By the id that answers, else by name.
+fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l LivePeer> {
+    match contact {
+        Contact::Bootstrapped(id) => live.peer(id),
+        Contact::Unbootstrapped => None,
+        Contact::Unreachable => live.peers.iter().find(|p| same_name(&p.name, &peer.name)),
+    }
+}
+
+struct Planning<'a> {
+    file: &'a ClusterFile,
+    live: &'a Live,
+    contacts: &'a [Contact],
+    matched: Vec<Option<&'a LivePeer>>,
+    prune: bool,
+}
+
+impl Planning<'_> {
+    fn peers(&self, warnings: &mut Vec<String>) -> Vec<Change> {
+        let listed = self.file.peers.iter().zip(self.contacts).zip(&self.matched);
+        let mut changes: Vec<Change> =
+            listed.filter_map(|((peer, contact), live)| self.peer(peer, *contact, *live, warnings)).collect();
+        let unlisted = self.live.peers.iter().filter(|p| !self.matched.iter().flatten().any(|m| m.id == p.id));
+        changes.extend(unlisted.map(|peer| Change {
+            command: Some(format!("arctic peers delete {}", self.argument_of(peer))),
+            ..change(Symbol::Keep, "peer", &peer.name, "not in the file, kept".to_owned(), Vec::new())
+        }));
+        changes
+    }
+
+    /// What names a peer on a command line: its id where another one has the name, or gets it by this file, and where the
+    /// name looks like a flag.
+    fn argument_of(&self, peer: &LivePeer) -> String {
+        let live = self.live.peers.iter().filter(|p| p.id != peer.id).map(|p| &p.name);
+        let mut others = live.chain(self.file.peers.iter().map(|p| &p.name));
+        let by_id = peer.name.starts_with('-') || others.any(|name| same_name(name, &peer.name));
+        if by_id { peer.id.to_string() } else { shell_word(&peer.name) }
+    }
+
+    fn peer(
+        &self,
+        peer: &Peer,
+        contact: Contact,
+        live: Option<&LivePeer>,
+        warnings: &mut Vec<String>,
+    ) -> Option<Change> {
+        let Some(live) = live else {
+            let (about, bootstrap) = match contact {
+                Contact::Unreachable => {
+                    warnings
+                        .push(format!("peer {} cannot be reached and is not known: nothing is done for it", peer.name));
+                    return None;
+                }
+                Contact::Unbootstrapped => ("bootstrap and add", true),
+                Contact::Bootstrapped(_) => ("add", false),
+            };
+            let endpoints: Vec<String> = peer.endpoints.iter().map(ToString::to_string).collect();
+            let about = format!("{}, {about}", endpoints.join(" "));
+            let change = change(Symbol::Create, "peer", &peer.name, about, join_steps(&peer.name, bootstrap));
+            return Some(Change { peers: vec![peer.name.clone()], ..change });
+        };
+        self.compare_fixed(peer, live, warnings);
+        if contact == Contact::Bootstrapped(live.id) && !live.views.contains_key(&live.id) {
+            warnings.push(left_alone(&peer.name));
+        }
+        let mut fields = Vec::new();
+        let mut viewers = Vec::new();
+        for viewer in self.viewers() {
+            let seen = live.views.get(&viewer.id);
+            let by = viewer.name.clone();
+            let before = fields.len();
+            if seen.is_none_or(|v| v.name != peer.name) {
+                fields.push(field(format!("name on {by}"), json!(seen.map(|v| &v.name)), json!(peer.name)));
+            }
+            if viewer.id != live.id && seen.is_none_or(|v| v.qos_enabled != peer.qos_enabled) {
+                fields.push(field(
+                    format!("qos_enabled on {by}"),
+                    json!(seen.map(|v| v.qos_enabled)),
+                    json!(peer.qos_enabled),
+                ));
+            }
+            if fields.len() > before {
+                viewers.push(self.listed_name(viewer.id).unwrap_or(by));
+            }
+        }
+        if fields.is_empty() {
+            return None;
+        }
+        let change = change(Symbol::Change, "peer", &peer.name, live.id.to_string(), Vec::new());
+        Some(Change { fields, peers: viewers, ..change })
+    }
+
+    /// What the API cannot change is only reported.
+    fn compare_fixed(&self, peer: &Peer, live: &LivePeer, warnings: &mut Vec<String>) {
+        let words =
+            |list: &[arctic_core::model::Endpoint]| list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        if !live.endpoints.is_empty() && !peer.endpoints.iter().all(|e| live.endpoints.contains(e)) {
+            let (live, file) = (words(&live.endpoints), words(&peer.endpoints));
+            warnings.push(format!("peer {} has endpoints {live}, not {file}: they are not changed", peer.name));
+        }
+        if let (Some(wanted), Some(is)) = (peer.api_access, live.api_access)
+            && wanted != is
+        {
+            let (is, wanted) = (is.text(), wanted.text());
+            warnings.push(format!("peer {} has api_access {is}, not {wanted}: its own host decides", peer.name));
+        }
+    }
+
+    /// Listed members that said how they see the others, in the order of the file.
+    fn viewers(&self) -> Vec<&LivePeer> {
+        let reached = self.matched.iter().zip(self.contacts).filter(|(_, c)| matches!(c, Contact::Bootstrapped(_)));
+        reached.filter_map(|(live, _)| *live).filter(|live| live.views.contains_key(&live.id)).collect()
+    }
+
+    fn listed_name(&self, id: PeerId) -> Option<String> {
+        let at = self.matched.iter().position(|m| m.is_some_and(|m| m.id == id))?;
+        self.file.peers.get(at).map(|p| p.name.clone())
+    }
+
+    fn peer_id(&self, name: &str) -> Option<PeerId> {
+        let at = self.file.peers.iter().position(|p| p.name == name)?;
+        self.matched.get(at).copied().flatten().map(|p| p.id)
+    }
+
+    /// The name in the file, else that of the cluster.
+    fn name_of(&self, id: PeerId) -> String {
+        self.listed_name(id).unwrap_or_else(|| self.live.peer_name(id))
+    }
+
+    fn services(&self) -> Vec<Change> {
+        let pairs = self.pair_services();
+        let mut changes: Vec<Change> = self
+            .file
+            .services
+            .iter()
+            .zip(&pairs)
+            .filter_map(|(service, live)| match live {
+                None => Some(self.create(service)),
+                Some(live) => self.update(service, live),
+            })
+            .collect();
+        let unlisted = self.live.services.iter().filter(|s| !pairs.iter().flatten().any(|p| p.id == s.id));
+        changes.extend(unlisted.map(|service| self.unlisted(service)));
+        changes
+    }
+
+    /// The live service of each one in the file: by name, then by source, target and transport.
+    fn pair_services(&self) -> Vec<Option<&LiveService>> {
+        let mut taken: BTreeSet<ServiceId> = BTreeSet::new();
+        let mut pairs: Vec<Option<&LiveService>> = vec![None; self.file.services.len()];
+        let ends = |s: &Service| (self.peer_id(&s.source_peer), self.peer_id(&s.target_peer));
+        let same_ends = |s: &Service, l: &LiveService| ends(s) == (Some(l.source), Some(l.target));
+        let by_name = |s: &Service, l: &LiveService| l.name.eq_ignore_ascii_case(&s.name);
+        let named_anywhere = |l: &LiveService| self.file.services.iter().any(|s| by_name(s, l));
+        let rules: [Fits<'_>; 3] = [&|s, l| by_name(s, l) && same_ends(s, l), &by_name, &|s, l| {
+            same_ends(s, l) && s.transport == l.transport && !named_anywhere(l)
+        }];
+        for rule in rules {
+            for (service, pair) in self.file.services.iter().zip(&mut pairs) {
+                if pair.is_some() {
+                    continue;
+                }
+                *pair = self.live.services.iter().find(|l| !taken.contains(&l.id) && rule(service, l));
+                taken.extend(pair.map(|l| l.id));
+            }
+        }
+        pairs
+    }
+
+    fn create(&self, service: &Service) -> Change {
+        let routes = service.routes.iter().map(new_route).collect();
+        let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service));
+        Change { routes, peers: ends_of(service), ..change }
+    }
+
+    fn update(&self, service: &Service, live: &LiveService) -> Option<Change> {
+        let ends = (self.peer_id(&service.source_peer), self.peer_id(&service.target_peer));
+        if ends != (Some(live.source), Some(live.target)) {
+            return Some(self.replace(service, live));
+        }
+        let (mut fields, mut body) = compare_fields(service, live);
+        let wanted: Vec<Option<PeerId>> = service.fallback_peers.iter().map(|name| self.peer_id(name)).collect();
+        let is_kept = |old: &PeerId| wanted.contains(&Some(*old));
+        let loses_target = !live.fallbacks.iter().all(is_kept);
+        if !wanted.iter().copied().eq(live.fallbacks.iter().map(|id| Some(*id))) {
+            fields.push(field(TARGET.to_owned(), self.live_targets(live), targets_of(service)));
+            body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
+        }
+        let routes = self.compare_routes(service, live);
+        let touched = routes.iter().any(|r| r.symbol != Symbol::Keep);
+        if fields.is_empty() && !touched {
+            let kept = routes.len();
+            let about = format!("{kept} route{} not in the file, kept", if kept == 1 { "" } else { "s" });
+            let change = change(Symbol::Keep, "service", &service.name, about, Vec::new());
+            return (kept > 0).then_some(Change { routes, ..change });
+        }
+        let harmless = ["name", "bandwidth_limit_mbps"];
+        let cuts =
+            |f: &FieldChange| if f.field == TARGET { loses_target } else { !harmless.contains(&f.field.as_str()) };
+        let cuts_flows = fields.iter().any(cuts) || routes.iter().any(|r| r.symbol == Symbol::Delete);
+        let steps = update_steps(&service.name, live, body, &routes);
+        let change = change(Symbol::Change, "service", &service.name, about(service), steps);
+        Some(Change { fields, routes, peers: ends_of(service), cuts_flows, ..change })
+    }
+
+    fn replace(&self, service: &Service, live: &LiveService) -> Change {
+        let ends = [
+            ("source_peer", json!(self.name_of(live.source)), json!(service.source_peer)),
+            (TARGET, self.live_targets(live), targets_of(service)),
+        ];
+        let fields = ends.into_iter().filter(|(_, old, new)| old != new);
+        let fields = fields.map(|(name, old, new)| field(name.to_owned(), old, new)).collect();
+        let mut peers = ends_of(service);
+        for old in self.live_ends(live) {
+            if !peers.contains(&old) {
+                peers.push(old);
+            }
+        }
+        let change = change(Symbol::Replace, "service", &service.name, about(service), replace_steps(service, live));
+        Change { fields, routes: service.routes.iter().map(new_route).collect(), peers, cuts_flows: true, ..change }
+    }
+
+    /// Names of its peers, the source first.
+    fn live_ends(&self, live: &LiveService) -> Vec<String> {
+        std::iter::once(live.source).chain(live.targets()).map(|id| self.name_of(id)).collect()
+    }
+
+    fn live_targets(&self, live: &LiveService) -> Value {
+        one_or_all(live.targets().map(|id| self.name_of(id)).collect())
+    }
+
+    fn compare_routes(&self, service: &Service, live: &LiveService) -> Vec<RouteChange> {
+        let mut changes = Vec::new();
+        for route in &service.routes {
+            match live.routes.iter().find(|l| l.is_like(route)) {
+                None => changes.push(new_route(route)),
+                Some(l) if l.priority != route.priority => {
+                    changes.push(RouteChange { priority: route.priority, ..old_route(l, Symbol::Change) });
+                }
+                Some(_) => {}
+            }
+        }
+        // Omission deletes nothing, but a route that was written otherwise since takes the place of the old one.
+        let gets_new = changes.iter().any(|c| c.symbol == Symbol::Create);
+        let goes = |l: &LiveRoute| self.prune || gets_new && l.is_applied;
+        let unlisted = live.routes.iter().filter(|l| !service.routes.iter().any(|r| l.is_like(r)));
+        changes.extend(unlisted.map(|l| old_route(l, if goes(l) { Symbol::Delete } else { Symbol::Keep })));
+        changes
+    }
+
+    fn unlisted(&self, live: &LiveService) -> Change {
+        let peers = self.live_ends(live);
+        let ends = format!("{} → {}", peers[0], peers[1..].join(" or "));
+        if self.prune {
+            let routes = live.routes.iter().map(|r| old_route(r, Symbol::Delete)).collect();
+            let change = change(Symbol::Delete, "service", &live.name, ends, vec![delete_step(live)]);
+            Change { routes, peers, cuts_flows: true, ..change }
+        } else {
+            let about = format!("{ends}, not in the file, kept");
+            change(Symbol::Keep, "service", &live.name, about, Vec::new())
+        }
+    }
+}
+
+/// Names and QoS are set by requests to the agent itself, which `API_ACCESS=internal` refuses.
+pub fn left_alone(peer: &str) -> String {
+    format!("peer {peer} takes no operator requests: its names and QoS of other peers stay as they are")
+}
+
+fn change(symbol: Symbol, kind: &'static str, name: &str, about: String, steps: Lane) -> Change {
+    Change {
+        symbol,
+        kind,
+        name: name.to_owned(),
+        about,
+        fields: Vec::new(),
+        routes: Vec::new(),
+        peers: Vec::new(),
+        cuts_flows: false,
+        command: None,
+        steps,
+    }
+}
+
+fn field(field: String, old: Value, new: Value) -> FieldChange {
+    FieldChange { field, old, new }
+}
+
+/// Names of its peers, the source first.
+pub fn ends_of(service: &Service) -> Vec<String> {
+    std::iter::once(&service.source_peer).chain(service.targets()).cloned().collect()
+}
+
+fn targets_of(service: &Service) -> Value {
+    one_or_all(service.targets().cloned().collect())
+}
+
+/// As a file has them.
+pub fn one_or_all(names: Vec<String>) -> Value {
+    if let [name] = &names[..] { json!(name) } else { json!(names) }
+}
+
+fn about(service: &Service) -> String {
+    let targets = service.targets().map(String::as_str).collect::<Vec<_>>().join(" or ");
+    format!("{} → {targets}, {}", service.source_peer, service.transport)
+}
+
+fn new_route(route: &Route) -> RouteChange {
+    RouteChange {
+        symbol: Symbol::Create,
+        source_cidr: route.source,
+        dest_cidr: route.dest,
+        old_priority: None,
+        priority: route.priority,
+        id: None,
+        version: 0,
+    }
+}
+
+fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
+    RouteChange {
+        symbol,
+        source_cidr: live.source,
+        dest_cidr: live.dest,
+        old_priority: Some(live.priority),
+        priority: live.priority,
+        id: Some(live.id),
+        version: live.version,
+    }
+}
+
+/// The fields that differ, for people and for the request.
+fn compare_fields(service: &Service, live: &LiveService) -> (Vec<FieldChange>, Map<String, Value>) {
+    let (mut wanted, is) = (fields_of(&service.settings()), fields_of(&live.settings()));
+    wanted.retain(|key, value| is[key] != *value);
+    let fields = wanted.iter().map(|(key, value)| field(key.clone(), is[key].clone(), value.clone())).collect();
+    (fields, wanted)
+}
+
+/// Settings as the API takes them.
+pub fn fields_of(settings: &ServiceSettings) -> Map<String, Value> {
+    json!(settings).as_object().cloned().unwrap_or_default()
+}
+
+/// A route as the API takes it.
+pub fn route_body(source: Option<IpNet>, dest: Option<IpNet>, priority: u16) -> Value {
+    json!(RouteSettings { source_cidr: source.map(Some), dest_cidr: dest.map(Some), priority: Some(priority) })
+}

@@ -1,0 +1,407 @@
+//! From the tree to the model: types, required fields, and the rules of compose.md §1. Finds everything that is wrong.
+
+use super::{
+    diagnostic::{Diagnostic, TextSpan},
+    fields::Table,
+    model::{ClusterFile, Interface, Peer, Route, Service},
+    types::{At, Row},
+    yaml::{Content, Document, Node},
+};
+use arctic_core::model::{
+    ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, ROUTES_PER_SERVICE_MAX,
+    RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route, check_service_name,
+    default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr, same_name,
+};
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+
+/// Nodes that are read behind aliases, each time counted; without aliases a file has fewer nodes than bytes.
+const NODES_MAX: usize = 1_000_000;
+/// The most services that can begin at one host with the default `FWMARK_MASK`.
+pub(super) const SERVICES_PER_SOURCE: usize = 2045;
+
+/// How strictly a file is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Rules {
+    #[default]
+    Full,
+    /// A backup may hold what was live though no file may say it: odd names of peers, a service without routes and
+    /// interface. It has no variables.
+    Backup,
+}
+
+/// Reads the model. `variable` gives the value of `${NAME}`.
+///
+/// # Errors
+/// All findings in the order of the text, at least one of them an error.
+pub fn read(
+    document: &Document,
+    rules: Rules,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
+    let nodes_left = NODES_MAX.max(document.root.end);
+    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules };
+    let file = reader.file(&document.root);
+    let mut found = reader.found;
+    found.sort_by_key(|d| d.place);
+    match file {
+        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, found)),
+        _ => Err(found),
+    }
+}
+
+pub(super) struct Reader<'a> {
+    pub(super) found: Vec<Diagnostic>,
+    pub(super) variable: &'a dyn Fn(&str) -> Option<String>,
+    pub(super) nodes_left: usize,
+    pub(super) rules: Rules,
+}
+
+/// A service with the places that later checks need.
+struct ReadService {
+    service: Service,
+    name: TextSpan,
+    source: TextSpan,
+    /// Of each target.
+    targets: Vec<TextSpan>,
+}
+
+impl Reader<'_> {
+    pub(super) fn error(&mut self, place: TextSpan, text: impl Into<String>) {
+        self.found.push(Diagnostic::error(place, text));
+    }
+
+    fn file(&mut self, root: &Node) -> Option<ClusterFile> {
+        let row = self.row(root, Table::Root)?;
+        if let Some(version) = self.text(&row, "version")
+            && version.value != "v1"
+        {
+            let text = format!("version `{}` is not known here", version.value);
+            self.found.push(Diagnostic::error(version.place, text).suggest(Some("write version: v1")));
+        }
+        let license = self.text(&row, "license").map(|t| t.value);
+        let peers = self.items(&row, "peers");
+        if peers.is_empty() && row.fields.contains_key("peers") {
+            self.error(row.key_place("peers"), "a file lists at least one peer");
+        }
+        let mut names: BTreeMap<String, TextSpan> = BTreeMap::new();
+        let mut read_peers = Vec::with_capacity(peers.len());
+        for node in peers {
+            if let Some((peer, place)) = self.peer(node) {
+                self.unique(&mut names, "peer", &peer.name, place);
+                read_peers.push((peer, place));
+            }
+        }
+        self.check_endpoints(&read_peers);
+        let services: Vec<ReadService> =
+            self.items(&row, "services").into_iter().filter_map(|node| self.service(node)).collect();
+        let mut service_names = BTreeMap::new();
+        for read in &services {
+            self.unique(&mut service_names, "service", &read.service.name, read.name);
+        }
+        let peers: Vec<Peer> = read_peers.iter().map(|(peer, _)| peer.clone()).collect();
+        let services = services.into_iter().map(|read| self.resolve(read, &peers)).collect();
+        self.warn_of_same_routes(&services, row.key_place("services"));
+        self.warn_of_idle_peers(&read_peers, &services);
+        self.warn_of_full_sources(&read_peers, &services);
+        Some(ClusterFile { license, peers, services })
+    }
+
+    fn unique(&mut self, names: &mut BTreeMap<String, TextSpan>, what: &str, name: &str, place: TextSpan) {
+        // The backup of an earlier release may list two peers whose names differ only in how a letter is composed.
+        let key = if self.rules == Rules::Backup { name.to_lowercase() } else { name_key(name) };
+        if let Some(first) = names.insert(key, place) {
+            let text = format!("a second {what} is named `{name}`");
+            let first = format!("the first one is in line {}", first.line);
+            self.found.push(Diagnostic::error(place, text).suggest(Some(first)));
+        }
+    }
+
+    fn peer(&mut self, node: &Node) -> Option<(Peer, TextSpan)> {
+        let row = self.row(node, Table::Peer)?;
+        let name = self.text(&row, "name");
+        if let Some(name) = &name {
+            self.check_name(name, check_peer_name);
+        }
+        let listed = self.endpoints(&row);
+        let address = self.text(&row, "address");
+        let endpoints = match (listed, address) {
+            (Some(list), Some(address)) => {
+                self.found.push(Diagnostic::warning(address.place, "address is ignored beside endpoints"));
+                list
+            }
+            (Some(list), None) => list,
+            (None, Some(address)) => self.endpoint(&address).into_iter().collect(),
+            (None, None) => {
+                if !row.fields.contains_key("endpoints") && !row.fields.contains_key("address") {
+                    self.error(row.place, "a peer needs endpoints, or address");
+                }
+                Vec::new()
+            }
+        };
+        let qos_enabled = self.flag(&row, "qos_enabled").unwrap_or(true);
+        let api_access = self.text(&row, "api_access").and_then(|t| self.access(&t));
+        let name = name?;
+        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access };
+        Some((peer, name.place))
+    }
+
+    fn access(&mut self, text: &At<String>) -> Option<ApiAccess> {
+        let access = ApiAccess::from_text(&text.value);
+        if access.is_none() {
+            self.word(text.place, "api_access", &text.value, &["public", "internal"]);
+        }
+        access
+    }
+
+    fn word(&mut self, place: TextSpan, field: &str, given: &str, known: &[&'static str]) {
+        let text = format!("{field} is {}, not `{given}`", known.join(" or "));
+        let near = nearest(given, known.iter().copied()).map(|near| format!("did you mean {near}?"));
+        self.found.push(Diagnostic::error(place, text).suggest(near));
+    }
+
+    fn endpoints(&mut self, row: &Row<'_>) -> Option<Vec<Endpoint>> {
+        let entry = row.fields.get("endpoints")?;
+        let Content::List(list) = &entry.value.resolved().content else {
+            self.error(entry.value.place, "endpoints is a list: [\"HOST:PORT\"]");
+            return None;
+        };
+        if list.entries.is_empty() || list.entries.len() > ENDPOINTS_MAX {
+            self.error(entry.value.place, format!("endpoints has 1 to {ENDPOINTS_MAX} entries"));
+        }
+        let mut endpoints = Vec::new();
+        for item in list.entries.iter().take(ENDPOINTS_MAX) {
+            let text = self.scalar_text(&item.value, "an endpoint");
+            let Some(endpoint) = text.and_then(|t| self.endpoint(&t)) else { continue };
+            if endpoints.contains(&endpoint) {
+                self.found.push(Diagnostic::warning(item.value.place, format!("{endpoint} is listed twice")));
+            } else {
+                endpoints.push(endpoint);
+            }
+        }
+        Some(endpoints)
+    }
+
+    fn endpoint(&mut self, text: &At<String>) -> Option<Endpoint> {
+        // A backup holds whatever the agents said of themselves.
+        let read = if self.rules == Rules::Backup { text.value.parse() } else { Endpoint::of_peer(&text.value) };
+        match read {
+            Ok(endpoint) => {
+                if endpoint.host() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_loopback()) {
+                    let warning = format!("{endpoint} is reached from this host alone");
+                    self.found.push(Diagnostic::warning(text.place, warning));
+                }
+                Some(endpoint)
+            }
+            Err(e) => {
+                self.error(text.place, e.to_string());
+                None
+            }
+        }
+    }
+
+    /// Only the first ones: behind it a peer may list an address that it had, or that two sites use.
+    fn check_endpoints(&mut self, peers: &[(Peer, TextSpan)]) {
+        let mut owners: BTreeMap<&Endpoint, &str> = BTreeMap::new();
+        for (peer, place) in peers.iter().filter(|_| self.rules == Rules::Full) {
+            if let Some(endpoint) = peer.endpoints.first()
+                && let Some(other) = owners.insert(endpoint, &peer.name)
+            {
+                self.found.push(Diagnostic::error(*place, format!("endpoint {endpoint} is listed for {other} too")));
+            }
+        }
+    }
+
+    fn check_name(&mut self, name: &At<String>, check: fn(&str) -> Result<(), NameError>) {
+        if let (Rules::Full, Err(e)) = (self.rules, check(&name.value)) {
+            self.error(name.place, e.to_string());
+        }
+    }
+
+    fn service(&mut self, node: &Node) -> Option<ReadService> {
+        let row = self.row(node, Table::Service)?;
+        let (name, source) = (self.text(&row, "name"), self.text(&row, "source_peer"));
+        let targets = self.texts(&row, "target_peer");
+        if let Some(name) = &name {
+            self.check_name(name, check_service_name);
+        }
+        let transport = match self.text(&row, "transport_type") {
+            None => Transport::default(),
+            Some(text) => text.value.parse().unwrap_or_else(|_| {
+                self.word(text.place, "transport_type", &text.value, &["tcp", "kcp", "auto"]);
+                Transport::default()
+            }),
+        };
+        let fully_transparent = self.flag(&row, "fully_transparent").unwrap_or(false);
+        let fail_closed = self.flag(&row, "fail_closed").unwrap_or(false);
+        let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
+        let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
+        let routes = self.routes(&row);
+        let together = ServiceSettings {
+            transport_type: Some(transport),
+            requires_interface: Some(interface.is_some()),
+            fully_transparent: Some(fully_transparent),
+            ..ServiceSettings::default()
+        };
+        for contradiction in together.contradictions() {
+            let (field, fix) = match contradiction {
+                Contradiction::TransparentOverUdp => ("transport_type", None),
+                _ => ("fully_transparent", Some("add interface: { enabled: true }")),
+            };
+            self.found.push(Diagnostic::error(row.key_place(field), contradiction.to_string()).suggest(fix));
+        }
+        if interface.is_none() && routes.is_empty() && self.rules == Rules::Full && !row.fields.contains_key("routes") {
+            self.error(row.place, "a service needs interface.enabled: true or a route");
+        }
+        let (name, source) = (name?, source?);
+        let places = targets.iter().map(|target| target.place).collect();
+        let mut targets = targets.into_iter().map(|target| target.value);
+        let service = Service {
+            name: name.value,
+            source_peer: source.value,
+            target_peer: targets.next()?,
+            fallback_peers: targets.collect(),
+            transport,
+            fully_transparent,
+            fail_closed,
+            interface,
+            bandwidth_limit_mbps,
+            routes,
+        };
+        Some(ReadService { service, name: name.place, source: source.place, targets: places })
+    }
+
+    /// The names of peers, in the spelling of the list of peers.
+    fn resolve(&mut self, read: ReadService, peers: &[Peer]) -> Service {
+        let ReadService { mut service, source, targets: places, .. } = read;
+        service.source_peer = self.known_peer(service.source_peer, source, peers);
+        let named = service.targets().cloned().zip(&places).collect::<Vec<_>>();
+        let targets: Vec<String> = named.into_iter().map(|(name, at)| self.known_peer(name, *at, peers)).collect();
+        if let Err(e) = check_ends(Some(&service.source_peer), &targets) {
+            self.error(places[0], e.to_string());
+        }
+        let mut targets = targets.into_iter();
+        service.target_peer = targets.next().unwrap_or_default();
+        service.fallback_peers = targets.collect();
+        service
+    }
+
+    fn known_peer(&mut self, name: String, place: TextSpan, peers: &[Peer]) -> String {
+        let exact = peers.iter().find(|p| p.name == name);
+        if let Some(peer) = exact.or_else(|| peers.iter().find(|p| same_name(&p.name, &name))) {
+            return peer.name.clone();
+        }
+        let near = nearest(&name, peers.iter().map(|p| p.name.as_str())).map(|near| format!("did you mean {near}?"));
+        let listed = near.or_else(|| {
+            (!peers.is_empty())
+                .then(|| format!("listed: {}", peers.iter().map(|p| p.name.as_str()).collect::<Vec<_>>().join(", ")))
+        });
+        self.found.push(Diagnostic::error(place, format!("no peer is named `{name}`")).suggest(listed));
+        name
+    }
+
+    fn interface(&mut self, node: &Node) -> Option<Interface> {
+        let row = self.row(node, Table::Interface)?;
+        let enabled = self.flag(&row, "enabled").unwrap_or(false);
+        let ipv4 = self.host_cidr(&row, "ipv4", true);
+        let ipv6 = self.host_cidr(&row, "ipv6", false);
+        if !enabled && (ipv4.is_some() || ipv6.is_some()) && row.fields.contains_key("enabled") {
+            self.error(row.key_place("enabled"), "an address needs enabled: true");
+        }
+        enabled.then_some(Interface { ipv4, ipv6 })
+    }
+
+    fn host_cidr(&mut self, row: &Row<'_>, field: &'static str, v4: bool) -> Option<IpNet> {
+        let text = self.text(row, field)?;
+        parse_host_cidr(&text.value, v4).map_err(|e| self.error(text.place, e.to_string())).ok()
+    }
+
+    fn limit(&mut self, node: &Node) -> Option<u32> {
+        let row = self.row(node, Table::Qos)?;
+        self.integer(&row, "bandwidth_limit_mbps", BANDWIDTH_MAX_MBPS)
+    }
+
+    fn routes(&mut self, row: &Row<'_>) -> Vec<Route> {
+        let nodes = self.items(row, "routes");
+        if nodes.is_empty() && row.fields.contains_key("routes") && self.rules == Rules::Full {
+            self.found.push(Diagnostic::warning(row.key_place("routes"), "the service has no route"));
+        }
+        if nodes.len() > ROUTES_PER_SERVICE_MAX {
+            let text = format!("a service has at most {ROUTES_PER_SERVICE_MAX} routes");
+            self.error(row.key_place("routes"), text);
+            return Vec::new();
+        }
+        let mut routes: Vec<Route> = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            let Some(route) = self.route(node) else { continue };
+            if routes.iter().any(|r| (r.source, r.dest) == (route.source, route.dest)) {
+                self.error(node.place, format!("route {} is listed twice", route.words()));
+            } else {
+                routes.push(route);
+            }
+        }
+        routes
+    }
+
+    fn route(&mut self, node: &Node) -> Option<Route> {
+        let row = self.row(node, Table::Route)?;
+        let (source, dest) = (self.route_cidr(&row, "source_cidr"), self.route_cidr(&row, "dest_cidr"));
+        let priority = self.integer(&row, "priority", u16::MAX.into()).and_then(|p| u16::try_from(p).ok());
+        let given = |name: &str| row.fields.contains_key(name);
+        match check_route(source, dest) {
+            Err(RouteError::Everything) if given("source_cidr") || given("dest_cidr") => {}
+            Err(e @ RouteError::Everything) => self.error(row.place, e.to_string()),
+            Err(e @ RouteError::Families(..)) => self.error(row.key_place("dest_cidr"), e.to_string()),
+            Ok(()) => {}
+        }
+        Some(Route { source, dest, priority: priority.unwrap_or_else(default_priority) })
+    }
+
+    fn route_cidr(&mut self, row: &Row<'_>, field: &'static str) -> Option<IpNet> {
+        let text = self.text(row, field)?;
+        let net = parse_route_cidr(&text.value).map_err(|e| self.error(text.place, e.to_string())).ok()?;
+        if let (Some(what), "dest_cidr") = (never_captured(net), field) {
+            let warning = format!("{net} is {what}: nothing is ever captured");
+            self.found.push(Diagnostic::warning(text.place, warning));
+        }
+        Some(net)
+    }
+
+    fn warn_of_same_routes(&mut self, services: &Vec<Service>, place: TextSpan) {
+        let mut owners: BTreeMap<(&str, Option<IpNet>, Option<IpNet>), &str> = BTreeMap::new();
+        for service in services {
+            for route in &service.routes {
+                let key = (service.source_peer.as_str(), route.source, route.dest);
+                if let Some(other) = owners.insert(key, &service.name) {
+                    let text = format!("services {other} and {} both route {}", service.name, route.words());
+                    self.found.push(Diagnostic::warning(place, text));
+                }
+            }
+        }
+    }
+
+    /// Only a warning, because the file does not say which `FWMARK_MASK` a host has.
+    fn warn_of_full_sources(&mut self, peers: &[(Peer, TextSpan)], services: &[Service]) {
+        for (peer, place) in peers {
+            let count = services.iter().filter(|s| s.source_peer == peer.name).count();
+            if count > SERVICES_PER_SOURCE {
+                let text = format!(
+                    "{count} services begin at {}, but the default FWMARK_MASK allows {SERVICES_PER_SOURCE} on one host",
+                    peer.name
+                );
+                self.found.push(Diagnostic::warning(*place, text));
+            }
+        }
+    }
+
+    fn warn_of_idle_peers(&mut self, peers: &[(Peer, TextSpan)], services: &[Service]) {
+        if services.is_empty() {
+            return;
+        }
+        for (peer, place) in peers {
+            if !services.iter().any(|s| s.source_peer == peer.name || s.targets().any(|target| *target == peer.name)) {
+                self.found.push(Diagnostic::warning(*place, format!("no service uses peer {}", peer.name)));
+            }
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The order of a plan's writes (compose.md §4). A step that failed takes those with it that need what it makes.
+
+use super::{
+    live::LiveService,
+    model::{ClusterFile, Service},
+    plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, route_body},
+};
+use arctic_core::model::{RouteId, ServiceId};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// `create service syd-to-fra`.
+    pub title: String,
+    pub work: Work,
+    /// What must have worked before.
+    pub needs: Vec<Need>,
+    /// What is there only if this worked.
+    pub makes: Option<Need>,
+    /// Stage and lane of a step on a service.
+    turn: (usize, usize),
+}
+
+/// Steps on one service: each needs those before it.
+pub type Lane = Vec<Step>;
+
+impl Step {
+    /// Those come first, one after the other.
+    pub fn is_on_peers(&self) -> bool {
+        matches!(self.work, Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// A listed peer is a member.
+    Peer(String),
+    /// A listed peer has its license.
+    License(String),
+    /// A service of the file is there, and free of what it replaces.
+    Service(String),
+    /// The old service of that name is gone.
+    Gone(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Work {
+    Bootstrap {
+        peer: String,
+    },
+    Join {
+        peer: String,
+    },
+    /// Names and QoS of all listed peers, on this one.
+    Views {
+        viewer: String,
+    },
+    /// `source` and `target` are names of peers, and so are the [`FALLBACKS`] in a body.
+    CreateService {
+        name: String,
+        source: String,
+        target: String,
+        body: Map<String, Value>,
+    },
+    /// A service, or one of its routes.
+    Update {
+        id: ServiceId,
+        route: Option<RouteId>,
+        version: u64,
+        body: Map<String, Value>,
+    },
+    Delete {
+        id: ServiceId,
+        route: Option<RouteId>,
+        version: u64,
+    },
+    /// `id` is absent for a service that an earlier step creates.
+    AddRoutes {
+        service: String,
+        id: Option<ServiceId>,
+        routes: Vec<Value>,
+    },
+}
+
+/// `spare_services` is how many more services the license allows now.
+pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
+    let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
+    let mut steps: Vec<Step> = peers.iter().flat_map(|change| change.steps.clone()).collect();
+    // A newcomer changes what all of them see.
+    let viewers: Vec<&String> = match steps.is_empty() {
+        true => peers.iter().flat_map(|change| &change.peers).collect(),
+        false => file.peers.iter().map(|peer| &peer.name).collect(),
+    };
+    for (place, viewer) in viewers.iter().enumerate() {
+        if !viewers[..place].contains(viewer) {
+            steps.push(views_step(viewer));
+        }
+    }
+    let takes_name = |c: &&&Change| c.symbol == Symbol::Create || c.fields.iter().any(|f| f.field == "name");
+    let needed_names: Vec<String> = services.iter().filter(takes_name).map(|c| c.name.to_lowercase()).collect();
+    let creates = services.iter().filter(|c| c.symbol == Symbol::Create).count() as u64;
+    let deletes = services.iter().filter(|c| c.symbol == Symbol::Delete).count();
+    let begin_at = |peer: &str| file.services.iter().filter(|s| s.source_peer == peer).count();
+    let fills_a_source =
+        file.peers.iter().any(|peer| begin_at(&peer.name) + deletes > super::read::SERVICES_PER_SOURCE);
+    let no_room = (creates > 0 && fills_a_source) || spare_services.is_some_and(|spare| creates > spare);
+    let stage_of = |change: &Change| match change.symbol {
+        Symbol::Delete if no_room || needed_names.contains(&change.name.to_lowercase()) => 0,
+        Symbol::Change | Symbol::Keep => 1,
+        Symbol::Create | Symbol::Replace => 2,
+        Symbol::Delete => 3,
+    };
+    let on_services = services.iter().enumerate().flat_map(|(lane, change)| {
+        let turn = (stage_of(change), lane);
+        change.steps.iter().map(move |step| Step { turn, ..step.clone() })
+    });
+    let mut on_services: Vec<Step> = on_services.collect();
+    on_services.sort_by_key(|step| step.turn);
+    steps.extend(on_services);
+    steps
+}
+
+/// Divides steps on services into stages of lanes. The lanes of a stage do not touch each other, and may be under way at
+/// one time; a stage needs the one before it to be over, for the names, the places and the successors that `steps` put it
+/// there for.
+pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
+    let mut stages: BTreeMap<usize, BTreeMap<usize, Lane>> = BTreeMap::new();
+    for step in steps {
+        let (stage, lane) = step.turn;
+        stages.entry(stage).or_default().entry(lane).or_default().push(step);
+    }
+    stages.into_values().map(|lanes| lanes.into_values().collect()).collect()
+}
+
+fn step(title: String, work: Work) -> Step {
+    Step { title, work, needs: Vec::new(), makes: None, turn: (0, 0) }
+}
+
+pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
+    let (peer, license) = (peer.to_owned(), Need::License(peer.to_owned()));
+    let mut steps = Vec::new();
+    if bootstrap {
+        let work = Work::Bootstrap { peer: peer.clone() };
+        steps.push(Step { makes: Some(license.clone()), ..step(format!("bootstrap peer {peer}"), work) });
+    }
+    let join = step(format!("add peer {peer}"), Work::Join { peer: peer.clone() });
+    steps.push(Step { needs: vec![license], makes: Some(Need::Peer(peer)), ..join });
+    steps
+}
+
+fn views_step(viewer: &str) -> Step {
+    let (title, viewer) = (format!("set names and qos on {viewer}"), viewer.to_owned());
+    Step { needs: vec![Need::Peer(viewer.clone())], ..step(title, Work::Views { viewer }) }
+}
+
+pub fn create_steps(service: &Service) -> Lane {
+    let name = &service.name;
+    let needs = ends_of(service).into_iter().map(Need::Peer).collect();
+    let mut body = fields_of(&service.settings());
+    // Released agents refuse a field that they do not know, even with its default value.
+    body.retain(|key, value| !value.is_null() && (key != "fail_closed" || service.fail_closed));
+    if !service.fallback_peers.is_empty() {
+        body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
+    }
+    let (source, target) = (service.source_peer.clone(), service.target_peer.clone());
+    let create = Work::CreateService { name: name.clone(), source, target, body };
+    let makes = Some(Need::Service(name.clone()));
+    let mut steps = vec![Step { needs, makes, ..step(format!("create service {name}"), create) }];
+    if !service.routes.is_empty() {
+        let routes = service.routes.iter().map(|r| route_body(r.source, r.dest, r.priority)).collect();
+        let add = Work::AddRoutes { service: name.clone(), id: None, routes };
+        let needs = vec![Need::Service(name.clone())];
+        steps.push(Step { needs, ..step(format!("add routes of service {name}"), add) });
+    }
+    steps
+}
+
+pub fn delete_step(live: &LiveService) -> Step {
+    step(format!("delete service {}", live.name), Work::Delete { id: live.id, route: None, version: live.version })
+}
+
+/// The old service goes, but not before its successor can be made.
+pub fn replace_steps(service: &Service, live: &LiveService) -> Lane {
+    let gone = Need::Gone(service.name.clone());
+    let mut steps = create_steps(service);
+    steps[0].needs.insert(0, gone.clone());
+    let delete = Step {
+        title: format!("delete service {} to replace it", service.name),
+        needs: ends_of(service).into_iter().map(Need::Peer).collect(),
+        makes: Some(gone),
+        ..delete_step(live)
+    };
+    steps.insert(0, delete);
+    steps
+}
+
+pub fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, routes: &[RouteChange]) -> Lane {
+    let id = live.id;
+    let mut steps = Vec::new();
+    if !body.is_empty() {
+        let joining = body.get(FALLBACKS).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let needs = joining.map(|peer| Need::Peer(peer.to_owned())).collect();
+        let work = Work::Update { id, route: None, version: live.version, body };
+        steps.push(Step { needs, ..step(format!("change service {name}"), work) });
+    }
+    for change in routes {
+        let (route @ Some(_), version) = (change.id, change.version) else { continue };
+        let (verb, work) = match change.symbol {
+            Symbol::Change => {
+                let body = Map::from_iter([("priority".to_owned(), json!(change.priority))]);
+                ("change", Work::Update { id, route, version, body })
+            }
+            Symbol::Delete => ("delete", Work::Delete { id, route, version }),
+            _ => continue,
+        };
+        steps.push(step(format!("{verb} route {} of service {name}", change.words()), work));
+    }
+    let new = routes.iter().filter(|r| r.symbol == Symbol::Create);
+    let new: Vec<Value> = new.map(|r| route_body(r.source_cidr, r.dest_cidr, r.priority)).collect();
+    if !new.is_empty() {
+        let work = Work::AddRoutes { service: name.to_owned(), id: Some(id), routes: new };
+        steps.push(step(format!("add routes of service {name}"), work));
+    }
+    steps
+}

@@ -1,0 +1,272 @@
+//! What is wrong with a file is named with its place; everything at once.
+
+use crate::compose::{ClusterFile, Diagnostic, Live, Rules, export, parse, read, schema};
+use arctic_core::model::Transport;
+
+const GOOD: &str = r#"version: v1
+license: license.json
+peers:
+  - { name: syd, endpoints: ["203.0.113.10:8080"] }
+  - { name: fra, endpoints: ["198.51.100.7:8080"] }
+services:
+  - name: syd-to-fra
+    source_peer: syd
+    target_peer: fra
+    qos: { bandwidth_limit_mbps: 1000 }
+    routes:
+      - { source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, priority: 100 }
+"#;
+
+fn read_text(text: &str) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
+    let document = parse(text).map_err(|e| vec![e])?;
+    read(&document, Rules::Full, &|name| (name == "HOST").then(|| "fra.example".to_owned()))
+}
+
+/// `line:column message` of every error.
+fn errors(text: &str) -> Vec<String> {
+    let found = read_text(text).err().unwrap_or_default();
+    found
+        .iter()
+        .filter(|d| d.is_error())
+        .map(|d| format!("{}:{} {}", d.place.line, d.place.column, d.message))
+        .collect()
+}
+
+fn with(from: &str, to: &str) -> String {
+    assert!(GOOD.contains(from), "{from}");
+    GOOD.replacen(from, to, 1)
+}
+
+#[test]
+fn the_example_of_the_specification_is_valid() {
+    let (file, warnings) = read_text(GOOD).unwrap();
+    assert_eq!(warnings, []);
+    assert_eq!((file.license.as_deref(), file.peers.len()), (Some("license.json"), 2));
+    let service = &file.services[0];
+    assert_eq!((service.bandwidth_limit_mbps, service.routes[0].priority), (1000, 100));
+    assert!(file.peers[0].qos_enabled && service.interface.is_none() && !service.fully_transparent);
+}
+
+#[test]
+fn each_finding_has_the_place_of_what_is_wrong() {
+    let cases = [
+        (with("version: v1\n", ""), "1:1 `version` of the file is missing"),
+        (with("v1", "v2"), "1:10 version `v2` is not known here"),
+        (with("license: license.json", "license: 5"), "2:10 license is a text"),
+        (with("name: syd,", "nmae: syd, name: syd,"), "4:7 unknown key `nmae` of a peer"),
+        (with("name: fra", "name: SYD"), "5:13 a second peer is named `SYD`"),
+        (
+            with("name: fra", "name: peer_01ARZ3NDEKTSV4RRFFQ69G5FAV"),
+            "5:13 name `peer_01ARZ3NDEKTSV4RRFFQ69G5FAV` looks like an id",
+        ),
+        (with(", endpoints: [\"203.0.113.10:8080\"]", ""), "4:7 a peer needs endpoints, or address"),
+        (with("[\"203.0.113.10:8080\"]", "[]"), "4:29 endpoints has 1 to 16 entries"),
+        (with("[\"203.0.113.10:8080\"]", "x:y"), "4:29 endpoints is a list: [\"HOST:PORT\"]"),
+        (with("203.0.113.10:8080", "a:0"), "4:30 invalid endpoint `a`: port 0 cannot be dialled"),
+        (with("198.51.100.7:8080", "203.0.113.10"), "5:13 endpoint 203.0.113.10:8080 is listed for syd too"),
+        (with("source_peer: syd", "source_peer: sid"), "8:18 no peer is named `sid`"),
+        (with("target_peer: fra", "target_peer: syd"), "9:18 source_peer and target_peer are the same"),
+        (with("target_peer: fra", "target_peer: [fra, syd]"), "9:19 source_peer and target_peer are the same"),
+        (with("target_peer: fra", "target_peer: [fra, FRA]"), "9:19 a target is listed twice"),
+        (with("target_peer: fra", "target_peer: []"), "9:18 target_peer is empty"),
+        (with("name: syd-to-fra", "name: a b"), "7:11 a service name is 1 to 63 of A-Z a-z 0-9 . _ -"),
+        (
+            with("    qos:", "    transport_type: udp\n    qos:"),
+            "10:21 transport_type is tcp or kcp or auto, not `udp`",
+        ),
+        (with("    qos:", "    fully_transparent: true\n    qos:"), "10:5 fully_transparent needs an interface"),
+        (with("    qos:", "    fully_transparent: yes\n    qos:"), "10:24 fully_transparent is true or false"),
+        (
+            with("    qos:", "    interface: {ipv4: 10.0.0.1/24}\n    qos:"),
+            "10:17 `enabled` of an interface is missing",
+        ),
+        (
+            with("    qos:", "    interface: {enabled: true, ipv4: \"fd00::1/64\"}\n    qos:"),
+            "10:38 fd00::1/64 is not of IPv4",
+        ),
+        (
+            with("    qos:", "    interface: {enabled: true, ipv4: 10.0.0.0/24}\n    qos:"),
+            "10:38 10.0.0.0/24 is not the address of a host",
+        ),
+        (with("1000", "-1"), "10:34 bandwidth_limit_mbps is a whole number from 0 to 400000"),
+        (with("1000", "'5'"), "10:34 bandwidth_limit_mbps is a whole number from 0 to 400000"),
+        (with("priority: 100", "priority: 65536"), "12:75 priority is a whole number from 0 to 65535"),
+        (
+            with("10.0.0.0/8", "10.1.2.3/8"),
+            "12:24 invalid CIDR notation: `10.1.2.3/8` has host bits set (did you mean 10.0.0.0/8?)",
+        ),
+        (with("192.168.100.0/24", "\"fd00::/8\""), "12:36 10.0.0.0/8 and fd00::/8 are of different families"),
+        (
+            with("source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, ", ""),
+            "12:11 a route needs source_cidr or dest_cidr",
+        ),
+        (with("203.0.113.10:8080", "${NOBODY}"), "4:30 ${NOBODY} is not set"),
+        (with("203.0.113.10:8080", "${HOST"), "4:30 `${` without its `}`"),
+        (with("peers:", "peers: {}\nx:"), "3:8 peers is a list"),
+    ];
+    for (text, expected) in cases {
+        assert!(errors(&text).iter().any(|e| e == expected), "{expected}: {:#?}\n{text}", errors(&text));
+    }
+    let no_route = GOOD.split("    routes:").next().unwrap();
+    assert_eq!(errors(no_route), ["7:5 a service needs interface.enabled: true or a route"]);
+}
+
+#[test]
+fn suggestions_name_the_key_or_peer_that_was_meant() {
+    let suggestion =
+        |text: &str| read_text(text).unwrap_err().into_iter().find(Diagnostic::is_error).unwrap().suggestion.unwrap();
+    assert_eq!(suggestion(&with("name: syd,", "nmae: x, name: syd,")), "did you mean name?");
+    assert_eq!(suggestion(&with("target_peer: fra", "target_peer: fraa")), "did you mean fra?");
+    assert_eq!(suggestion(&with("target_peer: fra", "target_peer: tokyo")), "listed: syd, fra");
+    assert_eq!(suggestion(&with("source_cidr:", "src:")), "known: source_cidr, dest_cidr, priority");
+    assert_eq!(suggestion(&with("name: syd,", "name: 12,")), "write it in quotes: \"12\"");
+    assert_eq!(suggestion(&with("version: v1", "version: 1")), "write version: v1");
+    assert_eq!(suggestion(&with("priority: 100", "priority: '200'")), "write it without quotes: 200");
+    assert_eq!(suggestion(&with("name: syd,", "name: '${A',")), "write $${ where it is text");
+}
+
+#[test]
+fn all_findings_come_at_once_in_the_order_of_the_text() {
+    let text = with("v1", "v9").replace("source_peer: syd", "source_peer: x").replace("10.0.0.0/8", "nonsense");
+    let found = read_text(&text).unwrap_err();
+    assert_eq!(found.iter().map(|d| d.place.line).collect::<Vec<_>>(), [1, 4, 8, 12], "{found:#?}");
+}
+
+#[test]
+fn variables_stand_in_texts() {
+    let (file, _) = read_text(&with("198.51.100.7:8080", "${HOST}:81")).unwrap();
+    assert_eq!(file.peers[1].endpoints, ["fra.example:81".parse().unwrap()]);
+}
+
+#[test]
+fn a_doubled_dollar_is_text_and_a_backup_has_no_variables() {
+    let name = |text: &str, rules| {
+        let document = parse(&format!("version: v1\npeers:\n  - {{ name: \"{text}\", endpoints: [a] }}\n")).unwrap();
+        let read = read(&document, rules, &|name| (name == "HOST").then(|| "fra".to_owned()));
+        read.map(|(file, _)| file.peers[0].name.clone()).map_err(|found| found[0].message.clone())
+    };
+    for (text, full, backup) in [
+        ("a ${HOST}", "a fra", "a ${HOST}"),
+        ("a $${HOST}", "a ${HOST}", "a ${HOST}"),
+        ("$$${ $${HOST}${HOST}", "$${ ${HOST}fra", "$${ ${HOST}${HOST}"),
+        ("5$ {x}", "5$ {x}", "5$ {x}"),
+    ] {
+        assert_eq!(name(text, Rules::Full).as_deref(), Ok(full), "{text}");
+        assert_eq!(name(text, Rules::Backup).as_deref(), Ok(backup), "{text}");
+    }
+    assert_eq!(name("${HOST", Rules::Backup).as_deref(), Ok("${HOST"));
+    assert_eq!(name(&"x".repeat(64), Rules::Backup).as_deref(), Ok("x".repeat(64).as_str()));
+}
+
+#[test]
+fn a_peer_may_list_behind_its_own_endpoint_what_is_another_s() {
+    let moved = with("\"203.0.113.10:8080\"", "\"203.0.113.11:8080\", \"198.51.100.7:8080\"");
+    assert_eq!(errors(&moved), [""; 0]);
+    let both = parse(&with("198.51.100.7:8080", "203.0.113.10")).unwrap();
+    assert!(read(&both, Rules::Backup, &|_| None).is_ok(), "as it was saved, it can be put back");
+}
+
+#[test]
+fn peers_are_found_whatever_the_case_of_their_name() {
+    let text = with("name: syd,", "name: Zürich,").replace("source_peer: syd", "source_peer: ZÜRICH");
+    assert_eq!(read_text(&text).unwrap().0.services[0].source_peer, "Zürich");
+}
+
+#[test]
+fn a_list_or_map_whose_lines_are_comments_is_empty() {
+    let services = GOOD.find("services:").unwrap();
+    let (file, _) = read_text(&format!("{}services:\n  # - name: x\n", &GOOD[..services])).unwrap();
+    assert!(file.services.is_empty());
+    let (file, _) = read_text(&with("qos: { bandwidth_limit_mbps: 1000 }", "qos:")).unwrap();
+    assert_eq!(file.services[0].bandwidth_limit_mbps, 0);
+}
+
+#[test]
+fn a_route_that_leads_nowhere_is_warned_of() {
+    let (_, warnings) = read_text(&with("dest_cidr: 192.168.100.0/24", "dest_cidr: 127.0.0.0/8")).unwrap();
+    assert_eq!(warnings[0].message, "127.0.0.0/8 is loopback: nothing is ever captured");
+}
+
+#[test]
+fn an_endpoint_that_the_api_refuses_is_an_error_except_in_a_backup() {
+    for bad in ["0.0.0.0", "224.0.0.1", "255.255.255.255", "10.91.0", "10.91.0.300", "010.091.000.001"] {
+        let text = with("203.0.113.10", bad);
+        let found = errors(&text);
+        assert!(found.iter().any(|error| error.contains(&format!("invalid endpoint `{bad}:8080`"))), "{found:?}");
+        assert!(read(&parse(&text).unwrap(), Rules::Backup, &|_| None).is_ok(), "{bad}");
+    }
+}
+
+#[test]
+fn an_export_leaves_out_a_stored_endpoint_that_no_file_may_have() {
+    let mut peer = super::world::live_peer(0, "syd", 1, true);
+    peer.endpoints = ["10.91.0", "10.91.0.1"].map(|text| text.parse().unwrap()).to_vec();
+    let exported = export(&Live { peers: vec![peer.clone()], ..Live::default() }, &[], false);
+    assert_eq!(read_text(&exported.text).unwrap().0.peers[0].endpoints, peer.endpoints[1..]);
+    assert!(exported.warnings[0].contains("`10.91.0:8080`"), "{:?}", exported.warnings);
+}
+
+#[test]
+fn a_peer_is_found_however_its_letters_are_composed() {
+    let text = with("name: syd,", "name: Z\u{fc}rich,").replace("source_peer: syd", "source_peer: Zu\u{308}rich");
+    assert_eq!(read_text(&text).unwrap().0.services[0].source_peer, "Z\u{fc}rich");
+    let twice = errors(&text.replace("name: fra,", "name: Zu\u{308}rich,"));
+    assert!(twice[0].contains("a second peer is named"), "{twice:?}");
+}
+
+#[test]
+fn more_services_than_a_host_has_marks_for_are_warned_of() {
+    let warnings_with = |count: u32| {
+        let service =
+            |n| format!("  - {{name: s{n}, source_peer: syd, target_peer: fra, interface: {{enabled: true}}}}\n");
+        let (_, warnings) = read_text(&format!("{GOOD}{}", (1..count).map(service).collect::<String>())).unwrap();
+        warnings.into_iter().filter(|warning| warning.message.contains("FWMARK_MASK")).count()
+    };
+    assert_eq!((warnings_with(2045), warnings_with(2046)), (0, 1));
+}
+
+#[test]
+fn anchors_and_merged_maps_are_read_through() {
+    let text = "version: v1\npeers: [{name: a, endpoints: [a]}, {name: b, endpoints: [b]}]\nservices:\n  - &base\n    name: one\n    \
+                source_peer: a\n    target_peer: b\n    routes: &r [{dest_cidr: 10.0.0.0/8}]\n  - <<: *base\n    name: two\n    routes: *r\n    transport_type: kcp\n";
+    let (file, _) = read_text(text).unwrap();
+    assert_eq!((file.services[1].name.as_str(), &file.services[1].routes), ("two", &file.services[0].routes));
+    assert_eq!(errors(&text.replace("<<: *base", "<<: 5")).len(), 3, "and what it would have given is missing");
+}
+
+#[test]
+fn merges_go_through_merged_maps_and_the_first_of_several_counts() {
+    let text = "version: v1\nx-common:\n  - &ends { source_peer: a, target_peer: b }\n  - &kcp { transport_type: kcp, \
+                target_peer: nobody }\npeers: [{name: a, endpoints: [a]}, {name: b, endpoints: [b]}]\nservices:\n  \
+                - &one { <<: [*ends, *kcp], name: one, routes: [{dest_cidr: 10.0.0.0/8}] }\n  - &two { <<: *one, name: two }\n  \
+                - { <<: *two, name: three, transport_type: tcp }\n";
+    let (file, _) = read_text(text).unwrap();
+    let read: Vec<_> = file.services.iter().map(|s| (s.name.as_str(), s.target_peer.as_str(), s.transport)).collect();
+    assert_eq!(read, [("one", "b", Transport::Kcp), ("two", "b", Transport::Kcp), ("three", "b", Transport::Tcp)]);
+    // Each doubles what is merged.
+    let bomb: String = (1..30).map(|n| format!("x-{n}: &m{n} {{ <<: [*m{0}, *m{0}] }}\n", n - 1)).collect();
+    let text = format!("x-0: &m0 {{}}\n{bomb}<<: *m29\n{GOOD}");
+    assert!(errors(&text).iter().any(|e| e.ends_with("with its aliases the file has too many values")));
+}
+
+#[test]
+fn an_address_is_the_old_form_and_warned_of_beside_endpoints() {
+    let alone = with("endpoints: [\"203.0.113.10:8080\"]", "address: 203.0.113.10");
+    assert_eq!(read_text(&alone).unwrap().0.peers[0].endpoints, ["203.0.113.10:8080".parse().unwrap()]);
+    let both = with("endpoints: [\"203", "address: x, endpoints: [\"203");
+    let (_, warnings) = read_text(&both).unwrap();
+    assert_eq!(warnings[0].message, "address is ignored beside endpoints");
+}
+
+#[test]
+fn the_schema_has_every_field_and_no_other() {
+    let schema = schema();
+    let mut found = 0;
+    for table in crate::compose::Table::ALL {
+        let of = |value: &serde_json::Value| value["properties"].as_object().map(|p| p.len());
+        let definitions = schema["$defs"].as_object().unwrap().values().chain([&schema]);
+        found += usize::from(definitions.filter_map(of).any(|n| n == table.fields().len()));
+    }
+    assert_eq!(found, crate::compose::Table::ALL.len());
+    assert_eq!(schema["properties"]["peers"]["items"]["$ref"], "#/$defs/peer");
+}

@@ -1,0 +1,228 @@
+//! `arctic agent run`: the node on the real operating system.
+
+pub mod ports;
+pub mod preflight;
+pub mod settings_file;
+
+use arctic_agent::node::{
+    Config, ConfigError, DataDirError, LogFormat, Node, RunError, StartError, data_dir, handover::Other, kernel::clear,
+    recovery, supervisor,
+};
+use arctic_cluster::license::TrustRoots;
+use arctic_core::model::{Finding, Findings};
+use arctic_dataplane::LinuxEngines;
+use arctic_host::{
+    env::{Env, Randomness, SystemClock},
+    kernel::KernelError,
+    log, recent,
+};
+use arctic_linux::{HostClaim, LinuxKernel, net::TokioNet};
+use sd_notify::NotifyState;
+use settings_file::{Problem, SettingsFile};
+use std::{io::IsTerminal, os::unix::process::CommandExt, path::Path, process::Command, sync::Arc, time::Duration};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+};
+use tokio_util::sync::CancellationToken;
+use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt, util::SubscriberInitExt};
+
+/// Connections of other engines at the port of the API, until the engines take them.
+const STREAMS_WAITING_MAX: usize = 1024;
+const SETTINGS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Why the agent ends with status 1.
+#[derive(Debug, thiserror::Error)]
+pub enum DaemonError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("the operating system gives no randomness: {0}")]
+    Randomness(getrandom::Error),
+    #[error("another arctic agent runs on this host (in this network namespace): stop it first")]
+    SecondAgent,
+    #[error("kernel state of this host cannot be claimed")]
+    Claim(#[source] std::io::Error),
+    #[error("{}", if .0.is_forbidden() { "kernel access: run as root, or with CAP_NET_ADMIN" } else { "kernel access" })]
+    Kernel(#[from] KernelError),
+    #[error("the agent that runs as process {pid} cannot be replaced: stop it first")]
+    Predecessor { pid: u32, source: std::io::Error },
+    #[error("the new agent cannot start, so the running one continues")]
+    Preflight(#[from] preflight::Obstacle),
+    #[error("no other agent took over from this one, and it cannot start again")]
+    NoSuccessor(#[source] std::io::Error),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Run(#[from] RunError),
+    #[error("signals cannot be received")]
+    Signals(#[source] std::io::Error),
+}
+
+/// Reads the settings from the environment and runs until SIGTERM, SIGINT or SIGQUIT. The agent that it `replaces`, by the
+/// number of its process, goes on with its connections.
+pub async fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), DaemonError> {
+    let mut config = Config::read(|variable| std::env::var(variable).ok())?;
+    start_log(&config);
+    restore_process_name();
+    arctic_linux::raise_open_files();
+    if config.default_name.is_empty() {
+        config.default_name = host_name();
+    }
+    let (predecessor, retired) = match replaces {
+        Some(pid) => retire(pid, &config, &trust_roots).await?,
+        None => (None, vec![]),
+    };
+    // Before anything is read or written: two agents would take the tables from each other for ever.
+    let claim = claim()?;
+    let (engines, streams) = mpsc::channel(STREAMS_WAITING_MAX);
+    let env = Env::new(
+        Arc::new(TokioNet::new(Some(config.fwmark_mask.own())).with_engines(engines)),
+        Arc::new(LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"))),
+        Arc::new(SystemClock::new()),
+        Arc::new(LinuxEngines::beside_the_api(streams)),
+        Randomness::system().map_err(DaemonError::Randomness)?,
+    );
+    data_dir::create(&config.data_dir)?;
+    let held = data_dir::lock_file(&config.data_dir)?;
+    let stop = CancellationToken::new();
+    let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
+    let token = recovery::renew(&config.recovery_token_path, &mut env.rng("recovery"));
+    let node = Node::start(env, config, trust_roots).await?;
+    if node.identity().is_none() {
+        tracing::info!("this agent is no member of a cluster yet, and waits for: arctic up --name NAME");
+    }
+    node.findings().set("recovery", token.as_ref().err().cloned().into_iter().collect());
+    let checking = tokio::spawn(report_settings(node.findings().clone()));
+    let handover = node.handover();
+    handover.describes(&node);
+    handover.follows(retired);
+    if let Err(e) = handover.listen() {
+        tracing::warn!(error = %e, "no other agent can take over from this one without an end of its connections");
+    }
+    let reporting = tokio::spawn(supervisor::report(node.config().api_bind, handover.clone(), predecessor));
+    let outcome = node.run(token.ok(), stop.clone()).await;
+    checking.abort();
+    if outcome.is_ok() && handover.asked.is_cancelled() {
+        // The data, the name and the kernel state of this host are the successor's from here on.
+        drop((held, claim));
+        tracing::info!("retired: connections that are open go on until they end");
+        if !handover.finish(stop).await {
+            return Err(DaemonError::NoSuccessor(start_again()));
+        }
+    }
+    reporting.abort();
+    signals.abort();
+    Ok(outcome?)
+}
+
+/// The process that has retired, and all that have and can be reached.
+async fn retire(pid: u32, config: &Config, roots: &TrustRoots) -> Result<(Option<Other>, Vec<u32>), DaemonError> {
+    let failed = |source| DaemonError::Predecessor { pid, source };
+    let mut other = Other::reach(pid).map_err(failed)?;
+    preflight::check(config, &other.state().await.map_err(failed)?, roots).await?;
+    let retired = other.retire_and_stay(pid).await.map_err(failed)?;
+    Ok((Some(other), retired))
+}
+
+/// Replaces this process by a fresh start of the same program with the same settings, and returns only if that fails. A
+/// supervisor would start the new program with the new settings, which have just failed. `/proc/self/exe` still leads to
+/// this program after an upgrade has replaced its file.
+fn start_again() -> std::io::Error {
+    tracing::error!("the new agent failed after this one had retired; this one starts again with its old settings");
+    log::flush();
+    Command::new("/proc/self/exe").arg0("arctic").args(["agent", "run"]).exec()
+}
+
+/// After [`start_again`] the kernel calls the process `exe`, and operators look for `arctic`.
+fn restore_process_name() {
+    if std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n")
+        && let Err(e) = std::fs::write("/proc/self/comm", "arctic")
+    {
+        tracing::warn!(error = %e, "the name of the process cannot be set, so ps shows it as exe");
+    }
+}
+
+/// Keeps a finding for each line of the settings file that has no effect on this agent.
+async fn report_settings(findings: Findings) {
+    let apply = match std::env::var_os("NOTIFY_SOCKET") {
+        Some(_) => "systemctl reload arctic",
+        None => "only the systemd unit reads this file; put the setting into the environment of `arctic agent run`",
+    };
+    loop {
+        match SettingsFile::read() {
+            Ok(None) => findings.set("settings file", vec![]),
+            Ok(Some(file)) => {
+                let unused = file.not_in_effect(|name| std::env::var(name).ok());
+                let unused = unused.iter().map(|problem| Finding { fix: apply.to_owned(), ..problem.finding() });
+                findings.set("settings file", file.problems().iter().map(Problem::finding).chain(unused).collect());
+            }
+            // `arctic agent prepare` grants access at the next start or reload, and logs the same lines.
+            Err(e) => tracing::debug!(error = %e, "{} cannot be read", settings_file::PATH),
+        }
+        tokio::time::sleep(SETTINGS_CHECK_INTERVAL).await;
+    }
+}
+
+/// Removes what an agent left in the kernel that was killed, or ran with `ON_STOP=keep`.
+pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
+    clear_kernel_of(&Config { data_dir: data_dir.to_owned(), ..Config::default() }).await
+}
+
+/// The same for an agent whose other settings, such as `FWMARK_MASK`, are not the defaults.
+pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
+    let _claim = claim()?;
+    let kernel = LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"));
+    Ok(clear(&kernel, config.fwmark_mask).await?)
+}
+
+/// Held by who changes kernel state; one at a time.
+pub fn claim() -> Result<HostClaim, DaemonError> {
+    HostClaim::take().map_err(|e| match e.kind() {
+        std::io::ErrorKind::AddrInUse => DaemonError::SecondAgent,
+        _ => DaemonError::Claim(e),
+    })
+}
+
+/// No signal that can be taken ends the agent without leaving the kernel in order. A terminal that closes, or who wants
+/// files read anew, ends nothing.
+fn stop_on_signal(stop: CancellationToken) -> std::io::Result<tokio::task::JoinHandle<()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut quit = signal(SignalKind::quit())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let (mut user1, mut user2) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
+    Ok(tokio::spawn(async move {
+        let ended_by = loop {
+            let passed = tokio::select! {
+                biased;
+                _ = terminate.recv() => break "SIGTERM",
+                _ = interrupt.recv() => break "SIGINT",
+                _ = quit.recv() => break "SIGQUIT",
+                _ = hangup.recv() => "SIGHUP",
+                _ = user1.recv() => "SIGUSR1",
+                _ = user2.recv() => "SIGUSR2",
+            };
+            tracing::info!("{passed}: there is nothing to read anew, the agent goes on");
+        };
+        tracing::info!("{ended_by}: stopping");
+        supervisor::tell(NotifyState::Stopping);
+        stop.cancel();
+    }))
+}
+
+fn start_log(config: &Config) {
+    let filter = EnvFilter::new(format!("warn,arctic={}", config.log_level));
+    let registry = tracing_subscriber::registry().with(recent::layer(config.log_level));
+    let layer = fmt::layer().with_writer(log::Output::start());
+    let usual = if std::io::stdout().is_terminal() { LogFormat::Text } else { LogFormat::Json };
+    match config.log_format.unwrap_or(usual) {
+        LogFormat::Json => registry.with(layer.event_format(log::JsonLines).with_filter(filter)).init(),
+        LogFormat::Text => registry.with(layer.with_ansi(false).with_filter(filter)).init(),
+    }
+}
+
+fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}

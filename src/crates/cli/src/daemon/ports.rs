@@ -1,0 +1,157 @@
+//! Whether an agent that starts now would get its ports, given that a running agent hands over the ones it holds.
+
+use arctic_agent::node::{Config, handover::agent_processes};
+use arctic_host::env::Net;
+use arctic_linux::{datagram::Datagrams, net::TokioNet, sockets};
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+};
+
+/// `TCP_LISTEN`, as `/proc/net/tcp` prints it.
+const LISTENING: &str = "0A";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Api,
+    Tproxy,
+    Kcp,
+    Iptun,
+}
+
+/// Why a port that an agent can have is available.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Available {
+    Free,
+    HeldByAgent,
+    /// The port is in use, and this process may not look at the sockets of the agent.
+    HolderUnknown,
+}
+
+impl Port {
+    pub const ALL: [Self; 4] = [Self::Api, Self::Tproxy, Self::Kcp, Self::Iptun];
+
+    pub fn setting(self) -> &'static str {
+        match self {
+            Self::Api => "API_PORT",
+            Self::Tproxy => "TPROXY_PORT",
+            Self::Kcp => "KCP_PORT",
+            Self::Iptun => "IPTUN_PORT",
+        }
+    }
+
+    pub fn protocol(self) -> &'static str {
+        match self {
+            Self::Api | Self::Tproxy => "tcp",
+            Self::Kcp | Self::Iptun => "udp",
+        }
+    }
+
+    pub fn address(self, config: &Config) -> SocketAddr {
+        let everywhere = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        match self {
+            Self::Api => config.api_bind,
+            Self::Tproxy => everywhere(config.data_ports.tproxy),
+            Self::Kcp => everywhere(config.data_ports.kcp),
+            Self::Iptun => everywhere(config.data_ports.iptun),
+        }
+    }
+
+    /// Binds and releases the address as the agent would, except for the packet mark, which needs privileges.
+    pub async fn try_bind(self, address: SocketAddr) -> io::Result<()> {
+        match self {
+            Self::Api => TokioNet::new(None).listen(address).await.map(drop),
+            Self::Tproxy => sockets::wan_listener(address.port(), 0).map(drop),
+            Self::Kcp => sockets::wan_datagrams(address.port(), 0).map(drop),
+            Self::Iptun => Datagrams::bind(address.port(), 0).map(drop),
+        }
+    }
+
+    /// Fails with the error that the next agent would get.
+    pub async fn examine(self, config: &Config, agent_runs: bool) -> io::Result<Available> {
+        let address = self.address(config);
+        match self.try_bind(address).await {
+            Ok(()) => Ok(Available::Free),
+            Err(e) if agent_runs && e.kind() == io::ErrorKind::AddrInUse => {
+                let of_agents = sockets_of_agents();
+                if of_agents.is_empty() {
+                    return Ok(Available::HolderUnknown);
+                }
+                let is_held = only_agents_hold(address, &bound_sockets(self.protocol()), &of_agents);
+                if is_held { Ok(Available::HeldByAgent) } else { Err(e) }
+            }
+            Err(e) => Err(e),
+        }
+    }
+}
+
+/// `bound` holds the local address and the inode of each socket.
+fn only_agents_hold(wanted: SocketAddr, bound: &[(SocketAddr, u64)], of_agents: &BTreeSet<u64>) -> bool {
+    let covers = |a: IpAddr, b: IpAddr| a == b || a.is_unspecified() && (a.is_ipv6() || b.is_ipv4());
+    let overlaps = |at: &SocketAddr| covers(at.ip(), wanted.ip()) || covers(wanted.ip(), at.ip());
+    let in_the_way = bound.iter().filter(|(at, _)| at.port() == wanted.port() && overlaps(at));
+    let (own, foreign): (Vec<&(SocketAddr, u64)>, Vec<_>) =
+        in_the_way.partition(|(_, inode)| of_agents.contains(inode));
+    // Whatever exists beside a socket with the very same address, such as an IPv6-only listener, is no obstacle.
+    own.iter().any(|(at, _)| *at == wanted) || !own.is_empty() && foreign.is_empty()
+}
+
+/// The inodes of the sockets of the running agent and of retired ones.
+fn sockets_of_agents() -> BTreeSet<u64> {
+    let files = agent_processes().into_iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
+    let targets = files.flatten().filter_map(|file| fs::read_link(file.ok()?.path()).ok());
+    targets.filter_map(|target| target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()).collect()
+}
+
+/// The TCP listeners or the UDP sockets of this network namespace.
+fn bound_sockets(protocol: &str) -> Vec<(SocketAddr, u64)> {
+    let tables =
+        ["", "6"].map(|family| fs::read_to_string(format!("/proc/net/{protocol}{family}")).unwrap_or_default());
+    let socket = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
+        let socket = (parse_address(local)?, inode.parse().ok()?);
+        (protocol == "udp" || state == LISTENING).then_some(socket)
+    };
+    tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
+}
+
+/// The kernel prints an address as hexadecimal 32-bit words in host byte order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let mut bytes = Vec::new();
+    for start in (0..words.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
+    };
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_handed_over_only_if_no_other_program_overlaps_the_new_address() {
+        let is_held = |wanted: &str, agent: &str, other: &str| {
+            let bound = [(agent.parse().unwrap(), 1), (other.parse().unwrap(), 2)];
+            only_agents_hold(wanted.parse().unwrap(), &bound, &BTreeSet::from([1]))
+        };
+        assert!(is_held("127.0.0.1:8080", "[::]:8080", "[::]:9090"));
+        assert!(is_held("127.0.0.1:8080", "127.0.0.1:8080", "10.0.0.1:8080"));
+        assert!(is_held("0.0.0.0:8080", "0.0.0.0:8080", "[::]:8080"));
+        assert!(!is_held("[::]:9090", "[::]:8080", "0.0.0.0:9090"));
+        assert!(!is_held("[::]:8080", "127.0.0.1:8080", "10.0.0.1:8080"));
+    }
+
+    #[test]
+    fn a_listener_is_found_with_its_address() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        assert!(bound_sockets("tcp").iter().any(|(at, _)| *at == address));
+    }
+}

@@ -1,0 +1,86 @@
+//! What is checked before a running agent retires, so that a successor that cannot start costs no connection. Nothing here
+//! changes the host.
+
+use super::ports::Port;
+use arctic_agent::{
+    node::{Config, StartError, check_data_dir, handover::State, identity},
+    store::{Store, StoreError},
+};
+use arctic_cluster::license::{LicenseDocument, LicenseError, TrustRoots};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+};
+
+/// Why another agent could not take over.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("API_BIND={0} is not an address of this host; `ip -brief address` lists its addresses")]
+    ForeignAddress(IpAddr),
+    #[error("{} port {} cannot be bound; free it, or change {}", .port.protocol(), .address.port(), .port.setting())]
+    Port { port: Port, address: SocketAddr, source: io::Error },
+    #[error(
+        "the running agent is a member of a cluster, but DATA_DIR={0} holds none; to move the data, stop the agent, move the directory and start the agent"
+    )]
+    NoCluster(PathBuf),
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+impl Obstacle {
+    pub fn of_port(port: Port, address: SocketAddr, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::AddrNotAvailable => Self::ForeignAddress(address.ip()),
+            _ => Self::Port { port, address, source },
+        }
+    }
+}
+
+/// Checks that an agent with `config` can replace the one that reported `state`.
+pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result<(), Obstacle> {
+    // A full or read-only disk does not stop an agent that has its data already.
+    if !config.data_dir.is_dir() {
+        check_data_dir(&config.data_dir).map_err(StartError::from)?;
+    }
+    let was_member = state.running.as_ref().is_some_and(|running| running.is_member);
+    if stored_membership(&config.data_dir, roots)? == Some(false) && was_member {
+        return Err(Obstacle::NoCluster(config.data_dir.clone()));
+    }
+    let before = state.running.as_ref().map(|old| Config { data_ports: old.data_ports, ..Config::default() });
+    for port in Port::ALL {
+        let address = port.address(config);
+        // An agent starts without a data port and keeps trying it, so one that was taken all along prevents no upgrade.
+        if port == Port::Api || before.as_ref().is_some_and(|before| port.address(before) != address) {
+            port.examine(config, true).await.map_err(|e| Obstacle::of_port(port, address, e))?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the data directory holds a cluster membership, or `None` if its database cannot be read now. Fails if this
+/// program would refuse to start with the key, the schema or the license that is stored there.
+pub fn stored_membership(data_dir: &Path, roots: &TrustRoots) -> Result<Option<bool>, StartError> {
+    let identity = identity::load(data_dir)?;
+    let database = data_dir.join("arctic.db");
+    if !database.exists() {
+        return Ok(Some(false));
+    }
+    let stored = Store::peek(&database, |v| Ok((v.cluster()?.is_some() && !v.is_leaving()?, v.license()?)));
+    let document = match stored {
+        Ok((true, license)) => license.ok_or(StartError::LicenseMissing)?,
+        Ok((false, _)) => return Ok(Some(false)),
+        Err(e @ (StoreError::NewerSchema { .. } | StoreError::NewerFact { .. })) => return Err(e.into()),
+        // A real start copes with a locked database and a failing disk, so neither is a reason to refuse.
+        Err(_) => return Ok(None),
+    };
+    identity.ok_or(StartError::IdentityMissing)?;
+    let field = |name: &str| document[name].as_str().unwrap_or("unknown").to_owned();
+    let refused = |e: LicenseError| StartError::License {
+        license_id: field("license_id"),
+        key_id: field("key_id"),
+        reason: e.reason(),
+    };
+    LicenseDocument::from_value(&document).map_err(refused)?.verify(roots).map_err(refused)?;
+    Ok(Some(true))
+}

@@ -1,0 +1,443 @@
+//! The side that calls: up to three attempts, each over all endpoints in order.
+
+use super::admission::{self, Claim};
+use super::failure::{Failure, Reason, Refusal, Tried};
+use super::responder::bound_to_finish;
+use super::seal::{DirectionKey, Ephemeral};
+use super::{Accepted, Here};
+use arctic_core::model::{Endpoint, Mono, PeerId, PublicKey, Rng};
+use arctic_core::wire::handshake::{
+    Challenge, ErrorBody, FINISH_PATH, Finish, FinishResponse, IDENTITY_PATH, INIT_PATH, Identity, Init, InitResponse,
+    PROTOCOL, ResponderPart, SessionId, bounded_endpoints, decode, initiator_transcript, refusal_transcript,
+    responder_transcript,
+};
+use std::{collections::BTreeSet, time::Duration};
+
+/// When the attempts begin, after the first; one that is still running delays the next.
+pub const ATTEMPT_OFFSETS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
+/// Of each call.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// No endpoint is called later than this after the start: with the last call, `peers add` stays below its 60 s (api.md §2).
+const LAST_CALL_AFTER: Duration = Duration::from_secs(50);
+
+/// Why the handshake is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// `peers add` by an operator: a revoked peer is taken back, a trusted one is an error unless it [has moved](Initiator::with_moved).
+    Add,
+    /// `peers add --dry-run`: the same, until a handshake could begin. Nothing is tried again.
+    Look,
+    /// By the agent itself, after discovery or to renew trust: a revoked peer is refused.
+    Join,
+}
+
+/// Whom to call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target {
+    /// In order; those beyond what a message holds (16) are left out.
+    pub endpoints: Vec<Endpoint>,
+    /// `peers add --public-key`.
+    pub pinned_key: Option<PublicKey>,
+    /// The peer that should answer; `None` if whoever answers is meant.
+    pub expected_peer: Option<PeerId>,
+    pub purpose: Purpose,
+}
+
+/// One HTTP call that the driver makes; its outcome comes back by [`Initiator::handle_reply`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HandshakeCall {
+    pub endpoint: Endpoint,
+    pub request: Request,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    Identity,
+    Init(Box<Init>),
+    Finish(Box<Finish>),
+}
+
+impl Request {
+    pub fn path(&self) -> &'static str {
+        match self {
+            Request::Identity => IDENTITY_PATH,
+            Request::Init(_) => INIT_PATH,
+            Request::Finish(_) => FINISH_PATH,
+        }
+    }
+
+    /// The JSON body; empty for a GET.
+    pub fn body(&self) -> Vec<u8> {
+        let json = match self {
+            Request::Identity => return Vec::new(),
+            Request::Init(init) => serde_json::to_vec(init),
+            Request::Finish(finish) => serde_json::to_vec(finish),
+        };
+        json.expect("messages of strings and small integers serialize")
+    }
+}
+
+/// What came back.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    Identity(Identity),
+    Init(InitResponse),
+    Finish(FinishResponse),
+    Refused(ErrorBody),
+    /// Not in any documented form.
+    Unreadable,
+}
+
+impl Reply {
+    /// Reads the answer to `request`.
+    pub fn decode(request: &Request, http_status: u16, body: &[u8]) -> Reply {
+        let read = if (200..300).contains(&http_status) {
+            match request {
+                Request::Identity => decode(body).map(Reply::Identity),
+                Request::Init(_) => decode(body).map(Reply::Init),
+                Request::Finish(_) => decode(body).map(Reply::Finish),
+            }
+        } else {
+            decode(body).map(Reply::Refused)
+        };
+        read.unwrap_or(Reply::Unreadable)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Event {
+    /// Both sides trust each other.
+    Done(Box<Accepted>),
+    Failed(Failure),
+}
+
+/// What is waited for: the next attempt, or the answer to a call.
+enum Step {
+    Waiting { due: Mono },
+    Identity,
+    Init { ephemeral: Ephemeral, claim: Claim, init: Box<Init> },
+    Finish { key: DirectionKey, session: SessionId, claim: Claim, init: Box<Init>, sent_proof: bool },
+    Over,
+}
+
+/// One handshake of this agent with one target.
+pub struct Initiator {
+    target: Target,
+    moved: BTreeSet<PeerId>,
+    /// Whoever answers is trusted already.
+    is_renewal: bool,
+    /// The operator may read the license, and so may decide who gets it.
+    may_reveal_license: bool,
+    /// The endpoint that is being called is on a private network.
+    is_private_network: bool,
+    /// The key of a responder that understands no proof and is sent the license itself.
+    reveals_to: Option<PublicKey>,
+    revealed_blindly: bool,
+    started: Mono,
+    attempt: usize,
+    endpoint: usize,
+    step: Step,
+    tried: Vec<Tried>,
+    outbox: Option<HandshakeCall>,
+    event: Option<Event>,
+    last_now: Mono,
+}
+
+impl Initiator {
+    /// Queues the first call at once.
+    pub fn new(mut target: Target, now: Mono) -> Self {
+        target.endpoints = bounded_endpoints(&target.endpoints);
+        let mut initiator = Self {
+            target,
+            moved: BTreeSet::new(),
+            is_renewal: false,
+            may_reveal_license: false,
+            is_private_network: false,
+            reveals_to: None,
+            revealed_blindly: false,
+            started: now,
+            attempt: 0,
+            endpoint: 0,
+            step: Step::Over,
+            tried: Vec::new(),
+            outbox: None,
+            event: None,
+            last_now: now,
+        };
+        initiator.begin_endpoint();
+        initiator
+    }
+
+    /// Trusted peers that are not known to be at these endpoints: an operator who adds one of them tells where it is now.
+    pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
+        self.moved = peers;
+        self
+    }
+
+    /// Allows sending the license to an agent of an older release whose key is pinned or which is on a private network.
+    pub fn with_license_fallback(mut self, is_allowed: bool) -> Self {
+        self.may_reveal_license = is_allowed;
+        self
+    }
+
+    /// Tells whether the endpoint of the call that is out is on a private network. Only the driver can resolve names.
+    pub fn set_private_network(&mut self, is_private: bool) {
+        self.is_private_network = is_private;
+    }
+
+    /// Whether the license went to a responder whose key nobody had confirmed.
+    pub fn has_revealed_license_blindly(&self) -> bool {
+        self.revealed_blindly
+    }
+
+    /// Whether the key of the responder was known before it answered.
+    pub fn knows_responder(&self) -> bool {
+        self.is_renewal || self.target.pinned_key.is_some() || self.target.expected_peer.is_some()
+    }
+
+    pub fn poll_transmit(&mut self) -> Option<HandshakeCall> {
+        self.outbox.take()
+    }
+
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.event.take()
+    }
+
+    /// The next attempt, while one is due. While a call is out, its timeouts are the driver's.
+    pub fn poll_timeout(&self) -> Option<(Mono, &'static str)> {
+        if self.outbox.is_some() || self.event.is_some() {
+            return Some((self.last_now, "output is queued"));
+        }
+        match self.step {
+            Step::Waiting { due } => Some((due, "next handshake attempt")),
+            _ => None,
+        }
+    }
+
+    pub fn handle_timeout(&mut self, now: Mono) {
+        self.last_now = now;
+        if let Step::Waiting { due } = self.step
+            && now >= due
+        {
+            self.begin_endpoint();
+        }
+    }
+
+    /// The outcome of the call that is out; ignored if none is.
+    pub fn handle_reply(&mut self, here: Here<'_>, reply: Result<Reply, Reason>, now: Mono, rng: &mut Rng) {
+        self.last_now = now;
+        if matches!(self.step, Step::Waiting { .. } | Step::Over) || self.outbox.is_some() {
+            return;
+        }
+        let Some(endpoint) = self.target.endpoints.get(self.endpoint).cloned() else { return };
+        let step = std::mem::replace(&mut self.step, Step::Over);
+        let outcome = match (step, reply) {
+            (_, Err(failure)) => Err(self.dial_reason(failure).into()),
+            (step, Ok(Reply::Refused(body))) => return self.take_refusal(here, &step, endpoint, &body, now),
+            (Step::Identity, Ok(Reply::Identity(identity))) => self.take_identity(here, &identity, rng),
+            (Step::Init { ephemeral, claim, init }, Ok(Reply::Init(response))) => {
+                self.take_init(here, ephemeral, claim, &init, &response, rng)
+            }
+            (Step::Finish { key, session, claim, .. }, Ok(Reply::Finish(response))) => {
+                match key.open(&response.sealed, &session.0).map(|plain| self.take_finish(here, claim, &plain)) {
+                    Some(Ok(())) => Ok(()),
+                    Some(Err(refusal)) => {
+                        return self.fail(Tried { is_authentic: true, ..Tried::forward(endpoint, refusal) }, now);
+                    }
+                    None => Err(Reason::InvalidSignature.into()),
+                }
+            }
+            _ => Err(Reason::UnexpectedAnswer.into()),
+        };
+        if let Err(rejection) = outcome {
+            self.fail(Tried::forward(endpoint, rejection), now);
+        }
+    }
+
+    fn take_refusal(&mut self, here: Here<'_>, step: &Step, endpoint: Endpoint, body: &ErrorBody, now: Mono) {
+        let mut tried = Tried::remote(endpoint, body);
+        if let Step::Init { claim, init, .. } | Step::Finish { claim, init, .. } = step {
+            tried.is_authentic = body.is_signed(&refusal_transcript(init, tried.reason.text()), &claim.public_key);
+        }
+        // An older release takes the proof for a malformed license, and signs no refusals. Anybody can imitate that.
+        if let Step::Finish { claim, sent_proof: true, .. } = step
+            && tried.reason == Reason::LicenseInvalid
+            && !tried.is_authentic
+        {
+            let was_member = here.held.revocation_names(&claim.peer_id, &claim.public_key);
+            let is_confirmed = self.target.pinned_key.is_some() || self.is_private_network;
+            // Once only, so that changing keys cannot keep the handshake going.
+            if self.reveals_to.is_none() && (was_member || (self.may_reveal_license && is_confirmed)) {
+                self.reveals_to = Some(claim.public_key);
+                self.revealed_blindly = !was_member && self.target.pinned_key.is_none();
+                return self.begin_endpoint();
+            }
+            tried.reason = Reason::OlderRelease;
+        }
+        self.fail(tried, now);
+    }
+
+    fn begin_endpoint(&mut self) {
+        match self.target.endpoints.get(self.endpoint) {
+            Some(_) => self.call(Step::Identity, Request::Identity),
+            None => self.event = Some(Event::Failed(Failure::of_attempt(self.attempt, Vec::new()))),
+        }
+    }
+
+    fn call(&mut self, step: Step, request: Request) {
+        let Some(endpoint) = self.target.endpoints.get(self.endpoint).cloned() else { return };
+        self.step = step;
+        self.outbox = Some(HandshakeCall { endpoint, request });
+    }
+
+    /// Next endpoint, next attempt, or the end.
+    fn fail(&mut self, tried: Tried, now: Mono) {
+        let ends = tried.reason.is_definite() || now >= self.started + LAST_CALL_AFTER;
+        let is_look = self.target.purpose == Purpose::Look;
+        self.tried.push(tried);
+        self.endpoint += 1;
+        if !ends && self.endpoint < self.target.endpoints.len() {
+            return self.begin_endpoint();
+        }
+        self.attempt += 1;
+        match ATTEMPT_OFFSETS.get(self.attempt) {
+            Some(offset) if !ends && !is_look => {
+                self.endpoint = 0;
+                self.tried.clear();
+                self.step = Step::Waiting { due: self.started + *offset };
+                self.handle_timeout(now);
+            }
+            _ => {
+                self.step = Step::Over;
+                let tried = std::mem::take(&mut self.tried);
+                self.event = Some(Event::Failed(Failure::of_attempt(self.attempt, tried)));
+            }
+        }
+    }
+
+    /// An operator's endpoint that leads here is a mistake to be told at once; one from gossip or of a member that said
+    /// where it is may mean another host where it comes from.
+    fn dial_reason(&self, failure: Reason) -> Reason {
+        match failure {
+            Reason::NotAnotherHost if self.is_wished() && self.target.pinned_key.is_none() => Reason::OwnId,
+            other => other,
+        }
+    }
+
+    /// By an operator, who may take a revoked peer back.
+    fn is_wished(&self) -> bool {
+        self.target.purpose != Purpose::Join
+    }
+
+    /// Step 0 is answered: is this the peer that is meant, and may it become trusted?
+    fn take_identity(&mut self, here: Here<'_>, identity: &Identity, rng: &mut Rng) -> Result<(), Refusal> {
+        let claim = Claim::of(identity).ok_or(Reason::NotBootstrapped)?;
+        let Claim { peer_id, public_key, .. } = claim;
+        if self.target.expected_peer.is_some_and(|expected| expected != peer_id) {
+            return Err(Reason::UnexpectedPeer.into());
+        }
+        if self.target.pinned_key.is_some_and(|pinned| pinned != public_key) {
+            // An address may mean another host here; the peer may be at the next one.
+            let is_last = self.endpoint + 1 == self.target.endpoints.len();
+            return Err(if is_last { Reason::KeyChanged } else { Reason::UnexpectedPeer }.into());
+        }
+        let standing = admission::identity(here, &peer_id, &public_key, self.is_wished())?;
+        if standing.trusted && self.is_wished() && !self.moved.contains(&peer_id) {
+            return Err(Reason::AlreadyExists.into());
+        }
+        self.is_renewal = standing.trusted;
+        admission::room_for_one(here, peer_id, standing)?;
+
+        let local = here.local;
+        let answered = self.target.endpoints.get(self.endpoint).cloned();
+        let told = match (standing.trusted, self.is_wished()) {
+            (false, _) => self.target.endpoints.clone(),
+            // What else is known of it may be of before it moved.
+            (true, true) => answered.into_iter().collect(),
+            // It has lost its database.
+            (true, false) => answered.into_iter().chain(self.target.endpoints.iter().cloned()).collect(),
+        };
+        let ephemeral = Ephemeral::mint(rng);
+        let init = Box::new(Init {
+            protocol: PROTOCOL,
+            peer_id: local.peer_id,
+            public_key: local.key.public(),
+            challenge: Challenge(rng.bytes()),
+            ephemeral: ephemeral.public(),
+            license_id: local.license_id,
+            cluster_id: local.cluster_id,
+            endpoints: bounded_endpoints(&local.endpoints),
+            target_endpoints: bounded_endpoints(&told),
+            api_port: local.api_port,
+        });
+        self.call(Step::Init { ephemeral, claim, init: init.clone() }, Request::Init(init));
+        Ok(())
+    }
+
+    /// Step 1r: the responder has proven its key; now this side proves its own key and its license, under seal.
+    fn take_init(
+        &mut self,
+        here: Here<'_>,
+        ephemeral: Ephemeral,
+        claim: Claim,
+        init: &Init,
+        response: &InitResponse,
+        rng: &mut Rng,
+    ) -> Result<(), Refusal> {
+        if response.peer_id != claim.peer_id {
+            return Err(Reason::UnexpectedPeer.into());
+        }
+        if response.public_key != claim.public_key {
+            return Err(Reason::KeyChanged.into());
+        }
+        if (response.license_id, response.cluster_id) != (claim.license_id, claim.cluster_id) {
+            return Err(Reason::UnexpectedAnswer.into());
+        }
+        if !responder_transcript(init, response).verify(&claim.public_key, &response.signature) {
+            return Err(Reason::InvalidSignature.into());
+        }
+        let keys = ephemeral.agree(&response.ephemeral, init, response).ok_or(Reason::InvalidSignature)?;
+        let transcript = initiator_transcript(init, response);
+        let signature = transcript.sign(&here.local.key);
+        let mut part = here.local.sealed_part();
+        // A key that is held has proved the license before, here or to a member that vouches for it.
+        let has_right = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
+        let sent_proof = !has_right && self.reveals_to != Some(claim.public_key);
+        if sent_proof {
+            let proof = here.licenses.prove(&part.license, admission::proof_challenge(&transcript).as_bytes());
+            part.license = proof.map_err(|cause| Refusal::because(Reason::LicenseInvalid, cause))?;
+        }
+        let sealed = keys.to_responder.seal(&part, &bound_to_finish(&response.session, &signature), rng)?;
+        let (session, init) = (response.session, Box::new(init.clone()));
+        let finish = Box::new(Finish { session, signature, sealed });
+        self.call(Step::Finish { key: keys.to_initiator, session, claim, init, sent_proof }, Request::Finish(finish));
+        Ok(())
+    }
+
+    /// Step 2r, unsealed: the responder's license, members, record and voucher.
+    fn take_finish(&mut self, here: Here<'_>, claim: Claim, plain: &[u8]) -> Result<(), Refusal> {
+        let ResponderPart { common, voucher } = decode(plain)?;
+        let standing = admission::identity(here, &claim.peer_id, &claim.public_key, self.is_wished())?;
+        let responder = admission::license(here, claim, common, None)?;
+        responder.node_limit(here, standing)?;
+        let body = responder.record()?;
+        let about_me = voucher.subject_peer_id == here.local.peer_id
+            && voucher.subject_public_key == here.local.key.public()
+            && voucher.customer_id == here.local.customer_id
+            && voucher.issuer_peer_id == claim.peer_id;
+        if !about_me || !voucher.transcript().verify(&claim.public_key, &voucher.signature) {
+            return Err(Refusal::because(Reason::InvalidSignature, "the voucher is void"));
+        }
+        self.step = Step::Over;
+        let mut endpoints = if body.endpoints.is_empty() { self.target.endpoints.clone() } else { body.endpoints };
+        if standing.trusted && self.is_wished() {
+            // Its own word may be of before it moved.
+            endpoints.splice(0..0, self.target.endpoints.get(self.endpoint).cloned());
+            endpoints = bounded_endpoints(&endpoints);
+        }
+        let accepted = responder.accepted(here, endpoints, voucher.subject_endpoints.clone(), voucher);
+        self.event = Some(Event::Done(Box::new(Accepted { readmitted: standing.readmitted, ..accepted })));
+        Ok(())
+    }
+}

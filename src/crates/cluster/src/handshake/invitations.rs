@@ -1,0 +1,310 @@
+//! Invitations of a member (cluster.md §11): who bears one gets the license of the cluster, once.
+
+use super::failure::Reason;
+use super::seal::{DirectionKey, Ephemeral};
+use arctic_core::model::{ClusterId, Invitation, Mono, PublicKey, Rng, SigningKey};
+use arctic_core::wire::handshake::{InvitationId, decode};
+use arctic_core::wire::invitation::{LicensePart, Redeem, Redeemed, request_transcript, transcript};
+use hkdf::Hkdf;
+use serde_json::Value;
+use sha2::Sha256;
+use std::{collections::BTreeMap, time::Duration};
+use subtle::ConstantTimeEq;
+use zeroize::Zeroizing;
+
+pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
+/// A member remembers so many; the oldest goes first.
+pub const INVITATIONS_MAX: usize = 64;
+
+/// The last bytes of the secret if the member that made the invitation accepts signed requests. The mark is in the
+/// secret because older releases must still be able to read the word. It leaves 96 random bits.
+const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
+
+/// Who invites, and to what.
+pub struct Inviter<'a> {
+    pub cluster_id: ClusterId,
+    pub key: &'a SigningKey,
+    pub license: &'a Value,
+}
+
+struct Made {
+    proof: Zeroizing<[u8; 32]>,
+    until: Mono,
+    /// The host that has redeemed it. It may ask again with a signed request, because the answer may have been lost.
+    taken_by: Option<PublicKey>,
+}
+
+/// What a member remembers of its invitations until it ends: two digests of each secret.
+#[derive(Default)]
+pub struct Invitations(BTreeMap<InvitationId, Made>);
+
+impl Invitations {
+    /// Marks the invitation as one for signed requests, and remembers it.
+    pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
+        let mark_at = invitation.secret.len() - SIGNED_REQUESTS_MARK.len();
+        invitation.secret[mark_at..].copy_from_slice(SIGNED_REQUESTS_MARK);
+        while self.0.len() >= INVITATIONS_MAX {
+            let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
+            oldest.map(|id| self.0.remove(&id));
+        }
+        let made = Made { proof: proof_of(invitation), until: now + INVITATION_LIFETIME, taken_by: None };
+        self.0.insert(id_of(invitation), made);
+    }
+
+    pub fn redeem(
+        &mut self,
+        inviter: &Inviter<'_>,
+        ask: &Redeem,
+        now: Mono,
+        rng: &mut Rng,
+    ) -> Result<Redeemed, Reason> {
+        let made = self.find(ask)?;
+        // An unsigned request only claims its key, and the key of the first host is public.
+        if made.taken_by.is_some_and(|key| key != ask.public_key || ask.signature.is_none()) {
+            return Err(Reason::InvitationUsed);
+        }
+        if now >= made.until {
+            return Err(Reason::InvitationExpired);
+        }
+        let own = Ephemeral::mint(rng);
+        let ephemeral = own.public();
+        let shared = own.shared(&ask.ephemeral).ok_or(Reason::MalformedMessage)?;
+        let part = LicensePart { license: inviter.license.clone() };
+        let key = DirectionKey::of_secret(made.proof.as_slice(), &shared);
+        let sealed = key.seal(&part, ask.public_key.as_bytes(), rng)?;
+        let signature = transcript(ask, inviter.cluster_id, &ephemeral, &sealed).sign(inviter.key);
+        made.taken_by = Some(ask.public_key);
+        Ok(Redeemed { ephemeral, sealed, signature })
+    }
+
+    /// Whether this request asks for an invitation that has been redeemed already.
+    pub fn is_repeated(&mut self, ask: &Redeem) -> bool {
+        self.find(ask).is_ok_and(|made| made.taken_by.is_some())
+    }
+
+    fn find(&mut self, ask: &Redeem) -> Result<&mut Made, Reason> {
+        let Some(signature) = &ask.signature else {
+            return self.0.get_mut(&ask.invitation).ok_or(Reason::InvitationUnknown);
+        };
+        let fits = |made: &&mut Made| bool::from(mac_of(&made.proof, ask).0.ct_eq(&ask.invitation.0));
+        let made = self.0.values_mut().find(fits).ok_or(Reason::InvitationUnknown)?;
+        if request_transcript(ask).verify(&ask.public_key, signature) {
+            Ok(made)
+        } else {
+            Err(Reason::InvalidSignature)
+        }
+    }
+}
+
+/// A new host that redeems an invitation.
+pub struct Asking<'a> {
+    invitation: &'a Invitation,
+    pub ask: Redeem,
+    ephemeral: Ephemeral,
+}
+
+impl<'a> Asking<'a> {
+    /// `own`: the key of the new host.
+    pub fn new(invitation: &'a Invitation, own: &SigningKey, rng: &mut Rng) -> Self {
+        let ephemeral = Ephemeral::mint(rng);
+        let mut ask = Redeem {
+            invitation: id_of(invitation),
+            public_key: own.public(),
+            ephemeral: ephemeral.public(),
+            signature: None,
+        };
+        if invitation.secret.ends_with(SIGNED_REQUESTS_MARK) {
+            // The fixed id is not sent, so a listener learns nothing with which it could spend the invitation.
+            ask.invitation = mac_of(&proof_of(invitation), &ask);
+            ask.signature = Some(request_transcript(&ask).sign(own));
+        }
+        Self { invitation, ask, ephemeral }
+    }
+
+    /// The license, if the answer is of the member that made the invitation.
+    pub fn license_in(self, answer: &Redeemed) -> Option<Value> {
+        let Self { invitation, ask, ephemeral } = self;
+        let signed = transcript(&ask, invitation.cluster_id, &answer.ephemeral, &answer.sealed);
+        if !signed.verify(&invitation.public_key, &answer.signature) {
+            return None;
+        }
+        let key = DirectionKey::of_secret(proof_of(invitation).as_slice(), &ephemeral.shared(&answer.ephemeral)?);
+        let plain = key.open(&answer.sealed, ask.public_key.as_bytes())?;
+        decode::<LicensePart>(&plain).ok().map(|part| part.license)
+    }
+}
+
+fn id_of(invitation: &Invitation) -> InvitationId {
+    InvitationId(*digest(invitation, b"arctic/invitation/id/v1"))
+}
+
+/// Shows that the sender of `ask` knows the secret, and fits no request with other keys.
+fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
+    let mut mac = [0; 32];
+    let info: [&[u8]; 3] = [b"arctic/invitation/mac/v1", ask.public_key.as_bytes(), ask.ephemeral.as_bytes()];
+    Hkdf::<Sha256>::new(None, proof)
+        .expand_multi_info(&info, &mut mac)
+        .expect("32 bytes is a valid HKDF-SHA256 length");
+    InvitationId(mac)
+}
+
+/// Never sent.
+fn proof_of(invitation: &Invitation) -> Zeroizing<[u8; 32]> {
+    digest(invitation, b"arctic/invitation/proof/v1")
+}
+
+fn digest(invitation: &Invitation, info: &[u8]) -> Zeroizing<[u8; 32]> {
+    let mut out = Zeroizing::new([0; 32]);
+    Hkdf::<Sha256>::new(None, invitation.secret.as_slice())
+        .expand(info, out.as_mut_slice())
+        .expect("32 bytes is a valid HKDF-SHA256 length");
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::UnixTime;
+    use serde_json::json;
+
+    const NOW: Mono = Mono::from_ms(5_000);
+
+    struct Member {
+        cluster_id: ClusterId,
+        key: SigningKey,
+        license: Value,
+        made: Invitations,
+        rng: Rng,
+    }
+
+    impl Member {
+        fn new(seed: u8) -> Self {
+            let mut rng = Rng::from_seed([seed; 32]);
+            Self {
+                cluster_id: ClusterId::mint(UnixTime::from_ms(1), &mut rng),
+                key: SigningKey::from_seed(rng.bytes()),
+                license: json!({"license_id": "lic_1", "max_nodes": 3}),
+                made: Invitations::default(),
+                rng,
+            }
+        }
+        fn invite(&mut self, now: Mono) -> Invitation {
+            let at = vec!["10.0.0.1".parse().unwrap()];
+            let mut invitation = Invitation::mint(self.cluster_id, self.key.public(), at, &mut self.rng);
+            self.made.add(&mut invitation, now);
+            invitation
+        }
+        fn answer(&mut self, ask: &Redeem, now: Mono) -> Result<Redeemed, Reason> {
+            let inviter = Inviter { cluster_id: self.cluster_id, key: &self.key, license: &self.license };
+            self.made.redeem(&inviter, ask, now, &mut self.rng)
+        }
+    }
+
+    /// The host of this seed, which has the invitation.
+    fn host(seed: u8, invitation: &Invitation) -> Asking<'_> {
+        Asking::new(invitation, &SigningKey::from_seed([seed; 32]), &mut Rng::from_seed([seed; 32]))
+    }
+
+    /// The same host when it runs an older release.
+    fn older_host(seed: u8, invitation: &Invitation) -> Asking<'_> {
+        let mut asking = host(seed, invitation);
+        (asking.ask.invitation, asking.ask.signature) = (id_of(invitation), None);
+        asking
+    }
+
+    #[test]
+    fn a_used_invitation_gives_nothing_to_a_host_that_names_the_key_of_the_first() {
+        for first in [host, older_host] {
+            let mut member = Member::new(1);
+            let invitation = member.invite(NOW);
+            let asking = first(7, &invitation);
+            let public_key = asking.ask.public_key;
+            let answer = member.answer(&asking.ask, NOW).unwrap();
+            assert_eq!(asking.license_in(&answer), Some(member.license.clone()));
+
+            let unsigned = Redeem { public_key, ..older_host(8, &invitation).ask };
+            assert_eq!(member.answer(&unsigned, NOW), Err(Reason::InvitationUsed));
+            let mut signed = Redeem { public_key, ..host(8, &invitation).ask };
+            signed.invitation = mac_of(&proof_of(&invitation), &signed);
+            signed.signature = Some(request_transcript(&signed).sign(&SigningKey::from_seed([8; 32])));
+            assert_eq!(member.answer(&signed, NOW), Err(Reason::InvalidSignature));
+        }
+    }
+
+    #[test]
+    fn an_overheard_request_does_not_let_another_host_spend_the_invitation() {
+        let mut member = Member::new(1);
+        let invitation = member.invite(NOW);
+        let (overheard, key) = (host(7, &invitation).ask, SigningKey::from_seed([8; 32]));
+        let mut copy = Redeem { public_key: key.public(), signature: None, ..overheard.clone() };
+        assert_eq!(member.answer(&copy, NOW), Err(Reason::InvitationUnknown));
+        copy.signature = Some(request_transcript(&copy).sign(&key));
+        assert_eq!(member.answer(&copy, NOW), Err(Reason::InvitationUnknown));
+        assert!(member.answer(&overheard, NOW).is_ok());
+    }
+
+    #[test]
+    fn an_invitation_of_an_older_release_is_redeemed_by_its_fixed_id() {
+        let Member { cluster_id, key, mut rng, .. } = Member::new(1);
+        let invitation = Invitation::mint(cluster_id, key.public(), Vec::new(), &mut rng);
+        assert_eq!(host(7, &invitation).ask, older_host(7, &invitation).ask);
+    }
+
+    #[test]
+    fn one_host_gets_the_license_as_often_as_it_asks_and_no_other_does() {
+        let mut member = Member::new(1);
+        let invitation = member.invite(NOW);
+        for _ in 0..2 {
+            let asking = host(7, &invitation);
+            let answer = member.answer(&asking.ask, NOW).unwrap();
+            assert_eq!(asking.license_in(&answer), Some(member.license.clone()));
+        }
+        assert_eq!(member.answer(&host(8, &invitation).ask, NOW), Err(Reason::InvitationUsed));
+    }
+
+    #[test]
+    fn it_ends_after_an_hour_and_is_good_at_its_own_cluster_only() {
+        let mut member = Member::new(1);
+        let invitation = member.invite(NOW);
+        let ask = host(7, &invitation).ask;
+        assert_eq!(member.answer(&ask, NOW + INVITATION_LIFETIME), Err(Reason::InvitationExpired));
+        assert!(member.answer(&ask, NOW + (INVITATION_LIFETIME - Duration::from_millis(1))).is_ok());
+        assert_eq!(Member::new(2).answer(&ask, NOW), Err(Reason::InvitationUnknown));
+    }
+
+    #[test]
+    fn an_answer_of_somebody_else_or_for_somebody_else_holds_no_license() {
+        let (mut member, mut other) = (Member::new(1), Member::new(2));
+        let mut invitation = member.invite(NOW);
+        // Who has read the word knows its secret, but has not the member's key.
+        other.made.add(&mut invitation, NOW);
+        let asking = host(7, &invitation);
+        let forged = other.answer(&asking.ask, NOW).unwrap();
+        assert_eq!(asking.license_in(&forged), None);
+        let asking = host(7, &invitation);
+        let answer = member.answer(&asking.ask, NOW).unwrap();
+        assert_eq!(host(8, &invitation).license_in(&answer), None);
+        assert!(asking.license_in(&answer).is_some());
+    }
+
+    #[test]
+    fn the_word_alone_does_not_open_what_was_recorded() {
+        let mut member = Member::new(1);
+        let invitation = member.invite(NOW);
+        let asking = host(7, &invitation);
+        let answer = member.answer(&asking.ask, NOW).unwrap();
+        let recorded = asking.ask.clone();
+        let thief = Asking { ask: recorded, ..host(8, &invitation) };
+        assert_eq!(thief.license_in(&answer), None);
+    }
+
+    #[test]
+    fn the_oldest_go_where_there_are_too_many() {
+        let mut member = Member::new(1);
+        let invitations: Vec<Invitation> =
+            (0..=INVITATIONS_MAX as u64).map(|ms| member.invite(NOW + Duration::from_millis(ms))).collect();
+        assert_eq!(member.made.0.len(), INVITATIONS_MAX);
+        let mut is_known = |i: usize| member.answer(&host(7, &invitations[i]).ask, NOW).is_ok();
+        assert_eq!([0, 1, INVITATIONS_MAX].map(&mut is_known), [false, true, true]);
+    }
+}

@@ -1,0 +1,254 @@
+//! The side that is called.
+
+use super::admission::{self, Licensed};
+use super::failure::{Reason, Refusal};
+use super::seal::{DirectionKey, Ephemeral, SessionKeys};
+use super::sessions::{OpenHandshake, Responder};
+use super::{Accepted, Here, WaitingHost, voucher};
+use arctic_core::model::{Endpoint, Mono, PeerId, PublicKey, Rng, Signature, UnixTime, check_peer_name};
+use arctic_core::wire::handshake::{
+    Challenge, Finish, FinishResponse, Identity, Init, InitResponse, InitiatorPart, Message, ResponderPart, SessionId,
+    decode, initiator_transcript, responder_transcript,
+};
+use arctic_core::wire::{record::PeerBody, sign::Transcript};
+use std::{net::IpAddr, time::Duration};
+
+/// Time for the whole call back, over all endpoints: the initiator waits 5 s for the answer to step 2.
+pub const REVERSE_BUDGET: Duration = Duration::from_secs(4);
+
+/// A proven initiator that must now be reached at its own endpoints: `GET /v1/cluster/identity`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingReverse {
+    pub session: SessionId,
+    pub peer_id: PeerId,
+    pub public_key: PublicKey,
+    /// To be dialled in order, all within [`REVERSE_BUDGET`]; never empty.
+    pub endpoints: Vec<Endpoint>,
+    /// The address that it called from, with the port of its API.
+    pub seen_at: Endpoint,
+}
+
+impl PendingReverse {
+    /// Where to call after these answers, until the right peer has given one: the endpoints in order; after them, where
+    /// each was a name that means no other host here, as one that only its operator's host knows, the address it called
+    /// from.
+    pub fn next(&self, answers: &[ReverseAnswer]) -> Option<&Endpoint> {
+        if answers.last().is_some_and(|last| self.is_decided_by(last)) {
+            return None;
+        }
+        let means_nothing = |answer: &ReverseAnswer| {
+            let failure = answer.result.as_ref().err();
+            let is_name = answer.endpoint.ip().is_none();
+            is_name && matches!(failure, Some(Reason::NameNotFound | Reason::NotAnotherHost))
+        };
+        let called_all = answers.len() == self.endpoints.len();
+        let seen_at = || Some(&self.seen_at).filter(|_| called_all && answers.iter().all(means_nothing));
+        self.endpoints.get(answers.len()).or_else(seen_at)
+    }
+
+    /// The answer that counts: that of the right peer, else the last one at an endpoint that the initiator named.
+    pub fn decisive(&self, mut answers: Vec<ReverseAnswer>) -> ReverseAnswer {
+        if !answers.last().is_some_and(|last| self.is_decided_by(last)) {
+            answers.truncate(self.endpoints.len());
+        }
+        let unanswered =
+            || ReverseAnswer { endpoint: self.endpoints[0].clone(), result: Err(Reason::ConnectionTimeout) };
+        answers.pop().unwrap_or_else(unanswered)
+    }
+
+    pub fn is_decided_by(&self, answer: &ReverseAnswer) -> bool {
+        answer.result.as_ref().is_ok_and(|identity| self.is_answered_by(identity))
+    }
+
+    /// Whether this is the right peer.
+    pub fn is_answered_by(&self, identity: &Identity) -> bool {
+        identity.peer_id == Some(self.peer_id) && identity.public_key == Some(self.public_key)
+    }
+}
+
+/// How the call back ended, at the endpoint that decided it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReverseAnswer {
+    pub endpoint: Endpoint,
+    pub result: Result<Identity, Reason>,
+}
+
+pub(super) enum Phase {
+    /// Step 1r is sent; step 2 is awaited.
+    Opened { keys: SessionKeys, transcript: Transcript },
+    /// The initiator is proven; the call back is under way.
+    Reversing { reply_key: DirectionKey, initiator: Box<Licensed> },
+}
+
+impl Responder {
+    /// Step 1. Opens a session; nothing but ids and keys is told.
+    pub fn handle_init(
+        &mut self,
+        here: Here<'_>,
+        source: IpAddr,
+        init: &Init,
+        now: Mono,
+        rng: &mut Rng,
+    ) -> Result<InitResponse, Refusal> {
+        self.handle_timeout(now);
+        init.check()?;
+        let signed = |reason: Reason| Refusal::from(reason).signed(&here.local.key, init);
+        let standing = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
+        admission::room_for_one(here, init.peer_id, standing).map_err(signed)?;
+        if self.is_repeated(&init.challenge) {
+            return Err(Reason::SessionExpired.into());
+        }
+
+        let local = here.local;
+        let ephemeral = Ephemeral::mint(rng);
+        let mut response = InitResponse {
+            session: SessionId(rng.bytes()),
+            peer_id: local.peer_id,
+            public_key: local.key.public(),
+            challenge2: Challenge(rng.bytes()),
+            ephemeral: ephemeral.public(),
+            license_id: local.license_id,
+            cluster_id: local.cluster_id,
+            signature: Signature([0; 64]),
+        };
+        response.signature = responder_transcript(init, &response).sign(&local.key);
+        let keys = ephemeral.agree(&init.ephemeral, init, &response).ok_or(Reason::InvalidSignature)?;
+
+        if !self.make_room(source.into(), standing.trusted) {
+            return Err(Reason::Busy.into());
+        }
+        let phase = Phase::Opened { keys, transcript: initiator_transcript(init, &response) };
+        let (init, trusted) = (init.clone(), standing.trusted);
+        self.open.insert(response.session, OpenHandshake { opened: now, address: source, trusted, init, phase });
+        Ok(response)
+    }
+
+    /// Step 2. Only who holds the session's keys can use the session up; everyone else leaves it as it was.
+    pub fn handle_finish(&mut self, here: Here<'_>, finish: &Finish, now: Mono) -> Result<PendingReverse, Refusal> {
+        self.handle_timeout(now);
+        finish.check()?;
+        let Some(OpenHandshake { phase: Phase::Opened { keys, .. }, .. }) = self.open.get(&finish.session) else {
+            return Err(Reason::SessionExpired.into());
+        };
+        let bound = bound_to_finish(&finish.session, &finish.signature);
+        let plain = keys.to_responder.open(&finish.sealed, &bound).ok_or(Reason::InvalidSignature)?;
+
+        let session = self.take(&finish.session, now).ok_or(Reason::SessionExpired)?;
+        let Phase::Opened { keys, transcript } = session.phase else { return Err(Reason::SessionExpired.into()) };
+        let (init, source) = (&session.init, session.address);
+        let signed = |refusal: Refusal| refusal.signed(&here.local.key, init);
+        let (initiator, body) = prove(here, init, &transcript, &finish.signature, decode(&plain)?).map_err(signed)?;
+        if !admission::is_let_in(here, &init.peer_id, &init.public_key) {
+            let is_rejected = self.waiting.handle_call(WaitingHost {
+                peer_id: init.peer_id,
+                public_key: init.public_key,
+                name: Some(body.name).filter(|name| check_peer_name(name).is_ok()),
+                source,
+                endpoints: dial_back(init, source)?,
+                last_call: now,
+                is_rejected: false,
+            });
+            return Err(signed(if is_rejected { Reason::Rejected } else { Reason::AwaitingApproval }.into()));
+        }
+
+        let pending = PendingReverse {
+            session: finish.session,
+            peer_id: init.peer_id,
+            public_key: init.public_key,
+            endpoints: dial_back(init, source)?,
+            seen_at: seen_at(init, source)?,
+        };
+        let phase = Phase::Reversing { reply_key: keys.to_initiator, initiator: Box::new(initiator) };
+        self.open.insert(finish.session, OpenHandshake { phase, ..session });
+        Ok(pending)
+    }
+
+    /// Step 2r, after the call back. What could have changed meanwhile is judged again; the session ends either way.
+    pub fn confirm_reverse(
+        &mut self,
+        here: Here<'_>,
+        session: &SessionId,
+        answer: &ReverseAnswer,
+        now: Mono,
+        wall: UnixTime,
+        rng: &mut Rng,
+    ) -> Result<(FinishResponse, Accepted), Refusal> {
+        self.handle_timeout(now);
+        if !self.open.get(session).is_some_and(OpenHandshake::is_proven) {
+            return Err(Reason::SessionExpired.into());
+        }
+        let OpenHandshake { init, phase, address, .. } = self.take(session, now).ok_or(Reason::SessionExpired)?;
+        let Phase::Reversing { reply_key, initiator } = phase else { return Err(Reason::SessionExpired.into()) };
+
+        check_answer(&init, answer).map_err(|reason| Refusal::reverse(reason, answer.endpoint.clone()))?;
+        let signed = |reason: Reason| Refusal::from(reason).signed(&here.local.key, &init);
+        let standing = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
+        initiator.node_limit(here, standing).map_err(signed)?;
+
+        let mut endpoints = dial_back(&init, address)?;
+        if !endpoints.contains(&answer.endpoint) {
+            endpoints.push(answer.endpoint.clone());
+        }
+        let voucher = voucher::issue(here.local, init.peer_id, init.public_key, endpoints.clone(), wall);
+        let part = ResponderPart { common: here.local.sealed_part(), voucher: voucher.clone() };
+        let sealed = reply_key.seal(&part, &session.0, rng)?;
+        let accepted = initiator.accepted(here, endpoints, init.target_endpoints, voucher);
+        Ok((FinishResponse { sealed }, accepted))
+    }
+}
+
+/// License, limits, signature, record: in this order, so that a stranger costs one verification.
+fn prove(
+    here: Here<'_>,
+    init: &Init,
+    transcript: &Transcript,
+    signature: &Signature,
+    part: InitiatorPart,
+) -> Result<(Licensed, PeerBody), Refusal> {
+    let standing = admission::identity(here, &init.peer_id, &init.public_key, false)?;
+    let initiator = admission::license(here, init.into(), part, Some(transcript))?;
+    initiator.node_limit(here, standing)?;
+    if !transcript.verify(&init.public_key, signature) {
+        return Err(Reason::InvalidSignature.into());
+    }
+    let body = initiator.record()?;
+    Ok((initiator, body))
+}
+
+fn check_answer(init: &Init, answer: &ReverseAnswer) -> Result<(), Reason> {
+    let identity = answer.result.as_ref().map_err(|failure| *failure)?;
+    if identity.peer_id != Some(init.peer_id) {
+        return Err(Reason::UnexpectedPeer);
+    }
+    if identity.public_key != Some(init.public_key) { Err(Reason::KeyChanged) } else { Ok(()) }
+}
+
+/// Where to call back: the initiator's own list without what cannot be a host, else the address it called from with
+/// the port of its API (cluster.md §2).
+fn dial_back(init: &Init, source: IpAddr) -> Result<Vec<Endpoint>, Refusal> {
+    let is_host = |e: &&Endpoint| !e.ip().is_some_and(|ip| ip.is_unspecified() || ip.is_multicast());
+    let named: Vec<Endpoint> = init.endpoints.iter().filter(is_host).cloned().collect();
+    if !named.is_empty() {
+        return Ok(named);
+    }
+    Ok(vec![seen_at(init, source)?])
+}
+
+fn seen_at(init: &Init, source: IpAddr) -> Result<Endpoint, Refusal> {
+    let seen = Endpoint::new(&source.to_canonical().to_string(), init.api_port.get());
+    seen.map_err(|_| Reason::MalformedMessage.into())
+}
+
+/// What the seal of step 2 is bound to: a seal does not fit another session or signature.
+pub(super) fn bound_to_finish(session: &SessionId, signature: &Signature) -> Vec<u8> {
+    [&session.0[..], signature.as_bytes()].concat()
+}
+
+/// Memory that an open session of `init` takes.
+#[cfg(test)]
+pub(super) fn kept_bytes(init: &Init) -> usize {
+    const TRANSCRIPT_BYTES: usize = 512;
+    let endpoints = init.endpoints.iter().chain(&init.target_endpoints);
+    let heap: usize = endpoints.map(|e| size_of::<Endpoint>() + e.host().len()).sum();
+    size_of::<OpenHandshake>() + heap + TRANSCRIPT_BYTES
+}

@@ -1,0 +1,142 @@
+//! The responder's open sessions and who loses one when there are too many (cluster.md §4, §6; security.md §2).
+
+use super::{WaitingHosts, responder::Phase};
+use arctic_core::model::Mono;
+use arctic_core::wire::handshake::{Challenge, Init, SessionId};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+    time::Duration,
+};
+
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(30);
+pub const SESSIONS_MAX: usize = 64;
+pub const SESSIONS_PER_SOURCE_MAX: usize = 4;
+/// Sessions that ids not yet trusted never get.
+pub const RESERVED_SESSIONS: usize = 16;
+/// Challenges of used sessions that are remembered for a session's lifetime; the oldest goes first.
+pub const SPENT_CHALLENGES_MAX: usize = 1024;
+
+/// What counts as one source: an IPv4 address or an IPv6 /64. 4-in-6 addresses are IPv4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SourcePrefix(IpAddr);
+
+impl From<IpAddr> for SourcePrefix {
+    fn from(ip: IpAddr) -> Self {
+        Self(match ip.to_canonical() {
+            IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64))),
+            v4 => v4,
+        })
+    }
+}
+
+/// One open session with what the responder keeps for it.
+pub(super) struct OpenHandshake {
+    pub opened: Mono,
+    /// That the initiator called from.
+    pub address: IpAddr,
+    /// The initiator claims an id that is trusted. A claim only, hence a reserve and not a privilege over others.
+    pub trusted: bool,
+    pub init: Init,
+    pub phase: Phase,
+}
+
+impl OpenHandshake {
+    /// The initiator has proven its key and license; such a session is not given away.
+    pub fn is_proven(&self) -> bool {
+        matches!(self.phase, Phase::Reversing { .. })
+    }
+
+    fn source(&self) -> SourcePrefix {
+        self.address.into()
+    }
+}
+
+/// All sessions that others have opened with this agent: at most 64, one use each.
+#[derive(Default)]
+pub struct Responder {
+    pub(super) open: BTreeMap<SessionId, OpenHandshake>,
+    spent: BTreeMap<Challenge, Mono>,
+    /// The hosts that were refused because they need approval.
+    pub waiting: WaitingHosts,
+}
+
+impl Responder {
+    pub fn knows(&self, session: &SessionId) -> bool {
+        self.open.contains_key(session)
+    }
+
+    /// Sessions in use.
+    pub fn open_sessions(&self) -> usize {
+        self.open.len()
+    }
+
+    pub fn handle_timeout(&mut self, now: Mono) {
+        self.open.retain(|_, s| now.saturating_since(s.opened) < SESSION_LIFETIME);
+        self.spent.retain(|_, since| now.saturating_since(*since) < SESSION_LIFETIME);
+    }
+
+    pub fn poll_timeout(&self) -> Option<(Mono, &'static str)> {
+        let ends = self.open.values().map(|s| s.opened + SESSION_LIFETIME);
+        ends.min().map(|end| (end, "handshake session expires"))
+    }
+
+    /// Whether the challenge belongs to a session that is open or was used within the last 30 s.
+    pub(super) fn is_repeated(&self, challenge: &Challenge) -> bool {
+        self.spent.contains_key(challenge) || self.open.values().any(|s| s.init.challenge == *challenge)
+    }
+
+    /// Makes room for one more session of `source`, or says that there is none. Changes nothing if there is none.
+    pub(super) fn make_room(&mut self, source: SourcePrefix, trusted: bool) -> bool {
+        let strangers = self.open.values().filter(|s| !s.trusted).count();
+        let full = self.open.len() >= SESSIONS_MAX || (!trusted && strangers >= SESSIONS_MAX - RESERVED_SESSIONS);
+        let victim = if self.count(source) >= SESSIONS_PER_SOURCE_MAX {
+            self.oldest_of(source, trusted)
+        } else if full {
+            self.busiest(trusted).and_then(|busiest| self.oldest_of(busiest, trusted))
+        } else {
+            return true;
+        };
+        victim.is_some_and(|id| self.open.remove(&id).is_some())
+    }
+
+    /// Takes a session out: it serves once.
+    pub(super) fn take(&mut self, id: &SessionId, now: Mono) -> Option<OpenHandshake> {
+        let session = self.open.remove(id)?;
+        if self.spent.len() >= SPENT_CHALLENGES_MAX
+            && let Some(oldest) = self.spent.iter().min_by_key(|(_, since)| **since).map(|(c, _)| *c)
+        {
+            self.spent.remove(&oldest);
+        }
+        self.spent.insert(session.init.challenge, now);
+        Some(session)
+    }
+
+    fn count(&self, source: SourcePrefix) -> usize {
+        self.open.values().filter(|s| s.source() == source).count()
+    }
+
+    /// Sessions that a newcomer may displace: a stranger only strangers.
+    fn displaceable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &OpenHandshake)> {
+        self.open.iter().filter(move |(_, s)| !s.is_proven() && (by_trusted || !s.trusted))
+    }
+
+    /// The source with most displaceable sessions; among equals the one that holds the oldest.
+    fn busiest(&self, by_trusted: bool) -> Option<SourcePrefix> {
+        let mut sources: BTreeMap<SourcePrefix, (usize, Mono)> = BTreeMap::new();
+        for (_, session) in self.displaceable(by_trusted) {
+            let entry = sources.entry(session.source()).or_insert((0, session.opened));
+            *entry = (entry.0 + 1, entry.1.min(session.opened));
+        }
+        let order = |(count, oldest): (usize, Mono)| (count, std::cmp::Reverse(oldest));
+        sources.into_iter().max_by_key(|(_, load)| order(*load)).map(|(source, _)| source)
+    }
+
+    /// The oldest displaceable session of a source, strangers first.
+    fn oldest_of(&self, source: SourcePrefix, by_trusted: bool) -> Option<SessionId> {
+        self.displaceable(by_trusted)
+            .filter(|(_, s)| s.source() == source)
+            .min_by_key(|(_, s)| (s.trusted, s.opened))
+            .map(|(id, _)| *id)
+    }
+}

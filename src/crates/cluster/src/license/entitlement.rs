@@ -1,0 +1,143 @@
+use super::{
+    EffectiveClock, LicenseDocument, OWN_RENEWAL_COMMAND, RENEWAL_COMMAND, State, TrustRoots,
+    state::{days_left, grace_ends_at, read_only_ends_at, state_since, warning_begins_at},
+};
+use arctic_core::model::{Code, CustomerId, Finding, Refused, UnixTime};
+use std::{sync::Arc, time::Duration};
+
+/// How far ahead of our time a license may be issued (licensing.md §4).
+const ISSUED_AHEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Whether `offered` may become the license of this agent: at bootstrap, where there is no customer yet, and at update,
+/// which keeps the customer (licensing.md §4, §5).
+pub fn check_admission(
+    offered: &LicenseDocument,
+    roots: &TrustRoots,
+    customer: Option<CustomerId>,
+    clock: &EffectiveClock,
+) -> Result<(), Refused> {
+    offered.verify(roots)?;
+    let theirs = offered.customer_id();
+    if let Some(ours) = customer.filter(|ours| *ours != theirs) {
+        let text = format!("license mismatch: it was issued to {theirs}, this cluster belongs to {ours}");
+        return Err(Refused::new(Code::LicenseMismatch, text));
+    }
+    if offered.state_at(clock.trusted_time()) > State::GracePeriod {
+        let text = format!("license has expired: its grace period ended at {}", grace_ends_at(offered.expires_at()));
+        return Err(Refused::new(Code::LicenseExpired, text));
+    }
+    if is_issued_in_future(offered, clock) {
+        let (issued_at, now) = (offered.issued_at(), clock.effective_time());
+        let text = format!("license was issued in the future: at {issued_at}, and here it is {now}");
+        return Err(Refused::new(Code::LicenseInvalid, text));
+    }
+    Ok(())
+}
+
+fn is_issued_in_future(document: &LicenseDocument, clock: &EffectiveClock) -> bool {
+    document.issued_at() > clock.effective_time().plus(ISSUED_AHEAD_ALLOWED)
+}
+
+/// What the agent may do now: an immutable snapshot, made anew at every tick and renewal and published to all gates.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Entitlement {
+    pub document: Arc<LicenseDocument>,
+    pub state: State,
+    /// When the license entered `state`.
+    pub state_since: UnixTime,
+    pub effective_time: UnixTime,
+    pub clock_suspect: bool,
+    issued_in_future: bool,
+}
+
+impl Entitlement {
+    pub fn new(document: Arc<LicenseDocument>, clock: &EffectiveClock) -> Self {
+        let state = clock.state(document.expires_at()).min(document.last_state());
+        Self {
+            state,
+            state_since: state_since(document.issued_at(), document.expires_at(), state),
+            effective_time: clock.effective_time(),
+            clock_suspect: clock.is_suspect(),
+            issued_in_future: is_issued_in_future(&document, clock),
+            document,
+        }
+    }
+
+    /// Whether the engines carry traffic.
+    pub fn data_plane_runs(&self) -> bool {
+        self.state < State::Suspended
+    }
+    pub fn grace_ends_at(&self) -> UnixTime {
+        grace_ends_at(self.enforced_expiry())
+    }
+    pub fn read_only_ends_at(&self) -> UnixTime {
+        read_only_ends_at(self.enforced_expiry())
+    }
+    /// The date from which the restrictions are counted. A self-made license never reaches it.
+    fn enforced_expiry(&self) -> UnixTime {
+        if self.document.is_self_made() { UnixTime::MAX } else { self.document.expires_at() }
+    }
+    /// The command that renews this kind of license on every member.
+    pub fn renewal_command(&self) -> &'static str {
+        if self.document.is_self_made() { OWN_RENEWAL_COMMAND } else { RENEWAL_COMMAND }
+    }
+    /// The command that raises a limit, which `flag` of `arctic license create` sets for a self-made license.
+    pub fn command_to_raise(&self, flag: &str) -> String {
+        self.renewal_command().replace("--renew", &format!("--renew {flag} N"))
+    }
+    /// How long until the license enters its next state, if the clock goes on; None in the last one.
+    pub fn until_next_state(&self) -> Option<Duration> {
+        let expires_at = self.document.expires_at();
+        let borders = [warning_begins_at(expires_at), expires_at, self.grace_ends_at(), self.read_only_ends_at()];
+        let next = borders.into_iter().find(|border| *border > self.effective_time)?;
+        Some(next.saturating_since(self.effective_time))
+    }
+    pub fn days_left(&self) -> i64 {
+        days_left(self.document.expires_at(), self.effective_time)
+    }
+
+    /// What the operator should know; empty when all is well.
+    pub fn findings(&self) -> Vec<Finding> {
+        let expires_at = self.document.expires_at();
+        let state = match self.state {
+            State::Valid => None,
+            _ if self.document.is_self_made() => Some(format!(
+                "the end date of the self-made license is {expires_at}; this agent keeps working after it, but older \
+                 agents do not"
+            )),
+            State::Warning => Some(format!("license expires at {expires_at}")),
+            State::GracePeriod => {
+                Some(format!("license expired at {expires_at}; changes are blocked from {}", self.grace_ends_at()))
+            }
+            State::ReadOnly => Some(format!(
+                "license is read-only since {}; services stop at {}",
+                self.state_since,
+                self.read_only_ends_at()
+            )),
+            State::Suspended => Some(format!("license is suspended since {}", self.state_since)),
+        };
+        let clock = |cause: String| {
+            Finding::new(
+                "clock.suspect",
+                cause,
+                "Check the time and its synchronisation, for example with `timedatectl`.",
+            )
+        };
+        let jumped = self.clock_suspect.then(|| clock("the clock of this host jumped ahead".to_owned()));
+        let issued_at = self.document.issued_at();
+        let future = self.issued_in_future.then(|| {
+            clock(format!("license was issued at {issued_at}, which is in the future by the clock of this host"))
+        });
+        let state = state.map(|cause| Finding::new("license.state", cause, self.renewal_command()));
+        [state, jumped, future].into_iter().flatten().collect()
+    }
+
+    /// The same in sentences.
+    pub fn warnings(&self) -> Vec<String> {
+        let sentence = |Finding { id, cause, fix }| match id {
+            "license.state" => format!("{cause}; renew it: {fix}"),
+            _ => format!("{cause}. {fix}"),
+        };
+        self.findings().into_iter().map(sentence).collect()
+    }
+}

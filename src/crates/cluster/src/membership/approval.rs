@@ -1,0 +1,117 @@
+//! The admission mode of the cluster, and the keys that this member has agreed to let in (cluster.md §13).
+//!
+//! No member owns the mode. Each one that changes it writes an `admission` record of its own. A record that asks for
+//! approval stands until a record that opens the cluster names it. The result depends on neither clocks nor the order
+//! of arrival, and `approval` wins when two changes race or two clusters merge.
+
+use super::{Author, Ledger, LedgerView};
+use crate::handshake::Ground;
+use arctic_core::{
+    model::{PeerId, PublicKey, UnixTime},
+    wire::record::{AdmissionBody, AdmissionMode, ApprovalBody, LiftedRecord, RecordKey, kind},
+};
+use std::time::Duration;
+
+/// How long a key that was invited or approved may take to join.
+pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// The id of every `admission` record.
+const MODE_ID: &str = "mode";
+
+/// The change of the mode that is in force.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ModeChange {
+    pub by: PeerId,
+    pub body: AdmissionBody,
+}
+
+fn changes<L: LedgerView>(ledger: &L) -> Result<Vec<(LiftedRecord, AdmissionBody)>, L::Error> {
+    let records = ledger.records_about(kind::ADMISSION, MODE_ID)?;
+    let live = records.iter().filter(|record| !record.deleted);
+    let read = live.filter_map(|record| {
+        Some((LiftedRecord { owner: record.key.owner, version: record.version }, record.body_as().ok()?))
+    });
+    Ok(read.collect())
+}
+
+/// None if nobody has ever changed the mode.
+pub fn mode_change<L: LedgerView>(ledger: &L) -> Result<Option<ModeChange>, L::Error> {
+    let changes = changes(ledger)?;
+    let standing = changes.iter().filter(|(record, _)| !changes.iter().any(|(_, body)| body.lifts.contains(record)));
+    // The time only chooses which of several changes to the same mode is shown.
+    let decisive = standing.max_by_key(|(_, body)| (body.mode == AdmissionMode::Approval, body.changed_at));
+    Ok(decisive.map(|(record, body)| ModeChange { by: record.owner, body: body.clone() }))
+}
+
+pub fn admission_mode<L: LedgerView>(ledger: &L) -> Result<AdmissionMode, L::Error> {
+    Ok(mode_change(ledger)?.map_or(AdmissionMode::License, |change| change.body.mode))
+}
+
+/// Changes the mode of the cluster. `removed_peer` is the name of the peer whose removal causes the change.
+pub fn set_admission_mode<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    mode: AdmissionMode,
+    removed_peer: Option<String>,
+    now: UnixTime,
+) -> Result<(), L::Error> {
+    let mut lifts = Vec::new();
+    if mode == AdmissionMode::License {
+        let closing = changes(ledger)?.into_iter().filter(|(_, body)| body.mode == AdmissionMode::Approval);
+        lifts.extend(closing.map(|(record, _)| record).filter(|record| record.owner != author.peer_id));
+    }
+    let body = AdmissionBody { mode, removed_peer, changed_at: now, lifts };
+    ledger.put_own(author, kind::ADMISSION, MODE_ID, &body).map(drop)
+}
+
+/// The records of a peer go when it leaves or is removed. If the mode rested on one of them, this member repeats it.
+pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<ModeChange>) -> Result<(), L::Error> {
+    let Some(ModeChange { body, .. }) = before else { return Ok(()) };
+    // A removed peer may have lifted its own removal's record in advance, so a removal is never overruled here.
+    let is_closed_by_removal = mode_change(ledger)?.is_some_and(|now| now.body.removed_peer.is_some());
+    if admission_mode(ledger)? == body.mode || is_closed_by_removal || ledger.is_contested()? {
+        return Ok(());
+    }
+    set_admission_mode(ledger, author, body.mode, body.removed_peer, body.changed_at)
+}
+
+/// Lets the holder of `key` join through this member, whatever the mode is.
+pub fn approve_key<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    key: PublicKey,
+    is_invited: bool,
+    now: UnixTime,
+) -> Result<(), L::Error> {
+    let body = ApprovalBody { public_key: key, is_invited, expires_at: now.plus(APPROVAL_LIFETIME) };
+    ledger.put_own(author, kind::APPROVAL, &key.to_string(), &body).map(drop)
+}
+
+/// Ends the approval of `key`, if there is one: it was used, or it is withdrawn.
+pub fn end_approval<L: Ledger>(ledger: &L, author: &Author, key: PublicKey) -> Result<(), L::Error> {
+    let record = RecordKey { kind: kind::APPROVAL.into(), id: key.to_string(), owner: author.peer_id };
+    if ledger.record(&record)?.is_some_and(|held| !held.deleted) {
+        ledger.delete_own(author, kind::APPROVAL, &record.id)?;
+    }
+    Ok(())
+}
+
+pub(super) fn expire_approvals<L: Ledger>(ledger: &L, author: &Author, now: UnixTime) -> Result<(), L::Error> {
+    if ledger.is_contested()? {
+        return Ok(());
+    }
+    let approvals = own_approvals(ledger, author.peer_id)?;
+    let mut expired = approvals.iter().filter(|approval| approval.expires_at <= now);
+    expired.try_for_each(|approval| end_approval(ledger, author, approval.public_key))
+}
+
+/// The keys that this member lets in, each with the reason.
+pub(super) fn approved_keys<L: LedgerView>(ledger: &L, own: PeerId) -> Result<Vec<(PublicKey, Ground)>, L::Error> {
+    let ground = |approval: &ApprovalBody| if approval.is_invited { Ground::Invitation } else { Ground::Approval };
+    Ok(own_approvals(ledger, own)?.iter().map(|approval| (approval.public_key, ground(approval))).collect())
+}
+
+fn own_approvals<L: LedgerView>(ledger: &L, own: PeerId) -> Result<Vec<ApprovalBody>, L::Error> {
+    let records = ledger.records_of(kind::APPROVAL)?;
+    let live = records.iter().filter(|record| record.key.owner == own && !record.deleted);
+    Ok(live.filter_map(|record| record.body_as().ok()).collect())
+}

@@ -1,0 +1,341 @@
+//! What a member does when gossip, a handshake or an operator speaks.
+//!
+//! Each input is decided in one transaction of the [`Ledger`] and followed once that is committed:
+//!
+//! ```text
+//! input --> Member::commit, ::accept, ::remove_peer, … (ledger) --> Vec<Then> --> committed --> Member::follow
+//! ```
+//!
+//! What fails has led to nothing: an event of the gossip machine stays the next one until it is done.
+
+use super::{
+    Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, approval, discovered,
+    forget, forget_unvouched, merge_records, peer_was_revoked, remove_peer, renew_vouchers, resume_writing,
+    retire_revoked_credentials, take_grounds, trim_tombstones, withdraw_trust, write_anew,
+};
+use crate::{
+    gossip::{Event, Facts, Gossip, Local, Reject},
+    handshake::Failure,
+    license::median_time,
+};
+use arctic_core::{
+    model::{Code, Endpoint, Mono, PeerId, Refused, Rng, UnixTime, VERSION, clip},
+    wire::record::{AdmissionMode, Record, RevocationBody, kind},
+};
+use serde_json::json;
+use std::{collections::BTreeSet, sync::Arc};
+
+/// What follows from a decision once it is committed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Then {
+    /// Who is trusted may have changed. These records came past the gossip machine, which has to know them first: trust
+    /// may rest on them.
+    Trust(Vec<Record>),
+    /// A handshake with the peer succeeded, whoever began it.
+    Accepted(PeerId),
+    /// A trusted peer vouches for this one: a handshake at these endpoints is worth an attempt.
+    Vouched(PeerId, Vec<Endpoint>),
+    /// Gossip tells where a peer is now.
+    Moved(PeerId, Vec<Endpoint>),
+    /// A peer has begun a handshake.
+    Contacted(PeerId),
+    /// A trusted peer does not know this one: it has lost its database (cluster.md §4).
+    Unknown(PeerId),
+    /// Peers may have been forgotten.
+    Forgotten,
+}
+
+/// A running member of a cluster, as far as it is not in its ledger.
+#[derive(Debug)]
+pub struct Member {
+    pub gossip: Gossip,
+    pub attempts: Attempts,
+    id: PeerId,
+    /// What the gossip machine decided and the ledger does not have yet.
+    uncommitted: Option<Arc<Event>>,
+}
+
+/// Decisions, each to be run in one transaction.
+impl Member {
+    /// What an event of the gossip machine leads to where it changes nothing in the ledger; None for one to commit.
+    pub fn note(event: &Event) -> Option<Vec<Then>> {
+        match event {
+            Event::PeerStatus { peer, status } => tracing::info!(%peer, ?status, "peer status"),
+            Event::TwoCopies(peer) => {
+                tracing::warn!(%peer, "two live copies of this peer are heard; the second one is refused");
+            }
+            Event::Moved(peer, endpoints) => return Some(vec![Then::Moved(*peer, endpoints.clone())]),
+            _ => return None,
+        }
+        Some(Vec::new())
+    }
+
+    pub fn commit<L: Ledger>(ledger: &L, own: Own<'_>, event: &Event, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+        let author = own.author;
+        match event {
+            Event::Merge(records) => {
+                merge_records(ledger, author, records)?;
+                if records.iter().any(revokes_client) {
+                    retire_revoked_credentials(ledger, author)?;
+                }
+                if records.iter().any(ends_a_voucher) {
+                    return forget_strangers(ledger, own, now);
+                }
+            }
+            Event::Revoked { peer, void } => {
+                let mode = approval::mode_change(ledger)?.filter(|_| *peer != author.peer_id);
+                if peer_was_revoked(ledger, author, *peer, void)? {
+                    tracing::warn!(%peer, local = *peer == author.peer_id, "peer was removed from the cluster");
+                }
+                approval::keep_mode(ledger, author, mode)?;
+                return end_of_trust(ledger, own, now);
+            }
+            Event::Vouched(voucher) => {
+                let met = discovered(ledger, own, voucher, now)?;
+                return Ok(met.map(|(peer, endpoints)| Then::Vouched(peer, endpoints)).into_iter().collect());
+            }
+            Event::AdoptOwnVersion(version) => {
+                tracing::warn!(version, "an own record came back newer than this database: continuing from it");
+                ledger.set_own_version((*version).max(ledger.own_version()?))?;
+            }
+            Event::WriteAnew(key) => write_anew(ledger, author, key)?,
+            Event::Forgotten(gone) => forget(ledger, gone)?,
+            Event::Contested(true) => {
+                tracing::warn!(
+                    hint = IDENTITY_CONFLICT_HINT,
+                    "peers hear another live copy of this identity and refuse this one: its services are inactive, and \
+                     it changes nothing in the cluster"
+                );
+                ledger.set_contested(true)?;
+            }
+            Event::Contested(false) => {
+                tracing::warn!("this copy of the identity is accepted again: its services are active");
+                ledger.set_contested(false)?;
+                resume_writing(ledger, author)?;
+            }
+            Event::PeerStatus { .. } | Event::TwoCopies(_) | Event::Moved(..) => {}
+        }
+        Ok(Vec::new())
+    }
+
+    /// Takes a proven peer in.
+    pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<Then>, Refused> {
+        let peer = acceptance.accepted.peer_id;
+        if acceptance.begun == By::Agent && ledger.peer(peer).map_err(Into::into)?.is_none() {
+            // The key that it was to have went while the handshake ran.
+            return Err(Refused::new(Code::HandshakeFailed, format!("no trusted peer vouches for {peer} any more")));
+        }
+        let brought = accept(ledger, own, acceptance)?;
+        Ok(vec![Then::Accepted(peer), Then::Trust(brought)])
+    }
+
+    /// `peers delete` of a remote peer. None if it is not known. The host keeps the license, so the cluster switches to
+    /// the admission mode `approval`.
+    pub fn remove_peer<L: Ledger>(
+        ledger: &L,
+        own: Own<'_>,
+        peer: PeerId,
+        now: UnixTime,
+    ) -> Result<Option<Vec<Then>>, L::Error> {
+        let name = ledger.peer(peer)?.map(|row| clip(&row.display_name()));
+        if remove_peer(ledger, own.author, peer, now)?.is_none() {
+            return Ok(None);
+        }
+        approval::set_admission_mode(ledger, own.author, AdmissionMode::Approval, name, now)?;
+        end_of_trust(ledger, own, now).map(Some)
+    }
+
+    /// A trusted peer will not have this agent: trust in it ends here too, until one is added to the other again.
+    pub fn withdraw_trust<L: Ledger>(
+        ledger: &L,
+        own: Own<'_>,
+        peer: PeerId,
+        now: UnixTime,
+    ) -> Result<Vec<Then>, L::Error> {
+        if withdraw_trust(ledger, own.author, peer)? {
+            tracing::warn!(%peer, "peer does not take this agent in: it is no member here either, until it is added again");
+        }
+        end_of_trust(ledger, own, now)
+    }
+
+    /// A trusted peer does not trust this one, and gives revocations as the reason: it has removed it, or, without one
+    /// that counts, lost its database.
+    pub fn take_refusal<L: Ledger>(
+        ledger: &L,
+        own: Own<'_>,
+        peer: PeerId,
+        grounds: &[Record],
+    ) -> Result<Vec<Then>, L::Error> {
+        let revocations = take_grounds(ledger, own.author, grounds)?;
+        Ok(vec![if revocations.is_empty() { Then::Unknown(peer) } else { Then::Trust(revocations) }])
+    }
+
+    /// Keeps what this agent says of its peers valid, and what others say of strangers (cluster.md §4), and the number of
+    /// its tombstones in bounds: every [`VOUCHER_CHECK_INTERVAL`](super::VOUCHER_CHECK_INTERVAL).
+    pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+        let count = renew_vouchers(ledger, own, now)?;
+        if count > 0 {
+            tracing::debug!(count, "vouchers for peers were renewed");
+        }
+        approval::expire_approvals(ledger, own.author, now)?;
+        trim_tombstones(ledger, own.author)?;
+        forget_strangers(ledger, own, now)
+    }
+}
+
+impl Member {
+    /// From what the ledger holds; `facts` as [`facts`] gives them.
+    pub fn start<L: LedgerView>(
+        ledger: &L,
+        author: &Author,
+        facts: Facts,
+        rng: Rng,
+        now: Mono,
+    ) -> Result<Self, L::Error> {
+        let local = Local { peer_id: author.peer_id, public_key: author.key.public() };
+        let peers = ledger.peers()?;
+        let trusted = peers.iter().filter(|row| row.trusted).map(|row| (row.peer_id, row.public_key)).collect();
+        let gossip = Gossip::new(local, facts, ledger.all_records()?, &trusted, rng, now);
+        let mut attempts = Attempts::default();
+        attempts.resume(&peers);
+        Ok(Self { gossip, attempts, id: author.peer_id, uncommitted: None })
+    }
+
+    /// What the gossip machine has decided, the same until it is [`committed`](Self::committed): the machine holds it
+    /// already and would never ask for it again.
+    pub fn next_event(&mut self) -> Option<Arc<Event>> {
+        self.uncommitted = self.uncommitted.take().or_else(|| self.gossip.poll_event().map(Arc::new));
+        self.uncommitted.clone()
+    }
+
+    pub fn committed(&mut self) {
+        self.uncommitted = None;
+    }
+
+    /// Whether the gossip machine is ahead of the ledger.
+    pub fn is_ahead(&self) -> bool {
+        self.uncommitted.is_some()
+    }
+
+    /// Does what follows from a committed decision; says whether a handshake is due because of it.
+    pub fn follow<L: LedgerView>(&mut self, ledger: &L, steps: Vec<Then>, now: Mono) -> Result<bool, L::Error> {
+        let mut is_due = false;
+        for step in steps {
+            let attempts = &mut self.attempts;
+            is_due |= match step {
+                Then::Trust(brought) => {
+                    self.tell_trust(ledger, brought, now)?;
+                    false
+                }
+                Then::Accepted(peer) => {
+                    attempts.handle_trusted(peer, now);
+                    false
+                }
+                Then::Vouched(peer, endpoints) => {
+                    attempts.handle_voucher(peer, endpoints);
+                    true
+                }
+                Then::Moved(peer, endpoints) => {
+                    ledger.peer(peer)?.is_some_and(|row| attempts.handle_endpoints(&row, &endpoints))
+                }
+                Then::Contacted(peer) => ledger.peer(peer)?.is_some_and(|row| attempts.handle_contact(&row, now)),
+                Then::Unknown(peer) => {
+                    let is_due = ledger.peer(peer)?.is_some_and(|row| attempts.handle_unknown_there(&row, now));
+                    if is_due {
+                        tracing::info!(%peer, "peer no longer knows this agent: handshake begins");
+                    }
+                    is_due
+                }
+                Then::Forgotten => {
+                    let known: BTreeSet<PeerId> = ledger.peers()?.into_iter().map(|row| row.peer_id).collect();
+                    attempts.retain(|peer| known.contains(&peer));
+                    false
+                }
+            };
+        }
+        Ok(is_due)
+    }
+
+    fn tell_trust<L: LedgerView>(&mut self, ledger: &L, brought: Vec<Record>, now: Mono) -> Result<(), L::Error> {
+        let mut records = ledger.records_since(self.id, self.gossip.told_version())?;
+        records.extend(brought.into_iter().filter(|record| record.key.owner != self.id));
+        let trusted = ledger.trusted_peers()?.into_iter().map(|row| (row.peer_id, row.public_key)).collect();
+        self.gossip.handle_local_change(&records, now);
+        self.gossip.handle_trust(&trusted, now);
+        Ok(())
+    }
+
+    /// Tells the gossip machine of own records that were written since, all of them: what it says of its own version has
+    /// no gaps. Comes before it takes anything from a peer: what returns of an own past is judged by what was written
+    /// here since.
+    pub fn tell_own_changes<L: LedgerView>(&mut self, ledger: &L, now: Mono) -> Result<(), L::Error> {
+        let told = self.gossip.told_version();
+        if ledger.own_version()? > told {
+            let records = ledger.records_since(self.id, told)?;
+            if !records.is_empty() {
+                self.gossip.handle_local_change(&records, now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a handshake of the own accord that failed in this way ends the trust in the peer.
+    pub fn ends_trust(&self, peer: PeerId, failure: &Failure) -> bool {
+        failure.ends_trust(self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()))
+    }
+
+    /// The median of the healthy peers' clocks, brought forward to now; None without any.
+    pub fn median_peer_time(&self, now: Mono) -> Option<UnixTime> {
+        median_time(self.gossip.peer_times(now).collect())
+    }
+}
+
+/// What heartbeats say of this agent.
+pub fn facts<L: LedgerView>(ledger: &L, own: Own<'_>, instance: &str, now: UnixTime) -> Result<Facts, L::Error> {
+    let row = ledger.peer(own.author.peer_id)?;
+    Ok(Facts {
+        instance: instance.to_owned(),
+        starts: ledger.starts()?,
+        version: VERSION.to_owned(),
+        endpoints: row.map(|row| row.all_endpoints()).unwrap_or_default(),
+        license_state: own.entitlement.state.to_string(),
+        time: now,
+    })
+}
+
+/// What a peer is told whose request the gossip machine does not take.
+impl From<Reject> for Refused {
+    fn from(reject: Reject) -> Self {
+        let refused = |code| Refused::new(code, reject.to_string());
+        match reject {
+            Reject::NotTrusted => refused(Code::Unauthorized),
+            Reject::Malformed(_) | Reject::Unexpected => refused(Code::InvalidRequest),
+            Reject::IdentityConflict => refused(Code::IdentityConflict).with_hint(IDENTITY_CONFLICT_HINT),
+            Reject::Busy | Reject::OverQuota | Reject::Unsettled => {
+                refused(Code::RateLimited).with_details(json!({"retry_after_s": 1}))
+            }
+        }
+    }
+}
+
+fn end_of_trust<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+    let mut steps = forget_strangers(ledger, own, now)?;
+    steps.insert(0, Then::Trust(Vec::new()));
+    Ok(steps)
+}
+
+/// Candidates for whom nobody who is trusted vouches any more go.
+fn forget_strangers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+    let met = forget_unvouched(ledger, own, now)?;
+    let met = met.into_iter().map(|(peer, endpoints)| Then::Vouched(peer, endpoints));
+    Ok(std::iter::once(Then::Forgotten).chain(met).collect())
+}
+
+fn revokes_client(record: &Record) -> bool {
+    record.key.kind == kind::REVOCATION && record.body_as::<RevocationBody>().is_ok_and(|body| body.client_id.is_some())
+}
+
+/// Whether somebody who vouched for peers may do so no longer.
+fn ends_a_voucher(record: &Record) -> bool {
+    record.key.kind == kind::REVOCATION || (record.key.kind == kind::VOUCHER && record.deleted)
+}

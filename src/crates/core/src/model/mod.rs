@@ -1,0 +1,61 @@
+//! The nouns: what the cluster is made of. No I/O, no clock, no randomness.
+
+mod check;
+mod cidr;
+mod code;
+mod credential;
+mod encoding;
+mod endpoint;
+mod family;
+mod finding;
+mod flow;
+mod id;
+mod invitation;
+mod key;
+mod name;
+mod peer;
+mod random;
+mod service;
+mod text;
+mod time;
+mod way;
+
+pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
+pub use cidr::{CidrError, never_captured, parse_host_cidr, parse_route_cidr, special_networks};
+pub use code::{Code, Refused, with_causes};
+pub use credential::{Scope, ScopeSet, Secret, UnknownScope};
+pub use encoding::{EncodingError, decode};
+pub use endpoint::{DEFAULT_API_PORT, ENDPOINTS_MAX, Endpoint, EndpointError};
+pub use family::{Family, alias_network, onward_network};
+pub use finding::{Finding, Findings};
+pub use flow::{FlowCarrier, FlowState};
+pub use id::{ClientId, ClusterId, CustomerId, IdError, LicenseId, PeerId, RequestId, ServiceId, looks_like_id};
+pub use invitation::{Invitation, InvitationError};
+pub(crate) use key::base64_bytes;
+#[cfg(feature = "simulation")]
+pub use key::stub;
+pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
+pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
+pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus};
+pub use random::Rng;
+pub use service::{
+    BANDWIDTH_MAX_MBPS, Contradiction, EndsError, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, RouteSettings,
+    Service, ServiceBody, ServiceSettings, ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport,
+    check_ends, check_route, default_priority, interface_name,
+};
+#[doc(hidden)]
+pub use text::{as_text, json_as_text, json_words, words};
+pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
+pub use time::{Mono, TimeError, UnixTime};
+pub use way::Way;
+
+/// The version of this build, with its leading `v` (spec README: `vMAJOR.MINOR.PATCH`).
+pub const VERSION: &str = concat!("v", env!("CARGO_PKG_VERSION"));
+
+/// Whether this build has the stub signatures of the simulator. The `arctic` program refuses to be built with them.
+pub const HAS_STUB_SIGNATURES: bool = cfg!(feature = "simulation");
+
+/// Nothing is left half-done where these locks are held, so one whose holder ended by a defect is as good as any.
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

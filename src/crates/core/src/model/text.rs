@@ -1,0 +1,205 @@
+use std::{collections::BTreeSet, fmt::Write};
+
+/// JSON and `Debug` of a type are its text: what `Display` writes and `FromStr` reads.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! as_text {
+    ($name:ty) => {
+        $crate::model::json_as_text!($name);
+
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(self, f)
+            }
+        }
+    };
+}
+
+/// The same for JSON alone.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! json_as_text {
+    ($name:ty) => {
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+                s.collect_str(self)
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+                let text = std::borrow::Cow::<str>::deserialize(d)?;
+                text.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+
+/// An enum of words, with one line for each: in `ALL` in order, with a text and, if it has one, a label.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! words {
+    ($(#[$enum:meta])* $vis:vis enum $name:ident {
+        $($(#[$of:meta])* $variant:ident $(= $code:literal)?, $label:literal, $text:literal;)*
+    }) => {
+        $crate::model::words! { $(#[$enum])* $vis enum $name { $($(#[$of])* $variant $(= $code)?, $text;)* } }
+
+        impl $name {
+            /// The word for programs: metrics, and codes in answers.
+            pub fn label(self) -> &'static str {
+                match self { $(Self::$variant => $label,)* }
+            }
+        }
+    };
+    ($(#[$enum:meta])* $vis:vis enum $name:ident {
+        $($(#[$of:meta])* $variant:ident $(= $code:literal)?, $text:literal;)*
+    }) => {
+        $(#[$enum])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        $vis enum $name { $($(#[$of])* $variant $(= $code)?,)* }
+
+        impl $name {
+            pub const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
+
+            pub fn text(self) -> &'static str {
+                match self { $(Self::$variant => $text,)* }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(self.text())
+            }
+        }
+    };
+}
+
+/// The same for words that are JSON too.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! json_words {
+    ($(#[$enum:meta])* pub enum $name:ident { $($(#[$of:meta])* $variant:ident, $text:literal;)* }) => {
+        $crate::model::words! {
+            $(#[$enum])*
+            #[derive(serde::Serialize, serde::Deserialize)]
+            pub enum $name { $($(#[$of])* #[serde(rename = $text)] $variant, $text;)* }
+        }
+
+        impl $name {
+            pub fn from_text(text: &str) -> Option<Self> {
+                Self::ALL.into_iter().find(|word| word.text() == text)
+            }
+        }
+    };
+}
+
+/// Fields that an operator may set: each is given or absent, in JSON too.
+macro_rules! settings {
+    ($(#[$meta:meta])* pub struct $name:ident { $($(#[$of:meta])* $field:ident: $type:ty,)* }) => {
+        $(#[$meta])*
+        #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
+        pub struct $name {
+            $($(#[$of])* #[serde(skip_serializing_if = "Option::is_none")] pub $field: Option<$type>,)*
+        }
+    };
+}
+
+pub(crate) use settings;
+pub use {as_text, json_as_text, json_words, words};
+
+/// Input as an error quotes it.
+pub fn clip(input: &str) -> String {
+    input.chars().take(64).collect()
+}
+
+/// The bytes in lower-case hexadecimal.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut hex, byte| {
+        let _infallible = write!(hex, "{byte:02x}");
+        hex
+    })
+}
+
+/// A text as one word of a command line that is to be copied into a shell.
+pub fn shell_word(text: &str) -> String {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-/:@%+,".contains(&b);
+    if !text.is_empty() && text.bytes().all(plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// A value as files of `NAME=VALUE` lines hold it: one pair of quotes around it is taken off.
+pub fn without_quotes(value: &str) -> &str {
+    ['"', '\''].iter().find_map(|q| value.strip_prefix(*q)?.strip_suffix(*q)).unwrap_or(value)
+}
+
+/// A number without sign, point or unit, up to `max`.
+pub fn parse_whole(text: &str, max: u32) -> Option<u32> {
+    text.parse().ok().filter(|n| *n <= max && text.bytes().all(|b| b.is_ascii_digit()))
+}
+
+/// What a number is to be, in the words of every refusal.
+pub fn whole_number(max: u64) -> String {
+    format!("a whole number from 0 to {max}")
+}
+
+/// The candidate nearest to what was typed, if it is near enough to be meant.
+pub fn nearest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let typed = typed.to_lowercase();
+    let limit = (typed.chars().count() / 3).max(1);
+    let distinct: BTreeSet<&str> = candidates.into_iter().collect();
+    distinct
+        .into_iter()
+        .map(|c| (edit_distance(&typed, &c.to_lowercase()), c))
+        .filter(|(distance, _)| *distance <= limit)
+        .min()
+        .map(|(_, c)| c)
+}
+
+/// Insertions, deletions, substitutions and swaps of neighbours (optimal string alignment).
+fn edit_distance(a: &str, b: &str) -> usize {
+    let (a, b): (Vec<char>, Vec<char>) = (a.chars().take(64).collect(), b.chars().take(64).collect());
+    let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
+    for i in 0..=a.len() {
+        for j in 0..=b.len() {
+            rows[i][j] = if i == 0 || j == 0 {
+                i + j
+            } else {
+                let same = usize::from(a[i - 1] != b[j - 1]);
+                let mut best = (rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(rows[i - 1][j - 1] + same);
+                if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
+                    best = best.min(rows[i - 2][j - 2] + 1);
+                }
+                best
+            };
+        }
+    }
+    rows[a.len()][b.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_for_a_shell_stays_one_word_and_runs_nothing() {
+        for (text, word) in [
+            ("tokyo-1", "tokyo-1"),
+            ("10.0.0.2:8080", "10.0.0.2:8080"),
+            ("", "''"),
+            ("Halle Nord", "'Halle Nord'"),
+            ("it's; $(rm)", r"'it'\''s; $(rm)'"),
+            ("~x", "'~x'"),
+        ] {
+            assert_eq!(shell_word(text), word);
+        }
+    }
+
+    #[test]
+    fn suggestions_are_near_or_absent() {
+        assert_eq!(nearest("tokoy", ["tokyo", "london"]), Some("tokyo"));
+        assert_eq!(nearest("TOKYO1", ["tokyo", "london"]), Some("tokyo"));
+        assert_eq!(nearest("paris", ["tokyo", "london"]), None);
+    }
+}

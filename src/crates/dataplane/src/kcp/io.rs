@@ -1,0 +1,209 @@
+//! A stream as one task holds it.
+
+use super::driver::Shared;
+use crate::{
+    buffers::{READ_BYTES, with_plain},
+    carrier::Carrier,
+    flows::RoundTrip,
+    limits::SILENT_MIN,
+};
+use arctic_core::model::{Mono, Transport};
+use arctic_transport::kcp::{
+    endpoint::Handle,
+    frame::{End, StreamId},
+    session::{Progress, Session},
+};
+use std::{
+    future::poll_fn,
+    io,
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
+};
+use tokio::time::sleep;
+
+/// Resets the stream when dropped, unless it has ended both ways.
+pub(crate) struct KcpStream(View);
+
+/// Which stream; only looks.
+#[derive(Clone)]
+struct View {
+    shared: Arc<Shared>,
+    session: Handle,
+    stream: StreamId,
+}
+
+/// Who waits for what of a stream.
+#[derive(Default)]
+pub(super) struct Wakers {
+    pub reader: Option<Waker>,
+    pub writer: Option<Waker>,
+    pub failure: Option<Waker>,
+}
+
+impl KcpStream {
+    pub(super) fn new(shared: Arc<Shared>, session: Handle, stream: StreamId) -> Self {
+        Self(View { shared, session, stream })
+    }
+}
+
+impl View {
+    /// What the session says, if it is still there.
+    fn look<T>(&self, work: impl FnOnce(&mut Session) -> T) -> Option<T> {
+        self.shared.run_for(self.session, |state| state.endpoint.session(self.session).map(work))
+    }
+
+    /// Works on the stream; blocked, the task is woken by the waker that `slot` names.
+    fn with(
+        &self,
+        cx: &mut Context<'_>,
+        slot: impl FnOnce(&mut Wakers) -> &mut Option<Waker>,
+        work: impl FnOnce(&mut Session, Mono) -> Progress,
+    ) -> Poll<io::Result<Progress>> {
+        let now = self.shared.now();
+        let progress = self.shared.run_for(self.session, |state| {
+            let progress = match state.endpoint.session(self.session) {
+                Some(session) => work(session, now),
+                None => Progress::Reset { untouched: false },
+            };
+            if progress == Progress::Blocked {
+                let wakers = state.wakers.entry((self.session, self.stream)).or_default();
+                *slot(wakers) = Some(cx.waker().clone());
+            }
+            progress
+        });
+        match progress {
+            Progress::Blocked => Poll::Pending,
+            // The exit cannot have seen any of it: another session may carry it.
+            Progress::Reset { untouched: true } => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+            Progress::Reset { untouched: false } => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
+            progress => Poll::Ready(Ok(progress)),
+        }
+    }
+
+    fn poll_read(&self, cx: &mut Context<'_>, mut out: &mut [u8]) -> Poll<io::Result<usize>> {
+        let read = |session: &mut Session, now| session.read(now, self.stream, out.len(), &mut out);
+        Poll::Ready(match ready!(self.with(cx, |w| &mut w.reader, read))? {
+            Progress::Moved(n) => Ok(n),
+            Progress::Ended(End::Finished) => Ok(0),
+            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+        })
+    }
+
+    fn poll_write(&self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        match ready!(self.with(cx, |w| &mut w.writer, |session, _| session.write(self.stream, data)))? {
+            Progress::Moved(n) => Poll::Ready(Ok(n)),
+            _ => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+        }
+    }
+
+    fn poll_end(&self, cx: &mut Context<'_>, end: End) -> Poll<io::Result<()>> {
+        self.with(cx, |w| &mut w.writer, |session, _| session.end(self.stream, end)).map_ok(drop)
+    }
+}
+
+impl KcpStream {
+    /// A check whether the exit has acknowledged any of the stream. It says yes if the session no longer knows.
+    pub fn acknowledgement_check(&self) -> impl Fn() -> bool + Send + 'static {
+        let view = self.0.clone();
+        move || view.look(|session| session.is_untouched(view.stream)) != Some(true)
+    }
+
+    /// Ready when nothing of the stream has reached the exit in time, as far as known. It may have: only an acknowledgement
+    /// says so.
+    pub fn silence(&self) -> impl Future<Output = ()> + Send + 'static {
+        let view = self.0.clone();
+        async move {
+            let round_trip = view.look(|session| session.round_trip()).unwrap_or_default();
+            sleep(SILENT_MIN + round_trip * 5 / 4).await;
+            if view.look(|session| session.is_untouched(view.stream)) == Some(false) {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}
+
+impl Carrier for KcpStream {
+    fn transport(&self) -> Transport {
+        Transport::Kcp
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.0.poll_read(cx, &mut out[..wanted])
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.0.poll_write(cx, data)
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_write(cx, &[]).map_ok(|_| ())
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_end(cx, End::Finished)
+    }
+
+    fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_end(cx, End::Cut)
+    }
+
+    fn is_delivered(&self) -> bool {
+        self.0.look(|session| session.is_delivered(self.0.stream)).unwrap_or(true)
+    }
+
+    fn undelivered_bytes(&self) -> usize {
+        self.0.look(|session| session.undelivered_bytes(self.0.stream)).unwrap_or(0)
+    }
+
+    fn set_unsent_max(&mut self, bytes: usize) {
+        self.0.look(|session| session.set_unsent_max(self.0.stream, bytes));
+    }
+
+    fn release_window(&mut self) {
+        self.0.look(|session| session.release_window(self.0.stream));
+    }
+
+    fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        with_plain(|plain| {
+            while let Ok(1..) = ready!(self.0.poll_read(cx, &mut plain[..READ_BYTES])) {}
+            Poll::Ready(())
+        })
+    }
+
+    fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
+        let view = self.0.clone();
+        poll_fn(move |cx| {
+            let look = |session: &mut Session, _| match session.is_reset(view.stream) {
+                true => Progress::Reset { untouched: false },
+                false => Progress::Blocked,
+            };
+            view.with(cx, |w| &mut w.failure, look).map(|_| ())
+        })
+    }
+
+    fn round_trip(&self) -> RoundTrip {
+        let view = self.0.clone();
+        Box::new(move || view.look(|session| session.round_trip()))
+    }
+
+    fn let_go(&self) {}
+    /// A session opens another one at no cost.
+    fn next_stream(self) -> Option<Self> {
+        None
+    }
+
+    /// The window of a stream grows only under a reader that empties it quickly.
+    fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
+}
+
+impl Drop for KcpStream {
+    fn drop(&mut self) {
+        let View { shared, session, stream } = &self.0;
+        shared.run_for(*session, |state| {
+            state.wakers.remove(&(*session, *stream));
+            if let Some(session) = state.endpoint.session(*session) {
+                session.detach(*stream);
+            }
+        });
+    }
+}

@@ -1,0 +1,66 @@
+//! What paths carried, kept in a file, so that the first flows after a restart begin near the rate of their path (RFC 9959).
+
+use arctic_core::model::X25519Public;
+use arctic_transport::{
+    Role,
+    kcp::{Carried, KnownPaths},
+};
+use serde::{Deserialize, Serialize};
+use std::{fs, io, path::Path};
+
+#[derive(Serialize, Deserialize)]
+struct KnownPath {
+    peer: X25519Public,
+    role: Role,
+    carried: Carried,
+}
+
+/// None where the file is missing or damaged: they are learned again.
+pub(super) fn load(file: &Path) -> KnownPaths {
+    let read = fs::read(file).and_then(|text| Ok(serde_json::from_slice::<Vec<KnownPath>>(&text)?));
+    let known = read.unwrap_or_else(|e| {
+        if e.kind() != io::ErrorKind::NotFound {
+            tracing::info!(file = %file.display(), "what paths carried is learned again: {e}");
+        }
+        vec![]
+    });
+    known
+        .into_iter()
+        .filter(|path| path.carried.is_sound())
+        .map(|path| ((path.peer.0, path.role), path.carried))
+        .collect()
+}
+
+pub(super) fn save(file: &Path, paths: &KnownPaths) -> io::Result<()> {
+    let known: Vec<KnownPath> = paths
+        .iter()
+        .map(|((key, role), carried)| KnownPath { peer: X25519Public(*key), role: *role, carried: *carried })
+        .collect();
+    let partial = file.with_extension("partial");
+    fs::write(&partial, serde_json::to_vec(&known)?)?;
+    fs::rename(&partial, file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn a_path_is_known_after_a_restart_and_a_damaged_file_is_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("paths.json");
+        assert_eq!(load(&file), KnownPaths::new());
+        let paths: KnownPaths = [
+            (([1; 32], Role::Source), Carried::new(2.5e7, Duration::from_millis(150))),
+            (([1; 32], Role::Exit), Carried::new(1e6, Duration::from_millis(150))),
+        ]
+        .into();
+        save(&file, &paths).unwrap();
+        assert_eq!(load(&file), paths);
+        save(&file, &[(([1; 32], Role::Exit), Carried::new(-1.0, Duration::ZERO))].into()).unwrap();
+        assert_eq!(load(&file), KnownPaths::new());
+        fs::write(&file, b"[{\"peer\":").unwrap();
+        assert_eq!(load(&file), KnownPaths::new());
+    }
+}

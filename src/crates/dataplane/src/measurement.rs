@@ -1,0 +1,30 @@
+//! Prepares connections for `arctic perf`.
+
+use crate::Called;
+use arctic_core::wire::perf::{BLOCK_BYTES, Sent};
+use arctic_host::env::{BoxStream, MeasuredStream};
+use arctic_linux::{net::tcp_of_any, sockets};
+use std::{
+    io,
+    os::fd::{AsFd, OwnedFd},
+};
+
+pub(crate) fn prepare(stream: BoxStream, bbr: bool) -> io::Result<MeasuredStream> {
+    let (socket, stream): (_, BoxStream) = match stream.into_any().downcast::<Called>() {
+        Ok(called) => (called.socket(), called),
+        Err(other) => {
+            let tcp = tcp_of_any(other)?;
+            // Each block carries the sender's counters, which would be stale behind a long send queue.
+            sockets::send_plainly(&tcp, bbr, BLOCK_BYTES as u32)?;
+            // Unsent data is useless once the measurement has ended.
+            sockets::set_reset_on_drop(&tcp, true)?;
+            (Some(tcp.as_fd().try_clone_to_owned()?), Box::new(tcp))
+        }
+    };
+    Ok(MeasuredStream { stream, counters: Box::new(move || socket.as_ref().map(counters_of).unwrap_or_default()) })
+}
+
+fn counters_of(socket: &OwnedFd) -> Sent {
+    let (segments, repeated) = sockets::segments(socket).unwrap_or_default();
+    Sent { segments, repeated, congestion: sockets::congestion(socket).unwrap_or_default() }
+}

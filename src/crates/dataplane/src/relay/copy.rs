@@ -1,0 +1,546 @@
+//! The copy loop: it moves bytes both ways between a carrier and an edge socket. Time is an argument.
+//!
+//! One rule decides how a flow ends: what a socket has received is passed on, even after that socket has failed. A failure
+//! ends only the direction that writes to the failed socket. The other direction runs to the end of its data, for as long
+//! as its reader takes, and passes on the FIN or the reset behind it.
+
+use super::{
+    Shape, Start,
+    edge::Edge,
+    linger::{Backoff, Discard},
+    sizing::{Observed, Sizing, TRANSFER_BYTES},
+};
+use crate::{
+    buffers::{Buffered, READ_BYTES, with_plain},
+    carrier::Carrier,
+    flows::OpenFlow,
+    pace::Pace,
+    shaper::Turns,
+    stop::Delivery,
+};
+use arctic_transport::{
+    Role,
+    budget::{Budget, Pool},
+};
+use std::{
+    io,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Reads of one direction in one poll; then other tasks have their turn.
+const ROUNDS: usize = 8;
+/// How often a flow that is not idle checks its buffers, and how often it does so during a stop.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+// A FIN is not visible while it waits behind data in the sender's kernel or in the other gateway. So a stop also waits for
+// flows whose sender may have finished.
+
+/// A stop waits this long plus two RTTs for every flow, because data may be in flight.
+const STOP_GRACE: Duration = Duration::from_millis(100);
+/// It waits for a flow that has moved this much in one direction without an answer, until the flow is silent for this long.
+const ONE_WAY_BYTES: u64 = 4 << 10;
+const ONE_WAY_SILENCE: Duration = Duration::from_secs(2);
+/// A flow that moves this much during the stop had not finished, because the buffers on its path hold less.
+const BUFFERED_MAX_BYTES: u64 = 64 << 20;
+
+/// How a relayed stream ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    /// Both directions ended in order. The two sockets may still hold unacknowledged data.
+    Closed,
+    /// The edge failed. The other gateway has all that the edge sent, or its own edge has failed too.
+    EdgeReset,
+    /// The other gateway cut the stream, or the carrier failed. All that arrived was written to the edge socket.
+    CarrierReset,
+    /// One end has gone, and the other one keeps writing without reading what is left for it.
+    WriterBlocked,
+}
+
+impl End {
+    /// Whether the edge socket has to stay open until its reader has everything.
+    pub(super) fn leaves_data_for_edge(self) -> bool {
+        matches!(self, Self::Closed | Self::CarrierReset)
+    }
+}
+
+/// How far one direction is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Open,
+    /// Its source has ended in order, and the end still has to be passed on.
+    Ending,
+    Closed,
+    /// Its source has failed, and the reset still has to be passed on.
+    Cutting,
+    Cut,
+}
+
+struct Direction {
+    state: State,
+    /// What was read and what the sink has not taken yet.
+    held: Buffered,
+    sizing: Sizing,
+    /// The last read found nothing.
+    is_caught_up: bool,
+    /// Bytes read in all, and at the last check.
+    bytes: u64,
+    bytes_at_check: u64,
+    /// Bytes read since the opposite direction last carried something.
+    unanswered_bytes: u64,
+}
+
+impl Direction {
+    fn new(held: Vec<u8>, sizing: Sizing) -> Self {
+        let (bytes, held) = (held.len() as u64, Buffered::new(held));
+        Self { state: State::Open, held, sizing, is_caught_up: true, bytes, bytes_at_check: 0, unanswered_bytes: bytes }
+    }
+
+    /// Returns whether the buffers are due to be resized.
+    fn count(&mut self, now: Instant, bytes: usize) -> bool {
+        self.is_caught_up = false;
+        self.bytes += bytes as u64;
+        self.unanswered_bytes += bytes as u64;
+        self.sizing.count(now, bytes)
+    }
+
+    fn has_backlog(&self) -> bool {
+        !self.held.rest().is_empty() || (self.state == State::Open && !self.is_caught_up)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.bytes == self.bytes_at_check && !self.has_backlog()
+    }
+
+    /// Tells the budget what the buffers hold. Returns whether a transfer has ended.
+    fn check_buffers(&mut self) -> bool {
+        // A flow that was fast once and now only trickles must not keep its memory.
+        let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
+        self.bytes_at_check = self.bytes;
+        if self.has_backlog() {
+            self.sizing.on_backlog();
+            return false;
+        }
+        self.sizing.on_caught_up(is_idle)
+    }
+}
+
+struct Stopping {
+    grace_until: Instant,
+    /// What both directions had read when the stop began.
+    bytes_before: u64,
+}
+
+pub(super) struct CopyLoop<S, E> {
+    carrier: S,
+    edge: Arc<E>,
+    role: Role,
+    flow: OpenFlow,
+    delivery: Delivery,
+    shape: Option<Shape>,
+    pace: Option<Pace>,
+    /// The rate that the carrier was told.
+    expected_rate: u64,
+    /// From the edge to the carrier.
+    outward: Direction,
+    /// From the carrier to the edge.
+    inward: Direction,
+    edge_failed: bool,
+    carrier_failed: bool,
+    /// The edge's error was reported to somebody else, so the end of its data looks like a FIN but is none.
+    edge_error_taken: bool,
+    is_keepalive_postponed: bool,
+    discard: Discard,
+    backoff: Backoff,
+    stopping: Option<Stopping>,
+    /// The time of the current poll.
+    now: Instant,
+    last_byte: Instant,
+    next_check: Option<Instant>,
+}
+
+impl<S: Carrier, E: Edge> CopyLoop<S, E> {
+    pub fn new(
+        now: Instant,
+        mut carrier: S,
+        edge: Arc<E>,
+        start: Start,
+        budget: &Arc<Budget>,
+        pace: Option<Pace>,
+    ) -> Self {
+        let Start { role, flow, delivery, to_carrier, to_edge, shape, edge_was_reset, .. } = start;
+        flow.count(role == Role::Exit, to_edge.len());
+        let expected_rate = shape.as_ref().and_then(|shape| shape.inward.as_ref()).map_or(0, Turns::rate);
+        if expected_rate > 0 {
+            carrier.expect_reads_at(expected_rate);
+        }
+        Self {
+            carrier,
+            edge,
+            role,
+            flow,
+            delivery,
+            shape,
+            pace,
+            expected_rate,
+            outward: Direction::new(
+                to_carrier,
+                Sizing::to_carrier(budget.share(Pool::Sockets)).with_client(role == Role::Source),
+            ),
+            inward: Direction::new(to_edge, Sizing::to_edge(budget.share(Pool::Sockets))),
+            edge_failed: edge_was_reset,
+            carrier_failed: false,
+            edge_error_taken: edge_was_reset,
+            is_keepalive_postponed: false,
+            discard: Discard::new(now),
+            backoff: Backoff::new(),
+            stopping: None,
+            now,
+            last_byte: now,
+            next_check: None,
+        }
+    }
+
+    pub fn into_parts(self) -> (S, Arc<E>, OpenFlow, Delivery) {
+        (self.carrier, self.edge, self.flow, self.delivery)
+    }
+
+    /// When to poll again even if nothing wakes the task. An idle flow has no timer.
+    pub fn next_check(&self) -> Option<Instant> {
+        self.next_check
+    }
+
+    pub fn on_edge_failure(&mut self) {
+        self.edge_failed = true;
+    }
+
+    pub fn on_carrier_failure(&mut self) {
+        self.carrier_failed = true;
+    }
+
+    /// The engine is stopping: from now on the flow reports whether it has something to deliver.
+    pub fn on_stop(&mut self, now: Instant) {
+        let grace_until = now + STOP_GRACE + 2 * self.carrier.round_trip()().unwrap_or_default();
+        self.stopping = Some(Stopping { grace_until, bytes_before: self.outward.bytes + self.inward.bytes });
+        self.next_check = Some(now);
+    }
+
+    pub fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<End> {
+        self.now = now;
+        let is_check_due = self.next_check.is_some_and(|at| at <= now);
+        if is_check_due && self.is_writer_blocked() {
+            return Poll::Ready(End::WriterBlocked);
+        }
+        let failed_before = (self.edge_failed, self.carrier_failed);
+        let has_more = self.poll_inward(cx).is_ready() | self.poll_outward(cx).is_ready();
+        // What the carrier has taken and not sent yet.
+        if !self.carrier_failed && matches!(self.carrier.poll_flush(cx), Poll::Ready(Err(_))) {
+            self.carrier_failed = true;
+        }
+        if let Some(end) = self.poll_end(cx) {
+            return Poll::Ready(end);
+        }
+        if has_more || failed_before != (self.edge_failed, self.carrier_failed) {
+            cx.waker().wake_by_ref();
+        }
+        if is_check_due {
+            self.next_check = self.check().then(|| now + self.check_interval());
+        } else if self.next_check.is_none() {
+            self.next_check = Some(now + self.check_interval());
+        }
+        Poll::Pending
+    }
+
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Option<End> {
+        let is_peer_gone = match (self.inward.state, self.outward.state) {
+            (State::Closed, State::Closed) if !self.edge_failed => return Some(End::Closed),
+            (State::Closed, _) => self.carrier_failed || self.carrier.poll_gone(cx).is_ready(),
+            (inward, _) => inward == State::Cut,
+        };
+        if !self.edge_failed {
+            return is_peer_gone.then_some(End::CarrierReset);
+        }
+        let is_delivered = self.outward.state == State::Cut && self.carrier.is_delivered();
+        (is_peer_gone || self.carrier_failed || is_delivered).then_some(End::EdgeReset)
+    }
+
+    /// Moves data from the edge to the carrier. Ready if it stopped only to let other tasks run.
+    fn poll_outward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        for _ in 0..ROUNDS {
+            if self.carrier_failed {
+                self.outward.held = Buffered::default();
+                if self.outward.state == State::Open && self.discard.poll_edge(cx, &*self.edge).is_ready() {
+                    self.outward.state = State::Cut;
+                }
+                return Poll::Pending;
+            }
+            if ready!(self.poll_outward_step(cx)).is_err() {
+                self.carrier_failed = true;
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// An error is that of the carrier.
+    fn poll_outward_step(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.outward.held.rest().is_empty() {
+            let sent = ready!(self.carrier.poll_send(cx, self.outward.held.rest()))?;
+            self.outward.held.advance(sent);
+        }
+        match self.outward.state {
+            State::Open => return self.poll_edge_read(cx),
+            State::Ending => {
+                let is_last = self.inward.state == State::Closed && !self.edge_failed;
+                ready!(if is_last { self.carrier.poll_close_last(cx) } else { self.carrier.poll_close(cx) })?;
+                self.outward.state = State::Closed;
+            }
+            State::Closed if self.edge_failed => self.outward.state = State::Cutting,
+            State::Cutting => {
+                ready!(self.carrier.poll_cut(cx))?;
+                self.outward.state = State::Cut;
+                self.next_check = Some(self.now + self.backoff.pause());
+            }
+            State::Closed | State::Cut => return Poll::Pending,
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_edge_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // No reading ahead of the link.
+        ready!(self.carrier.poll_flush(cx))?;
+        let room = match &mut self.shape {
+            Some(shape) => ready!(shape.outward.poll_room(cx)),
+            None => usize::MAX,
+        };
+        with_plain(|plain| {
+            self.outward.is_caught_up = true;
+            let n = match ready!(self.edge.poll_receive(cx, &mut plain[..room.min(self.outward.sizing.read_max())])) {
+                Ok(n @ 1..) => n,
+                Ok(_) if !self.edge_error_taken => {
+                    self.outward.state = State::Ending;
+                    return Poll::Ready(Ok(()));
+                }
+                _ => {
+                    (self.outward.state, self.edge_failed) = (State::Cutting, true);
+                    return Poll::Ready(Ok(()));
+                }
+            };
+            self.count_outward(n);
+            let mut rest = &plain[..n];
+            while !rest.is_empty() {
+                let Poll::Ready(sent) = self.carrier.poll_send(cx, rest) else {
+                    self.outward.held = Buffered::new(rest.to_vec());
+                    return Poll::Pending;
+                };
+                rest = &rest[sent?..];
+            }
+            Poll::Ready(Ok(()))
+        })
+    }
+
+    fn count_outward(&mut self, bytes: usize) {
+        (self.last_byte, self.inward.unanswered_bytes) = (self.now, 0);
+        self.flow.count(self.role == Role::Source, bytes);
+        if let Some(shape) = &mut self.shape {
+            shape.outward.went(bytes);
+            if shape.outward.rate() > 0 {
+                // It has its rate, whatever the link carries.
+                self.pace = None;
+            }
+        }
+        if let Some(pace) = &mut self.pace {
+            pace.sends(self.now, bytes);
+        }
+        if !self.outward.count(self.now, bytes) {
+            return;
+        }
+        let observed = Observed {
+            source_round_trip: self.edge.round_trip(),
+            sink_round_trip: self.carrier.round_trip()(),
+            undelivered: self.carrier.undelivered_bytes(),
+            just_read: bytes,
+            window: Some(self.outward.sizing.window()),
+        };
+        if let Some(sizes) = self.outward.sizing.resize(self.now, &observed) {
+            self.edge.set_window(sizes.window);
+            self.carrier.set_unsent_max(sizes.unsent);
+        }
+    }
+
+    /// Moves data from the carrier to the edge. Ready if it stopped only to let other tasks run.
+    fn poll_inward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        for _ in 0..ROUNDS {
+            let mut held = std::mem::take(&mut self.inward.held);
+            held.advance(self.write_edge(cx, held.rest()));
+            if !held.rest().is_empty() {
+                self.inward.held = held;
+                return Poll::Pending;
+            }
+            match self.inward.state {
+                State::Open if self.edge_failed => ready!(self.poll_carrier_discard(cx)),
+                State::Open => ready!(self.poll_carrier_read(cx)),
+                State::Ending => {
+                    self.edge_failed = self.edge_failed || self.edge.finish().is_err();
+                    self.inward.state = State::Closed;
+                }
+                State::Closed | State::Cutting | State::Cut => return Poll::Pending,
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns how much of `data` was written. A failed edge takes everything.
+    fn write_edge(&mut self, cx: &mut Context<'_>, data: &[u8]) -> usize {
+        let mut written = 0;
+        while written < data.len() && !self.edge_failed {
+            match self.edge.poll_send(cx, &data[written..]) {
+                Poll::Ready(Ok(n)) => written += n,
+                // Linux reports a reset that follows a FIN as a broken pipe. That FIN is real, and is passed on.
+                Poll::Ready(Err(e)) => {
+                    (self.edge_failed, self.edge_error_taken) = (true, e.kind() != io::ErrorKind::BrokenPipe);
+                }
+                Poll::Pending => return written,
+            }
+        }
+        data.len()
+    }
+
+    /// Reads from the carrier, and notes the end of its data. Returns how many bytes were written to `plain`.
+    fn poll_carrier(&mut self, cx: &mut Context<'_>, wanted: usize, plain: &mut [u8]) -> Poll<usize> {
+        self.inward.is_caught_up = true;
+        match ready!(self.carrier.poll_receive(cx, wanted, plain)) {
+            Ok(n @ 1..) => return Poll::Ready(n),
+            Ok(_) => self.inward.state = State::Ending,
+            Err(_) => self.inward.state = State::Cut,
+        }
+        Poll::Ready(0)
+    }
+
+    fn poll_carrier_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.discard.has_room() {
+            return Poll::Pending;
+        }
+        let bytes = ready!(with_plain(|plain| self.poll_carrier(cx, READ_BYTES, plain)));
+        self.discard.count(bytes);
+        Poll::Ready(())
+    }
+
+    fn poll_carrier_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.follow_rate();
+        let room = match self.inward_turns() {
+            Some(turns) => ready!(turns.poll_room(cx)),
+            None => usize::MAX,
+        };
+        with_plain(|plain| {
+            let n = ready!(self.poll_carrier(cx, room.min(self.inward.sizing.read_max()), plain));
+            if n == 0 {
+                return Poll::Ready(());
+            }
+            self.count_inward(n);
+            let written = self.write_edge(cx, &plain[..n]);
+            if written == n {
+                return Poll::Ready(());
+            }
+            self.inward.held = Buffered::new(plain[written..n].to_vec());
+            Poll::Pending
+        })
+    }
+
+    fn count_inward(&mut self, bytes: usize) {
+        (self.last_byte, self.outward.unanswered_bytes) = (self.now, 0);
+        self.flow.count(self.role == Role::Exit, bytes);
+        if let Some(turns) = self.inward_turns() {
+            turns.went(bytes);
+        }
+        if !self.inward.count(self.now, bytes) {
+            return;
+        }
+        let observed = Observed {
+            source_round_trip: self.carrier.round_trip()(),
+            sink_round_trip: self.edge.round_trip(),
+            undelivered: self.edge.undelivered_bytes(),
+            just_read: bytes,
+            window: self.carrier.window(),
+        };
+        if let Some(sizes) = self.inward.sizing.resize(self.now, &observed) {
+            self.carrier.set_window(sizes.window);
+            self.edge.set_unsent_max(sizes.unsent);
+        }
+    }
+
+    fn inward_turns(&mut self) -> Option<&mut Turns> {
+        self.shape.as_mut()?.inward.as_mut()
+    }
+
+    /// A carrier that expects slow reads hears of a larger limit. Less room than was promised would lose what comes.
+    fn follow_rate(&mut self) {
+        let Some(rate) = self.inward_turns().map(|turns| turns.rate()) else { return };
+        if self.expected_rate > 0 && (rate == 0 || rate > self.expected_rate) {
+            self.carrier.expect_reads_at(rate);
+            self.expected_rate = rate;
+        }
+    }
+
+    fn is_writer_blocked(&mut self) -> bool {
+        let (direction, undelivered) = match (self.edge_failed, self.carrier_failed) {
+            (true, _) => (&self.outward, self.carrier.undelivered_bytes()),
+            (_, true) => (&self.inward, self.edge.undelivered_bytes()),
+            _ => return false,
+        };
+        self.discard.is_writer_blocked(self.now, direction.bytes - direction.held.rest().len() as u64, undelivered)
+    }
+
+    fn check_interval(&mut self) -> Duration {
+        match self.stopping {
+            Some(_) => STOP_CHECK_INTERVAL,
+            None if self.outward.state == State::Cut => self.backoff.pause(),
+            None => CHECK_INTERVAL,
+        }
+    }
+
+    /// The periodic work of a flow. Returns whether it needs another check even if nothing happens.
+    fn check(&mut self) -> bool {
+        let has_failed = self.edge_failed || self.carrier_failed;
+        if let Some(stopping) = &self.stopping {
+            let undelivered = self.undelivered_at_stop(stopping);
+            self.delivery.report(undelivered);
+            return has_failed || undelivered.is_some();
+        }
+        // A host forgets a socket a minute after its application has closed it, and answers a probe with a reset. On a direct
+        // connection nobody would send that probe, and earlier releases drop undelivered data when they hear of the reset.
+        if !self.is_keepalive_postponed && self.has_sender_ended() {
+            self.edge.postpone_keepalive();
+            self.is_keepalive_postponed = true;
+        }
+        let is_idle = self.outward.is_idle() && self.inward.is_idle();
+        self.outward.check_buffers();
+        if self.inward.check_buffers() {
+            self.carrier.release_window();
+        }
+        has_failed || !is_idle
+    }
+
+    /// Whether the application beside this gateway has ended its direction.
+    fn has_sender_ended(&self) -> bool {
+        self.outward.state != State::Open || (self.outward.has_backlog() && self.edge.has_peer_ended())
+    }
+
+    /// The bytes that the flow holds, if a stop has to wait for it.
+    fn undelivered_at_stop(&self, stopping: &Stopping) -> Option<usize> {
+        let (outward, inward) = (&self.outward, &self.inward);
+        let to_carrier = self.edge.unread_bytes() + outward.held.rest().len() + self.carrier.undelivered_bytes();
+        let to_edge = inward.held.rest().len() + self.edge.undelivered_bytes();
+        let has_finished_outward = to_carrier > 0 && self.has_sender_ended();
+        let has_finished_inward = self.carrier_failed || (to_edge > 0 && inward.state != State::Open);
+        let is_one_way = outward.unanswered_bytes.max(inward.unanswered_bytes) >= ONE_WAY_BYTES;
+        let is_moving = outward.has_backlog()
+            || inward.has_backlog()
+            || (is_one_way && self.now - self.last_byte < ONE_WAY_SILENCE)
+            || self.now < stopping.grace_until;
+        let may_have_finished = is_moving && outward.bytes + inward.bytes - stopping.bytes_before < BUFFERED_MAX_BYTES;
+        (has_finished_outward || has_finished_inward || may_have_finished).then_some(to_carrier + to_edge)
+    }
+}

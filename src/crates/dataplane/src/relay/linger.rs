@@ -1,0 +1,118 @@
+//! Delivering the rest of a stream to a reader after the other end of the connection has gone.
+
+use super::edge::Edge;
+use crate::{
+    buffers::{READ_BYTES, with_plain},
+    stop::Delivery,
+};
+use arctic_transport::budget::Share;
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// An application whose peer has gone may send this much between two of its reads.
+const DISCARD_MAX_BYTES: usize = 256 << 10;
+/// If it has sent more and reads nothing for this long, it is blocked in a write and has to be reset.
+const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+/// The pauses between checks for an acknowledgement. The kernel has no event for that.
+pub(super) struct Backoff(Duration);
+
+impl Backoff {
+    pub fn new() -> Self {
+        Self(BACKOFF_MIN)
+    }
+
+    pub fn pause(&mut self) -> Duration {
+        let pause = self.0;
+        self.0 = (2 * pause).min(BACKOFF_MAX);
+        pause
+    }
+}
+
+/// Counts what an application sends to a peer that has gone.
+///
+/// The application learns of the reset only after it has read everything that came before. If it never reads because it is
+/// blocked in a write, it would wait forever, whereas a direct connection would fail the write.
+pub(super) struct Discard {
+    bytes: usize,
+    /// How far the delivery to the application was at the last check, and since when.
+    position: (u64, usize),
+    since: Instant,
+}
+
+impl Discard {
+    pub fn new(now: Instant) -> Self {
+        Self { bytes: 0, position: (0, 0), since: now }
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.bytes < DISCARD_MAX_BYTES
+    }
+
+    pub fn count(&mut self, bytes: usize) {
+        self.bytes += bytes;
+    }
+
+    /// Reads and drops what the edge sends, as far as there is room. Ready when the edge sends no more.
+    pub fn poll_edge(&mut self, cx: &mut Context<'_>, edge: &impl Edge) -> Poll<()> {
+        with_plain(|plain| {
+            while self.has_room() {
+                match std::task::ready!(edge.poll_receive(cx, &mut plain[..READ_BYTES])) {
+                    Ok(bytes @ 1..) => self.count(bytes),
+                    _ => return Poll::Ready(()),
+                }
+            }
+            Poll::Pending
+        })
+    }
+
+    /// Whether to give up. `written` and `undelivered` describe the socket that leads to the application.
+    pub fn is_writer_blocked(&mut self, now: Instant, written: u64, undelivered: usize) -> bool {
+        if self.position != (written, undelivered) {
+            *self = Self { bytes: 0, position: (written, undelivered), since: now };
+        }
+        !self.has_room() && now - self.since >= BLOCKED_WRITER_TIMEOUT
+    }
+}
+
+/// Keeps an edge socket open until the application has acknowledged all data. A reset would drop that data at once, and
+/// the kernel gives up a closed socket after a few minutes even if its reader is alive.
+pub(super) struct Linger<E> {
+    edge: Arc<E>,
+    delivery: Delivery,
+    share: Share,
+    discard: Discard,
+    backoff: Backoff,
+    next_check: Instant,
+}
+
+impl<E: Edge> Linger<E> {
+    pub fn new(now: Instant, edge: Arc<E>, delivery: Delivery, share: Share) -> Self {
+        Self { edge, delivery, share, discard: Discard::new(now), backoff: Backoff::new(), next_check: now }
+    }
+
+    pub fn next_check(&self) -> Instant {
+        self.next_check
+    }
+
+    /// Ready when the socket may be dropped.
+    pub fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<()> {
+        if now >= self.next_check {
+            let undelivered = self.edge.undelivered_bytes();
+            if undelivered == 0 || self.discard.is_writer_blocked(now, 0, undelivered) {
+                return Poll::Ready(());
+            }
+            self.share.set_backlog(undelivered);
+            self.delivery.report(Some(undelivered));
+            self.next_check = now + self.backoff.pause();
+        }
+        let _ = self.discard.poll_edge(cx, &*self.edge);
+        Poll::Pending
+    }
+}

@@ -1,0 +1,319 @@
+//! How large the buffers of one direction of a flow are. It does no I/O.
+//!
+//! A direction reads from a *source* socket and writes to a *sink* socket. If its reader stalls, data fills the receive
+//! window of the source and the unsent queue of the sink, so those two sizes are what the flow takes from the budget.
+
+use crate::{
+    buffers::READ_BYTES,
+    limits::{UNSENT_MIN_BYTES, WINDOW_MIN_BYTES},
+};
+use arctic_linux::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
+use arctic_transport::budget::Share;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const UNSENT_MAX_BYTES: usize = WAN_UNSENT_BYTES as usize;
+/// The largest window of an edge socket. It is about the kernel's own default limit.
+const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;
+/// A direction counts as a transfer, and gets an advance, once it has moved this much.
+pub(super) const TRANSFER_BYTES: u64 = 16 << 10;
+/// An advance is sized for a path of this many bytes a second.
+const ASSUMED_RATE: f64 = 30e6;
+/// An advance of less than this means that the pool is empty.
+const ADVANCE_MIN_BYTES: usize = 128 << 10;
+/// The buffers between a gateway and a reader that never reads take this much. Only what goes beyond it earns memory.
+const UNPROVEN_TO_EDGE_BYTES: u64 = 256 << 10;
+const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
+/// A window holds this many round trips of data: loss recovery needs several, and slow start triples the rate in each.
+const WINDOW_ROUND_TRIPS: f64 = 8.0;
+/// The same at the assumed rate, for a reader that takes everything at once.
+const ASSUMED_ROUND_TRIPS: f64 = 2.0;
+const UNSENT_ROUND_TRIPS: f64 = 2.0;
+/// On shorter paths, the time until the agent is scheduled matters more than the RTT.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
+/// The kernel exceeds the limit on unsent bytes by up to one packet of this size.
+const PACKET_MAX_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Sizes {
+    /// The receive buffer of the source. The kernel takes up to twice as much memory.
+    pub window: usize,
+    /// The limit on unsent bytes in the sink.
+    pub unsent: usize,
+}
+
+/// What the two sockets of a direction report.
+pub(super) struct Observed {
+    pub source_round_trip: Option<Duration>,
+    pub sink_round_trip: Option<Duration>,
+    /// What the sink holds unacknowledged, and what was read just now and is about to go there.
+    pub undelivered: usize,
+    pub just_read: usize,
+    /// The current window of the source, or `None` if the source sizes it by itself.
+    pub window: Option<usize>,
+}
+
+struct Sample {
+    at: Instant,
+    moved: u64,
+    delivered: u64,
+    /// The next sample is taken no sooner than this.
+    next: Instant,
+}
+
+pub(super) struct Sizing {
+    share: Share,
+    sizes: Sizes,
+    window_max: usize,
+    unproven_bytes: u64,
+    /// Whether the source is an edge socket whose reader has not proved itself yet.
+    is_unproven_edge: bool,
+    /// Whether the RTT of the source may include the time for which the agent held its SYN-ACK.
+    has_inflated_rtt: bool,
+    /// Bytes of the current transfer. It ends when the direction is idle.
+    moved: u64,
+    sample: Option<Sample>,
+}
+
+impl Sizing {
+    pub fn to_edge(share: Share) -> Self {
+        Self::new(share, WAN_BUFFER_BYTES, UNPROVEN_TO_EDGE_BYTES)
+    }
+
+    pub fn to_carrier(share: Share) -> Self {
+        Self { is_unproven_edge: true, ..Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES) }
+    }
+
+    /// The edge is a client's connection, which the engine has accepted.
+    pub fn with_client(self, is_client: bool) -> Self {
+        Self { has_inflated_rtt: is_client, ..self }
+    }
+
+    fn new(share: Share, window_max: usize, unproven_bytes: u64) -> Self {
+        let sizes = Sizes { window: WINDOW_MIN_BYTES, unsent: UNSENT_MIN_BYTES };
+        Self {
+            share,
+            sizes,
+            window_max,
+            unproven_bytes,
+            is_unproven_edge: false,
+            has_inflated_rtt: false,
+            moved: 0,
+            sample: None,
+        }
+    }
+
+    pub fn window(&self) -> usize {
+        self.sizes.window
+    }
+
+    /// How much one read may take. What the sink refuses stays in the agent's memory.
+    pub fn read_max(&self) -> usize {
+        self.sizes.unsent.min(READ_BYTES)
+    }
+
+    /// Counts bytes that were read. Returns whether it is time to call [`Sizing::resize`].
+    pub fn count(&mut self, now: Instant, bytes: usize) -> bool {
+        self.moved += bytes as u64;
+        match &self.sample {
+            None => self.moved >= TRANSFER_BYTES,
+            Some(last) => now >= last.next && self.moved - last.moved >= (self.sizes.window / 4).min(READ_BYTES) as u64,
+        }
+    }
+
+    /// Returns the new sizes if they have to be applied to the sockets.
+    pub fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
+        let [source, sink] = [observed.source_round_trip, observed.sink_round_trip]
+            .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
+        let delivered = self.moved.saturating_sub((observed.undelivered + observed.just_read) as u64);
+        let sample = Sample { at: now, moved: self.moved, delivered, next: now + source };
+        let Some(last) = self.sample.replace(sample) else {
+            self.begin_transfer(source, observed.window);
+            // A window cannot be taken back when its advance is returned, and a sender on the LAN fills it at once. So an
+            // edge gets no more than its RTT needs until the reader has proved itself.
+            if self.is_unproven_edge {
+                let round_trip = observed.source_round_trip.filter(|_| !self.has_inflated_rtt).unwrap_or_default();
+                let needed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
+                self.sizes.window = self.sizes.window.min(needed.max(WINDOW_MIN_BYTES));
+            }
+            return Some(self.sizes);
+        };
+        if delivered <= self.unproven_bytes {
+            return None;
+        }
+        self.is_unproven_edge = false;
+        let rate = delivered.saturating_sub(last.delivered) as f64 / (now - last.at).as_secs_f64();
+        // A reader that keeps up is limited by the path, whose rate may still be rising. Under loss, what is delivered lags
+        // several RTTs behind the sender, which leaves slow start for good if it runs into the window.
+        let keeps_up = observed.undelivered < UNSENT_MIN_BYTES;
+        let in_flight =
+            (rate * WINDOW_ROUND_TRIPS).max(if keeps_up { ASSUMED_RATE * ASSUMED_ROUND_TRIPS } else { 0.0 });
+        let window = (in_flight * source.as_secs_f64()) as usize;
+        let unsent = ((rate * sink.as_secs_f64() * UNSENT_ROUND_TRIPS) as usize).min(UNSENT_MAX_BYTES);
+        self.share.earn(if observed.window.is_some() { self.cost_of(window).max(3 * unsent) } else { unsent });
+        let (before, affordable) = (self.sizes, self.affordable(observed.window.is_some()));
+        self.sizes =
+            Sizes { window: before.window.max(affordable.window), unsent: before.unsent.max(affordable.unsent) };
+        (self.sizes != before).then_some(self.sizes)
+    }
+
+    fn begin_transfer(&mut self, round_trip: Duration, window: Option<usize>) {
+        if window.is_some() {
+            let assumed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
+            self.share.advance(self.cost_of(assumed.max(UNSENT_MAX_BYTES)));
+        }
+        // The sender may already have been offered a larger window. Taking that back can cost retransmissions, so it is
+        // done only when many transfers are stalled or starting at once, or when the budget cannot cover the window.
+        let is_inherited = |offered: &usize| *offered > self.affordable(true).window;
+        if let Some(offered) = window.filter(is_inherited).filter(|_| self.share.bytes() >= ADVANCE_MIN_BYTES) {
+            self.share.inherit(self.cost_of(offered));
+        }
+        self.sizes = self.affordable(window.is_some());
+    }
+
+    /// The memory for a window and for the unsent queue that goes with it.
+    fn cost_of(&self, window: usize) -> usize {
+        2 * window.min(self.window_max) + window.min(UNSENT_MAX_BYTES)
+    }
+
+    fn affordable(&self, has_window: bool) -> Sizes {
+        let bytes = self.share.bytes();
+        let for_unsent = if has_window { bytes / 3 } else { bytes }.min(UNSENT_MAX_BYTES);
+        Sizes {
+            window: (WINDOW_MIN_BYTES + (bytes - for_unsent) / 2).min(self.window_max),
+            unsent: (UNSENT_MIN_BYTES + for_unsent).min(UNSENT_MAX_BYTES),
+        }
+    }
+
+    /// The sink does not keep up, so the buffers are full.
+    pub fn on_backlog(&mut self) {
+        self.share.set_backlog(2 * self.sizes.window + self.sizes.unsent + PACKET_MAX_BYTES + self.read_max());
+    }
+
+    /// The source has nothing to read, so the buffers are empty. Returns whether that ends a transfer.
+    pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
+        self.share.set_backlog(0);
+        if is_idle || self.moved > self.unproven_bytes {
+            self.share.release_advance();
+        }
+        if !is_idle {
+            return false;
+        }
+        self.share.release_earned();
+        self.moved = 0;
+        self.sample.take().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_transport::budget::{Budget, Pool};
+    use std::sync::Arc;
+
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+    /// A download that moves at most one window and at most `path_bytes` in each RTT, until its reader has `read_bytes`.
+    fn download(budget: &Arc<Budget>, path_bytes: usize, read_bytes: usize) -> (Sizing, u32) {
+        let mut sizing = Sizing::to_edge(budget.share(Pool::Sockets));
+        let (start, mut left, mut round_trips) = (Instant::now(), read_bytes, 0);
+        while left > 0 {
+            let (now, bytes) = (start + ROUND_TRIP * round_trips, sizing.window().min(path_bytes).min(left));
+            if sizing.count(now, bytes) {
+                let window = Some(sizing.window());
+                let source_round_trip = Some(ROUND_TRIP);
+                sizing.resize(
+                    now,
+                    &Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window },
+                );
+            }
+            (left, round_trips) = (left - bytes, round_trips + 1);
+        }
+        (sizing, round_trips)
+    }
+
+    #[test]
+    fn a_fast_flow_gets_the_largest_window_and_returns_the_memory_when_it_is_idle() {
+        let budget = Budget::for_memory(1 << 30);
+        let (mut sizing, _) = download(&budget, 4 << 20, 20 << 20);
+        assert_eq!(sizing.sizes, Sizes { window: WAN_BUFFER_BYTES, unsent: UNSENT_MAX_BYTES });
+        assert!(sizing.on_caught_up(true));
+        assert_eq!(budget.taken_bytes(), 0);
+    }
+
+    #[test]
+    fn a_reader_that_keeps_up_gets_room_for_the_rest_of_slow_start_and_one_that_lags_does_not() {
+        for (undelivered, gets_room) in [(0, true), (UNSENT_MAX_BYTES, false)] {
+            let mut sizing = Sizing::to_edge(Budget::for_memory(4 << 30).share(Pool::Sockets));
+            let (start, source_round_trip) = (Instant::now(), Some(ROUND_TRIP));
+            for second in 0..10 {
+                let (now, window) = (start + Duration::from_secs(second), Some(sizing.window()));
+                sizing.count(now, 128 << 10);
+                sizing.resize(
+                    now,
+                    &Observed { source_round_trip, sink_round_trip: None, undelivered, just_read: 0, window },
+                );
+            }
+            assert_eq!(sizing.window() >= 6_000_000, gets_room, "{:?}", sizing.sizes);
+        }
+    }
+
+    #[test]
+    fn slow_readers_that_inherit_the_windows_of_pooled_connections_do_not_spend_the_budget() {
+        let (budget, window) = (Budget::for_memory(512 << 20), Some(WAN_BUFFER_BYTES));
+        let observed = Observed {
+            source_round_trip: Some(ROUND_TRIP),
+            sink_round_trip: None,
+            undelivered: 0,
+            just_read: 0,
+            window,
+        };
+        let mut stalled: Vec<Sizing> = (0..30).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
+        for sizing in &mut stalled {
+            sizing.resize(Instant::now(), &observed);
+            sizing.on_backlog();
+        }
+        assert_eq!(stalled[0].window(), WAN_BUFFER_BYTES, "a warm connection keeps its window while there is room");
+        assert!(!budget.is_spent(), "{}", budget.taken_bytes());
+    }
+
+    #[test]
+    fn few_unproven_readers_keep_an_inherited_window_however_large_the_budget_is() {
+        let (budget, window) = (Budget::for_memory(1 << 40), Some(1 << 20));
+        let observed =
+            Observed { source_round_trip: None, sink_round_trip: None, undelivered: 0, just_read: 0, window };
+        let mut stalled: Vec<Sizing> = (0..500).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
+        for sizing in &mut stalled {
+            sizing.resize(Instant::now(), &observed);
+        }
+        let kept = stalled.iter().filter(|sizing| sizing.window() >= 1 << 20).count();
+        assert!((1..50).contains(&kept), "{kept}");
+    }
+
+    #[test]
+    fn an_edge_keeps_the_smallest_window_until_its_reader_has_proved_itself_unless_the_server_is_far() {
+        let (source_round_trip, window) = (Some(ROUND_TRIP), Some(WINDOW_MIN_BYTES));
+        let observed = Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window };
+        for is_client in [true, false] {
+            let mut sizing =
+                Sizing::to_carrier(Budget::for_memory(4 << 30).share(Pool::Sockets)).with_client(is_client);
+            let start = Instant::now();
+            sizing.resize(start, &observed);
+            assert_eq!(sizing.window() == WINDOW_MIN_BYTES, is_client);
+            sizing.count(start, 1 << 20);
+            sizing.resize(start + ROUND_TRIP, &observed);
+            assert_eq!(sizing.window(), EDGE_WINDOW_MAX_BYTES);
+        }
+    }
+
+    #[test]
+    fn stalled_readers_take_little_and_cost_another_download_only_a_few_round_trips() {
+        let budget = Budget::for_memory(4 << 30);
+        let alone = download(&budget, 2 << 20, 100 << 20).1;
+        let mut stalled: Vec<Sizing> = (0..500).map(|_| download(&budget, 2 << 20, 200 << 10).0).collect();
+        stalled.iter_mut().for_each(Sizing::on_backlog);
+        assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
+        let beside = download(&budget, 2 << 20, 100 << 20).1;
+        assert!(beside <= alone + 6, "{beside} round trips instead of {alone}");
+    }
+}

@@ -1,0 +1,499 @@
+//! Bytes, half-closes, resets, ends.
+
+use super::*;
+use crate::carrier::Carrier;
+use proptest::prelude::*;
+
+pub(super) fn pattern(length: usize, salt: u8) -> Vec<u8> {
+    (0..length).map(|i| (i.wrapping_mul(31) >> 3) as u8 ^ (i >> 11) as u8 ^ salt).collect()
+}
+
+/// Sends `up` and `down` at the same time in pieces, both ends half-closing when done; gives what each end read.
+pub(super) async fn both_ways(
+    client: TcpStream,
+    server: TcpStream,
+    up: &[u8],
+    down: &[u8],
+    piece: usize,
+) -> [Vec<u8>; 2] {
+    async fn send(mut half: tokio::net::tcp::OwnedWriteHalf, bytes: &[u8], piece: usize) {
+        for part in bytes.chunks(piece) {
+            half.write_all(part).await.unwrap();
+        }
+        half.shutdown().await.unwrap();
+    }
+    async fn read(mut half: tokio::net::tcp::OwnedReadHalf) -> Vec<u8> {
+        let mut all = vec![];
+        half.read_to_end(&mut all).await.unwrap();
+        all
+    }
+    let ((client_read, client_write), (server_read, server_write)) = (client.into_split(), server.into_split());
+    let all = async {
+        tokio::join!(
+            send(client_write, up, piece),
+            send(server_write, down, piece),
+            read(server_read),
+            read(client_read)
+        )
+    };
+    let ((), (), at_server, at_client) = soon("both directions end", all).await;
+    [at_server, at_client]
+}
+
+#[test]
+fn every_byte_arrives_in_both_directions() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let pair = runtime.block_on(async { Pair::new() });
+    let sizes = prop_oneof![Just(0usize), 1..200usize, 10_000..300_000usize, 1_000_000..3_000_000usize];
+    let config = ProptestConfig { cases: 16, ..ProptestConfig::default() };
+    proptest!(config, |(up in sizes.clone(), down in sizes, piece in 1_000..200_000usize)| {
+        let (up, down) = (pattern(up, 1), pattern(down, 2));
+        let [at_server, at_client] = runtime.block_on(async {
+            let (client, server) = pair.flow().await;
+            both_ways(client, server, &up, &down, piece).await
+        });
+        prop_assert!(at_server == up && at_client == down);
+    });
+    runtime.block_on(eventually("all streams are closed", || {
+        [&pair.a, &pair.b].iter().all(|p| p.engine().counters().services()[&pair.service].active == 0)
+    }));
+}
+
+#[tokio::test]
+async fn bytes_are_counted_at_both_ends() {
+    let pair = Pair::new();
+    let (client, server) = pair.flow().await;
+    both_ways(client, server, &pattern(70_000, 0), &pattern(5_000, 0), 10_000).await;
+    for peer in [&pair.a, &pair.b] {
+        let counts = peer.engine().counters().services()[&pair.service].clone();
+        assert_eq!((counts.carried.bytes_to_target, counts.carried.bytes_to_source, counts.opened), (70_000, 5_000, 1));
+    }
+}
+
+#[tokio::test]
+async fn a_flow_with_a_limit_goes_on_when_its_engines_retire() {
+    let mut pair = Pair::unpublished();
+    pair.forwarded.limit_mbps = 80;
+    pair.publish_a(|_| {});
+    pair.publish_b(|_| {});
+    let (client, server) = pair.flow().await;
+    for peer in [&pair.a, &pair.b] {
+        soon("the engine retires", peer.engine().retire()).await;
+    }
+    let bytes = pattern(3_000_000, 1);
+    let [at_server, at_client] = both_ways(client, server, &bytes, &bytes, 10_000).await;
+    assert!(at_server == bytes && at_client == bytes);
+    for peer in [&pair.a, &pair.b] {
+        soon("nothing is left of it", peer.engine().finished(false)).await;
+    }
+}
+
+#[tokio::test]
+async fn ipv6_flows_are_carried_too() {
+    let pair = Pair::new();
+    let Some(server) = Server::new_v6().await else { return skip("the address ::1") };
+    let mut client = pair.connect(server.dest()).await;
+    exchange(&mut client, &mut server.accept().await).await;
+}
+
+#[tokio::test]
+async fn a_server_that_speaks_first_is_heard() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    server.write_all(b"hello").await.unwrap();
+    let mut five = [0; 5];
+    soon("the greeting arrives", client.read_exact(&mut five)).await.unwrap();
+    assert_eq!(&five, b"hello");
+}
+
+// A half-close of either side leaves the other direction open for as long as it wants.
+#[tokio::test]
+async fn half_close_is_kept_both_ways() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    client.write_all(b"request").await.unwrap();
+    client.shutdown().await.unwrap();
+    assert_eq!(read_all(&mut server).await.unwrap(), b"request");
+    let answer = pattern(1_000_000, 7);
+    let (sent, read) = tokio::join!(
+        async {
+            server.write_all(&answer).await.unwrap();
+            server.shutdown().await.unwrap();
+        },
+        read_all(&mut client)
+    );
+    assert_eq!((sent, read.unwrap()), ((), answer));
+
+    let (mut client, mut server) = pair.flow().await;
+    server.write_all(b"last words").await.unwrap();
+    server.shutdown().await.unwrap();
+    assert_eq!(read_all(&mut client).await.unwrap(), b"last words");
+    client.write_all(b"still here").await.unwrap();
+    client.shutdown().await.unwrap();
+    assert_eq!(read_all(&mut server).await.unwrap(), b"still here");
+}
+
+#[tokio::test]
+async fn a_reset_of_the_server_resets_the_client() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
+    sockets::set_reset_on_drop(&server, true).unwrap();
+    drop(server);
+    assert_reset(&mut client).await;
+}
+
+#[tokio::test]
+async fn a_reset_of_the_client_resets_the_server() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
+    sockets::set_reset_on_drop(&client, true).unwrap();
+    drop(client);
+    assert_reset(&mut server).await;
+}
+
+#[tokio::test]
+async fn bytes_sent_before_a_reset_arrive_before_it() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
+    server.write_all(b"refused, and here is why").await.unwrap();
+    let mut why = [0; 24];
+    // Closing with the client's bytes unread makes the kernel send a reset behind the answer.
+    client.write_all(b"unread").await.unwrap();
+    assert_eq!(server.peek(&mut [0]).await.unwrap(), 1);
+    drop(server);
+    soon("the answer arrives", client.read_exact(&mut why)).await.unwrap();
+    assert_eq!(&why, b"refused, and here is why");
+    assert_reset(&mut client).await;
+}
+
+#[tokio::test]
+async fn a_server_that_hangs_up_behind_its_last_words_stops_a_client_that_still_sends() {
+    for transport in [Transport::Tcp, Transport::Kcp] {
+        let pair = Pair::over(transport);
+        let (mut client, mut server) = pair.flow().await;
+        exchange(&mut client, &mut server).await;
+        server.write_all(b"enough").await.unwrap();
+        server.shutdown().await.unwrap();
+        assert_eq!(read_all(&mut client).await.unwrap(), b"enough");
+        drop(server);
+        let sending = async {
+            while client.write_all(&[0; 1000]).await.is_ok() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        // Well before the engines lose patience.
+        tokio::time::timeout(Timing::default().drain / 2, sending).await.unwrap();
+    }
+}
+
+/// Writes until no buffer on the way takes any more. Returns how much was written.
+async fn fill(sender: &TcpStream) -> usize {
+    let mut written = 0;
+    let filled = async {
+        while tokio::time::timeout(Duration::from_millis(500), sender.writable()).await.is_ok() {
+            written += sender.try_write(&[0; 65_536]).unwrap_or(0);
+        }
+    };
+    soon("the way is full", filled).await;
+    written
+}
+
+#[tokio::test]
+async fn a_reset_behind_full_buffers_arrives_after_every_acknowledged_byte() {
+    for transport in [Transport::Tcp, Transport::Kcp] {
+        let pair = Pair::over(transport);
+        for download in [true, false] {
+            let (client, server) = pair.flow().await;
+            let (sender, mut reader) = if download { (server, client) } else { (client, server) };
+            let acknowledged = fill(&sender).await - sockets::unacknowledged_bytes(&sender).unwrap();
+            sockets::set_reset_on_drop(&sender, true).unwrap();
+            drop(sender);
+            let mut all = vec![];
+            let ended = soon("the stream ends", reader.read_to_end(&mut all)).await;
+            assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+            assert!(all.len() >= acknowledged, "{transport:?}: {} of {acknowledged} bytes", all.len());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_whose_memory_budget_is_spent_refuses_new_flows_and_keeps_the_open_ones() {
+    let pair = Pair::new();
+    let (mut client, mut server) = pair.flow().await;
+    for peer in [&pair.a, &pair.b] {
+        let budget = &peer.engine().core.budget;
+        let mut stalled = budget.share(budget::Pool::Sockets);
+        stalled.set_backlog(budget.total_bytes());
+        assert_reset(&mut pair.connect(Server::new().await.dest()).await).await;
+        assert_eq!(peer.engine().counters().refused()["busy"], 1);
+        exchange(&mut client, &mut server).await;
+    }
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
+}
+
+#[tokio::test]
+async fn a_ready_connection_serves_a_flow_without_a_handshake() {
+    let pair = Pair::new();
+    let _taken = pair.flow().await;
+    // The place that it left is filled again.
+    pair.warmed().await;
+    soon("nobody is admitted any more", pair.b.engine().retire()).await;
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
+}
+
+#[tokio::test]
+async fn flows_follow_each_other_on_the_connections_that_are_there() {
+    let pair = Pair::new();
+    pair.warmed().await;
+    soon("nobody is admitted any more", pair.b.engine().retire()).await;
+    for n in 0..50 {
+        let (client, server) = pair.flow().await;
+        let (up, down) = (pattern(n * 997, 1), pattern(n * 4_999, 2));
+        assert!(both_ways(client, server, &up, &down, 3_000).await == [up, down], "flow {n}");
+        // With its connection.
+        pair.warmed().await;
+    }
+}
+
+/// A port that is closed, or a client that does not wait, costs no window.
+#[tokio::test]
+async fn a_flow_that_comes_to_nothing_leaves_its_connection_to_the_next() {
+    let pair = Pair::new();
+    let (client, server) = pair.flow().await;
+    let bytes = pattern(3_000_000, 1);
+    both_ways(client, server, &bytes, &[], 100_000).await;
+    for leaves in [false, true] {
+        let server = Server::new().await;
+        let dest = server.dest();
+        if !leaves {
+            drop(server);
+        }
+        await_proven(&pair, bytes.len()).await;
+        let mut client = pair.connect(dest).await;
+        if leaves {
+            sockets::set_reset_on_drop(&client, true).unwrap();
+        } else {
+            assert_reset(&mut client).await;
+        }
+    }
+    await_proven(&pair, bytes.len()).await;
+}
+
+/// Until a connection that has carried so much stands ready.
+async fn await_proven(pair: &Pair, bytes: usize) {
+    let target = pair.a.engine().core.pools.existing(pair.b.id).unwrap();
+    eventually("a connection that has carried much is ready", || {
+        let Some(ready) = target.take() else { return false };
+        let has_carried = ready.most_carried() >= bytes as u64;
+        target.give_back(ready);
+        has_carried
+    })
+    .await;
+}
+
+/// Each segment of a short exchange costs both ends about as much as all that they compute for it.
+#[tokio::test]
+async fn who_ends_a_stream_says_its_last_word_along_with_the_end() {
+    let pair = Pair::new();
+    let mut received = vec![];
+    for _ in 0..2 {
+        let (mut client, mut server) = pair.flow().await;
+        exchange(&mut client, &mut server).await;
+        client.shutdown().await.unwrap();
+        assert_eq!(read_all(&mut server).await.unwrap(), b"");
+        drop(server);
+        assert_eq!(read_all(&mut client).await.unwrap(), b"");
+        await_proven(&pair, 1).await;
+        let target = pair.a.engine().core.pools.existing(pair.b.id).unwrap();
+        let ready = target.take().unwrap();
+        received.push(sockets::DataSegments::of(&**ready.tcp()).unwrap().received);
+        target.give_back(ready);
+    }
+    assert!(received[1] - received[0] <= 3, "reply, answer and end: {received:?}");
+}
+
+/// Whoever stops a download leaves the window that the connection has grown to the next one.
+#[tokio::test]
+async fn a_flow_that_is_cut_leaves_its_connection_to_the_next() {
+    const BYTES: usize = 3_000_000;
+    async fn read_some(mut stream: TcpStream) -> TcpStream {
+        stream.read_exact(&mut vec![0; BYTES]).await.unwrap();
+        stream
+    }
+    async fn write_all(mut stream: TcpStream) {
+        while stream.write_all(&[7; 50_000]).await.is_ok() {}
+    }
+    let pair = Pair::new();
+    // The sender hears of the end of the other direction before that of the reset, or of the reset alone.
+    for (download, ends_first) in [(true, false), (true, true), (false, false), (false, true)] {
+        let (client, server) = pair.flow().await;
+        let (sender, reader) = if download { (server, client) } else { (client, server) };
+        let stops = async {
+            let mut reader = read_some(reader).await;
+            if ends_first {
+                reader.shutdown().await.unwrap();
+            }
+            sockets::set_reset_on_drop(&reader, true).unwrap();
+        };
+        soon("the sender is stopped", async { tokio::join!(write_all(sender), stops) }).await;
+        await_proven(&pair, BYTES).await;
+        let (up, down) = (pattern(100_000, 1), pattern(200_000, 2));
+        let (client, server) = pair.flow().await;
+        assert!(both_ways(client, server, &up, &down, 3_000).await == [up, down], "nothing of the last one is left");
+        pair.a.engine().core.pools.existing(pair.b.id).unwrap().distrust_ready();
+    }
+}
+
+/// The server has ended its direction and reads nothing for a while, when the client has sent all and goes.
+#[tokio::test]
+async fn what_a_server_has_not_read_yet_is_not_lost_and_delays_no_other_flow() {
+    let pair = Pair::new();
+    for resets in [false, true] {
+        pair.warmed().await;
+        let (mut client, mut server) = pair.flow().await;
+        server.shutdown().await.unwrap();
+        assert_eq!(read_all(&mut client).await.unwrap(), b"");
+        let sent = pattern(700_000, 1);
+        soon("all is taken", client.write_all(&sent)).await.unwrap();
+        eventually("all is acknowledged", || sockets::unacknowledged_bytes(&client).unwrap() == 0).await;
+        sockets::set_reset_on_drop(&client, resets).unwrap();
+        drop(client);
+        eventually("the source is done", || pair.a.engine().counters().services()[&pair.service].active == 0).await;
+        let (mut next, mut other) = pair.flow().await;
+        exchange(&mut next, &mut other).await;
+        let mut all = vec![];
+        let read = soon("the server reads", server.read_to_end(&mut all)).await;
+        assert!(all == sent && read.is_err() == resets, "{} bytes, then {read:?}", all.len());
+    }
+}
+
+/// A server that has answered and does not wait for the rest of the request, behind a busy link.
+#[tokio::test]
+async fn an_answer_that_ended_in_order_is_whole_though_the_server_resets_behind_it() {
+    let mut pair = Pair::unpublished();
+    pair.forwarded.limit_mbps = 8;
+    pair.publish_a(|_| {});
+    pair.forwarded.limit_mbps = 0;
+    pair.publish_b(|_| {});
+    let (mut client, mut server) = pair.flow().await;
+    exchange(&mut client, &mut server).await;
+    let answer = pattern(300_000, 1);
+    server.write_all(&answer).await.unwrap();
+    server.shutdown().await.unwrap();
+    let resets = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        sockets::set_reset_on_drop(&server, true).unwrap();
+        drop(server);
+    };
+    let (read, ()) = tokio::join!(read_all(&mut client), resets);
+    assert!(read.unwrap() == answer);
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_a_silent_server_leaves_nothing_behind() {
+    let pair = Pair::new();
+    pair.warmed().await;
+    // Its queue of connections is full.
+    let silent = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    silent.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+    silent.listen(0).unwrap();
+    let at = silent.local_addr().unwrap().as_socket().unwrap();
+    let mut filling = vec![];
+    while let Ok(one) = tokio::time::timeout(Duration::from_millis(300), TcpStream::connect(at)).await {
+        filling.push(one.unwrap());
+    }
+    let client = pair.connect(SocketAddr::new("198.18.0.9".parse().unwrap(), at.port())).await;
+    sockets::set_reset_on_drop(&client, true).unwrap();
+    drop(client);
+    soon("the engine retires", pair.a.engine().retire()).await;
+    soon("all flows have ended", pair.a.engine().finished(false)).await;
+}
+
+#[tokio::test]
+async fn a_ready_connection_that_died_unseen_costs_the_flow_nothing() {
+    let mut pair = Pair::unpublished();
+    pair.b.start(lasting_port());
+    // A stand-in for the exit that closes each connection at the first byte of a header, then the exit itself.
+    let exit = pair.b.engine.take().unwrap();
+    let port = exit.stream_port();
+    pair.publish_b(|_| {});
+    let identity = tls::Identity::new(&pair.b.key, pair.b.snapshot.subscribe()).unwrap();
+    exit.shutdown().await;
+    let listener = sockets::wan_listener(port, 0).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(identity.server.clone());
+    let mut at = pair.snapshot(|_| {}).peers[&pair.b.id].clone();
+    at.data_ports.tproxy = port;
+    let b = pair.b.id;
+    pair.publish_a(|f| {
+        f.peers.insert(b, at.clone());
+    });
+    let mut held = vec![];
+    for _ in 0..2 {
+        let (tcp, _) = soon("the pool dials", listener.accept()).await.unwrap();
+        held.push(soon("handshake", acceptor.accept(tcp)).await.unwrap());
+    }
+    pair.warmed().await;
+    drop(listener);
+    pair.b.start(port);
+    let server = Server::new().await;
+    let mut client = pair.connect(server.dest()).await;
+    let mut taken = 0;
+    for mut stale in held {
+        let mut byte = [0];
+        tokio::select! {
+            biased;
+            read = stale.read(&mut byte) => { read.unwrap(); taken += 1; sockets::set_reset_on_drop(stale.get_ref().0, true).unwrap(); }
+            () = tokio::time::sleep(Duration::from_millis(200)) => {}
+        }
+    }
+    assert_eq!(taken, 1);
+    exchange(&mut client, &mut server.accept().await).await;
+}
+
+#[tokio::test]
+async fn to_an_exit_that_knows_no_frames_a_stream_is_plain_tls() {
+    let pair = Pair::new();
+    let acceptor = tokio_rustls::TlsAcceptor::from(pair.server_tls());
+    let mut config = pair.client_tls();
+    config.alpn_protocols.clear();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (accepted, _) = listener.accept().await.unwrap();
+    let (secured, server) = tokio::join!(tls::connect(Arc::new(config), &mut tcp), acceptor.accept(accepted));
+    let (mut session, mut server) = (tls_stream::TlsStream::new(tcp, secured.unwrap()), server.unwrap());
+    let bytes = pattern(500_000, 3);
+    let send = async {
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let sent = std::future::poll_fn(|cx| session.poll_send(cx, &rest[..rest.len().min(3_000)])).await.unwrap();
+            rest = &rest[sent..];
+        }
+        std::future::poll_fn(|cx| session.poll_close(cx)).await.unwrap();
+    };
+    let mut got = vec![];
+    let (_, read) = soon("all bytes pass", async { tokio::join!(send, server.read_to_end(&mut got)) }).await;
+    read.unwrap();
+    assert!(got == bytes);
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_before_the_exit_answers_is_no_refusal() {
+    let pair = Pair::new();
+    pair.warmed().await;
+    let room = || pair.a.engine().core.room.available_permits();
+    let all = room();
+    for _ in 0..20 {
+        let server = Server::new().await;
+        let client = pair.connect(server.dest()).await;
+        sockets::set_reset_on_drop(&client, true).unwrap();
+        drop(client);
+    }
+    eventually("all flows have ended", || room() == all).await;
+    let refused = &pair.a.engine().counters().services()[&pair.service].refused;
+    assert!(refused.is_empty(), "{refused:?}");
+}

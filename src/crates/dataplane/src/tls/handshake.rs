@@ -1,0 +1,120 @@
+//! The handshake of a connection, by rustls, which then gives its keys to [`Records`].
+
+use super::records::{HEADER_BYTES, Records, Secrets, invalid};
+use rustls::{
+    ClientConfig, ServerConfig,
+    client::UnbufferedClientConnection,
+    pki_types::{CertificateDer, ServerName},
+    server::UnbufferedServerConnection,
+    unbuffered::{ConnectionState, EncodeError, EncodeTlsData, UnbufferedConnectionCommon, UnbufferedStatus},
+};
+use std::{io, net::Ipv4Addr, sync::Arc};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+/// Of all that an end says in a handshake. With raw keys that is some hundred bytes.
+const HANDSHAKE_MAX_BYTES: usize = 16 << 10;
+
+/// What a handshake gave.
+pub(crate) struct Secured {
+    pub records: Records,
+    /// As agreed by ALPN.
+    pub protocol: Option<Vec<u8>>,
+    pub certificate: Option<CertificateDer<'static>>,
+}
+
+pub(crate) async fn connect(config: Arc<ClientConfig>, tcp: &mut TcpStream) -> io::Result<Secured> {
+    // The key says who is meant; no name is sent or checked.
+    let name = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
+    let mut tls = Box::new(UnbufferedClientConnection::new(config, name).map_err(invalid)?);
+    let (protocol, certificate) = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
+    let (keys, secrets) = tls.dangerous_into_kernel_connection().map_err(invalid)?;
+    Ok(Secured { records: Records::new(keys, Secrets::Client(secrets))?, protocol, certificate })
+}
+
+pub(crate) async fn accept(config: Arc<ServerConfig>, tcp: &mut TcpStream) -> io::Result<Secured> {
+    let mut tls = Box::new(UnbufferedServerConnection::new(config).map_err(invalid)?);
+    let (protocol, certificate) = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
+    let (keys, secrets) = tls.dangerous_into_kernel_connection().map_err(invalid)?;
+    Ok(Secured { records: Records::new(keys, Secrets::Server(secrets))?, protocol, certificate })
+}
+
+type Process<Side> =
+    for<'c, 'i> fn(&'c mut UnbufferedConnectionCommon<Side>, &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Side>;
+
+/// Reads record by record, so that what follows the handshake stays in the socket.
+async fn shake<Side>(
+    tcp: &mut TcpStream,
+    tls: &mut UnbufferedConnectionCommon<Side>,
+    process: Process<Side>,
+) -> io::Result<(Option<Vec<u8>>, Option<CertificateDer<'static>>)> {
+    let (mut arrived, mut flight, mut read) = (vec![], vec![], 0);
+    loop {
+        if let Err(e) = step(tls, process, &mut arrived, &mut flight) {
+            // The alert that says why; whether it leaves does not change the outcome.
+            while tls.wants_write()
+                && let Ok(ConnectionState::EncodeTlsData(mut data)) = process(tls, &mut arrived).state
+                && encode(&mut data, &mut flight).is_ok()
+            {}
+            let _ = tcp.try_write(&flight);
+            return Err(e);
+        }
+        tcp.write_all(&std::mem::take(&mut flight)).await?;
+        if !tls.is_handshaking() {
+            let certificate = tls.peer_certificates().and_then(<[_]>::first).cloned();
+            return Ok((tls.alpn_protocol().map(<[u8]>::to_vec), certificate));
+        }
+        let mut header = [0; HEADER_BYTES];
+        tcp.read_exact(&mut header).await.map_err(ended_early)?;
+        let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
+        read += HEADER_BYTES + length;
+        if read > HANDSHAKE_MAX_BYTES || header[1] != 3 {
+            return Err(invalid("not the TLS handshake of an engine"));
+        }
+        arrived.extend(header);
+        let start = arrived.len();
+        arrived.resize(start + length, 0);
+        tcp.read_exact(&mut arrived[start..]).await.map_err(ended_early)?;
+    }
+}
+
+/// Has rustls take what has arrived, and appends what it has to say.
+fn step<Side>(
+    tls: &mut UnbufferedConnectionCommon<Side>,
+    process: Process<Side>,
+    arrived: &mut Vec<u8>,
+    flight: &mut Vec<u8>,
+) -> io::Result<()> {
+    loop {
+        let UnbufferedStatus { discard, state } = process(tls, arrived);
+        let waits = match state.map_err(invalid)? {
+            ConnectionState::EncodeTlsData(mut data) => encode(&mut data, flight).map(|()| false)?,
+            ConnectionState::TransmitTlsData(data) => {
+                data.done();
+                false
+            }
+            ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) => true,
+            _ => return Err(ended_early(io::ErrorKind::UnexpectedEof.into())),
+        };
+        arrived.drain(..discard);
+        if waits {
+            return Ok(());
+        }
+    }
+}
+
+fn encode<Side>(data: &mut EncodeTlsData<'_, Side>, flight: &mut Vec<u8>) -> io::Result<()> {
+    let Err(EncodeError::InsufficientSize(needed)) = data.encode(&mut []) else { return Ok(()) };
+    let start = flight.len();
+    flight.resize(start + needed.required_size, 0);
+    data.encode(&mut flight[start..]).map(drop).map_err(io::Error::other)
+}
+
+fn ended_early(e: io::Error) -> io::Error {
+    match e.kind() {
+        kind @ io::ErrorKind::UnexpectedEof => io::Error::new(kind, "the connection ended within the handshake"),
+        _ => e,
+    }
+}

@@ -1,0 +1,216 @@
+//! The records of TLS 1.3 after the handshake (RFC 8446 §5), sealed and opened from one buffer into the next. rustls would copy
+//! each byte four times more, and ask for memory with each record; it keeps the secrets and derives the next keys.
+
+use arctic_transport::noise::TAG_BYTES;
+use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use rustls::{
+    ConnectionTrafficSecrets, ExtractedSecrets, client::ClientConnectionData, crypto::cipher, kernel::KernelConnection,
+    server::ServerConnectionData,
+};
+use std::{error::Error, io};
+
+pub(super) const HEADER_BYTES: usize = 5;
+pub(crate) const CONTENT_MAX_BYTES: usize = 1 << 14;
+const SEALED_MAX_BYTES: usize = CONTENT_MAX_BYTES + 256;
+/// Under one key: 2^36 bytes at most (dataplane.md §2), and a quarter of what §5.5 allows with AES-GCM.
+const REKEY_RECORDS: u64 = 1 << 22;
+
+/// Types of content. Outside each record claims the last one.
+const ALERT: u8 = 21;
+const HANDSHAKE: u8 = 22;
+const DATA: u8 = 23;
+const CLOSE_NOTIFY: [u8; 2] = [1, 0];
+/// Whether it asks for one in return (§4.6.3).
+const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
+const KEY_UPDATE_ASKING: [u8; 5] = [24, 0, 0, 1, 1];
+
+pub(super) enum Secrets {
+    Client(KernelConnection<ClientConnectionData>),
+    Server(KernelConnection<ServerConnectionData>),
+}
+
+struct Direction {
+    key: LessSafeKey,
+    iv: cipher::Iv,
+    /// Of the next record.
+    number: u64,
+}
+
+impl Direction {
+    fn new((number, secrets): (u64, ConnectionTrafficSecrets)) -> io::Result<Self> {
+        let (algorithm, key, iv) = match secrets {
+            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
+            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&AES_256_GCM, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
+            _ => return Err(invalid("a cipher that was not offered")),
+        };
+        Ok(Self { key: LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(invalid)?), iv, number })
+    }
+
+    fn next_nonce(&mut self) -> Nonce {
+        self.number += 1;
+        Nonce::assume_unique_for_key(cipher::Nonce::new(&self.iv, self.number - 1).0)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Arrivals {
+    Open,
+    /// By close_notify.
+    Closed,
+    /// By a record that was wrong, or by an alert.
+    Broken,
+}
+
+pub(crate) struct Records {
+    secrets: Secrets,
+    sealing: Direction,
+    opening: Direction,
+    /// The next record goes under a new key from this number on.
+    rekey_at: u64,
+    arrivals: Arrivals,
+    /// A record that has not come whole.
+    begun: Vec<u8>,
+}
+
+impl Records {
+    pub(super) fn new(keys: ExtractedSecrets, secrets: Secrets) -> io::Result<Self> {
+        let (sealing, opening) = (Direction::new(keys.tx)?, Direction::new(keys.rx)?);
+        Ok(Self { secrets, sealing, opening, rekey_at: REKEY_RECORDS, arrivals: Arrivals::Open, begun: vec![] })
+    }
+
+    pub fn is_server(&self) -> bool {
+        matches!(self.secrets, Secrets::Server(_))
+    }
+
+    /// Writes records with the data to the beginning of `out`, and leaves the rest of that.
+    pub fn seal(&mut self, data: &[u8], out: &mut &mut [u8]) -> io::Result<()> {
+        for content in data.chunks(CONTENT_MAX_BYTES) {
+            if self.sealing.number >= self.rekey_at {
+                self.rekey(out)?;
+            }
+            self.seal_record(DATA, content, out)?;
+        }
+        Ok(())
+    }
+
+    /// The same with the word that no more follows.
+    pub fn close(&mut self, out: &mut &mut [u8]) -> io::Result<()> {
+        self.seal_record(ALERT, &CLOSE_NOTIFY, out)
+    }
+
+    fn rekey(&mut self, out: &mut &mut [u8]) -> io::Result<()> {
+        self.seal_record(HANDSHAKE, &KEY_UPDATE, out)?;
+        let next = match &mut self.secrets {
+            Secrets::Client(secrets) => secrets.update_tx_secret(),
+            Secrets::Server(secrets) => secrets.update_tx_secret(),
+        };
+        (self.sealing, self.rekey_at) = (Direction::new(next.map_err(invalid)?)?, REKEY_RECORDS);
+        Ok(())
+    }
+
+    fn seal_record(&mut self, kind: u8, content: &[u8], out: &mut &mut [u8]) -> io::Result<()> {
+        let length = content.len() + 1 + TAG_BYTES;
+        let record = out.split_off_mut(..HEADER_BYTES + length).ok_or(io::ErrorKind::OutOfMemory)?;
+        let [high, low] = (length as u16).to_be_bytes();
+        let header = [DATA, 3, 3, high, low];
+        record[..HEADER_BYTES].copy_from_slice(&header);
+        let (text, rest) = record[HEADER_BYTES..].split_at_mut(content.len());
+        let nonce = self.sealing.next_nonce();
+        self.sealing
+            .key
+            .seal_out_of_place_scatter(nonce, Aad::from(header), content, text, &[kind], rest)
+            .map_err(invalid)
+    }
+
+    /// Whether the peer has said that no more follows.
+    pub fn is_closed(&self) -> bool {
+        self.arrivals == Arrivals::Closed
+    }
+
+    /// While nothing comes: an idle connection holds no memory.
+    pub fn shrink(&mut self) {
+        if self.begun.is_empty() {
+            self.begun = vec![];
+        }
+    }
+
+    /// Takes the beginning of `input`, one record at most. How many bytes of data that brought, at the beginning of `out`.
+    pub fn open(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
+        match self.arrivals {
+            Arrivals::Open => self.take(input, out).inspect_err(|_| self.arrivals = Arrivals::Broken),
+            Arrivals::Closed => {
+                *input = &[];
+                Ok(0)
+            }
+            Arrivals::Broken => Err(invalid("TLS takes no more bytes")),
+        }
+    }
+
+    fn take(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
+        if self.begun.is_empty()
+            && let Some(record) = record_bytes(input)?.and_then(|length| input.split_off(..length))
+        {
+            return self.open_record(record, out);
+        }
+        let missing = record_bytes(&self.begun)?.unwrap_or(HEADER_BYTES) - self.begun.len();
+        self.begun.extend_from_slice(input.split_off(..missing.min(input.len())).unwrap_or_default());
+        if record_bytes(&self.begun)? != Some(self.begun.len()) {
+            return Ok(0);
+        }
+        let mut record = std::mem::take(&mut self.begun);
+        let opened = self.open_record(&record, out);
+        record.clear();
+        self.begun = record;
+        opened
+    }
+
+    fn open_record(&mut self, record: &[u8], out: &mut [u8]) -> io::Result<usize> {
+        let (header, sealed) = record.split_at(HEADER_BYTES);
+        let (text, tag) = sealed.split_at(sealed.len() - TAG_BYTES);
+        let plain = out.get_mut(..text.len()).ok_or(io::ErrorKind::OutOfMemory)?;
+        let nonce = self.opening.next_nonce();
+        let opened = self.opening.key.open_separate_gather(nonce, Aad::from(header), text, tag, plain);
+        opened.map_err(|_| invalid(rustls::Error::DecryptError))?;
+        // Zeros may follow the type.
+        let length = plain.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record without a type"))?;
+        match (plain[length], &plain[..length]) {
+            (DATA, _) if length <= CONTENT_MAX_BYTES => return Ok(length),
+            (ALERT, &[_, 0]) => self.arrivals = Arrivals::Closed,
+            (ALERT, &[_, why]) => return Err(invalid(rustls::Error::AlertReceived(why.into()))),
+            (HANDSHAKE, update) if update == KEY_UPDATE => self.follow_rekey()?,
+            (HANDSHAKE, update) if update == KEY_UPDATE_ASKING => {
+                self.rekey_at = 0;
+                self.follow_rekey()?;
+            }
+            _ => return Err(invalid("a record that no engine sends")),
+        }
+        Ok(0)
+    }
+
+    fn follow_rekey(&mut self) -> io::Result<()> {
+        let next = match &mut self.secrets {
+            Secrets::Client(secrets) => secrets.update_rx_secret(),
+            Secrets::Server(secrets) => secrets.update_rx_secret(),
+        };
+        self.opening = Direction::new(next.map_err(invalid)?)?;
+        Ok(())
+    }
+}
+
+/// Of the record that begins so, once its header is there.
+fn record_bytes(begun: &[u8]) -> io::Result<Option<usize>> {
+    let Some(&[kind, _, _, high, low]) = begun.first_chunk() else { return Ok(None) };
+    let length = usize::from(u16::from_be_bytes([high, low]));
+    if kind != DATA || !(TAG_BYTES + 1..=SEALED_MAX_BYTES).contains(&length) {
+        return Err(invalid("not a sealed record of TLS 1.3"));
+    }
+    Ok(Some(HEADER_BYTES + length))
+}
+
+pub(super) fn invalid(why: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,114 @@
+//! What is outside the process, as values that `node::run` is given: the network, the kernel, the clock, randomness.
+//! Production passes the operating system, the simulator passes its own; nothing else differs.
+
+mod clock;
+mod engines;
+mod net;
+
+pub use clock::{Clock, SystemClock};
+pub use engines::{
+    Carried, Choice, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds, FlowFilter, Flows,
+    InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines, ServiceTraffic, Traffic,
+    TunnelState,
+};
+pub use net::{BoxFuture, BoxListener, BoxStream, Listener, Net, Stream};
+
+use crate::kernel::Kernel;
+use arctic_core::model::Rng;
+use hkdf::Hkdf;
+use sha2::Sha256;
+use std::sync::Arc;
+use zeroize::Zeroizing;
+
+/// The outside world of one node.
+#[derive(Clone)]
+pub struct Env {
+    pub net: Arc<dyn Net>,
+    pub kernel: Arc<dyn Kernel>,
+    pub clock: Arc<dyn Clock>,
+    pub engines: Arc<dyn Engines>,
+    randomness: Randomness,
+}
+
+/// Where the random streams of a node come from.
+#[derive(Clone)]
+pub enum Randomness {
+    /// The operating system supplies every byte, so the memory of the process holds nothing from which an earlier key,
+    /// token or secret could be derived. A real agent uses this.
+    System,
+    /// Every stream is derived from this seed, so a simulation or a test replays exactly.
+    Seeded(Arc<Zeroizing<[u8; 32]>>),
+}
+
+impl Randomness {
+    /// Fails at the start of the agent, and not in a request, if the system has no randomness for this process.
+    pub fn system() -> Result<Self, getrandom::Error> {
+        getrandom::fill(&mut [0]).map(|()| Self::System)
+    }
+
+    fn rng(&self, label: &str) -> Rng {
+        let Self::Seeded(root_seed) = self else {
+            return Rng::from_source(|bytes| {
+                getrandom::fill(bytes).expect("getrandom does not fail once it has worked")
+            });
+        };
+        let mut seed = [0; 32];
+        Hkdf::<Sha256>::new(None, root_seed.as_slice())
+            .expand(label.as_bytes(), &mut seed)
+            .expect("32 bytes is a valid HKDF-SHA256 length");
+        Rng::from_seed(seed)
+    }
+}
+
+impl From<[u8; 32]> for Randomness {
+    fn from(seed: [u8; 32]) -> Self {
+        Self::Seeded(Arc::new(Zeroizing::new(seed)))
+    }
+}
+
+impl Env {
+    pub fn new(
+        net: Arc<dyn Net>,
+        kernel: Arc<dyn Kernel>,
+        clock: Arc<dyn Clock>,
+        engines: Arc<dyn Engines>,
+        randomness: impl Into<Randomness>,
+    ) -> Self {
+        Self { net, kernel, clock, engines, randomness: randomness.into() }
+    }
+
+    /// A random stream for one state machine of this node. The label tells the streams of a seeded node apart.
+    pub fn rng(&self, label: &str) -> Rng {
+        self.randomness.rng(label)
+    }
+}
+
+/// 32 bytes from the operating system, for a license key or the seed of a data plane.
+pub fn system_seed() -> Result<[u8; 32], getrandom::Error> {
+    let mut seed = [0; 32];
+    getrandom::fill(&mut seed)?;
+    Ok(seed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_of_a_real_agent_cannot_be_derived_again_from_a_copy_of_its_state() {
+        let randomness = Randomness::system().unwrap();
+        assert_ne!(randomness.rng("recovery").bytes::<32>(), randomness.rng("recovery").bytes::<32>());
+        let mut fork = randomness.rng("ids").fork();
+        let mut copy = fork.clone();
+        assert_ne!(fork.bytes::<32>(), copy.bytes::<32>());
+        assert_ne!(fork.u128(), copy.u128());
+    }
+
+    #[test]
+    fn a_seeded_node_replays_each_of_its_streams() {
+        let bytes = |seed: u8, label: &str| Randomness::from([seed; 32]).rng(label).fork().bytes::<32>();
+        assert_eq!(bytes(1, "ids"), bytes(1, "ids"));
+        assert_ne!(bytes(1, "ids"), bytes(1, "gossip"));
+        assert_ne!(bytes(1, "ids"), bytes(2, "ids"));
+    }
+}

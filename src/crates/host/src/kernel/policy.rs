@@ -1,0 +1,220 @@
+//! Policy routing: where marked packets go.
+
+use super::{Family, ForeignRule, MarkMask, Ruleset, alias_network};
+use ipnet::IpNet;
+use std::{collections::BTreeSet, ops::RangeInclusive};
+
+/// Where our policy rules may stand: before those of others that would take our packets (dataplane.md §7). A rule that is
+/// added without a priority goes before all others; below 8 there would be no room for such rules to keep their order.
+pub const POLICY_PLACES: RangeInclusive<u32> = 8..=10_000;
+/// Our routing tables.
+pub const POLICY_TABLES: RangeInclusive<u32> = 610..=619;
+/// The protocol number that our rules and routes carry; without it an object is foreign.
+pub const POLICY_PROTOCOL: u8 = 97;
+/// Delivers every packet to the local host.
+pub const TABLE_CAPTURE: u32 = 610;
+/// Sends every packet into the device of the IP tunnel. Empty without that device, so that lookups fall through.
+pub const TABLE_TUNNEL_DEVICE: u32 = 611;
+
+/// What a policy rule does with a packet that it matches. No packet matches two of ours, so they share a priority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PolicyRule {
+    /// `fwmark value/mask lookup table`
+    Lookup { value: u32, mask: u32, table: u32 },
+    /// `to net lookup table`
+    LookupDest { net: IpNet, table: u32 },
+    /// A rule with our protocol number that none of the above describes; only ever read, then deleted.
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PolicyItem {
+    /// `local default dev lo table <table>`
+    LocalDefault {
+        family: Family,
+        table: u32,
+    },
+    /// `default dev <device> table <table>`, the device by its index
+    DeviceDefault {
+        family: Family,
+        table: u32,
+        device: u32,
+    },
+    /// A route with our protocol number that is none of the above; only ever read, then deleted.
+    UnknownRoute {
+        family: Family,
+        table: u32,
+    },
+    Rule {
+        family: Family,
+        priority: u32,
+        rule: PolicyRule,
+    },
+}
+
+impl PolicyItem {
+    pub fn family(&self) -> Family {
+        match *self {
+            Self::LocalDefault { family, .. }
+            | Self::DeviceDefault { family, .. }
+            | Self::UnknownRoute { family, .. }
+            | Self::Rule { family, .. } => family,
+        }
+    }
+}
+
+/// The policy routing that should exist.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PolicyRouting {
+    pub items: BTreeSet<PolicyItem>,
+}
+
+impl PolicyRouting {
+    /// What the rules of `ruleset` need: nothing for a family that has no listener, as on a host where IPv6 is off and the
+    /// kernel refuses its rules and routes.
+    ///
+    /// Only marks that are given to packets now have a way: any other value of these bits is somebody else's.
+    pub fn needed_by(ruleset: &Ruleset) -> Self {
+        let heard = |family: &Family| ruleset.intercept.of(*family).is_some();
+        Self { items: Family::BOTH.into_iter().filter(heard).flat_map(|family| items(ruleset, family)).collect() }
+    }
+}
+
+fn items(ruleset: &Ruleset, family: Family) -> Vec<PolicyItem> {
+    let mask = ruleset.mask;
+    let by_mark = |value, mask, table| PolicyRule::Lookup { value, mask, table };
+    let mut rules = vec![by_mark(mask.established(), mask.bits(), TABLE_CAPTURE)];
+    let mut items = vec![PolicyItem::LocalDefault { family, table: TABLE_CAPTURE }];
+    let blocks = ruleset.mark_blocks();
+    rules.extend(blocks.iter().map(|(value, mask)| by_mark(*value, *mask, TABLE_CAPTURE)));
+    if let Some(tunnel) = &ruleset.tunnel {
+        let (twin, table) = (mask.tunnel_bit(), TABLE_TUNNEL_DEVICE);
+        rules.extend(blocks.iter().map(|(value, mask)| by_mark(value | twin, *mask, table)));
+        // Replies to the addresses of the exit.
+        rules.push(PolicyRule::LookupDest { net: alias_network(family), table });
+        items.push(PolicyItem::DeviceDefault { family, table, device: tunnel.index });
+    }
+    let priority = ruleset.place;
+    items.extend(rules.into_iter().map(|rule| PolicyItem::Rule { family, priority, rule }));
+    items
+}
+
+/// The place of our rules, before all of others that might take our packets; and one that is still before them, as it has
+/// left no room.
+pub fn place_before(rules: &[ForeignRule], mask: MarkMask) -> (u32, Option<&ForeignRule>) {
+    let first = rules.iter().filter(|rule| rule.may_take(mask)).min_by_key(|rule| rule.priority);
+    let before = first.map_or(u32::MAX, |rule| rule.priority.saturating_sub(1));
+    let place = before.clamp(*POLICY_PLACES.start(), *POLICY_PLACES.end());
+    (place, first.filter(|rule| rule.priority <= place))
+}
+
+/// What `set_policy` did.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PolicyChange {
+    pub added: Vec<PolicyItem>,
+    pub deleted: Vec<PolicyItem>,
+}
+
+impl PolicyChange {
+    /// In the order in which it is safe to apply them: a route exists before the rule that leads to it; deletion is the
+    /// reverse. `PolicyItem` sorts routes before rules.
+    pub fn between(have: &BTreeSet<PolicyItem>, want: &BTreeSet<PolicyItem>) -> Self {
+        let added = want.difference(have).copied().collect();
+        let mut deleted: Vec<_> = have.difference(want).copied().collect();
+        deleted.reverse();
+        Self { added, deleted }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.deleted.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::Capture;
+
+    fn ruleset(marks: &[u32]) -> Ruleset {
+        let mut ruleset = crate::kernel::sample_rulesets().remove(5);
+        let capture = ruleset.captures[0].clone();
+        ruleset.captures = marks.iter().map(|&mark| Capture { mark, ..capture.clone() }).collect();
+        ruleset
+    }
+
+    /// The table in which a packet with `mark` is looked up first, before the main one.
+    fn table_for(policy: &PolicyRouting, family: Family, mark: u32) -> Option<u32> {
+        policy.items.iter().filter(|item| item.family() == family).find_map(|item| match *item {
+            PolicyItem::Rule { rule: PolicyRule::Lookup { value, mask, table }, .. } if mark & mask == value => {
+                Some(table)
+            }
+            _ => None,
+        })
+    }
+
+    #[test]
+    fn only_marks_in_use_have_a_way_of_their_own() {
+        let mask = MarkMask::default();
+        for last in [0, 1, 2, 5, 7, 100, 2045] {
+            let policy = PolicyRouting::needed_by(&ruleset(&[last, last / 2]));
+            for family in Family::BOTH {
+                let table = |mark| table_for(&policy, family, mark);
+                for n in 1..=*mask.services().end() {
+                    let used = |table| (n <= last).then_some(table);
+                    assert_eq!(table(mask.service(n) | 7), used(TABLE_CAPTURE), "{n} of {last}");
+                    assert_eq!(table(mask.tunnel(n) | 7), used(TABLE_TUNNEL_DEVICE), "{n} of {last}");
+                }
+                assert_eq!(table(mask.established()), Some(TABLE_CAPTURE));
+                assert_eq!([table(0), table(0x000f_ffff), table(mask.own()), table(mask.own() | 7)], [None; 4]);
+            }
+            assert!(policy.items.len() <= 100, "a few for any number: {}", policy.items.len());
+        }
+    }
+
+    #[test]
+    fn a_mark_that_others_look_for_has_no_way_unless_a_service_has_it() {
+        let ruleset = Ruleset { foreign_marks: [0, 1, 3, 4, 7, 9].into(), ..ruleset(&[2, 4, 7]) };
+        let policy = PolicyRouting::needed_by(&ruleset);
+        let is_ours = |n: &u32| table_for(&policy, Family::V4, ruleset.mask.service(*n)).is_some();
+        assert_eq!((1..=10).filter(is_ours).collect::<Vec<_>>(), [2, 4, 5, 6, 7]);
+        let idle = Ruleset { captures: vec![], ..ruleset };
+        assert_eq!(table_for(&PolicyRouting::needed_by(&idle), Family::V4, idle.mask.service(1)), None);
+    }
+
+    #[test]
+    fn our_place_is_before_whatever_may_take_our_packets_while_there_is_room() {
+        let rule = |priority, mark, inverted, table| ForeignRule {
+            family: Family::V4,
+            priority,
+            mark,
+            inverted,
+            table: Some(table),
+            protocol: 3,
+            text: String::new(),
+        };
+        let mask = MarkMask::default();
+        let local = rule(0, (0, 0), false, 255);
+        let main = rule(32766, (0, 0), false, 254);
+        let place = |rules: &[ForeignRule]| {
+            let rules = [&[local.clone(), main.clone()], rules].concat();
+            let (place, before) = place_before(&rules, mask);
+            before.is_none().then_some(place)
+        };
+        assert_eq!(place(&[]), Some(10_000));
+        assert_eq!(place(&[rule(100, (0, 0xfff0_0000), false, 7)]), Some(10_000), "it wants none of our bits");
+        assert_eq!(place(&[rule(9999, (51820, u32::MAX), true, 51820), rule(9998, (0, 0), false, 254)]), Some(9997));
+        assert_eq!(place(&[rule(2001, (0x100, 0x3f00), false, 1)]), Some(2000), "others mark our packets too");
+        assert_eq!(place(&[rule(9, (0x200, 0xf00), false, 2004)]), Some(8));
+        assert_eq!(place(&[rule(8, (0, 0), false, 99)]), None);
+    }
+
+    #[test]
+    fn routes_come_before_rules_and_go_after_them() {
+        let want = PolicyRouting::needed_by(&ruleset(&[1])).items;
+        let up = PolicyChange::between(&BTreeSet::new(), &want);
+        let down = PolicyChange::between(&want, &BTreeSet::new());
+        let is_rule = |item: &PolicyItem| matches!(item, PolicyItem::Rule { .. });
+        assert!(up.added.is_sorted_by_key(is_rule) && down.deleted.iter().rev().is_sorted_by_key(is_rule));
+        assert!(PolicyChange::between(&want, &want).is_empty());
+    }
+}

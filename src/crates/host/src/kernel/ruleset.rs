@@ -1,0 +1,544 @@
+//! What the two tables shall do, and the program of chains and rules that does it (dataplane.md §7, §8).
+
+use super::{
+    Expression, Family, MarkMask, POLICY_PLACES, alias_network,
+    captures::{Captured, Shape, Take},
+    midstream, onward_network,
+    own::OwnNetworks,
+    program::{Action, Chain, ChainKind, Elements, Hook, Match, Rule, Set, Table},
+};
+use arctic_core::{
+    model::{RouteId, ServiceId, special_networks},
+    wire::ip::{TCP, UDP},
+};
+use ipnet::IpNet;
+use std::{
+    collections::BTreeSet,
+    fmt,
+    net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6},
+    ops::Range,
+    time::Duration,
+};
+
+/// TCP classification.
+pub const TABLE_TCP: &str = "arctic";
+/// Marking for the IP tunnel.
+pub const TABLE_TUNNEL: &str = "arctic_iptun";
+
+/// ICMPv6 types: solicitations, advertisements, redirect.
+pub const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u16> = 133..=137;
+/// The log group of answers to captured openings.
+pub const ANSWERS_GROUP: u16 = 61_000;
+/// Of the socket by which the engine passes an answer on and vouches for its destination. The upper half names no queueing
+/// discipline that anybody has.
+pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
+/// So long the kernel then answers for that destination by itself. A whole number of ticks in every kernel, or it would not read
+/// back as it was written.
+pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
+/// Our chains run after the standard priorities. They must see a destination after NAT has changed it (at -100), and they
+/// must set the mark after the rules of other software, which often overwrite all of it.
+const PRIORITY_TCP: i32 = 200;
+const PRIORITY_TUNNEL: i32 = 201;
+const PRIORITY_DSTNAT: i32 = -100;
+const PRIORITY_SRCNAT: i32 = 100;
+pub const LOOPBACK: &str = "lo";
+pub const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
+
+/// Names of the sets in the tables.
+pub mod sets {
+    pub const LIVENESS: &str = "liveness";
+    pub const NOT_FORWARDED: &str = "not_forwarded";
+    pub const PEERS_V4: &str = "peers4";
+    pub const PEERS_V6: &str = "peers6";
+    pub const DHCP: &str = "dhcp";
+    pub const MARKS: &str = "marks";
+    pub const VOUCHED_V4: &str = "vouched4";
+    pub const VOUCHED_V6: &str = "vouched6";
+
+    pub const fn vouched(family: super::Family) -> &'static str {
+        match family {
+            super::Family::V4 => VOUCHED_V4,
+            super::Family::V6 => VOUCHED_V6,
+        }
+    }
+}
+
+/// Where the engine listens with transparent sockets, on loopback. A family without a listener is not captured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Intercept {
+    pub v4: Option<SocketAddrV4>,
+    pub v6: Option<SocketAddrV6>,
+}
+
+impl Intercept {
+    pub fn of(&self, family: Family) -> Option<SocketAddr> {
+        match family {
+            Family::V4 => self.v4.map(Into::into),
+            Family::V6 => self.v6.map(Into::into),
+        }
+    }
+}
+
+impl fmt::Display for Intercept {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.v4, self.v6) {
+            (Some(v4), Some(v6)) => write!(f, "{v4} and {v6}"),
+            (Some(v4), None) => write!(f, "{v4}"),
+            (None, Some(v6)) => write!(f, "{v6}"),
+            (None, None) => f.write_str("none"),
+        }
+    }
+}
+
+/// A data or API port of a known peer; never captured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerSocket {
+    pub ip: IpAddr,
+    /// 6 or 17.
+    pub protocol: u8,
+    pub port: u16,
+}
+
+/// One route of a service for which the local peer is the source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Capture {
+    pub service: ServiceId,
+    /// Absent for a service that takes everything that enters its interface.
+    pub route: Option<RouteId>,
+    /// Of one family, where both are set.
+    pub source: Option<IpNet>,
+    pub dest: Option<IpNet>,
+    /// Only traffic that enters by this interface.
+    pub interface: Option<String>,
+    /// Mark of the service, inside `MarkMask::services`.
+    pub mark: u32,
+}
+
+impl Capture {
+    /// Those whose packets it takes.
+    pub(super) fn families(&self) -> impl Iterator<Item = Family> + use<> {
+        let nets = [self.source, self.dest];
+        Family::BOTH
+            .into_iter()
+            .filter(move |family| nets.iter().flatten().all(|net| Family::of(net.addr()) == *family))
+    }
+}
+
+impl fmt::Display for Capture {
+    /// The comment of its rules: `<service id>/<route id>`, or `<service id>` without a route.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.route {
+            Some(route) => write!(f, "{}/{route}", self.service),
+            None => write!(f, "{}", self.service),
+        }
+    }
+}
+
+/// The IP tunnel takes captured traffic that is not TCP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tunnel {
+    /// Decapsulated traffic enters by it and is masqueraded.
+    pub device: String,
+    /// Of the interface; another one when the device was made again.
+    pub index: u32,
+}
+
+/// What the two tables shall do. `Ruleset::default()` is the base state: chains and exclusions only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ruleset {
+    pub mask: MarkMask,
+    pub intercept: Intercept,
+    pub peers: BTreeSet<PeerSocket>,
+    /// Most preferred first (dataplane.md §6).
+    pub captures: Vec<Capture>,
+    /// The routes of fail-closed services, active or not, in the same order. What they match is dropped if it is about to
+    /// leave by plain routing. Their marks are not used.
+    pub guards: Vec<Capture>,
+    /// Of the host: captures take what is for them only by a destination in them, or by an interface of a service.
+    pub own_networks: BTreeSet<IpNet>,
+    pub tunnel: Option<Tunnel>,
+    /// The priority of our policy rules.
+    pub place: u32,
+    /// `Neighbours::marks`; packets with one of these that no service has are left to them.
+    pub foreign_marks: BTreeSet<u32>,
+    /// `Neighbours::bridged`
+    pub bridged: BTreeSet<Family>,
+    /// `Neighbours::lacks`; what needs it is left out.
+    pub lacks: BTreeSet<Expression>,
+    /// `Neighbours::is_v6_off`
+    pub is_v6_off: bool,
+    /// The engine decides when a client hears that its captured connection is open (dataplane.md §1).
+    pub engine_answers: bool,
+}
+
+impl Default for Ruleset {
+    fn default() -> Self {
+        Self {
+            mask: MarkMask::default(),
+            intercept: Intercept::default(),
+            peers: BTreeSet::new(),
+            captures: vec![],
+            guards: vec![],
+            own_networks: BTreeSet::new(),
+            tunnel: None,
+            place: *POLICY_PLACES.end(),
+            foreign_marks: BTreeSet::new(),
+            bridged: BTreeSet::new(),
+            lacks: BTreeSet::new(),
+            is_v6_off: false,
+            engine_answers: false,
+        }
+    }
+}
+
+impl Ruleset {
+    /// The program of both tables.
+    pub fn tables(&self) -> [Table; 2] {
+        self.tables_in(Shape::default())
+    }
+
+    /// The same in any shape: what packets meet is the same.
+    pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
+        [self.tcp_table(shape), self.tunnel_table(shape)]
+    }
+
+    /// What must stay in the kernel after the agent has stopped, if anything.
+    pub fn guards_alone(&self) -> Option<Self> {
+        (!self.guards.is_empty()).then(|| Self {
+            intercept: Intercept::default(),
+            captures: vec![],
+            tunnel: None,
+            engine_answers: false,
+            ..self.clone()
+        })
+    }
+
+    /// Services with marks from 1 to this one may have captures.
+    fn last_mark(&self) -> u32 {
+        self.captures.iter().map(|capture| capture.mark).max().unwrap_or(0)
+    }
+
+    /// Values and masks that together match the packet marks of captured TCP, and none that others look for.
+    pub fn mark_blocks(&self) -> Vec<(u32, u32)> {
+        let is_in_use = |mark| self.captures.iter().any(|capture| capture.mark == mark);
+        let mut runs: Vec<Range<u32>> = vec![];
+        for mark in (1..=self.last_mark()).filter(|mark| !self.foreign_marks.contains(mark) || is_in_use(*mark)) {
+            match runs.last_mut().filter(|run| run.end == mark) {
+                Some(run) => run.end += 1,
+                None => runs.push(mark..mark + 1),
+            }
+        }
+        runs.into_iter().flat_map(|run| self.mask.blocks(run)).collect()
+    }
+
+    /// What captured TCP needs and the kernel lacks.
+    pub fn tcp_lacks(&self) -> Option<Expression> {
+        [Expression::Socket, Expression::Tproxy].into_iter().find(|needed| self.lacks.contains(needed))
+    }
+
+    fn tcp_table(&self, shape: Shape) -> Table {
+        let other = Rule::new([Match::ProtocolIsNot(TCP)], Action::Accept, "not TCP");
+        let captures = if self.tcp_lacks().is_none() { &self.captures[..] } else { &[] };
+        let (mut prerouting, mut output) = (vec![other.clone()], vec![other.clone()]);
+        if !captures.is_empty() {
+            prerouting.extend([self.answered_by_another(), self.divert_captured()]);
+            output.push(midstream::adopt(self.mask));
+        }
+        prerouting.extend(self.exclusions());
+        output.extend(self.answers());
+        output.extend(self.exclusions());
+        if !captures.is_empty() {
+            prerouting.push(midstream::adopt(self.mask));
+            output.extend(self.own_socket());
+        }
+        if !self.lacks.contains(&Expression::Socket) {
+            prerouting.push(self.divert());
+        }
+        prerouting.extend(self.bridged.iter().map(|family| {
+            Rule::new([Match::Family(*family), Match::EnteredByBridge], Action::Accept, "frame of a bridge")
+        }));
+        // After the divert: replies to a transparent dial are in reply direction too, and belong to our socket.
+        for chain in [&mut prerouting, &mut output] {
+            if !captures.is_empty() {
+                chain.extend([not_alive(), midstream::deliver_adopted(self.mask)]);
+            }
+            chain.extend(midstream::uncaptured(self.mask));
+        }
+        let elsewhere = captures.iter().filter(|c| c.interface.is_none());
+        let own = OwnNetworks { networks: &self.own_networks, last: vec![self.ended()] };
+        let entering = own.compile("intercept_", captures, &|capture, family| self.intercept(capture, family), shape);
+        let own = OwnNetworks { last: vec![midstream::deliver_without_route(self.mask)], ..own };
+        let starting = own.compile("mark_", elsewhere, &|capture, family| self.mark_output(capture, family), shape);
+        if !captures.is_empty() {
+            prerouting.extend(entering.by_interface);
+            prerouting.extend(entering.rules);
+            prerouting.push(self.ended());
+            output.extend(starting.rules);
+            output.extend(own.last);
+        }
+        let mut input = self.direct_dials();
+        input.extend((!captures.is_empty()).then(|| midstream::drop_invalid(self.mask)));
+        let mut chains = vec![
+            Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TCP, prerouting),
+            Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TCP, output),
+            Chain::base("input", ChainKind::Filter, Hook::Input, 0, input),
+        ];
+        if !captures.is_empty() && !self.lacks.contains(&Expression::SourceNat) {
+            // If other rules masqueraded a connection of this host on its way to the engine, its route might not match.
+            let keeping = Family::BOTH.map(|family| {
+                let captured = Match::Captured { mask: self.mask.bits() };
+                let matches = [Match::Family(family), Match::LeavesBy(LOOPBACK.to_owned()), captured];
+                Rule::new(matches, Action::KeepSource(family), "to the engine")
+            });
+            chains.push(Chain::base("source", ChainKind::Nat, Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping.into()));
+        }
+        chains.extend(entering.chains.into_iter().chain(starting.chains));
+        let mut sets = self.sets(TCP);
+        let marks = (1..=self.last_mark()).map(|mark| self.mask.service(mark)).collect();
+        sets.push(Set::new(sets::MARKS, Elements::Marks(marks)));
+        if self.engine_answers {
+            sets.extend(Family::BOTH.map(|family| Set::new(sets::vouched(family), Elements::Vouched(family))));
+        }
+        sets.extend(entering.maps.into_iter().chain(starting.maps));
+        let exempt = [other].into_iter().chain(self.exclusions()).chain([self.plain_reply()]);
+        self.guarded(Table { name: TABLE_TCP, sets, chains }, exempt.collect(), shape)
+    }
+
+    fn tunnel_table(&self, shape: Shape) -> Table {
+        let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
+        let from_tunnel = exempt.len();
+        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "TCP"));
+        exempt.extend(self.exclusions());
+        exempt.push(Rule::new([Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)], Action::Accept, "DHCP"));
+        if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
+            // A route that covers a link of this host must not cut it.
+            exempt.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
+        }
+        exempt.push(self.plain_reply());
+        let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
+        let (mut postrouting, mut keeping, mut returning) = (vec![], vec![], vec![]);
+        let mut marks = Captured::default();
+        if let Some(tunnel) = &self.tunnel {
+            marking.push(not_alive());
+            output.extend(self.own_socket());
+            output.push(not_alive());
+            let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
+            marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
+            // Both chains do the same, except that a packet of this host has entered by no interface.
+            output.extend(marks.rules.clone());
+            marking.append(&mut marks.by_interface);
+            marking.append(&mut marks.rules);
+            let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
+            // NAT chains see only the first packet of a flow, so marking the flow there costs later packets nothing.
+            let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
+            keeping.push(Rule::new([leaves.clone()], carried.clone(), "flow of the tunnel"));
+            for family in Family::BOTH {
+                // Only what leaves under an address of the exit: replies that come out of the tunnel keep theirs.
+                let matches = [entered.clone(), Match::Source(alias_network(family))];
+                postrouting.push(Rule::new(matches, Action::Masquerade, "tunnel exit"));
+                // Rules of others that masquerade whatever leaves their network would hide the client from its route.
+                let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
+                keeping.push(Rule::new(matches, Action::KeepSource(family), "into the tunnel"));
+                let matches = [entered.clone(), Match::SourceOutside(alias_network(family))];
+                returning.push(Rule::new(matches, carried.clone(), "flow of the tunnel that conntrack has lost"));
+            }
+        }
+        let mut chains = vec![
+            Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL, marking),
+            Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
+        ];
+        let nat = [
+            ("replies", Hook::Prerouting, PRIORITY_DSTNAT - 1, returning, Expression::SourceNat),
+            ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
+            ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
+        ];
+        for (name, hook, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
+            chains.push(Chain::base(name, ChainKind::Nat, hook, priority, rules));
+        }
+        chains.extend(marks.chains);
+        let mut sets = self.sets(UDP);
+        sets.extend(marks.maps);
+        self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
+    }
+
+    /// Adds the chain that drops the traffic of fail-closed services, unless it is `exempt`. The chain runs after routing, so
+    /// it needs neither marks nor a living agent: whatever does not go to an engine is about to leave in clear.
+    fn guarded(&self, mut table: Table, exempt: Vec<Rule>, shape: Shape) -> Table {
+        if self.guards.is_empty() {
+            return table;
+        }
+        let engines = [LOOPBACK].into_iter().chain(self.tunnel.as_ref().map(|tunnel| tunnel.device.as_str()));
+        let carried = engines.map(|link| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "to an engine"));
+        let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
+        let drops =
+            own.compile("guard_", &self.guards, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
+        let rules = carried.chain(exempt).chain(drops.by_interface).chain(drops.rules).collect();
+        table.chains.push(Chain::base("guard", ChainKind::Filter, Hook::Postrouting, 0, rules));
+        table.chains.extend(drops.chains);
+        table.sets.extend(drops.maps);
+        table
+    }
+
+    fn sets(&self, protocol: u8) -> Vec<Set> {
+        let of = |family| self.peers.iter().filter(move |p| p.protocol == protocol && Family::of(p.ip) == family);
+        let mut sets = vec![
+            Set::new(sets::LIVENESS, Elements::Liveness),
+            Set::new(sets::NOT_FORWARDED, Elements::NotForwarded),
+            Set::new(sets::PEERS_V4, Elements::PeersV4(of(Family::V4).copied().collect())),
+            Set::new(sets::PEERS_V6, Elements::PeersV6(of(Family::V6).copied().collect())),
+        ];
+        if protocol == UDP {
+            sets.push(Set::new(sets::DHCP, Elements::Ports(DHCP_PORTS.to_vec())));
+        }
+        sets
+    }
+
+    /// Never captured, whatever the routes say (dataplane.md §8). Each rule costs every packet time: what no route covers has none.
+    fn exclusions(&self) -> Vec<Rule> {
+        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
+        let mut rules = vec![
+            Rule::new([own], Action::Accept, "socket of the agent"),
+            Rule::new([Match::DestNotForwarded], Action::Accept, "local, broadcast or multicast"),
+        ];
+        for (special, what) in special_networks() {
+            if self.routed_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
+                rules.push(Rule::new([Match::Dest(special)], Action::Accept, what));
+            }
+        }
+        for family in Family::BOTH {
+            if self.routed_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
+                rules.push(Rule::new([Match::PeerSocket(family)], Action::Accept, "port of a peer"));
+            }
+        }
+        rules
+    }
+
+    fn routed_destinations(&self) -> impl Iterator<Item = IpNet> {
+        self.captures
+            .iter()
+            .chain(&self.guards)
+            .flat_map(|c| c.families().map(|family| c.dest.unwrap_or(family.everything())))
+    }
+
+    fn has_peer_in(&self, net: IpNet) -> bool {
+        let first = PeerSocket { ip: net.network(), protocol: 0, port: 0 };
+        self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
+    }
+
+    /// Recognises the agent's packets after a rule of other software has overwritten their mark.
+    fn own_socket(&self) -> Option<Rule> {
+        let own = Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() };
+        (!self.lacks.contains(&Expression::Socket)).then(|| Rule::new([own], Action::Accept, "socket of the agent"))
+    }
+
+    /// If conntrack has picked up a carried flow at a packet of the server, it takes the client's packets for replies.
+    fn plain_reply(&self) -> Rule {
+        let plain = Match::ConnectionMarkIsNot { value: self.mask.carried(), mask: self.mask.bits() };
+        Rule::new([Match::Reply, plain], Action::Accept, "reply of an uncaptured connection")
+    }
+
+    /// While our rules were missing, as after `nft flush ruleset`, a packet of a captured connection may have reached its
+    /// destination, which knows of none: its reset is not for the client.
+    fn answered_by_another(&self) -> Rule {
+        let captured = Match::Captured { mask: self.mask.bits() };
+        let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
+        Rule::new(matches, Action::Drop, "answer to a captured connection, not by the engine")
+    }
+
+    /// The engine that carried it is gone, without the client knowing yet: its bytes do not travel in clear instead.
+    fn ended(&self) -> Rule {
+        let matches = [Match::Protocol(TCP), Match::NotOpening, Match::Captured { mask: self.mask.bits() }];
+        Rule::new(matches, Action::Drop, "captured connection without its engine")
+    }
+
+    /// What the listeners say to clients. The engine passes it on by a socket that is not transparent.
+    fn answers(&self) -> Vec<Rule> {
+        let captured = Match::Captured { mask: self.mask.bits() };
+        let of = |family| {
+            let held = [Match::Answering, captured.clone(), Match::NotVouched(family), Match::TransparentSocket];
+            let vouching = [Match::Answering, Match::Priority(VOUCHING_PRIORITY), Match::Family(family)];
+            [
+                Rule::new(held, Action::HandOver { group: ANSWERS_GROUP }, "answer to a captured opening"),
+                Rule::new(vouching, Action::Vouch(family), "answer for a destination in steady use"),
+            ]
+        };
+        Family::BOTH.into_iter().filter(|_| self.engine_answers).flat_map(of).collect()
+    }
+
+    fn divert(&self) -> Rule {
+        let action = Action::SetMark { value: self.mask.established(), mask: self.mask.bits() };
+        // Not a packet that opens a connection where an old one rests: tproxy gives that to the listener.
+        Rule::new([Match::NotOpening, Match::TransparentSocket], action, "established")
+    }
+
+    /// The same ahead of the exclusions, which a captured connection has passed when it was opened.
+    fn divert_captured(&self) -> Rule {
+        let mut rule = self.divert();
+        rule.matches.insert(1, Match::Captured { mask: self.mask.bits() });
+        rule
+    }
+
+    /// Nothing in a family without a listener.
+    fn intercept(&self, capture: &Capture, family: Family) -> Option<Take> {
+        let to = self.intercept.of(family)?;
+        let action = Action::Intercept { to, value: self.mask.service(capture.mark), mask: self.mask.bits() };
+        Some(Take { matches: vec![Match::Protocol(TCP)], action })
+    }
+
+    fn mark_output(&self, capture: &Capture, family: Family) -> Option<Take> {
+        let take = self.intercept(capture, family)?;
+        let action = Action::Capture { value: self.mask.service(capture.mark), mask: self.mask.bits() };
+        Some(Take { action, ..take })
+    }
+
+    fn mark_tunnel(&self, capture: &Capture, _: Family) -> Option<Take> {
+        let action = Action::SetMark { value: self.mask.tunnel(capture.mark), mask: self.mask.bits() };
+        Some(Take { matches: vec![], action })
+    }
+
+    /// A dial of the listener itself would be proxied to itself; captured packets keep their own destination.
+    fn direct_dials(&self) -> Vec<Rule> {
+        let listeners = Family::BOTH.into_iter().filter_map(|family| Some((family, self.intercept.of(family)?)));
+        listeners
+            .map(|(family, to)| {
+                let address =
+                    if to.ip().is_unspecified() { Match::DestNotForwarded } else { Match::Dest(IpNet::from(to.ip())) };
+                let matches = [Match::Family(family), address, Match::Protocol(TCP), Match::DestPort(to.port())];
+                Rule::new(matches, Action::Drop, "not captured")
+            })
+            .collect()
+    }
+}
+
+/// What comes out of the tunnel is delivered, unless the engine has given it an address that passes it on.
+fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
+    Family::BOTH.map(|family| {
+        let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
+        Rule::new(matches, Action::Accept, "out of the tunnel")
+    })
+}
+
+fn not_alive() -> Rule {
+    Rule::new([Match::NotAlive], Action::Accept, "agent is gone")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::sample_rulesets, *};
+
+    /// A line for each set and rule.
+    fn written(table: &Table) -> String {
+        let sets = table.sets.iter().map(|set| format!("  set {} {:?}\n", set.name, set.elements));
+        let chains = table.chains.iter().map(|chain| {
+            let rules = chain.rules.iter().map(|r| format!("    {:?} => {:?}  # {}\n", r.matches, r.action, r.comment));
+            format!("  chain {} {:?}\n{}", chain.name, chain.base, rules.collect::<String>())
+        });
+        format!("table {}\n{}", table.name, sets.chain(chains).collect::<String>())
+    }
+
+    #[test]
+    fn the_rules_of_a_few_routes() {
+        let few = &sample_rulesets()[5];
+        insta::assert_snapshot!(few.tables().iter().map(written).collect::<String>());
+    }
+}

@@ -1,0 +1,189 @@
+//! What the program of the tables does to one packet: the rules' meaning, written once more, for the fake and tests.
+
+use crate::kernel::{
+    Action, Chain, Covers, Elements, Family, HostView, Jump, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule,
+    TABLE_TCP, TABLE_TUNNEL, Table,
+};
+use arctic_core::wire::ip::{ICMP_V6, TCP};
+use std::net::IpAddr;
+
+/// How a packet meets the tables.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Arrival {
+    /// By a link, to be forwarded or delivered.
+    Entered { interface: String },
+    /// From a socket of this host.
+    Local,
+}
+
+/// A packet as far as the rules look at it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Packet {
+    pub arrival: Arrival,
+    pub source: IpAddr,
+    pub dest: IpAddr,
+    pub protocol: u8,
+    pub dest_port: u16,
+    pub mark: u32,
+    /// In reply direction of its connection.
+    pub reply: bool,
+    /// SYN without ACK, RST, FIN.
+    pub opening: bool,
+    /// The mark of its connection; absent where the kernel follows none.
+    pub connection_mark: Option<u32>,
+    /// Belongs to an established transparent socket.
+    pub transparent_socket: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// Taken by a capture rule, which has this comment; the mark is the packet's new one.
+    Captured {
+        mark: u32,
+        comment: String,
+    },
+    /// Goes to its transparent socket.
+    Diverted,
+    /// An exclusion ended it; its comment.
+    Excluded(String),
+    Dropped,
+    /// No rule matched.
+    Plain,
+}
+
+/// Runs a packet through the chain that sees it first. A local packet that is captured enters prerouting again by
+/// loopback and is captured there by the same rule, so the output chain decides for it.
+pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
+    let hook = match packet.arrival {
+        Arrival::Entered { .. } => "prerouting",
+        Arrival::Local => "output",
+    };
+    let run = |name| {
+        let table = tables.iter().find(|t| t.name == name)?;
+        Some(run_chain(table, chain(table, hook)?, packet, host, None).unwrap_or(Verdict::Plain))
+    };
+    let verdict = match run(TABLE_TCP) {
+        Some(Verdict::Captured { mark, comment }) => Verdict::Captured { mark, comment },
+        first if packet.protocol == TCP => first.unwrap_or(Verdict::Plain),
+        _ => run(TABLE_TUNNEL).unwrap_or(Verdict::Plain),
+    };
+    let guard = |table: &Table| run_chain(table, chain(table, "guard")?, packet, host, None);
+    let leaves = matches!(verdict, Verdict::Plain | Verdict::Excluded(_));
+    if leaves && tables.iter().any(|table| guard(table) == Some(Verdict::Dropped)) { Verdict::Dropped } else { verdict }
+}
+
+fn chain<'a>(table: &'a Table, name: &str) -> Option<&'a Chain> {
+    table.chains.iter().find(|c| c.name == name)
+}
+
+/// The jump of a map that covers the packet.
+fn jump<'a>(table: &'a Table, map: &str, packet: &Packet) -> Option<&'a Jump> {
+    table.sets.iter().filter(|set| set.name == map).find_map(|set| match &set.elements {
+        Elements::Jumps { key, jumps } => jumps.iter().find(|jump| covers(*key, &jump.covers, packet)),
+        _ => None,
+    })
+}
+
+fn covers(key: Key, covers: &Covers, packet: &Packet) -> bool {
+    match (key, covers) {
+        (Key::Interface, Covers::Interface(name)) => {
+            matches!(&packet.arrival, Arrival::Entered { interface } if interface == name)
+        }
+        (Key::Source(..), Covers::Net(net)) => net.contains(&packet.source),
+        (Key::Dest(..), Covers::Net(net)) => net.contains(&packet.dest),
+        (Key::SourceAndDest(_), Covers::Nets(source, dest)) => {
+            source.contains(&packet.source) && dest.contains(&packet.dest)
+        }
+        _ => false,
+    }
+}
+
+/// None: the packet comes to the end of the chain. `route`: the comment of the jump that led here.
+fn run_chain(table: &Table, chain: &Chain, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
+    chain.rules.iter().find_map(|rule| run_rule(table, rule, packet, host, route))
+}
+
+fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
+    if !rule.matches.iter().all(|m| holds(table, m, packet, host)) {
+        return None;
+    }
+    let comment = || route.unwrap_or(&rule.comment).to_owned();
+    let captured = |value, mask: u32| Verdict::Captured { mark: packet.mark & !mask | value, comment: comment() };
+    match &rule.action {
+        Action::Accept | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
+            Some(Verdict::Excluded(rule.comment.clone()))
+        }
+        Action::MarkConnection { .. } => None,
+        Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
+        Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
+        Action::SetMark { value, mask } | Action::Capture { value, mask } => Some(captured(*value, *mask)),
+        Action::Intercept { to, value, mask } => {
+            let listening = if to.is_ipv4() { host.listener_v4 } else { host.listener_v6 };
+            listening.then(|| captured(*value, *mask))
+        }
+        Action::JumpBy { map, .. } => {
+            let jump = jump(table, map, packet)?;
+            run_chain(table, chain(table, &jump.chain)?, packet, host, jump.comment.as_deref().or(route))
+        }
+    }
+}
+
+fn captured(table: &Table, mark: u32) -> bool {
+    table.sets.iter().any(|set| matches!(&set.elements, Elements::Marks(marks) if marks.contains(&mark)))
+}
+
+fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
+    use Elements::{PeersV4, PeersV6, Ports};
+    match m {
+        Match::Family(family) => Family::of(packet.dest) == *family,
+        Match::Protocol(p) => packet.protocol == *p,
+        Match::ProtocolIsNot(p) => packet.protocol != *p,
+        Match::Mark { value, mask } => packet.mark & mask == *value,
+        Match::Source(net) => net.contains(&packet.source),
+        Match::SourceOutside(net) => net.addr().is_ipv4() == packet.source.is_ipv4() && !net.contains(&packet.source),
+        Match::ConnectionMark { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask == *value),
+        Match::ConnectionMarkIsNot { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask != *value),
+        Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
+        // These packets come from clients, and conntrack has followed their connections from the start.
+        Match::SourcePortBelow(_) | Match::Invalid => false,
+        Match::MarkOfService { mask } => captured(table, packet.mark & mask),
+        Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
+        Match::Established => packet.connection_mark.is_some() && !packet.opening,
+        Match::DestPortIsNot(port) => packet.dest_port != *port,
+        Match::DestPortFrom(port) => packet.dest_port >= *port,
+        Match::Dest(net) => net.contains(&packet.dest),
+        Match::DestPort(port) => packet.dest_port == *port,
+        Match::DestPortIn(name) => table
+            .sets
+            .iter()
+            .any(|set| set.name == *name && matches!(&set.elements, Ports(ports) if ports.contains(&packet.dest_port))),
+        Match::DestNotForwarded => packet.dest.is_multicast() || host.not_forwarded.contains(&packet.dest),
+        Match::PeerSocket(family) => table.sets.iter().any(|set| match (&set.elements, family) {
+            (PeersV4(peers), Family::V4) | (PeersV6(peers), Family::V6) => {
+                peers.iter().any(|p| p.ip == packet.dest && p.protocol == packet.protocol && p.port == packet.dest_port)
+            }
+            _ => false,
+        }),
+        Match::EnteredBy(name) => matches!(&packet.arrival, Arrival::Entered { interface } if interface == name),
+        Match::EnteredByBridge => {
+            matches!(&packet.arrival, Arrival::Entered { interface } if host.bridges.contains(interface))
+        }
+        Match::EnteredFromOutside => {
+            matches!(&packet.arrival, Arrival::Entered { interface } if interface != LOOPBACK)
+        }
+        // Asked behind routing only.
+        Match::LeavesBy(_) => false,
+        // The types stand where ports would.
+        Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
+        Match::Reply => packet.reply,
+        Match::NotOpening => !packet.opening,
+        // Those of the listeners come from no client and no program of the host.
+        Match::Answering | Match::NotVouched(_) | Match::Priority(_) => false,
+        Match::Captured { mask } => packet.connection_mark.is_some_and(|mark| captured(table, mark & mask)),
+        Match::NotCaptured { mask } => packet.connection_mark.is_some_and(|mark| !captured(table, mark & mask)),
+        Match::Untracked => packet.connection_mark.is_none(),
+        Match::TransparentSocket => packet.transparent_socket,
+        Match::Alive => host.alive,
+        Match::NotAlive => !host.alive,
+    }
+}

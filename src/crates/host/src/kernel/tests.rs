@@ -1,0 +1,30 @@
+use super::{FakeKernel, Fault, Kernel, Link, MACVLAN, Mac, Ruleset, testing::contract};
+
+#[tokio::test]
+async fn the_fake_keeps_the_contract() {
+    let kernel = FakeKernel::new();
+    contract::run(&kernel).await;
+    let parent = Link { name: "lan0".into(), up: true, mtu: 1500, ..Link::default() };
+    kernel.set_link(7, Some(parent));
+    contract::run_interfaces(&kernel, "lan0").await;
+    // As of a container whose network is a MACVLAN of its host.
+    let (kind, below) = (Some(MACVLAN.to_owned()), Some(7));
+    kernel.set_link(8, Some(Link { name: "eth0".into(), kind, parent: below, mtu: 1500, ..Link::default() }));
+    contract::run_interfaces(&kernel, "eth0").await;
+    let (there, mac) = ("192.0.2.1".parse().unwrap(), Mac([2; 6]));
+    kernel.set_holder(there, Some(mac));
+    contract::run_who_has(&kernel, "lan0", there, mac).await;
+}
+
+#[tokio::test]
+async fn a_refused_write_changes_nothing_and_the_next_one_succeeds() {
+    let kernel = FakeKernel::new();
+    for fault in [Fault::Exists, Fault::Busy, Fault::NoBuffers, Fault::Interrupted] {
+        kernel.push_fault(fault);
+        assert!(kernel.replace_tables(&Ruleset::default()).await.is_err());
+        assert_eq!(kernel.tables(), None);
+    }
+    kernel.replace_tables(&Ruleset::default()).await.unwrap();
+    kernel.push_fault(Fault::Vanished);
+    assert!(kernel.feed_liveness().await.unwrap_err().is_missing());
+}

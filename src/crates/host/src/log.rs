@@ -1,0 +1,283 @@
+//! Log lines (operations.md §3): one JSON object a line with `ts`, `level`, `msg` and the event's fields beside them; and
+//! their way to standard output, on which nobody waits for whoever reads the log.
+
+use crate::env::{Clock, SystemClock};
+use arctic_core::model::lock;
+use serde_json::{Map, Value};
+use std::{
+    fmt, fs,
+    io::{self, Write},
+    mem,
+    os::unix::fs::MetadataExt,
+    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+use tracing::{
+    Event, Level, Metadata, Subscriber,
+    field::{Field, Visit},
+};
+use tracing_subscriber::{
+    fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format::Writer},
+    registry::LookupSpan,
+};
+
+/// Of lines that wait to be read; further ones are dropped and counted.
+const WAITING_MAX_BYTES: usize = 1 << 20;
+/// How long the end of the process is held up for a log that nobody reads.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Lines on their way, by a thread of their own.
+#[derive(Clone, Default)]
+pub struct Output {
+    shared: Arc<Shared>,
+    /// Whoever reads them is systemd's journal, which takes the priority from the line's begin (sd-daemon(3)).
+    is_journal: bool,
+}
+
+/// Takes the lines of one event.
+pub struct Lines {
+    output: Output,
+    priority: &'static [u8],
+}
+
+#[derive(Default)]
+struct Shared {
+    waiting: Mutex<Waiting>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Waiting {
+    text: Vec<u8>,
+    dropped: u64,
+    /// Some more are being written.
+    is_writing: bool,
+}
+
+/// That of the process.
+static OUTPUT: OnceLock<Output> = OnceLock::new();
+
+/// Waits until the lines of the process are written, or nobody takes them.
+pub fn flush() {
+    if let Some(output) = OUTPUT.get() {
+        output.flush(FLUSH_TIMEOUT);
+    }
+}
+
+impl Output {
+    /// To standard output. What was logged before a panic is written, whatever comes of that.
+    pub fn start() -> Self {
+        let output = Self { is_journal: is_journal(), ..OUTPUT.get_or_init(|| Self::to(io::stdout())).clone() };
+        let tell = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            flush();
+            tell(panic);
+        }));
+        output
+    }
+
+    fn to(mut out: impl Write + Send + 'static) -> Self {
+        let output = Self::default();
+        let taken = output.clone();
+        std::thread::spawn(move || {
+            loop {
+                taken.pass_on(&mut out);
+            }
+        });
+        output
+    }
+
+    fn pass_on(&self, out: &mut impl Write) {
+        let idle = |waiting: &mut Waiting| waiting.text.is_empty();
+        let mut waiting = self.shared.changed.wait_while(self.waiting(), idle).unwrap_or_else(PoisonError::into_inner);
+        let (text, dropped) = (mem::take(&mut waiting.text), mem::take(&mut waiting.dropped));
+        waiting.is_writing = true;
+        drop(waiting);
+        // Where it fails there is no log, and nobody to be told.
+        drop(out.write_all(&text).and_then(|()| out.flush()));
+        if dropped > 0 {
+            tracing::warn!(dropped, "lines are missing here: nobody read this log");
+        }
+        self.waiting().is_writing = false;
+        self.shared.changed.notify_all();
+    }
+
+    fn flush(&self, patience: Duration) {
+        let busy = |waiting: &mut Waiting| waiting.is_writing || !waiting.text.is_empty();
+        drop(self.shared.changed.wait_timeout_while(self.waiting(), patience, busy));
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        lock(&self.shared.waiting)
+    }
+}
+
+/// Whether standard output is what systemd connected with the journal (systemd.exec(5)).
+fn is_journal() -> bool {
+    let Some(stream) = std::env::var_os("JOURNAL_STREAM") else { return false };
+    fs::metadata("/proc/self/fd/1").is_ok_and(|out| stream == *format!("{}:{}", out.dev(), out.ino()))
+}
+
+/// Takes a whole line at a time.
+impl Write for Lines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut waiting = self.output.waiting();
+        if waiting.text.len() + self.priority.len() + line.len() > WAITING_MAX_BYTES {
+            waiting.dropped += 1;
+        } else {
+            waiting.text.extend_from_slice(self.priority);
+            waiting.text.extend_from_slice(line);
+        }
+        drop(waiting);
+        self.output.shared.changed.notify_all();
+        Ok(line.len())
+    }
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl<'a> MakeWriter<'a> for Output {
+    type Writer = Lines;
+    fn make_writer(&'a self) -> Lines {
+        Lines { output: self.clone(), priority: b"" }
+    }
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Lines {
+        let priority: &[u8] = match *event.level() {
+            _ if !self.is_journal => b"",
+            Level::ERROR => b"<3>",
+            Level::WARN => b"<4>",
+            Level::INFO => b"<6>",
+            _ => b"<7>",
+        };
+        Lines { priority, ..self.make_writer() }
+    }
+}
+
+pub struct JsonLines;
+
+impl<S, N> FormatEvent<S, N> for JsonLines
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let mut fields = Fields(Map::new());
+        event.record(&mut fields);
+        let message = fields.0.remove("message").unwrap_or_default();
+        let mut line = Map::new();
+        line.insert("ts".into(), SystemClock::new().unix().to_string().into());
+        line.insert("level".into(), event.metadata().level().as_str().to_ascii_lowercase().into());
+        line.insert("msg".into(), message);
+        line.extend(fields.0);
+        writeln!(writer, "{}", Value::Object(line))
+    }
+}
+
+struct Fields(Map<String, Value>);
+
+impl Visit for Fields {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.0.insert(field.name().into(), format!("{value:?}").into());
+    }
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.0.insert(field.name().into(), value.into());
+    }
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.0.insert(field.name().into(), value.into());
+    }
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.0.insert(field.name().into(), value.into());
+    }
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.0.insert(field.name().into(), value.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc;
+    use tracing_subscriber::layer::SubscriberExt;
+
+    #[derive(Clone, Default)]
+    struct Kept(Arc<Mutex<Vec<u8>>>);
+
+    impl io::Write for Kept {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().unwrap().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    impl<'a> MakeWriter<'a> for Kept {
+        type Writer = Kept;
+        fn make_writer(&'a self) -> Kept {
+            self.clone()
+        }
+    }
+
+    #[test]
+    fn a_line_is_one_json_object_whatever_the_message_holds() {
+        let kept = Kept::default();
+        let layer = tracing_subscriber::fmt::layer().event_format(JsonLines).with_writer(kept.clone());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            tracing::info!(component = "fwmgr", rules = 3u64, "say \"hi\"\nthere");
+        });
+        let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
+        let line: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(text.lines().count(), 1);
+        assert_eq!((&line["level"], &line["msg"]), (&"info".into(), &"say \"hi\"\nthere".into()));
+        assert_eq!((&line["component"], &line["rules"]), (&"fwmgr".into(), &3.into()));
+    }
+
+    #[test]
+    fn the_journal_is_told_the_priority_of_a_line() {
+        let kept = Kept::default();
+        let output = Output { is_journal: true, ..Output::to(kept.clone()) };
+        let layer = tracing_subscriber::fmt::layer().event_format(JsonLines).with_writer(output.clone());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            tracing::error!("bad");
+            tracing::info!("good");
+        });
+        output.flush(Duration::from_secs(60));
+        let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
+        let priorities: Vec<&str> = text.lines().map(|line| line.split('{').next().unwrap()).collect();
+        assert_eq!(priorities, ["<3>", "<6>"], "{text}");
+    }
+
+    /// Takes text only while somebody reads it.
+    struct Pipe(mpsc::Receiver<()>, Kept);
+
+    impl io::Write for Pipe {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            let _hung_up = self.0.recv();
+            self.1.write(bytes)
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn who_logs_never_waits_for_who_reads_and_what_finds_no_room_is_counted() {
+        let (read, pipe) = mpsc::channel();
+        let kept = Kept::default();
+        let output = Output::to(Pipe(pipe, kept.clone()));
+        let mut log = output.make_writer();
+        let line = [b'x'; 1024];
+        let (mut lines, fit) = (0, WAITING_MAX_BYTES / line.len());
+        while output.waiting().dropped < 5 {
+            log.write_all(&line).unwrap();
+            lines += 1;
+        }
+        assert!(lines <= 2 * fit + 5, "{lines}");
+        output.flush(Duration::from_millis(1));
+        drop(read);
+        output.flush(Duration::from_secs(60));
+        assert_eq!(kept.0.lock().unwrap().len(), (lines - 5) * line.len());
+    }
+}

@@ -1,0 +1,259 @@
+//! What the kernel answers to the openings of captured connections: a rule gives it to the engine, which passes it on or
+//! denies the connection. A client then sees what it would see of the destination itself.
+
+use super::{
+    netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages},
+    nft, sockets,
+};
+use arctic_core::wire::ip::{self, TCP, checksum};
+use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, Ruleset, VOUCHING_PRIORITY};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use std::{
+    fs, io,
+    net::{IpAddr, SocketAddr},
+};
+use tokio::io::unix::AsyncFd;
+
+/// `linux/netfilter/nfnetlink_log.h`.
+const SUBSYSTEM: u16 = 4;
+const PACKET: u16 = 0;
+const CONFIGURE: u16 = 1;
+const BIND: u8 = 1;
+const COPY_PACKET: u8 = 2;
+/// An answer has at most 40 bytes of TCP options, and IPv4 as many.
+const COPY_BYTES: u32 = 160;
+const MESSAGE_BYTES: u32 = 512;
+const NFGENMSG_BYTES: usize = 4;
+
+const HOP_LIMIT: u8 = 64;
+const TCP_HEADER_BYTES: usize = 20;
+const TCP_RST: u8 = 0x04;
+const TCP_ACK: u8 = 0x10;
+
+/// The kernel's answer to a client, SYN and ACK, which has not left yet.
+#[derive(Debug, Clone)]
+pub struct SynAck {
+    pub client: SocketAddr,
+    pub dest: SocketAddr,
+    /// Of the connection.
+    pub mark: u32,
+    segment: Vec<u8>,
+}
+
+impl SynAck {
+    fn parse(packet: &[u8], mark: u32) -> Option<Self> {
+        let address = |at: usize, length: usize| ip::address(packet.get(at..at + length)?);
+        let (from, to, protocol, start) = match packet.first()? >> 4 {
+            4 => (address(12, 4)?, address(16, 4)?, packet.get(9)?, usize::from(packet[0] & 0xf) * 4),
+            6 => (address(8, 16)?, address(24, 16)?, packet.get(6)?, 40),
+            _ => return None,
+        };
+        let segment = packet.get(start..).filter(|s| s.len() >= TCP_HEADER_BYTES && *protocol == TCP)?;
+        let port = |at: usize| u16::from_be_bytes([segment[at], segment[at + 1]]);
+        let (dest, client) = (SocketAddr::new(from, port(0)), SocketAddr::new(to, port(2)));
+        Some(Self { client, dest, mark, segment: segment.to_vec() })
+    }
+
+    #[cfg(any(test, feature = "test-support"))]
+    pub fn between(client: SocketAddr, dest: SocketAddr) -> Self {
+        Self { client, dest, mark: 0, segment: vec![0; TCP_HEADER_BYTES] }
+    }
+
+    /// A retransmission has the same number. A new attempt of the same client gets another one.
+    pub fn sequence_number(&self) -> [u8; 4] {
+        [self.segment[4], self.segment[5], self.segment[6], self.segment[7]]
+    }
+
+    #[deprecated(note = "compare `sequence_number`")]
+    pub fn repeats(&self, earlier: &Self) -> bool {
+        self.sequence_number() == earlier.sequence_number()
+    }
+
+    /// The number that the client expects to be acknowledged, by which it knows a denial as an answer to its opening.
+    fn acknowledged(&self) -> [u8; 4] {
+        [self.segment[8], self.segment[9], self.segment[10], self.segment[11]]
+    }
+}
+
+/// What the queue of held SYN-ACKs gave.
+pub enum Received {
+    Answers(Vec<SynAck>),
+    Empty,
+    /// The queue overflowed, and the kernel discarded some.
+    Overflow,
+}
+
+/// Another process that listens to the group of answers; the kernel gives each group to one.
+pub fn other_listener() -> Option<u32> {
+    let listeners = fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_log").ok()?;
+    let other = |line: &str| {
+        let columns: Vec<u32> = line.split_whitespace().take(2).flat_map(str::parse::<u32>).collect();
+        match columns[..] {
+            [group, process] if group == u32::from(ANSWERS_GROUP) && process != std::process::id() => Some(process),
+            _ => None,
+        }
+    };
+    listeners.lines().find_map(other)
+}
+
+/// Needs CAP_NET_ADMIN and CAP_NET_RAW, and a kernel with nft_log and nfnetlink_log.
+pub struct Answers {
+    netlink: AsyncFd<Netlink>,
+    to_clients: Sender,
+    vouching: Sender,
+    to_listener: Sender,
+}
+
+impl Answers {
+    /// Of the network namespace of this thread.
+    pub fn open(mask: MarkMask) -> io::Result<Self> {
+        let netlink = Netlink::open(NETLINK_NETFILTER)?;
+        let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
+        nft::check(&netlink, &handing_over.tables()).map_err(io::Error::other)?;
+        let mut w = Writer::default();
+        w.message((SUBSYSTEM << 8) | CONFIGURE, NLM_F_REQUEST | NLM_F_ACK, 0, |w| {
+            let [high, low] = ANSWERS_GROUP.to_be_bytes();
+            w.raw(&[0, 0, high, low]);
+            w.bytes(1, &[BIND]);
+            w.bytes(2, &[&COPY_BYTES.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
+            w.be32(3, MESSAGE_BYTES);
+            // Each at once.
+            w.be32(5, 1);
+        });
+        netlink.request(&w.bytes)?.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))?;
+        Ok(Self {
+            // SAFETY: a `Netlink` keeps one descriptor open from its opening until it is dropped, and always returns it.
+            netlink: unsafe { AsyncFd::register(netlink) }?,
+            to_clients: Sender::open(mask.own(), 0)?,
+            vouching: Sender::open(mask.own(), VOUCHING_PRIORITY)?,
+            to_listener: Sender::open(mask.established(), 0)?,
+        })
+    }
+
+    /// The next ones, without waiting.
+    pub fn try_receive(&self) -> io::Result<Received> {
+        match self.netlink.get_ref().receive() {
+            Ok(Some(datagram)) => {
+                let packets = messages(&datagram).filter(|m| m.kind == (SUBSYSTEM << 8) | PACKET);
+                Ok(Received::Answers(packets.filter_map(|m| parse(m.payload.get(NFGENMSG_BYTES..)?)).collect()))
+            }
+            Ok(None) => Ok(Received::Empty),
+            Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(Received::Overflow),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Waits for something new to arrive. The caller must then read until the queue is empty. Cancel-safe.
+    pub async fn arrival(&self) -> io::Result<()> {
+        self.netlink.readable().await.map(|mut ready| ready.clear_ready())
+    }
+
+    #[deprecated(note = "use `try_receive` and `arrival`, which let the caller tell how old an answer may be")]
+    pub async fn receive(&self) -> io::Result<Vec<SynAck>> {
+        loop {
+            match self.try_receive()? {
+                Received::Answers(answers) => return Ok(answers),
+                Received::Empty => self.arrival().await?,
+                Received::Overflow => {}
+            }
+        }
+    }
+
+    /// The client hears that its connection is open.
+    pub fn pass_on(&self, answer: &SynAck) -> io::Result<()> {
+        self.to_clients.send(answer.dest, answer.client, answer.segment.clone())
+    }
+
+    /// The same, and for `VOUCHED_FOR` the kernel answers the next clients of that destination by itself.
+    pub fn vouch(&self, answer: &SynAck) -> io::Result<()> {
+        self.vouching.send(answer.dest, answer.client, answer.segment.clone())
+    }
+
+    /// The client hears that the port is closed, and the kernel that nobody waits for its answer.
+    pub fn deny(&self, answer: &SynAck) -> io::Result<()> {
+        let acknowledged = answer.acknowledged();
+        let left = segment(answer.client, answer.dest, acknowledged, [0; 4], TCP_RST);
+        // First, or the client might be back before its old opening is forgotten.
+        self.to_listener.send(answer.client, answer.dest, left)?;
+        let closed = segment(answer.dest, answer.client, [0; 4], acknowledged, TCP_RST | TCP_ACK);
+        self.to_clients.send(answer.dest, answer.client, closed)
+    }
+}
+
+fn parse(payload: &[u8]) -> Option<SynAck> {
+    let mark = attribute(payload, 2).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
+    SynAck::parse(attribute(payload, 9)?, mark)
+}
+
+/// A segment without data and options.
+fn segment(from: SocketAddr, to: SocketAddr, number: [u8; 4], acknowledged: [u8; 4], flags: u8) -> Vec<u8> {
+    let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
+    [&ports[..], &number, &acknowledged, &[(TCP_HEADER_BYTES as u8 / 4) << 4, flags], &[0; 6]].concat()
+}
+
+/// Sends whole packets, from whatever address.
+struct Sender {
+    v4: Socket,
+    /// Absent where IPv6 is off.
+    v6: Option<Socket>,
+}
+
+impl Sender {
+    fn open(mark: u32, priority: u32) -> io::Result<Self> {
+        let open = |domain| {
+            let socket =
+                Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))?;
+            socket.set_mark(mark)?;
+            sockets::set_priority(&socket, priority)?;
+            Ok::<_, io::Error>(socket)
+        };
+        Ok(Self { v4: open(Domain::IPV4)?, v6: open(Domain::IPV6).ok() })
+    }
+
+    fn send(&self, from: SocketAddr, to: SocketAddr, mut segment: Vec<u8>) -> io::Result<()> {
+        let length = u16::try_from(segment.len()).map_err(io::Error::other)?.to_be_bytes();
+        let addresses = match (from.ip(), to.ip()) {
+            (IpAddr::V4(from), IpAddr::V4(to)) => [from.octets(), to.octets()].concat(),
+            (IpAddr::V6(from), IpAddr::V6(to)) => [from.octets(), to.octets()].concat(),
+            _ => return Err(io::ErrorKind::InvalidInput.into()),
+        };
+        segment[16..18].fill(0);
+        let sum = checksum(&[&addresses[..], &[0, TCP], &length, &segment].concat());
+        segment[16..18].copy_from_slice(&sum.to_be_bytes());
+        let (socket, header) = match (to.ip(), &self.v6) {
+            // The kernel writes length, number and checksum.
+            (IpAddr::V4(_), _) => (&self.v4, vec![0x45, 0, 0, 0, 0, 0, 0x40, 0, HOP_LIMIT, TCP, 0, 0]),
+            (IpAddr::V6(_), Some(v6)) => (v6, [&[0x60, 0, 0, 0][..], &length, &[TCP, HOP_LIMIT]].concat()),
+            (IpAddr::V6(_), None) => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        // A raw socket takes the port for a protocol.
+        let to = SockAddr::from(SocketAddr::new(to.ip(), 0));
+        socket.send_to(&[header, addresses, segment].concat(), &to).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn an_answer_names_both_ends_of_the_connection() {
+        let segment = segment("[fd02::9]:80".parse().unwrap(), "[fd01::2]:4000".parse().unwrap(), [1; 4], [2; 4], 0x12);
+        let ends = ["fd02::9", "fd01::2"].map(|ip| ip.parse::<std::net::Ipv6Addr>().unwrap().octets()).concat();
+        let packet = [&[0x60, 0, 0, 0, 0, 20, TCP, 64][..], &ends, &segment].concat();
+        let answer = SynAck::parse(&packet, 7).unwrap();
+        assert_eq!((answer.dest, answer.client), ("[fd02::9]:80".parse().unwrap(), "[fd01::2]:4000".parse().unwrap()));
+        assert_eq!((answer.mark, answer.acknowledged()), (7, [2; 4]));
+    }
+
+    proptest! {
+        #[test]
+        fn no_packet_makes_the_reader_panic(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
+            if let Some(answer) = SynAck::parse(&packet, 0) {
+                prop_assert_eq!(answer.acknowledged().len(), 4);
+            }
+        }
+    }
+}

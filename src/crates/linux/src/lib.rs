@@ -1,0 +1,306 @@
+//! The only Linux code: the kernel of the host over netlink. No external command runs.
+
+mod announce;
+pub mod answers;
+mod ask;
+pub mod capability;
+mod claim;
+mod conntrack;
+pub mod datagram;
+mod dns;
+mod interface;
+mod link;
+mod monitor;
+pub mod names;
+pub mod net;
+mod netlink;
+mod nft;
+mod packet;
+pub mod ports;
+mod route;
+mod rule;
+pub mod sockets;
+mod sysctl;
+pub mod tun;
+
+pub use claim::HostClaim;
+pub use nft::Repeater;
+
+use arctic_core::model::lock;
+use arctic_host::kernel::{
+    Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
+    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem,
+    PolicyRouting, Ruleset, SettingsChange, Taken,
+};
+use monitor::Monitor;
+use netlink::Netlink;
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use route::Found;
+use rustix::{
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+    time::{ClockId, clock_gettime},
+};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use sysctl::NeededBy;
+use tokio::sync::watch;
+
+/// The kernel of one network namespace: that of the thread which called `open`. A netlink socket keeps the namespace in
+/// which it was opened, and all sockets are opened there, so later calls may come from any thread.
+pub struct LinuxKernel {
+    sockets: Arc<Mutex<Sockets>>,
+    before: Arc<Mutex<sysctl::Before>>,
+    monitor: Monitor,
+}
+
+/// One request at a time on each.
+struct Sockets {
+    netfilter: Netlink,
+    route: Netlink,
+    tables: nft::Written,
+    /// The kernel lacks no expression; it is not asked again.
+    is_whole: bool,
+}
+
+impl LinuxKernel {
+    /// Opens the sockets and starts to listen for changes. Needs CAP_NET_ADMIN and a tokio runtime.
+    pub fn open() -> Result<Self, KernelError> {
+        Self::open_sockets().map_err(|e| failed("opening netlink sockets", &e))
+    }
+
+    fn open_sockets() -> io::Result<Self> {
+        let (netfilter, route) = (Netlink::open(NETLINK_NETFILTER)?, Netlink::open(NETLINK_ROUTE)?);
+        route.set_strict()?;
+        let sockets = Sockets { netfilter, route, tables: nft::Written::default(), is_whole: false };
+        let sockets = Arc::new(Mutex::new(sockets));
+        let monitor = Monitor::start(&sockets)?;
+        Ok(Self { sockets, before: Arc::default(), monitor })
+    }
+
+    /// Keeps in `file` what settings of the host were before they were changed.
+    pub fn remembering(self, file: PathBuf) -> Self {
+        Self { before: Arc::new(Mutex::new(sysctl::Before::kept_in(file))), ..self }
+    }
+
+    /// Runs `work` where it may take its time: a large ruleset keeps the kernel busy for tens of milliseconds.
+    fn run<T: Send + 'static>(
+        &self,
+        attempted: &'static str,
+        work: impl FnOnce(&mut Sockets) -> Result<T, KernelError> + Send + 'static,
+    ) -> BoxFuture<'_, Result<T, KernelError>> {
+        let sockets = self.sockets.clone();
+        Box::pin(async move {
+            // A panic leaves at worst unread answers, which the next request discards.
+            let done = tokio::task::spawn_blocking(move || work(&mut lock(&sockets))).await;
+            done.unwrap_or_else(|e| Err(KernelError::new(attempted, e.to_string())))
+        })
+    }
+}
+
+/// What the system said to an attempt.
+fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
+    KernelError { attempted: attempted.into(), errno: e.raw_os_error(), reason: e.to_string() }
+}
+
+impl Kernel for LinuxKernel {
+    fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
+        let tables = ruleset.tables();
+        self.run("replacing tables", move |s| s.tables.replace(&s.netfilter, tables))
+    }
+
+    fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("feeding the liveness element", |s| s.tables.feed_liveness(&s.netfilter))
+    }
+
+    fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("removing tables", |s| s.tables.remove(&s.netfilter))
+    }
+
+    fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>> {
+        let policy = policy.clone();
+        self.run("setting policy routing", move |s| set_policy(&s.route, &policy))
+    }
+
+    fn set_interface<'a>(&'a self, interface: &'a Interface) -> BoxFuture<'a, Result<InterfaceChange, KernelError>> {
+        let interface = interface.clone();
+        self.run("setting an interface", move |s| interface::set(&s.route, &interface))
+    }
+
+    fn remove_interface<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), KernelError>> {
+        let name = name.to_owned();
+        self.run("removing an interface", move |s| interface::remove(&s.route, &name))
+    }
+
+    fn set_host_settings<'a>(
+        &'a self,
+        wanted: &'a BTreeSet<HostSetting>,
+    ) -> BoxFuture<'a, Result<SettingsChange, KernelError>> {
+        let (before, wanted) = (self.before.clone(), wanted.clone());
+        self.run("setting what the host needs", move |_| lock(&before).set(NeededBy::Network, wanted))
+    }
+
+    fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>> {
+        let before = self.before.clone();
+        self.run("looking at settings of the host", move |_| lock(&before).hold())
+    }
+
+    fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>> {
+        let name = link.to_owned();
+        Box::pin(async move {
+            let attempted = format!("listening on {name}");
+            let missing = KernelError::from_errno(attempted.clone(), libc::ENODEV);
+            let host = self.read_host().await?;
+            let found = host.links.iter().find(|(_, link)| link.name == name);
+            let index = found.map(|(index, _)| *index).ok_or(missing)?;
+            let port = packet::Port::of_dhcp(index).map_err(|e| KernelError::new(attempted, e.to_string()))?;
+            Ok(Box::new(port) as Box<dyn FramePort>)
+        })
+    }
+
+    fn default_route(&self) -> BoxFuture<'_, Result<Option<DefaultRoute>, KernelError>> {
+        self.run("reading the default route", |s| {
+            Ok(match route::default_route(&s.route, Family::V4)? {
+                None => route::default_route(&s.route, Family::V6)?,
+                found => found,
+            })
+        })
+    }
+
+    fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>> {
+        Box::pin(async move {
+            let attempted = || format!("asking who has {address} on {link}");
+            let missing = || KernelError::from_errno(attempted(), libc::ENODEV);
+            let host = self.read_host().await?;
+            let (index, found) = host.links.iter().find(|(_, found)| found.name == link).ok_or_else(missing)?;
+            let mac = found.mac.ok_or_else(missing)?;
+            if !found.connected {
+                return Err(KernelError::new(attempted(), "its network is not connected"));
+            }
+            ask::who_has(*index, mac, address).await.map_err(|e| KernelError::new(attempted(), e.to_string()))
+        })
+    }
+
+    fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>> {
+        let before = self.before.clone();
+        self.run("setting forwarding", move |_| {
+            let mut before = lock(&before);
+            let wanted = if on { before.forwarding_of_both() } else { BTreeSet::new() };
+            let SettingsChange { set, restored, refused } = before.set(NeededBy::Tunnel, wanted)?;
+            // Without the other one IPv4 goes its way all the same.
+            if refused.contains(&HostSetting::Forwarding) {
+                let refusal = KernelError::from_errno("letting the host forward", libc::EROFS);
+                return Err(sysctl::with_cure(refusal, &[&HostSetting::Forwarding]));
+            }
+            Ok(!set.is_empty() || !restored.is_empty())
+        })
+    }
+
+    fn read_owned(&self) -> BoxFuture<'_, Result<Owned, KernelError>> {
+        self.run("reading own state", |s| {
+            let tables = s.tables.read(&s.netfilter)?;
+            let policy = read_policy(&s.route)?.into_iter().map(|found| found.item).collect();
+            Ok(Owned { tables, policy })
+        })
+    }
+
+    fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>> {
+        self.run("looking at what others have on the host", |s| {
+            let (bridged, is_v6_off) = (sysctl::bridged(), sysctl::is_v6_off());
+            let mut found = Neighbours { bridged, is_v6_off, ..Neighbours::default() };
+            for family in Family::BOTH {
+                found.rules.extend(rule::read_foreign(&s.route, family)?);
+            }
+            if !s.is_whole {
+                found.lacks = nft::lacks(&s.netfilter)?;
+                s.is_whole = found.lacks.is_empty();
+            }
+            Ok(found)
+        })
+    }
+
+    fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
+        let before = self.before.clone();
+        self.run("reading the settings for IP forwarding", move |_| Ok(lock(&before).ip_forwarding()))
+    }
+
+    fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
+        let taken = taken.clone();
+        self.run("looking at filters of others", move |s| nft::find_barriers(&s.netfilter, &taken))
+    }
+
+    fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
+        self.run("deleting tracked connections", move |s| conntrack::delete(&s.netfilter, &is_selected))
+    }
+
+    fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>> {
+        self.run("reading links and addresses", |s| link::read(&s.route))
+    }
+
+    fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {
+        nft::expected(&ruleset.tables())
+    }
+
+    fn changes(&self) -> watch::Receiver<Hints> {
+        self.monitor.hints()
+    }
+}
+
+/// Raises the soft limit of open files to the hard one: a flow takes two, and the usual soft limit of 1,024 is meant for
+/// programs that use `select`.
+pub fn raise_open_files() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(e) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!("the limit of open files cannot be raised: {e}");
+    }
+}
+
+/// How many files this process may have open.
+pub fn open_files_max() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// With the time that the host has slept, which `Instant` leaves out.
+pub fn since_boot() -> Duration {
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
+}
+
+fn read_policy(netlink: &Netlink) -> Result<Vec<Found>, KernelError> {
+    let mut found = vec![];
+    for family in Family::BOTH {
+        // Asked for a family that is off, the kernel lists the routes of all others.
+        let of_family = |f: &Found| f.item.family() == family;
+        found.extend(route::read(netlink, family)?.into_iter().filter(of_family));
+        found.extend(rule::read(netlink, family)?.into_iter().filter(of_family));
+    }
+    Ok(found)
+}
+
+fn set_policy(netlink: &Netlink, policy: &PolicyRouting) -> Result<PolicyChange, KernelError> {
+    let have = read_policy(netlink)?;
+    let change = PolicyChange::between(&have.iter().map(|found| found.item).collect(), &policy.items);
+    for item in &change.added {
+        match *item {
+            PolicyItem::LocalDefault { family, table } => route::add_default(netlink, family, table, None)?,
+            PolicyItem::DeviceDefault { family, table, device } => {
+                route::add_default(netlink, family, table, Some(device))?;
+            }
+            PolicyItem::Rule { family, priority, rule } => rule::add(netlink, family, priority, rule)?,
+            PolicyItem::UnknownRoute { .. } => {}
+        }
+    }
+    for item in &change.deleted {
+        for found in have.iter().filter(|found| found.item == *item) {
+            match route::delete(netlink, found) {
+                Err(e) if e.is_missing() || e.errno == Some(libc::ESRCH) => {}
+                other => other?,
+            }
+        }
+    }
+    Ok(change)
+}

@@ -1,0 +1,304 @@
+//! The control plane's TCP on tokio sockets. Its port takes the streams of other engines as well: they begin with TLS.
+
+use super::{
+    names::{bypass_routes, look_up},
+    sockets::{WAN_SEGMENT_BYTES, bind_everywhere, listen, local_addresses, tcp_socket, tune_wan},
+};
+use arctic_core::model::Endpoint;
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
+use arctic_host::race;
+use socket2::SockRef;
+use std::{
+    any::Any,
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+};
+
+/// The first byte of a TLS record with a handshake; no HTTP request begins with it.
+const TLS_HANDSHAKE: u8 = 22;
+
+/// A connection of another engine, and from where it came.
+pub type EngineStream = (TcpStream, SocketAddr);
+
+/// Sockets that carry the agent's own mark, so that no route of a service ever captures them (dataplane.md §8).
+pub struct TokioNet {
+    own_mark: Option<u32>,
+    engines: Option<mpsc::Sender<EngineStream>>,
+}
+
+impl TokioNet {
+    /// `own_mark`: the fwmark of the agent's own sockets. None is for agents that share a host, in tests: no privilege is
+    /// needed, and they may call each other at its addresses.
+    pub fn new(own_mark: Option<u32>) -> Self {
+        own_mark.into_iter().for_each(bypass_routes);
+        Self { own_mark, engines: None }
+    }
+
+    /// Gives away what begins with TLS.
+    pub fn with_engines(self, engines: mpsc::Sender<EngineStream>) -> Self {
+        Self { engines: Some(engines), ..self }
+    }
+
+    fn mark(&self, socket: &impl std::os::fd::AsFd) -> io::Result<()> {
+        match self.own_mark {
+            Some(mark) => socket2::SockRef::from(socket).set_mark(mark),
+            None => Ok(()),
+        }
+    }
+
+    fn bind(&self, addr: SocketAddr) -> io::Result<TcpListener> {
+        let socket = tcp_socket(addr, self.own_mark.unwrap_or(0))?;
+        if addr.is_ipv6() {
+            socket.set_only_v6(!addr.ip().is_unspecified())?;
+        }
+        if self.engines.is_some() {
+            tune_wan(&socket)?;
+        }
+        socket.set_tcp_mss(WAN_SEGMENT_BYTES)?;
+        listen(socket, addr)
+    }
+
+    async fn dial(&self, to: &Endpoint, is_plain: bool) -> io::Result<BoxStream> {
+        let found = look_up(to.host()).await?;
+        let local = if self.own_mark.is_some() { local_addresses()? } else { BTreeSet::new() };
+        let others: Vec<IpAddr> = found.iter().copied().filter(|ip| leads_to_another_host(*ip, &local)).collect();
+        if let (Some(ip), true) = (found.first(), others.is_empty()) {
+            let text = format!("{ip} leads to the agent's own host or to none");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        }
+        let open = |addr: SocketAddr| {
+            let socket = race::plain_socket(addr)?;
+            self.mark(&socket)?;
+            if is_plain {
+                return Ok(socket);
+            }
+            let options = SockRef::from(&socket);
+            if self.engines.is_some() {
+                // What is carried may go by it as well, if only this end can begin.
+                tune_wan(&options)?;
+            }
+            options.set_tcp_mss(WAN_SEGMENT_BYTES)?;
+            Ok(socket)
+        };
+        let stream = race::connect(others, to.port(), open).await?;
+        stream.set_nodelay(true)?;
+        Ok(Box::new(stream))
+    }
+}
+
+impl Net for TokioNet {
+    fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>> {
+        Box::pin(async move {
+            let bound = match addr.ip() {
+                IpAddr::V6(Ipv6Addr::UNSPECIFIED) => bind_everywhere(addr.port(), |addr| self.bind(addr)),
+                _ => self.bind(addr),
+            };
+            Ok(Box::new(TokioListener { tcp: bound?, engines: self.engines.clone() }) as BoxListener)
+        })
+    }
+
+    fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(look_up(host))
+    }
+
+    fn resolve_uncached<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(crate::names::look_up_anew(host))
+    }
+
+    fn own_address_towards<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
+        Box::pin(async {
+            let ip = look_up(to.host()).await.ok()?.into_iter().next()?;
+            let any = if ip.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+            let socket = UdpSocket::bind((any, 0)).ok()?;
+            self.mark(&socket).ok()?;
+            socket.connect((ip, to.port())).ok()?;
+            Some(socket.local_addr().ok()?.ip())
+        })
+    }
+
+    fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
+        Box::pin(self.dial(to, false))
+    }
+
+    fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
+        Box::pin(self.dial(to, true))
+    }
+
+    fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
+        Box::pin(async {
+            let tcp = tcp_of(stream)?;
+            let from = tcp.peer_addr()?;
+            if tcp.peek(&mut [0]).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let accepted = Accepted { tcp: Some(tcp), from, engines: self.engines.clone() };
+            Ok((Box::new(accepted) as BoxStream, from))
+        })
+    }
+}
+
+/// The socket of a connection, begun or accepted.
+pub fn tcp_of(stream: BoxStream) -> io::Result<TcpStream> {
+    tcp_of_any(stream.into_any())
+}
+
+/// The same for who has looked for something else in it.
+pub fn tcp_of_any(stream: Box<dyn Any + Send>) -> io::Result<TcpStream> {
+    let tcp = match stream.downcast::<TcpStream>() {
+        Ok(tcp) => Some(*tcp),
+        Err(other) => other.downcast::<Accepted>().ok().and_then(|accepted| accepted.tcp),
+    };
+    tcp.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "not a connection of this host's TCP"))
+}
+
+/// Endpoints come from operators and from other agents; neither makes this one call what listens on its own host
+/// (security.md row 17).
+fn leads_to_another_host(ip: IpAddr, local: &BTreeSet<IpAddr>) -> bool {
+    let ip = ip.to_canonical();
+    let is_broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
+    let is_no_host = ip.is_unspecified() || ip.is_multicast() || is_broadcast;
+    // Loopback is a whole network, of which interfaces name one address.
+    let is_own = local.contains(&ip) || (!local.is_empty() && ip.is_loopback());
+    !is_no_host && !is_own
+}
+
+struct TokioListener {
+    tcp: TcpListener,
+    engines: Option<mpsc::Sender<EngineStream>>,
+}
+
+impl Listener for TokioListener {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
+        Box::pin(async {
+            let (stream, from) = self.tcp.accept().await?;
+            stream.set_nodelay(true)?;
+            let accepted = Accepted { tcp: Some(stream), from, engines: self.engines.clone() };
+            Ok((Box::new(accepted) as BoxStream, from))
+        })
+    }
+}
+
+/// A connection to the port of the API. One that begins with TLS ends for the API, and goes to the engines.
+struct Accepted {
+    tcp: Option<TcpStream>,
+    from: SocketAddr,
+    /// Until the first byte.
+    engines: Option<mpsc::Sender<EngineStream>>,
+}
+
+impl Accepted {
+    fn tcp(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        self.tcp.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl AsyncRead for Accepted {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { tcp, from, engines } = &mut *self;
+        if let (Some(stream), Some(_)) = (tcp.as_ref(), engines.as_ref()) {
+            let mut first = [0];
+            ready!(stream.poll_peek(cx, &mut ReadBuf::new(&mut first)))?;
+            if let (Some(engines), [TLS_HANDSHAKE]) = (engines.take(), first) {
+                // Where none runs, or too many wait, the connection is closed.
+                let _ = tcp.take().map(|stream| engines.try_send((stream, *from)));
+            }
+        }
+        match tcp {
+            Some(tcp) => Pin::new(tcp).poll_read(cx, into),
+            None => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+impl AsyncWrite for Accepted {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.tcp()?.poll_write(cx, data)
+    }
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.tcp()?.poll_write_vectored(cx, data)
+    }
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.tcp()?.poll_flush(cx)
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.tcp() {
+            Ok(tcp) => tcp.poll_shutdown(cx),
+            Err(_) => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_that_does_not_resolve_is_not_found() {
+        let nowhere = Endpoint::new("nowhere.invalid", 8080).unwrap();
+        let refused = TokioNet::new(None).connect(&nowhere).await.err().unwrap();
+        assert_eq!(refused.kind(), io::ErrorKind::NotFound);
+    }
+
+    /// security.md row 17, as a table; whatever way an address is written.
+    #[test]
+    fn only_addresses_of_another_host_are_called() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let local = BTreeSet::from(["127.0.0.1", "::1", "10.1.0.5", "10.1.0.6", "fd00::5", "fe80::5"].map(ip));
+        let refused = [
+            "127.0.0.1",
+            "127.0.0.2",
+            "127.255.255.254",
+            "::1",
+            "10.1.0.5",
+            "10.1.0.6",
+            "fd00::5",
+            "fe80::5",
+            "::ffff:127.0.0.1",
+            "::ffff:10.1.0.5",
+            "0.0.0.0",
+            "::",
+            "::ffff:0.0.0.0",
+            "255.255.255.255",
+            "::ffff:255.255.255.255",
+            "224.0.0.1",
+            "224.0.0.251",
+            "239.255.255.250",
+            "::ffff:224.0.0.1",
+            "ff02::1",
+            "ff02::fb",
+            "ff05::2",
+            "ff0e::1",
+        ];
+        for text in refused {
+            assert!(!leads_to_another_host(ip(text), &local), "{text}");
+        }
+        for text in
+            ["10.1.0.7", "192.168.0.1", "203.0.113.9", "fd00::6", "2001:db8::1", "::ffff:10.1.0.7", "100.64.0.1"]
+        {
+            assert!(leads_to_another_host(ip(text), &local), "{text}");
+        }
+        let shared = BTreeSet::new();
+        assert!(leads_to_another_host(ip("127.0.0.1"), &shared) && !leads_to_another_host(ip("0.0.0.0"), &shared));
+    }
+
+    #[tokio::test]
+    async fn a_name_that_leads_to_no_other_host_is_refused_before_a_packet_leaves() {
+        let refused = TokioNet::new(None).connect(&Endpoint::new("0.0.0.0", 8080).unwrap()).await.err().unwrap();
+        assert_eq!(refused.kind(), io::ErrorKind::InvalidInput);
+    }
+}

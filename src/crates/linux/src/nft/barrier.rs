@@ -1,0 +1,70 @@
+//! Finds the chains of the host's firewall that drop Arctic's traffic, by interpreting their rules for sample packets.
+//!
+//! Much about a sample packet is unknown, so each condition has three possible results. A chain is reported only if it
+//! drops the packet whatever the unknown parts are. `ruleset` reads the rules, `evaluate` runs them, `iptables` knows the
+//! matches of iptables-nft, and `values` holds partly known bytes.
+
+mod evaluate;
+mod iptables;
+mod ruleset;
+mod values;
+
+use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6};
+use crate::netlink::Netlink;
+use arctic_host::kernel::{Barrier, BarrierHook, KernelError, SamplePacket, Taken};
+use evaluate::Evaluation;
+use ruleset::{Base, ForeignRules};
+use std::fs;
+
+const HOOK_PREROUTING: u32 = 0;
+const HOOK_INPUT: u32 = 1;
+const HOOK_FORWARD: u32 = 2;
+
+/// The chains that are certain to drop each packet. It fails if there are none but rules exist that cannot be read.
+pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
+    let rules = ForeignRules::read(netlink)?;
+    let mut found = vec![];
+    for (id, base) in rules.base_chains() {
+        for (index, packet) in taken.packets.iter().enumerate() {
+            let Some(hook) = hook_for(packet, id.family, base) else { continue };
+            let may_pass = choices(&packet.enters_by).any(|enters_by| {
+                choices(&packet.leaves_by)
+                    .any(|leaves_by| Evaluation::new(&rules, id, base, packet, enters_by, leaves_by).may_pass())
+            });
+            if !may_pass {
+                let family = match id.family {
+                    NFPROTO_IPV4 => "ip",
+                    NFPROTO_IPV6 => "ip6",
+                    _ => "inet",
+                };
+                found.push(Barrier { family, table: id.table.clone(), chain: id.name.clone(), hook, packet: index });
+            }
+        }
+    }
+    if found.is_empty() && has_legacy_filter() {
+        return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
+    }
+    Ok(found)
+}
+
+/// Where the packet meets this chain, if it does.
+fn hook_for(packet: &SamplePacket, family: u8, base: Base) -> Option<BarrierHook> {
+    let hook = match (base.hook, packet.hook) {
+        (HOOK_PREROUTING, _) => BarrierHook::Prerouting,
+        (HOOK_INPUT, BarrierHook::Input) | (HOOK_FORWARD, BarrierHook::Forward) => packet.hook,
+        _ => return None,
+    };
+    [FAMILY_INET, evaluate::family_of(packet)].contains(&family).then_some(hook)
+}
+
+/// Each of the interfaces, or one unknown interface.
+fn choices(interfaces: &[(u32, String)]) -> impl Iterator<Item = Option<&(u32, String)>> {
+    interfaces.iter().map(Some).chain(interfaces.is_empty().then_some(None))
+}
+
+fn has_legacy_filter() -> bool {
+    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
+        let tables = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+        tables.lines().any(|table| table == "filter")
+    })
+}

@@ -1,0 +1,297 @@
+//! Runs one base chain for one sample packet. The numbers are those of `linux/netfilter/nf_tables.h`.
+
+use super::{
+    iptables::{self, Seen},
+    ruleset::{Base, ForeignRules, Id, Verdict, value, verdict},
+    values::{Byte, Holds, address_in, equals, is_at_most, is_below, known, masked, unknown},
+};
+use crate::{
+    netlink::{attribute, attributes, text},
+    nft::{NFPROTO_IPV4, NFPROTO_IPV6, content::be32},
+};
+use arctic_core::wire::ip::TCP;
+use arctic_host::kernel::{BarrierHook, SamplePacket};
+use std::collections::BTreeMap;
+
+const DROP: u32 = 0;
+const ACCEPT: u32 = 1;
+const JUMP: u32 = (-3i32).cast_unsigned();
+const GOTO: u32 = (-4i32).cast_unsigned();
+const RETURN: u32 = (-5i32).cast_unsigned();
+
+const STATE_ESTABLISHED: u32 = 2;
+const STATE_NEW: u32 = 8;
+const STATUS_DEST_NAT: u32 = 0x20;
+pub(super) const ROUTE_UNICAST: u32 = 1;
+/// In the prerouting hook, chains up to this priority may run before conntrack and before Arctic's marks are set.
+const PRIORITY_MARKED: i32 = -149;
+const REGISTER_BYTES: usize = 80;
+const INTERFACE_NAME_BYTES: usize = 16;
+/// As in the kernel.
+const JUMPS_MAX: usize = 16;
+
+pub(super) fn family_of(packet: &SamplePacket) -> u8 {
+    if packet.dest.addr().is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+}
+
+/// SYN, or SYN and ACK.
+pub(super) fn tcp_flags(packet: &SamplePacket) -> u8 {
+    if packet.is_reply { 0x12 } else { 0x02 }
+}
+
+/// How a chain may end. If neither is possible, it drops the packet.
+#[derive(Debug, Clone, Copy, Default)]
+struct Ends {
+    accepts: bool,
+    returns: bool,
+}
+
+struct Registers([Byte; REGISTER_BYTES]);
+
+impl Registers {
+    fn new() -> Self {
+        Self([Byte::default(); REGISTER_BYTES])
+    }
+
+    /// Registers 1 to 4 have 16 bytes each. Those from 8 on are the same memory in parts of 4 bytes.
+    fn offset(register: u32) -> usize {
+        if register <= 4 { register as usize * 16 } else { (register as usize - 4) * 4 }
+    }
+
+    fn read(&self, register: u32, length: usize) -> Vec<Byte> {
+        let at = Self::offset(register);
+        self.0.get(at..at + length).map_or_else(|| unknown(length), <[Byte]>::to_vec)
+    }
+
+    /// The kernel pads a value with zeros to a multiple of 4 bytes.
+    fn write(&mut self, register: u32, mut bytes: Vec<Byte>) {
+        bytes.resize(bytes.len().next_multiple_of(4), Byte { value: 0, known: 0xff });
+        self.0.iter_mut().skip(Self::offset(register)).zip(bytes).for_each(|(place, byte)| *place = byte);
+    }
+}
+
+pub(super) struct Evaluation<'a> {
+    rules: &'a ForeignRules<'a>,
+    chain: &'a Id,
+    policy: u32,
+    packet: &'a SamplePacket,
+    enters_by: Option<&'a (u32, String)>,
+    leaves_by: Option<&'a (u32, String)>,
+    /// Unknown once a rule may have changed it.
+    mark: Option<u32>,
+    state: Option<u32>,
+    /// Many rules may jump to the same chain.
+    walked: BTreeMap<(String, Option<u32>), Ends>,
+}
+
+impl<'a> Evaluation<'a> {
+    pub fn new(
+        rules: &'a ForeignRules<'a>,
+        chain: &'a Id,
+        base: Base,
+        packet: &'a SamplePacket,
+        enters_by: Option<&'a (u32, String)>,
+        leaves_by: Option<&'a (u32, String)>,
+    ) -> Self {
+        let is_marked = base.hook != super::HOOK_PREROUTING || base.priority > PRIORITY_MARKED;
+        let state = is_marked.then_some(if packet.is_reply { STATE_ESTABLISHED } else { STATE_NEW });
+        let (policy, mark) = (base.policy, is_marked.then_some(packet.mark));
+        Self { rules, chain, policy, packet, enters_by, leaves_by, mark, state, walked: BTreeMap::new() }
+    }
+
+    pub fn may_pass(mut self) -> bool {
+        let ends = self.walk(self.chain.name.clone(), 0);
+        ends.accepts || ends.returns && self.policy != DROP
+    }
+
+    fn walk(&mut self, name: String, depth: usize) -> Ends {
+        let key = (name.clone(), self.mark);
+        if let Some(ends) = self.walked.get(&key) {
+            return *ends;
+        }
+        let (rules, mut ends) = (self.rules, Ends { accepts: depth > JUMPS_MAX, returns: false });
+        let mut goes_on = true;
+        for rule in rules.rules_of(&self.chain.sibling(name)) {
+            if ends.accepts || !goes_on {
+                break;
+            }
+            let (holds, verdicts) = self.run(rule);
+            goes_on = holds != Holds::Yes || verdicts.is_empty();
+            for (code, to) in verdicts {
+                match code {
+                    DROP => {}
+                    ACCEPT => ends.accepts = true,
+                    RETURN => ends.returns = true,
+                    JUMP | GOTO => {
+                        let inner = self.walk(to, depth + 1);
+                        ends.accepts |= inner.accepts;
+                        *if code == JUMP { &mut goes_on } else { &mut ends.returns } |= inner.returns;
+                    }
+                    _ => goes_on = true,
+                }
+            }
+        }
+        ends.returns |= goes_on;
+        self.walked.insert(key, ends);
+        ends
+    }
+
+    /// Whether the conditions of a rule hold, and the verdicts that it may then give.
+    fn run(&mut self, rule: &[u8]) -> (Holds, Vec<Verdict>) {
+        let (mut holds, mut verdicts, mut registers) = (Holds::Yes, vec![], Registers::new());
+        let plain = |code| vec![(code, String::new())];
+        for (_, expression) in attributes(rule) {
+            let name = attribute(expression, 1).map(text).unwrap_or_default();
+            let data = attribute(expression, 2).unwrap_or_default();
+            let number = |kind| attribute(data, kind).map_or(0, be32);
+            let bytes = |kind| value(data, kind).unwrap_or_default();
+            let is_load = attribute(data, 1).is_some();
+            let mut condition = Holds::Yes;
+            match name.as_str() {
+                "meta" if is_load => registers.write(number(1), self.meta(number(2))),
+                "ct" if is_load => registers.write(number(1), self.conntrack(number(2))),
+                "payload" if is_load => registers.write(number(1), self.payload(number(2), number(3), number(4))),
+                // Key 3 is the mark, both of a packet and of its connection.
+                "meta" | "ct" if number(2) == 3 => self.mark = None,
+                // The address type of the destination.
+                "fib" if number(2) == 3 && number(3) == 2 => {
+                    registers.write(number(1), known(&ROUTE_UNICAST.to_ne_bytes()));
+                }
+                "bitwise" if number(6) == 0 => {
+                    registers.write(number(2), masked(&registers.read(number(1), bytes(4).len()), bytes(4), bytes(5)));
+                }
+                "cmp" => condition = compare(&registers.read(number(1), bytes(3).len()), number(2), bytes(3)),
+                "range" => {
+                    let loaded = registers.read(number(1), bytes(3).len());
+                    let is_within = (!is_below(&loaded, bytes(3))).min(is_at_most(&loaded, bytes(4)));
+                    condition = is_within.inverted_if(number(2) != 0);
+                }
+                "lookup" => (condition, verdicts) = self.look_up(data, &mut registers),
+                "immediate" => match verdict(data, 2) {
+                    Some(verdict) => verdicts = vec![verdict],
+                    None => registers.write(number(1), known(bytes(2))),
+                },
+                "reject" => verdicts = plain(DROP),
+                // Another program decides.
+                "queue" => verdicts = plain(ACCEPT),
+                "match" => {
+                    let seen = Seen { packet: self.packet, mark: self.mark, state: self.state };
+                    let name = attribute(data, 1).map(text).unwrap_or_default();
+                    condition = iptables::matches(&name, number(2), attribute(data, 3).unwrap_or_default(), &seen);
+                }
+                "target" => match attribute(data, 1).map(text).as_deref() {
+                    Some("REJECT") => verdicts = plain(DROP),
+                    Some("NFQUEUE" | "TPROXY") => verdicts = plain(ACCEPT),
+                    Some("MARK" | "CONNMARK") => self.mark = None,
+                    _ => {}
+                },
+                "meta" | "ct" | "payload" | "counter" | "log" | "notrack" => {}
+                _ => (condition, registers) = (Holds::Perhaps, Registers::new()),
+            }
+            holds = holds.min(condition);
+            if holds == Holds::No {
+                return (holds, vec![]);
+            }
+        }
+        (holds, verdicts)
+    }
+
+    /// Whether the key is in the set and, for a verdict map, the verdicts that it may have there.
+    fn look_up(&self, data: &[u8], registers: &mut Registers) -> (Holds, Vec<Verdict>) {
+        let number = |kind| attribute(data, kind).map(be32);
+        let id = self.chain.sibling(attribute(data, 1).map(text).unwrap_or_default());
+        let gives_verdict = number(3) == Some(0);
+        let unsure = || (Holds::Perhaps, gives_verdict.then(|| (ACCEPT, String::new())).into_iter().collect());
+        let Some(set) = self.rules.set(&id) else { return unsure() };
+        let key = registers.read(number(2).unwrap_or_default(), set.key_bytes);
+        if number(3).is_some() && !gives_verdict {
+            *registers = Registers::new();
+        }
+        if !gives_verdict && key.iter().all(|byte| byte.known == 0) {
+            return unsure();
+        }
+        let Some(elements) = self.rules.elements(&id) else { return unsure() };
+        let (mut holds, mut verdicts) = (Holds::No, vec![]);
+        for element in elements {
+            let matches = match (set.has_intervals(), &element.end) {
+                (false, _) => equals(&key, &element.key),
+                (true, None) => !is_below(&key, &element.key),
+                (true, Some(end)) => (!is_below(&key, &element.key)).min(is_below(&key, end)),
+            };
+            holds = holds.max(matches);
+            verdicts.extend(element.verdict.iter().filter(|_| matches != Holds::No).cloned());
+        }
+        (holds.inverted_if(number(5).unwrap_or_default() & 1 != 0), verdicts)
+    }
+
+    fn meta(&self, key: u32) -> Vec<Byte> {
+        let name = |interface: Option<&(u32, String)>| {
+            let Some((_, name)) = interface else { return unknown(INTERFACE_NAME_BYTES) };
+            let mut padded = name.clone().into_bytes();
+            padded.resize(INTERFACE_NAME_BYTES, 0);
+            known(&padded)
+        };
+        let family = family_of(self.packet);
+        match key {
+            1 => known(if family == NFPROTO_IPV4 { &[0x08, 0x00] } else { &[0x86, 0xdd] }),
+            3 => word(self.mark),
+            4 => word(self.enters_by.map(|(index, _)| *index)),
+            5 => word(self.leaves_by.map(|(index, _)| *index)),
+            6 => name(self.enters_by),
+            7 => name(self.leaves_by),
+            15 => known(&[family]),
+            16 => known(&[self.packet.protocol]),
+            // The packet type: unicast for this host's MAC address.
+            19 => known(&[0]),
+            _ => unknown(16),
+        }
+    }
+
+    fn conntrack(&self, key: u32) -> Vec<Byte> {
+        match key {
+            0 => word(self.state),
+            1 => known(&[u8::from(self.packet.is_reply)]),
+            2 => STATUS_DEST_NAT.to_ne_bytes().map(|known| Byte { value: 0, known }).into(),
+            // Only a captured connection has the mark of its packets.
+            3 if self.packet.hook == BarrierHook::Input => word(self.mark),
+            _ => unknown(16),
+        }
+    }
+
+    fn payload(&self, base: u32, offset: u32, length: u32) -> Vec<Byte> {
+        const NETWORK: u32 = 1;
+        const TRANSPORT: u32 = 2;
+        let packet = self.packet;
+        let (protocol, addresses) = (known(&[packet.protocol]), [packet.source, packet.dest].map(address_in).concat());
+        let ports = known([packet.source_port, packet.dest_port].map(u16::to_be_bytes).as_flattened());
+        let header = match base {
+            // Bytes 6 and 7 say that it is no fragment. The flag "don't fragment" is not known.
+            NETWORK if family_of(packet) == NFPROTO_IPV4 => {
+                let fragment = vec![Byte { value: 0, known: 0xbf }, Byte { value: 0, known: 0xff }];
+                [unknown(6), fragment, unknown(1), protocol, unknown(2), addresses].concat()
+            }
+            NETWORK => [unknown(6), protocol, unknown(1), addresses].concat(),
+            TRANSPORT if packet.protocol == TCP => [ports, unknown(9), known(&[tcp_flags(packet)])].concat(),
+            TRANSPORT => ports,
+            _ => vec![],
+        };
+        let wanted = (offset as usize..).take((length as usize).min(REGISTER_BYTES));
+        wanted.map(|at| header.get(at).copied().unwrap_or_default()).collect()
+    }
+}
+
+fn word(value: Option<u32>) -> Vec<Byte> {
+    value.map_or_else(|| unknown(4), |value| known(&value.to_ne_bytes()))
+}
+
+fn compare(loaded: &[Byte], operator: u32, with: &[u8]) -> Holds {
+    match operator {
+        0 => equals(loaded, with),
+        1 => !equals(loaded, with),
+        2 => is_below(loaded, with),
+        3 => is_at_most(loaded, with),
+        4 => !is_at_most(loaded, with),
+        5 => !is_below(loaded, with),
+        _ => Holds::Perhaps,
+    }
+}

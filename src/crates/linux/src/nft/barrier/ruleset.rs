@@ -1,0 +1,169 @@
+//! The chains and sets of all active nftables tables except Arctic's own.
+
+use crate::{
+    netlink::{Message, Netlink, attribute, attributes, text},
+    nft::{
+        FAMILY_ALL, GETCHAIN, GETRULE, GETSET, GETSETELEM, GETTABLE,
+        content::{be32, dump, field, number},
+    },
+};
+use arctic_host::kernel::{KernelError, TABLE_TCP, TABLE_TUNNEL};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+const TABLE_DORMANT: u32 = 1;
+const SET_INTERVAL: u32 = 0x04;
+/// Rules add elements to the set while packets pass.
+const SET_DYNAMIC: u32 = 0x20;
+const SET_CONCATENATED_RANGES: u32 = 0x80;
+const ELEMENT_INTERVAL_END: u32 = 1;
+
+/// Names a chain or a set.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Id {
+    pub family: u8,
+    pub table: String,
+    pub name: String,
+}
+
+impl Id {
+    fn of(message: &Message, name_attribute: u16) -> Self {
+        let [table, name] = [1, name_attribute].map(|kind| field(message, kind).map(text).unwrap_or_default());
+        Self { family: message.payload.first().copied().unwrap_or(FAMILY_ALL), table, name }
+    }
+
+    /// Another object of the same table.
+    pub fn sibling(&self, name: String) -> Self {
+        Self { family: self.family, table: self.table.clone(), name }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Base {
+    pub hook: u32,
+    pub priority: i32,
+    pub policy: u32,
+}
+
+/// A verdict code, with the chain to which it jumps.
+pub(super) type Verdict = (u32, String);
+
+pub(super) struct Element {
+    pub key: Vec<u8>,
+    /// In a set of intervals: where this one ends, exclusive. Absent if it has no upper bound.
+    pub end: Option<Vec<u8>>,
+    pub verdict: Option<Verdict>,
+}
+
+pub(super) struct Set {
+    pub key_bytes: usize,
+    flags: u32,
+    /// Read on first use, because block lists can be very long.
+    elements: OnceCell<Option<Vec<Element>>>,
+}
+
+impl Set {
+    pub fn has_intervals(&self) -> bool {
+        self.flags & SET_INTERVAL != 0
+    }
+}
+
+pub(super) struct ForeignRules<'a> {
+    netlink: &'a Netlink,
+    bases: BTreeMap<Id, Base>,
+    /// The expressions of each rule of each chain.
+    rules: BTreeMap<Id, Vec<Vec<u8>>>,
+    sets: BTreeMap<Id, Set>,
+}
+
+impl<'a> ForeignRules<'a> {
+    pub fn read(netlink: &'a Netlink) -> Result<Self, KernelError> {
+        let list = |kind| dump(netlink, kind, FAMILY_ALL, |_| {});
+        let is_active = |table: &Message| number(table, 2) & TABLE_DORMANT == 0;
+        let tables: BTreeSet<Id> = list(GETTABLE)?.iter().filter(|t| is_active(t)).map(|t| Id::of(t, 1)).collect();
+        let counts = |id: &Id| {
+            ![TABLE_TCP, TABLE_TUNNEL].contains(&id.table.as_str()) && tables.contains(&id.sibling(id.table.clone()))
+        };
+        let mut found = Self { netlink, bases: BTreeMap::new(), rules: BTreeMap::new(), sets: BTreeMap::new() };
+        for chain in list(GETCHAIN)? {
+            let is_filter = field(&chain, 7).map(text).as_deref() == Some("filter");
+            let id = Id::of(&chain, 3);
+            let Some(hook) = field(&chain, 4).filter(|_| is_filter && counts(&id)) else { continue };
+            let [hook, priority] = [1, 2].map(|kind| attribute(hook, kind).map_or(0, be32));
+            found.bases.insert(id, Base { hook, priority: priority.cast_signed(), policy: number(&chain, 5) });
+        }
+        if found.bases.is_empty() {
+            return Ok(found);
+        }
+        for rule in list(GETRULE)? {
+            let id = Id::of(&rule, 2);
+            if counts(&id) {
+                found.rules.entry(id).or_default().push(field(&rule, 4).unwrap_or_default().to_vec());
+            }
+        }
+        for set in list(GETSET)? {
+            let (key_bytes, flags) = (number(&set, 5) as usize, number(&set, 3));
+            found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, elements: OnceCell::new() });
+        }
+        Ok(found)
+    }
+
+    /// The filter chains that are attached to a hook.
+    pub fn base_chains(&self) -> impl Iterator<Item = (&Id, Base)> {
+        self.bases.iter().map(|(id, base)| (id, *base))
+    }
+
+    pub fn rules_of(&self, chain: &Id) -> &[Vec<u8>] {
+        self.rules.get(chain).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    pub fn set(&self, id: &Id) -> Option<&Set> {
+        self.sets.get(id)
+    }
+
+    /// Absent if they cannot be read or do not tell whether a key is in the set.
+    pub fn elements(&self, id: &Id) -> Option<&[Element]> {
+        let set = self.sets.get(id).filter(|set| set.flags & (SET_DYNAMIC | SET_CONCATENATED_RANGES) == 0)?;
+        set.elements.get_or_init(|| self.read_elements(id)).as_deref()
+    }
+
+    fn read_elements(&self, id: &Id) -> Option<Vec<Element>> {
+        let messages = dump(self.netlink, GETSETELEM, id.family, |w| {
+            w.string(1, &id.table);
+            w.string(2, &id.name);
+        });
+        let mut bounds = vec![];
+        for message in messages.ok()? {
+            for (_, element) in attributes(field(&message, 3).unwrap_or_default()) {
+                let is_start = attribute(element, 3).map_or(0, be32) & ELEMENT_INTERVAL_END == 0;
+                // A catch-all element has no key.
+                bounds.push((value(element, 1)?.to_vec(), is_start, verdict(element, 2)));
+            }
+        }
+        // The end of an interval comes before the start of an adjacent one.
+        bounds.sort();
+        let mut elements: Vec<Element> = vec![];
+        for (key, is_start, verdict) in bounds {
+            if let Some(open) = elements.last_mut().filter(|last| last.end.is_none()) {
+                open.end = Some(key.clone());
+            }
+            if is_start {
+                elements.push(Element { key, end: None, verdict });
+            }
+        }
+        Some(elements)
+    }
+}
+
+/// The bytes in a data attribute.
+pub(super) fn value(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    attribute(attribute(attributes, kind)?, 1)
+}
+
+/// The verdict in a data attribute.
+pub(super) fn verdict(attributes: &[u8], kind: u16) -> Option<Verdict> {
+    let verdict = attribute(attribute(attributes, kind)?, 2)?;
+    Some((be32(attribute(verdict, 1)?), attribute(verdict, 2).map(text).unwrap_or_default()))
+}

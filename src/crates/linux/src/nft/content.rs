@@ -1,0 +1,163 @@
+//! What the tables hold, to be compared with what was sent.
+
+use super::{
+    Batch, DELTABLE, FAMILY_ALL, FAMILY_INET, GETCHAIN, GETGEN, GETRULE, GETSET, GETSETELEM, GETTABLE, NEWCHAIN,
+    NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
+};
+use crate::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute, attributes, messages, text};
+use arctic_host::kernel::{Fingerprint, KernelError, TABLE_TCP, TABLE_TUNNEL, Table, sets};
+use sha2::{Digest as _, Sha256};
+use std::hash::{Hash, Hasher};
+
+const READING: &str = "reading tables arctic and arctic_iptun";
+/// Sets whose elements come and go by themselves.
+const EXPIRING: [&str; 3] = [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6];
+
+/// What is read once these tables are written.
+pub fn expected(tables: &[Table]) -> Fingerprint {
+    let mut batch = Batch::new();
+    tables.iter().for_each(|table| add_table(&mut batch, table));
+    fingerprint(&messages(&batch.writer.bytes).collect::<Vec<_>>())
+}
+
+/// Absent when neither table exists.
+pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
+    let mut listed = vec![];
+    for table in [TABLE_TCP, TABLE_TUNNEL] {
+        for kind in [GETTABLE, GETCHAIN, GETRULE, GETSET] {
+            let found = dump(netlink, kind, FAMILY_INET, |w| w.string(1, table))?;
+            listed.extend(found.into_iter().filter(|message| belongs(message, table)));
+        }
+    }
+    let mut elements = vec![];
+    for set in listed.iter().filter(|message| message.kind & 0xff == NEWSET) {
+        let named =
+            |w: &mut Writer| [1, 2].into_iter().for_each(|kind| w.bytes(kind, field(set, kind).unwrap_or_default()));
+        elements.extend(dump(netlink, GETSETELEM, FAMILY_INET, named)?);
+    }
+    listed.extend(elements);
+    Ok((!listed.is_empty()).then(|| fingerprint(&listed)))
+}
+
+/// Of what tells contents apart in the messages that make them, which are those that list them. Only rules are in an order
+/// that means something.
+fn fingerprint(messages: &[Message]) -> Fingerprint {
+    /// The kernel lists some zeros that are not sent, and leaves out others.
+    fn values<'a>(of: &'a [u8], kinds: &[u16]) -> Vec<Option<&'a [u8]>> {
+        let value = |kind: &u16| attribute(of, *kind).filter(|value| value.iter().any(|byte| *byte != 0));
+        kinds.iter().map(value).collect()
+    }
+    let mut told = vec![];
+    for message in messages {
+        let (kind, all) = (message.kind & 0xff, message.payload.get(NFGENMSG_BYTES..).unwrap_or_default());
+        match kind {
+            NEWTABLE => told.push((kind, values(all, &[1]), values(all, &[2]))),
+            NEWCHAIN => told.push((kind, values(all, &[1, 3]), values(all, &[4, 5, 7]))),
+            NEWRULE => told.push((kind, values(all, &[1, 2]), values(all, &[4, 7]))),
+            NEWSET => told.push((kind, values(all, &[1, 2]), values(all, &[3, 4, 5, 6, 11]))),
+            NEWSETELEM if !field(message, 2).is_some_and(|set| EXPIRING.contains(&text(set).as_str())) => {
+                for (_, element) in attributes(attribute(all, 3).unwrap_or_default()) {
+                    let element = values(element, &[1, 2, 3, 6, 10]);
+                    told.push((kind, [values(all, &[1, 2]), element].concat(), vec![]));
+                }
+            }
+            _ => {}
+        }
+    }
+    told.sort_by(|(a, sorted_a, _), (b, sorted_b, _)| (a, sorted_a).cmp(&(b, sorted_b)));
+    let mut digest = Digest(Sha256::new());
+    told.hash(&mut digest);
+    Fingerprint(digest.0.finalize().into())
+}
+
+struct Digest(Sha256);
+
+impl Hasher for Digest {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// Nobody asks: only the whole digest tells contents apart.
+    fn finish(&self) -> u64 {
+        0
+    }
+}
+
+/// What nf_tables has counted of commits in this namespace, whoever made them.
+pub(super) fn generation(netlink: &Netlink) -> Result<u32, KernelError> {
+    let told = netlink.list((SUBSYSTEM << 8) | GETGEN, NLM_F_ACK, READING, |w| w.raw(&[FAMILY_ALL, 0, 0, 0]))?;
+    Ok(told.first().map_or(0, |message| number(message, 1)))
+}
+
+pub(super) fn dump(
+    netlink: &Netlink,
+    kind: u16,
+    family: u8,
+    body: impl FnOnce(&mut Writer),
+) -> Result<Vec<Message>, KernelError> {
+    netlink.list((SUBSYSTEM << 8) | kind, NLM_F_DUMP, READING, |w| {
+        w.raw(&[family, 0, 0, 0]);
+        body(w);
+    })
+}
+
+/// Whether a notification is about one of our tables.
+pub fn concerns_us(message: &Message) -> bool {
+    let ours = |name: &[u8]| [TABLE_TCP, TABLE_TUNNEL].contains(&text(name).as_str());
+    message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours)
+}
+
+pub fn is_deletion_of_our_table(message: &Message) -> bool {
+    message.kind == (SUBSYSTEM << 8) | DELTABLE && concerns_us(message)
+}
+
+fn belongs(message: &Message, table: &str) -> bool {
+    let family = message.payload.first().copied().unwrap_or(FAMILY_ALL);
+    family == FAMILY_INET && field(message, 1).map(text).as_deref() == Some(table)
+}
+
+pub(super) fn field(message: &Message, kind: u16) -> Option<&[u8]> {
+    attribute(message.payload.get(NFGENMSG_BYTES..)?, kind)
+}
+
+pub(super) fn number(message: &Message, kind: u16) -> u32 {
+    field(message, kind).map_or(0, be32)
+}
+
+pub(super) fn be32(bytes: &[u8]) -> u32 {
+    bytes.try_into().map_or(0, u32::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_host::kernel::{Elements, sample_rulesets};
+
+    #[test]
+    fn every_change_is_told_but_another_order_of_sets_and_chains() {
+        let tables = sample_rulesets().swap_remove(6).tables();
+        let changed = |change: fn(&mut Table)| {
+            let mut tables = tables.clone();
+            tables.iter_mut().for_each(change);
+            expected(&tables)
+        };
+        let reordered = changed(|table| {
+            table.sets.reverse();
+            table.chains.reverse();
+        });
+        assert_eq!(reordered, expected(&tables));
+        let changes: [fn(&mut Table); 4] = [
+            |table| table.chains.iter_mut().for_each(|chain| chain.rules.reverse()),
+            |table| table.chains.iter_mut().flat_map(|chain| &mut chain.rules).for_each(|rule| rule.comment.push('!')),
+            |table| table.chains.iter_mut().flat_map(|chain| &mut chain.base).for_each(|base| base.priority += 1),
+            |table| {
+                for set in &mut table.sets {
+                    if let Elements::Jumps { jumps, .. } = &mut set.elements {
+                        jumps.pop();
+                    }
+                }
+            },
+        ];
+        changes.into_iter().for_each(|change| assert_ne!(changed(change), reordered));
+    }
+}

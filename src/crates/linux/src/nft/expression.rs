@@ -1,0 +1,515 @@
+//! The expressions of rules, in the very bytes that the kernel gives back.
+
+use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6};
+use crate::netlink::Writer;
+use arctic_core::wire::ip::{ICMP_V6, octets};
+use arctic_host::kernel::{Action, Expression, Family, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, sets};
+use ipnet::IpNet;
+
+/// Register 1 is the first 16 bytes, 8 + n the n-th 4 bytes.
+const REG_VERDICT: u32 = 0;
+const REG_1: u32 = 1;
+const REG_2: u32 = 2;
+const REG32_01: u32 = 9;
+const REG32_02: u32 = 10;
+const REG32_05: u32 = 13;
+const META_PRIORITY: u32 = 2;
+const META_MARK: u32 = 3;
+const META_IIFNAME: u32 = 6;
+const META_OIFNAME: u32 = 7;
+const META_NFPROTO: u32 = 15;
+const META_L4PROTO: u32 = 16;
+const META_IIFKIND: u32 = 26;
+const CT_STATE: u32 = 0;
+const CT_DIRECTION: u32 = 1;
+const CT_MARK: u32 = 3;
+const CT_INVALID: u32 = 0x01;
+const CT_INVALID_OR_NEW: u32 = 0x09;
+const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
+const CT_UNTRACKED: u32 = 0x40;
+const SOCKET_TRANSPARENT: u32 = 0;
+const SOCKET_MARK: u32 = 1;
+const TCP_FLAGS_OFFSET: u32 = 13;
+const TCP_SYN: u8 = 0x02;
+const TCP_SYN_ACK: u8 = 0x12;
+const TCP_PSH: u8 = 0x08;
+const TCP_FIN_SYN_RST_ACK: u8 = 0x17;
+const CMP_EQ: u32 = 0;
+const CMP_NEQ: u32 = 1;
+const CMP_LT: u32 = 2;
+const CMP_LTE: u32 = 3;
+const CMP_GTE: u32 = 5;
+const DYNSET_UPDATE: u32 = 1;
+const NF_DROP: u32 = 0;
+pub const NFT_JUMP: u32 = (-3i32).cast_unsigned();
+const SOURCE: Offsets = Offsets { v4: 12, v6: 8 };
+const DEST: Offsets = Offsets { v4: 16, v6: 24 };
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+const NAT_SOURCE: u32 = 0;
+const NAT_MAP_ADDRESS: u32 = 1;
+const IFNAME_BYTES: usize = 16;
+const IPV6_HEADER_BYTES: u16 = 40;
+/// Comment of a rule or element in its user data.
+const USERDATA_COMMENT: u8 = 0;
+
+/// The user data of a rule or element: its comment.
+pub fn comment(text: &str) -> Vec<u8> {
+    // The length is one byte; service and route ids take 53, a network in front of them at most 44.
+    let mut text: Vec<u8> = text.bytes().take(usize::from(u8::MAX) - 1).collect();
+    text.push(0);
+    let len = u8::try_from(text.len()).expect("cut to 255");
+    [&[USERDATA_COMMENT, len], text.as_slice()].concat()
+}
+
+/// The name or kind of a link, as the kernel compares it.
+pub fn padded_name(name: &str) -> Vec<u8> {
+    let mut padded = name.as_bytes().to_vec();
+    padded.resize(IFNAME_BYTES, 0);
+    padded
+}
+
+/// The data of an element that jumps to a chain.
+pub fn jump_verdict(w: &mut Writer, chain: &str) {
+    w.nested(2, |w| {
+        w.be32(1, NFT_JUMP);
+        w.string(2, chain);
+    });
+}
+
+/// Where an address stands in the headers of both families.
+#[derive(Clone, Copy)]
+struct Offsets {
+    v4: u32,
+    v6: u32,
+}
+
+/// The expressions of one rule, being written.
+#[derive(Default)]
+struct Expressions {
+    writer: Writer,
+    family: Option<Family>,
+}
+
+/// The content of the expression list attribute of a rule.
+pub fn expressions(rule: &Rule) -> Vec<u8> {
+    let mut e = Expressions::default();
+    for m in &rule.matches {
+        e.add_match(m);
+    }
+    e.add_action(&rule.action);
+    e.writer.bytes
+}
+
+/// Of a rule that sends a copy behind each packet of at most `largest` bytes that ends what was written to a socket of this
+/// priority; of so many in a second.
+pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -> Vec<u8> {
+    let mut e = Expressions::default();
+    e.add_match(&Match::Priority(priority));
+    let (length, headers) = match family {
+        Family::V4 => (2, 0),
+        Family::V6 => (4, IPV6_HEADER_BYTES),
+    };
+    e.payload(REG_1, NETWORK_HEADER, length, 2);
+    // None is said of what is larger than 64 KiB.
+    e.compare(CMP_GTE, &1u16.to_be_bytes());
+    e.compare(CMP_LTE, &(largest - headers).to_be_bytes());
+    e.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+    e.mask(&[TCP_PSH], &[0]);
+    e.compare(CMP_EQ, &[TCP_PSH]);
+    e.expression("limit", |w| {
+        w.be64(1, per_second.into());
+        w.be64(2, 1 /* second */);
+        w.be32(3, per_second / 10);
+    });
+    e.address(REG_1, family, DEST);
+    e.expression("dup", |w| w.be32(1, REG_1));
+    e.writer.bytes
+}
+
+impl Expressions {
+    fn expression(&mut self, name: &str, body: impl FnOnce(&mut Writer)) {
+        self.writer.nested(1, |w| {
+            w.string(1, name);
+            w.nested(2, body);
+        });
+    }
+
+    fn meta(&mut self, key: u32, register: u32) {
+        self.expression("meta", |w| {
+            w.be32(2, key);
+            w.be32(1, register);
+        });
+    }
+
+    fn connection(&mut self, key: u32, register: u32) {
+        self.expression("ct", |w| {
+            w.be32(1, register);
+            w.be32(2, key);
+        });
+    }
+
+    /// Whether our bits of the mark of the connection are those of a service, or are not.
+    fn captured(&mut self, mask: u32, inverted: bool) {
+        self.connection(CT_MARK, REG_1);
+        self.mask(&mask.to_ne_bytes(), &[0; 4]);
+        self.lookup(sets::MARKS, inverted);
+    }
+
+    fn connection_mark(&mut self, op: u32, value: u32, mask: u32) {
+        self.connection(CT_MARK, REG_1);
+        self.mask(&mask.to_ne_bytes(), &[0; 4]);
+        self.compare(op, &value.to_ne_bytes());
+    }
+
+    fn connection_state(&mut self, any_of: u32) {
+        self.connection(CT_STATE, REG_1);
+        self.mask(&any_of.to_ne_bytes(), &[0; 4]);
+        self.compare(CMP_NEQ, &[0; 4]);
+    }
+
+    fn socket(&mut self, key: u32) {
+        self.expression(Expression::Socket.text(), |w| {
+            w.be32(1, key);
+            w.be32(2, REG_1);
+        });
+    }
+
+    fn port(&mut self, offset: u32, op: u32, port: u16) {
+        self.payload(REG_1, TRANSPORT_HEADER, offset, 2);
+        self.compare(op, &port.to_be_bytes());
+    }
+
+    fn compare(&mut self, op: u32, value: &[u8]) {
+        self.expression("cmp", |w| {
+            w.be32(1, REG_1);
+            w.be32(2, op);
+            w.nested(3, |w| w.bytes(1, value));
+        });
+    }
+
+    fn mask(&mut self, mask: &[u8], xor: &[u8]) {
+        self.expression("bitwise", |w| {
+            w.be32(1, REG_1);
+            w.be32(2, REG_1);
+            w.be32(3, u32::try_from(mask.len()).expect("at most 16 bytes"));
+            w.be32(6, 0);
+            w.nested(4, |w| w.bytes(1, mask));
+            w.nested(5, |w| w.bytes(1, xor));
+        });
+    }
+
+    fn payload(&mut self, register: u32, base: u32, offset: u32, len: u32) {
+        self.expression("payload", |w| {
+            w.be32(1, register);
+            w.be32(2, base);
+            w.be32(3, offset);
+            w.be32(4, len);
+        });
+    }
+
+    fn lookup(&mut self, set: &str, inverted: bool) {
+        self.expression("lookup", |w| {
+            w.string(1, set);
+            w.be32(2, REG_1);
+            w.be32(5, u32::from(inverted));
+        });
+    }
+
+    fn immediate(&mut self, register: u32, value: &[u8]) {
+        self.expression("immediate", |w| {
+            w.be32(1, register);
+            w.nested(2, |w| w.bytes(1, value));
+        });
+    }
+
+    fn verdict(&mut self, code: u32) {
+        self.expression("immediate", |w| {
+            w.be32(1, REG_VERDICT);
+            w.nested(2, |w| w.nested(2, |w| w.be32(1, code)));
+        });
+    }
+
+    fn family(&mut self, family: Family) {
+        if self.family.replace(family) != Some(family) {
+            self.meta(META_NFPROTO, REG_1);
+            self.compare(CMP_EQ, &[nfproto(family)]);
+        }
+    }
+
+    fn address(&mut self, register: u32, family: Family, of: Offsets) {
+        let (offset, bytes) = match family {
+            Family::V4 => (of.v4, 4),
+            Family::V6 => (of.v6, 16),
+        };
+        self.payload(register, NETWORK_HEADER, offset, bytes);
+    }
+
+    fn network(&mut self, net: IpNet, of: Offsets, op: u32) {
+        let family = Family::of(net.addr());
+        self.family(family);
+        self.leading_bits(family, of, net.prefix_len());
+        self.compare(op, &octets(net.network()));
+    }
+
+    /// Of an address in register 1; the rest of it is zero.
+    fn leading_bits(&mut self, family: Family, of: Offsets, count: u8) {
+        self.address(REG_1, family, of);
+        let mask = match family {
+            Family::V4 => u32::MAX.checked_shl(u32::BITS - u32::from(count)).unwrap_or(0).to_be_bytes().to_vec(),
+            Family::V6 => u128::MAX.checked_shl(u128::BITS - u32::from(count)).unwrap_or(0).to_be_bytes().to_vec(),
+        };
+        if mask.last() != Some(&u8::MAX) {
+            self.mask(&mask, &vec![0; mask.len()]);
+        }
+    }
+
+    fn add_match(&mut self, m: &Match) {
+        match m {
+            Match::Family(family) => self.family(*family),
+            Match::Protocol(protocol) => {
+                self.meta(META_L4PROTO, REG_1);
+                self.compare(CMP_EQ, &[*protocol]);
+            }
+            Match::ProtocolIsNot(protocol) => {
+                self.meta(META_L4PROTO, REG_1);
+                self.compare(CMP_NEQ, &[*protocol]);
+            }
+            Match::Mark { value, mask } => {
+                self.meta(META_MARK, REG_1);
+                self.mask(&mask.to_ne_bytes(), &[0; 4]);
+                self.compare(CMP_EQ, &value.to_ne_bytes());
+            }
+            Match::SocketMark { value, mask } => {
+                self.socket(SOCKET_MARK);
+                self.mask(&mask.to_ne_bytes(), &[0; 4]);
+                self.compare(CMP_EQ, &value.to_ne_bytes());
+            }
+            Match::ConnectionMark { value, mask } => self.connection_mark(CMP_EQ, *value, *mask),
+            Match::ConnectionMarkIsNot { value, mask } => self.connection_mark(CMP_NEQ, *value, *mask),
+            Match::Source(net) => self.network(*net, SOURCE, CMP_EQ),
+            Match::SourceOutside(net) => self.network(*net, SOURCE, CMP_NEQ),
+            Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
+            Match::SourcePortBelow(port) => self.port(0, CMP_LT, *port),
+            Match::DestPort(port) => self.port(2, CMP_EQ, *port),
+            Match::DestPortIsNot(port) => self.port(2, CMP_NEQ, *port),
+            Match::DestPortFrom(port) => self.port(2, CMP_GTE, *port),
+            Match::DestPortIn(set) => {
+                self.payload(REG_1, TRANSPORT_HEADER, 2, 2);
+                self.lookup(set, false);
+            }
+            Match::DestNotForwarded => {
+                self.expression("fib", |w| {
+                    w.be32(1, REG_1);
+                    w.be32(2, 3 /* address type */);
+                    w.be32(3, 2 /* destination */);
+                });
+                self.lookup(sets::NOT_FORWARDED, false);
+            }
+            Match::PeerSocket(family) => self.peer_socket(*family),
+            Match::EnteredBy(name) => self.link(META_IIFNAME, name),
+            Match::EnteredByBridge => self.link(META_IIFKIND, "bridge"),
+            Match::EnteredFromOutside => {
+                self.meta(META_IIFNAME, REG_1);
+                self.compare(CMP_NEQ, &padded_name(LOOPBACK));
+            }
+            Match::LeavesBy(name) => self.link(META_OIFNAME, name),
+            Match::NeighbourDiscovery => {
+                self.family(Family::V6);
+                self.meta(META_L4PROTO, REG_1);
+                self.compare(CMP_EQ, &[ICMP_V6]);
+                self.payload(REG_1, TRANSPORT_HEADER, 0, 1);
+                let types = [NEIGHBOUR_DISCOVERY.start(), NEIGHBOUR_DISCOVERY.end()].map(|t| t.to_be_bytes()[1]);
+                self.compare(CMP_GTE, &types[..1]);
+                self.compare(CMP_LTE, &types[1..]);
+            }
+            Match::Reply => {
+                self.connection(CT_DIRECTION, REG_1);
+                self.compare(CMP_EQ, &[1]);
+            }
+            Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
+            Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
+            Match::NotVouched(family) => {
+                self.answering_for(*family);
+                self.lookup(sets::vouched(*family), true);
+            }
+            Match::Priority(priority) => {
+                self.meta(META_PRIORITY, REG_1);
+                self.compare(CMP_EQ, &priority.to_ne_bytes());
+            }
+            Match::Captured { mask } => self.captured(*mask, false),
+            Match::NotCaptured { mask } => self.captured(*mask, true),
+            Match::Untracked => self.connection_state(CT_UNTRACKED),
+            Match::Invalid => self.connection_state(CT_INVALID),
+            Match::MarkOfService { mask } => {
+                self.meta(META_MARK, REG_1);
+                self.mask(&mask.to_ne_bytes(), &[0; 4]);
+                self.lookup(sets::MARKS, false);
+            }
+            Match::Established => self.connection_state(CT_ESTABLISHED_OR_RELATED),
+            Match::FirstSeen => self.connection_state(CT_INVALID_OR_NEW),
+            Match::TransparentSocket => {
+                self.socket(SOCKET_TRANSPARENT);
+                self.compare(CMP_EQ, &[1]);
+            }
+            Match::Alive | Match::NotAlive => {
+                self.meta(META_NFPROTO, REG_1);
+                self.lookup(sets::LIVENESS, *m == Match::NotAlive);
+            }
+        }
+    }
+
+    fn link(&mut self, key: u32, name: &str) {
+        self.meta(key, REG_1);
+        self.compare(CMP_EQ, &padded_name(name));
+    }
+
+    /// Compares those that open, answer and end a connection.
+    fn tcp_flags(&mut self, op: u32, flags: u8) {
+        self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+        self.mask(&[TCP_FIN_SYN_RST_ACK], &[0]);
+        self.compare(op, &[flags]);
+    }
+
+    /// The first part of a key, from register 1 on; where the next two go.
+    fn key_address(&mut self, family: Family, of: Offsets) -> [u32; 2] {
+        self.family(family);
+        self.address(REG_1, family, of);
+        match family {
+            Family::V4 => [REG32_01, REG32_02],
+            Family::V6 => [REG_2, REG32_05],
+        }
+    }
+
+    fn peer_socket(&mut self, family: Family) {
+        let [protocol, port] = self.key_address(family, DEST);
+        self.meta(META_L4PROTO, protocol);
+        self.payload(port, TRANSPORT_HEADER, 2, 2);
+        let set = match family {
+            Family::V4 => sets::PEERS_V4,
+            Family::V6 => sets::PEERS_V6,
+        };
+        self.lookup(set, false);
+    }
+
+    /// The key of `Elements::Vouched`.
+    fn answering_for(&mut self, family: Family) {
+        let [port, mark] = self.key_address(family, SOURCE);
+        self.payload(port, TRANSPORT_HEADER, 0, 2);
+        self.connection(CT_MARK, mark);
+    }
+
+    fn set_mark(&mut self, value: u32, mask: u32) {
+        self.meta(META_MARK, REG_1);
+        self.mask(&(!mask).to_ne_bytes(), &value.to_ne_bytes());
+        self.write_mark();
+    }
+
+    /// From register 1.
+    fn write_mark(&mut self) {
+        self.expression("meta", |w| {
+            w.be32(2, META_MARK);
+            w.be32(3, REG_1);
+        });
+    }
+
+    /// Only our bits: the rest of the mark of a connection belongs to others.
+    fn set_connection_mark(&mut self, value: u32, mask: u32) {
+        self.connection(CT_MARK, REG_1);
+        self.mask(&(!mask).to_ne_bytes(), &value.to_ne_bytes());
+        self.expression("ct", |w| {
+            w.be32(4, REG_1);
+            w.be32(2, CT_MARK);
+        });
+    }
+
+    /// The packet is marked first, because the rule ends at the connection's mark if conntrack has no entry for it.
+    fn capture(&mut self, value: u32, mask: u32) {
+        self.set_mark(value, mask);
+        self.set_connection_mark(value, mask);
+        self.verdict(NF_ACCEPT);
+    }
+
+    fn add_action(&mut self, action: &Action) {
+        match action {
+            Action::Accept => self.verdict(NF_ACCEPT),
+            Action::Drop => self.verdict(NF_DROP),
+            Action::SetMark { value, mask } => {
+                self.set_mark(*value, *mask);
+                self.verdict(NF_ACCEPT);
+            }
+            Action::Capture { value, mask } => {
+                self.capture(*value, *mask);
+            }
+            Action::MarkConnection { value, mask } => self.set_connection_mark(*value, *mask),
+            Action::Intercept { to, value, mask } => {
+                let family = Family::of(to.ip());
+                self.family(family);
+                self.immediate(REG_1, &octets(to.ip()));
+                self.immediate(REG_2, &to.port().to_be_bytes());
+                self.expression(Expression::Tproxy.text(), |w| {
+                    w.be32(1, u32::from(nfproto(family)));
+                    w.be32(2, REG_1);
+                    w.be32(3, REG_2);
+                });
+                self.capture(*value, *mask);
+            }
+            Action::HandOver { group } => {
+                self.connection(CT_MARK, REG_1);
+                self.write_mark();
+                self.expression("log", |w| w.bytes(1, &group.to_be_bytes()));
+                self.verdict(NF_DROP);
+            }
+            Action::Vouch(family) => {
+                self.answering_for(*family);
+                self.expression("dynset", |w| {
+                    w.be32(4, REG_1);
+                    w.be32(3, DYNSET_UPDATE);
+                    w.string(1, sets::vouched(*family));
+                    w.be64(6, 0 /* the timeout of the set */);
+                    w.be32(9, 0);
+                });
+                self.verdict(NF_ACCEPT);
+            }
+            Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
+            Action::KeepSource(family) => {
+                self.address(REG_1, *family, SOURCE);
+                self.expression(Expression::SourceNat.text(), |w| {
+                    w.be32(1, NAT_SOURCE);
+                    w.be32(2, u32::from(nfproto(*family)));
+                    w.be32(3, REG_1);
+                    w.be32(4, REG_1);
+                    w.be32(7, NAT_MAP_ADDRESS);
+                });
+            }
+            Action::JumpBy { map, key } => {
+                match *key {
+                    Key::Interface => self.meta(META_IIFNAME, REG_1),
+                    Key::Source(family, bits) => self.leading_bits(family, SOURCE, bits),
+                    Key::Dest(family, bits) => self.leading_bits(family, DEST, bits),
+                    Key::SourceAndDest(family) => {
+                        let second = match family {
+                            Family::V4 => REG32_01,
+                            Family::V6 => REG_2,
+                        };
+                        self.address(REG_1, family, SOURCE);
+                        self.address(second, family, DEST);
+                    }
+                }
+                self.expression("lookup", |w| {
+                    w.string(1, map);
+                    w.be32(2, REG_1);
+                    w.be32(3, REG_VERDICT);
+                    w.be32(5, 0);
+                });
+            }
+        }
+    }
+}
+
+const fn nfproto(family: Family) -> u8 {
+    match family {
+        Family::V4 => NFPROTO_IPV4,
+        Family::V6 => NFPROTO_IPV6,
+    }
+}

@@ -1,0 +1,74 @@
+//! Small segments of chosen connections leave twice: `dup` sends a copy behind each.
+//!
+//! The tables belong to the socket that made them (`flags owner`): the kernel removes them with the process, however that
+//! ends, and neither a reconciler nor an earlier release has to know them.
+
+use super::{
+    Batch, NEWCHAIN, NEWRULE, NEWTABLE, NFPROTO_IPV4, NFPROTO_IPV6, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE,
+    expression::repeating, write_chain,
+};
+use crate::{failed, netlink::Netlink, sockets};
+use arctic_host::kernel::{Base, Chain, ChainKind, Family, Hook, KernelError};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use std::{io, os::fd::AsRawFd};
+
+const OWNER: u32 = 0x2;
+/// After all who change a packet.
+const LAST: i32 = 300;
+/// Requests and answers, and the flights of a TLS handshake.
+const LARGEST_BYTES: u16 = 1000;
+/// Of a host that says much in small pieces the rest leaves once.
+const PER_SECOND: u32 = 10_000;
+/// The upper half names no queueing discipline that anybody has; the lower one counts the processes of a host, in steps of
+/// 16: the lowest bits are what a plain priority would be.
+const PRIORITY: u32 = 0xa7c7_0000;
+/// Earlier ones may still carry what they had.
+const PROCESSES_MAX: u32 = 16;
+
+pub struct Repeater {
+    priority: u32,
+    _owner: Netlink,
+}
+
+impl Repeater {
+    pub fn new() -> Result<Self, KernelError> {
+        let mut number = 0;
+        loop {
+            match Self::numbered(number) {
+                // An earlier process has it.
+                Err(e) if e.errno == Some(libc::EPERM) && number + 1 < PROCESSES_MAX => number += 1,
+                made => return made,
+            }
+        }
+    }
+
+    fn numbered(number: u32) -> Result<Self, KernelError> {
+        let attempted = "making tables for segments that leave twice";
+        let owner = Netlink::open(NETLINK_NETFILTER).map_err(|e| failed(attempted, &e))?;
+        let priority = PRIORITY | (number << 4);
+        let (table, chain) = (format!("arctic_repeats_{number}"), "output");
+        let base = Some(Base { kind: ChainKind::Filter, hook: Hook::Output, priority: LAST });
+        let base = Chain { name: chain.to_owned(), base, rules: vec![] };
+        let mut batch = Batch::new();
+        for (number, family, last) in [(NFPROTO_IPV4, Family::V4, 0), (NFPROTO_IPV6, Family::V6, NLM_F_ACK)] {
+            batch.family = number;
+            batch.add(NEWTABLE, NLM_F_CREATE, &table, |w| {
+                w.string(1, &table);
+                w.be32(2, OWNER);
+            });
+            batch.add(NEWCHAIN, NLM_F_CREATE, chain, |w| write_chain(w, &table, &base));
+            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND | last, "its rule", |w| {
+                w.string(1, &table);
+                w.string(2, chain);
+                w.nested(4, |w| w.bytes.extend(repeating(family, priority, LARGEST_BYTES, PER_SECOND)));
+            });
+        }
+        batch.commit(&owner, attempted)?;
+        Ok(Self { priority, _owner: owner })
+    }
+
+    /// Whether small segments of a connection leave twice from now on.
+    pub fn set(&self, connection: &impl AsRawFd, twice: bool) -> io::Result<()> {
+        sockets::set_priority(connection, if twice { self.priority } else { 0 })
+    }
+}

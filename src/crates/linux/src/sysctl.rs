@@ -1,0 +1,351 @@
+//! Settings of the network namespace, by their paths below `/proc/sys`, and the values that they had before we came.
+
+use super::{failed, sockets, tun};
+use arctic_host::kernel::{Family, HostSetting, IpForwarding, KernelError, SettingsChange};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    io::{self, Write},
+    os::unix::net::UnixDatagram,
+    path::{Path, PathBuf},
+};
+
+const V4_LINKS: &str = "/proc/sys/net/ipv4/conf";
+const V6_LINKS: &str = "/proc/sys/net/ipv6/conf";
+const V6_IS_OFF: &str = "net/ipv6/conf/all/disable_ipv6";
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// `linux/socket.h`; the crate lacks it.
+const SO_NETNS_COOKIE: libc::c_int = 71;
+
+/// Gives one, as `net/ipv4/ip_forward`, a value if it has another one; `KernelError::is_missing` where the kernel has no
+/// such setting.
+pub fn set(key: &str, value: u32) -> Result<(), KernelError> {
+    if read(key)? == value { Ok(()) } else { write(key, value) }
+}
+
+/// Gives links of ours values that serve as these settings. Where we may not write, what holds already may serve.
+pub fn need(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
+    let mut lacking = vec![];
+    let mut refusal = None;
+    for (setting, value) in settings {
+        match set(&setting.key(), *value) {
+            Err(e) if e.is_forbidden() => {
+                if !serves(setting)? {
+                    lacking.push(setting);
+                    refusal.get_or_insert(e);
+                }
+            }
+            other => other?,
+        }
+    }
+    refusal.map_or(Ok(()), |e| Err(with_cure(e, &lacking)))
+}
+
+/// Says how whoever starts a container lets it have settings that it may not write.
+pub fn with_cure(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
+    if !e.is_forbidden() {
+        return e;
+    }
+    let options: String = lacking.iter().map(|setting| format!(" --sysctl {}", setting.assignment())).collect();
+    KernelError { reason: format!("{}; start the container with{options}", e.reason), ..e }
+}
+
+/// Sets what is only tidier so.
+pub fn prefer(key: &str, value: u32) {
+    if let Err(e) = set(key, value) {
+        tracing::debug!(error = %e, "a setting stays as it is");
+    }
+}
+
+fn write(key: &str, value: u32) -> Result<(), KernelError> {
+    fs::write(path(key), value.to_string()).map_err(|e| failed(format!("setting {key} to {value}"), &e))
+}
+
+fn serves(setting: &HostSetting) -> Result<bool, KernelError> {
+    let of_all = setting.key_of_all().map_or(Ok(0), |key| read(&key))?;
+    Ok(setting.is_served_by(read(&setting.key())?.max(of_all)))
+}
+
+pub fn read(key: &str) -> Result<u32, KernelError> {
+    let attempted = || format!("reading {key}");
+    let text = fs::read_to_string(path(key)).map_err(|e| failed(attempted(), &e))?;
+    text.trim().parse().map_err(|_| KernelError::new(attempted(), format!("it is {:?}, not a number", text.trim())))
+}
+
+fn path(key: &str) -> String {
+    format!("/proc/sys/{key}")
+}
+
+/// Families of which br_netfilter shows frames to the rules for packets; none while it is not loaded.
+pub fn bridged() -> BTreeSet<Family> {
+    let shown = |family: &Family| {
+        let name = if *family == Family::V4 { "iptables" } else { "ip6tables" };
+        read(&format!("net/bridge/bridge-nf-call-{name}")).is_ok_and(|value| value != 0)
+    };
+    Family::BOTH.into_iter().filter(shown).collect()
+}
+
+/// Whether IPv6 is off, perhaps only since a while, on a link that our routes need: the kernel refuses them then.
+pub fn is_v6_off() -> bool {
+    let needed = |link: &String| link == "lo" || link.starts_with(tun::NAME_START);
+    let is_off = |link: String| read(&format!("net/ipv6/conf/{link}/disable_ipv6")).is_ok_and(|value| value != 0);
+    links_in(V6_LINKS).filter(needed).any(is_off)
+}
+
+/// What needs settings; one does not end what the other needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NeededBy {
+    Network,
+    Tunnel,
+}
+
+/// A value that we changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Changed {
+    was: u32,
+    ours: u32,
+}
+
+/// What was changed, by key; kept in a file, so that an agent that was killed puts it back when it runs again.
+#[derive(Debug, Default)]
+pub struct Before {
+    file: Option<PathBuf>,
+    /// Of the network namespace.
+    place: Option<u64>,
+    changed: BTreeMap<String, Changed>,
+    needed: BTreeMap<NeededBy, BTreeSet<HostSetting>>,
+    /// The keys of the forwarding settings that an agent turned on. Unlike `changed`, they outlast a clean stop.
+    turned_on: BTreeSet<String>,
+    /// `IpForwarding::changes`.
+    forwarding_changes: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Written {
+    /// A boot forgets what was set.
+    boot: String,
+    /// So does a container that is made anew on the same volume: it has another network namespace. Absent before Linux 5.14.
+    #[serde(default)]
+    place: Option<u64>,
+    changed: BTreeMap<String, Changed>,
+    #[serde(default)]
+    turned_on: BTreeSet<String>,
+}
+
+impl Before {
+    pub fn kept_in(file: PathBuf) -> Self {
+        let place = namespace_cookie();
+        let Written { changed, turned_on, .. } = match read_file(&file, place) {
+            Ok(written) => written,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Written::default(),
+            Err(e) => {
+                tracing::warn!(file = %file.display(), error = %e, "changed settings of the host are not known any more");
+                Written::default()
+            }
+        };
+        Self { file: Some(file), place, changed, turned_on, ..Self::default() }
+    }
+
+    /// `kernel::Kernel::set_host_settings`.
+    pub fn set(&mut self, by: NeededBy, wanted: BTreeSet<HostSetting>) -> Result<SettingsChange, KernelError> {
+        self.needed.insert(by, wanted);
+        let wanted = self.wanted();
+        let mut change = SettingsChange::default();
+        let mut result = self.set_all(&wanted, &mut change);
+        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).collect();
+        let unwanted: Vec<String> = self.changed.keys().filter(|key| !wanted.contains(*key)).cloned().collect();
+        for key in unwanted {
+            match self.restore(&key) {
+                Ok(restored) => change.restored.extend(restored),
+                Err(e) if e.is_missing() => {}
+                Err(e) => {
+                    result = result.and(Err(e));
+                    continue;
+                }
+            }
+            self.changed.remove(&key);
+            self.keep();
+        }
+        result.map(|()| change)
+    }
+
+    /// `kernel::Kernel::hold_host_settings`.
+    pub fn hold(&mut self) -> Result<SettingsChange, KernelError> {
+        let wanted = self.wanted();
+        let mut change = SettingsChange::default();
+        self.set_all(&wanted, &mut change).map(|()| change)
+    }
+
+    /// All that is needed, with what a setting takes to harm nobody.
+    fn wanted(&self) -> BTreeSet<HostSetting> {
+        let mut wanted: BTreeSet<HostSetting> = self.needed.values().flatten().cloned().collect();
+        let unmarked = HostSetting::UnmarkedReversePath;
+        let is_heeded = |key: &str| self.changed.contains_key(key) || read(key).is_ok_and(|value| value != 0);
+        if wanted.contains(&unmarked) && is_heeded(&unmarked.key()) {
+            wanted.extend(links_in(V4_LINKS).map(|link| HostSetting::LooseReversePath { link }));
+        }
+        wanted
+    }
+
+    fn set_all(&mut self, wanted: &BTreeSet<HostSetting>, change: &mut SettingsChange) -> Result<(), KernelError> {
+        let mut result = Ok(());
+        for setting in wanted {
+            match self.set_one(setting) {
+                Ok(set) => change.set.extend(set),
+                // The link has gone.
+                Err(e) if e.is_missing() => {}
+                // Where these may not be written, neither may what needs them.
+                Err(e) if e.is_forbidden() && matches!(setting, HostSetting::RouterAdvertisements { .. }) => {}
+                Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),
+                Err(e) => result = result.and(Err(e)),
+            }
+        }
+        result
+    }
+
+    /// What lets the host forward packets of both families without losing the routes that it has from advertisements.
+    pub fn forwarding_of_both(&self) -> BTreeSet<HostSetting> {
+        let v6 = HostSetting::ForwardingV6;
+        let mut needed = BTreeSet::from([HostSetting::Forwarding]);
+        if read(V6_IS_OFF).is_ok_and(|off| off == 1) {
+            return needed;
+        }
+        needed.insert(v6.clone());
+        if self.changed.contains_key(&v6.key()) || read(&v6.key()).is_ok_and(|value| value == 0) {
+            needed.extend(links_in(V6_LINKS).map(|link| HostSetting::RouterAdvertisements { link }));
+        }
+        needed
+    }
+
+    /// `kernel::Kernel::read_ip_forwarding`.
+    pub fn ip_forwarding(&self) -> IpForwarding {
+        let mut found = IpForwarding { changes: self.forwarding_changes, ..IpForwarding::default() };
+        let exists = |family: &Family| *family == Family::V4 || read(V6_IS_OFF).is_ok_and(|off| off == 0);
+        for family in Family::BOTH.into_iter().filter(exists) {
+            let key = HostSetting::forwarding(family).key();
+            if read(&key).is_ok_and(|value| value == 0) {
+                found.off.insert(family);
+            } else if self.turned_on.contains(&key) {
+                found.turned_on.insert(family);
+            }
+        }
+        found
+    }
+
+    fn set_one(&mut self, setting: &HostSetting) -> Result<Option<String>, KernelError> {
+        if serves(setting)? {
+            return Ok(None);
+        }
+        let (key, ours) = (setting.key(), setting.value());
+        let was = read(&key)?;
+        let refused = |e| failed(format!("setting {key} to {ours}"), &e);
+        let mut open = fs::OpenOptions::new().write(true).open(path(&key)).map_err(refused)?;
+        // Remembered first: what is not remembered is never put back.
+        self.changed.insert(key.clone(), Changed { was, ours });
+        let is_forwarding = matches!(setting, HostSetting::Forwarding | HostSetting::ForwardingV6);
+        if is_forwarding {
+            self.turned_on.insert(key.clone());
+        }
+        self.keep();
+        open.write_all(ours.to_string().as_bytes()).map_err(refused)?;
+        if is_forwarding {
+            self.forwarding_changes += 1;
+            tracing::warn!(
+                "turned on IP forwarding ({}) because a service needs it. This host now routes packets between its \
+                 networks unless its firewall drops them, even after the agent stops. Run `arctic doctor` to check.",
+                setting.assignment()
+            );
+        }
+        Ok(Some(format!("{key} = {ours}")))
+    }
+
+    /// Someone who has set another value since keeps it.
+    fn restore(&self, key: &str) -> Result<Option<String>, KernelError> {
+        let Some(Changed { was, ours }) = self.changed.get(key).copied() else { return Ok(None) };
+        if read(key)? != ours {
+            return Ok(None);
+        }
+        if HostSetting::is_of_forwarding(key) {
+            if was == 0 {
+                tracing::info!("{key} stays {ours}, since others may rely on it by now; before it was 0");
+            }
+            return Ok(None);
+        }
+        write(key, was)?;
+        Ok(Some(format!("{key} = {was}")))
+    }
+
+    /// Only an agent that is killed reads it again: a full disk keeps nobody from traffic.
+    fn keep(&self) {
+        let Some(file) = &self.file else { return };
+        let (changed, turned_on) = (self.changed.clone(), self.turned_on.clone());
+        let written = Written { boot: boot_id(), place: self.place, changed, turned_on };
+        if let Err(e) = write_file(file, &written) {
+            tracing::warn!(file = %file.display(), error = %e, "former settings of the host are not kept");
+        }
+    }
+}
+
+fn links_in(folder: &str) -> impl Iterator<Item = String> + use<> {
+    let links = fs::read_dir(folder).into_iter().flatten().flatten();
+    links.filter_map(|entry| entry.file_name().into_string().ok())
+}
+
+fn boot_id() -> String {
+    fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned()
+}
+
+/// What tells a network namespace from all others since the boot.
+fn namespace_cookie() -> Option<u64> {
+    let socket = UnixDatagram::unbound().ok()?;
+    let (words, _) = sockets::read_option::<2>(&socket, libc::SOL_SOCKET, SO_NETNS_COOKIE).ok()?;
+    words.map(u32::to_ne_bytes).as_flattened().try_into().ok().map(u64::from_ne_bytes)
+}
+
+fn read_file(file: &Path, place: Option<u64>) -> io::Result<Written> {
+    let written: Written = serde_json::from_slice(&fs::read(file)?)?;
+    let here = written.boot == boot_id() && (written.place.is_none() || written.place == place);
+    Ok(if here { written } else { Written::default() })
+}
+
+fn write_file(file: &Path, written: &Written) -> io::Result<()> {
+    if written.changed.is_empty() && written.turned_on.is_empty() {
+        return match fs::remove_file(file) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            _ => Ok(()),
+        };
+    }
+    let fresh = file.with_extension("new");
+    fs::write(&fresh, serde_json::to_vec(written)?)?;
+    fs::rename(&fresh, file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_changed_is_known_after_a_restart_and_forgotten_after_a_boot_and_in_another_container() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("host-settings.json");
+        let mut before = Before::kept_in(file.clone());
+        before.changed.insert("net/ipv4/ip_forward".into(), Changed { was: 0, ours: 1 });
+        before.keep();
+        assert_eq!(Before::kept_in(file.clone()).changed, before.changed);
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(&file, text.replace(&boot_id(), "another boot")).unwrap();
+        assert!(Before::kept_in(file.clone()).changed.is_empty());
+        let here = format!("\"place\":{}", before.place.unwrap());
+        assert!(text.contains(&here), "{text}");
+        fs::write(&file, text.replace(&here, &format!("{here}0"))).unwrap();
+        assert!(Before::kept_in(file.clone()).changed.is_empty());
+        fs::write(&file, text.replace(&format!("{here},"), "")).unwrap();
+        assert_eq!(Before::kept_in(file.clone()).changed, before.changed, "written by an older version");
+        fs::write(&file, "{").unwrap();
+        assert!(Before::kept_in(file.clone()).changed.is_empty());
+        before.changed.clear();
+        before.keep();
+        assert!(!file.exists());
+    }
+}

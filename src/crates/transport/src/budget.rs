@@ -1,0 +1,203 @@
+//! The memory that all flows of an engine share: kernel socket buffers and the engine's own buffers (dataplane.md §2).
+//!
+//! Each direction of a flow always has small buffers. Larger ones come from this budget, in two ways:
+//!
+//! - An *advance* lets a transfer start at full speed before anybody knows whether its reader keeps up. Advances come from
+//!   small pools, so any number of readers that never read can tie up only those pools.
+//! - *Earned* memory follows the rate at which the reader has really taken data.
+
+use arctic_core::model::lock;
+use std::sync::{Arc, Mutex};
+
+/// The budget is this fraction of the memory of the host or of the cgroup.
+const MEMORY_DIVISOR: u64 = 3;
+/// Earned memory and each pool of advances may use these fractions of the budget.
+const EARNED_DIVISOR: usize = 2;
+const POOL_DIVISOR: usize = 8;
+/// One advance is at most this fraction of what is left in its pool, so that later flows get something too.
+const ADVANCE_DIVISOR: usize = 8;
+
+/// Where an advance comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pool {
+    /// Kernel socket buffers. A flow takes its advance when a transfer starts.
+    Sockets,
+    /// Receive windows of kcp streams. Idle streams keep theirs, because a window cannot be taken back.
+    Streams,
+}
+
+impl Pool {
+    fn max_bytes(self) -> usize {
+        match self {
+            Self::Sockets => 32 << 20,
+            Self::Streams => 96 << 20,
+        }
+    }
+}
+
+pub struct Budget {
+    total_bytes: usize,
+    taken: Mutex<Taken>,
+}
+
+#[derive(Default)]
+struct Taken {
+    advances: [usize; 2],
+    earned: usize,
+    backlog: usize,
+}
+
+impl Budget {
+    /// The budget for a host or cgroup with this much memory.
+    pub fn for_memory(memory_bytes: u64) -> Arc<Self> {
+        let total_bytes = usize::try_from(memory_bytes / MEMORY_DIVISOR).unwrap_or(usize::MAX);
+        Arc::new(Self { total_bytes, taken: Mutex::default() })
+    }
+
+    pub fn total_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
+    pub fn taken_bytes(&self) -> usize {
+        let taken = lock(&self.taken);
+        taken.advances.iter().sum::<usize>() + taken.earned + taken.backlog
+    }
+
+    /// Whether new flows have to be refused.
+    pub fn is_spent(&self) -> bool {
+        self.taken_bytes() >= self.total_bytes
+    }
+
+    pub fn share(self: &Arc<Self>, pool: Pool) -> Share {
+        Share { budget: self.clone(), pool, advance: 0, earned: 0, backlog: 0 }
+    }
+}
+
+/// What one direction of a flow has taken from the budget. Dropping it returns everything.
+pub struct Share {
+    budget: Arc<Budget>,
+    pool: Pool,
+    advance: usize,
+    earned: usize,
+    backlog: usize,
+}
+
+impl Share {
+    /// How much the buffers may exceed their minimum.
+    pub fn bytes(&self) -> usize {
+        self.advance + self.earned
+    }
+
+    /// Takes an advance of at most `wanted` bytes.
+    pub fn advance(&mut self, wanted: usize) {
+        let limit = self.pool.max_bytes().min(self.budget.total_bytes / POOL_DIVISOR);
+        let taken = &mut lock(&self.budget.taken).advances[self.pool as usize];
+        let more = wanted.saturating_sub(self.bytes()).min((limit - *taken) / ADVANCE_DIVISOR);
+        *taken += more;
+        self.advance += more;
+    }
+
+    /// Raises the earned memory to `wanted` bytes, but to no more than half of what other flows have left. It repays the
+    /// advance first.
+    pub fn earn(&mut self, wanted: usize) {
+        self.raise_earned(wanted, self.advance);
+    }
+
+    /// Covers `wanted` bytes in all, for a window that an earlier flow has earned. The advance is not repaid, so that the
+    /// pool still limits how many unproven readers can have such a window.
+    pub fn inherit(&mut self, wanted: usize) {
+        self.raise_earned(wanted.saturating_sub(self.advance), 0);
+    }
+
+    fn raise_earned(&mut self, wanted: usize, repaid_max: usize) {
+        if wanted <= self.earned {
+            return;
+        }
+        let mut taken = lock(&self.budget.taken);
+        let left_by_others = self.budget.total_bytes / EARNED_DIVISOR - (taken.earned - self.earned);
+        let more = wanted.min(left_by_others / 2).saturating_sub(self.earned);
+        let repaid = more.min(repaid_max);
+        taken.earned += more;
+        taken.advances[self.pool as usize] -= repaid;
+        self.earned += more;
+        self.advance -= repaid;
+    }
+
+    /// Records that the flow's buffers are full and hold `bytes` in all. This cannot be refused, because the data is there.
+    pub fn set_backlog(&mut self, bytes: usize) {
+        let beyond = bytes.saturating_sub(self.bytes());
+        if beyond != self.backlog {
+            let mut taken = lock(&self.budget.taken);
+            taken.backlog = taken.backlog - self.backlog + beyond;
+            self.backlog = beyond;
+        }
+    }
+
+    pub fn release_advance(&mut self) {
+        if self.advance > 0 {
+            lock(&self.budget.taken).advances[self.pool as usize] -= std::mem::take(&mut self.advance);
+        }
+    }
+
+    pub fn release_earned(&mut self) {
+        if self.earned > 0 {
+            lock(&self.budget.taken).earned -= std::mem::take(&mut self.earned);
+        }
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.set_backlog(0);
+        self.release_advance();
+        self.release_earned();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn shares(budget: &Arc<Budget>, pool: Pool, count: usize, take: impl Fn(&mut Share)) -> Vec<Share> {
+        let mut shares: Vec<Share> = (0..count).map(|_| budget.share(pool)).collect();
+        shares.iter_mut().for_each(take);
+        shares
+    }
+
+    #[test]
+    fn any_number_of_advances_leaves_the_earned_memory_to_other_flows() {
+        for pool in [Pool::Sockets, Pool::Streams] {
+            let budget = Budget::for_memory(64 << 30);
+            let stalled = shares(&budget, pool, 5000, |share| share.advance(16 * MIB));
+            assert!(stalled[0].bytes() >= 4 * MIB && budget.taken_bytes() <= pool.max_bytes());
+            let mut fast = budget.share(pool);
+            fast.earn(64 * MIB);
+            assert_eq!(fast.bytes(), 64 * MIB);
+            drop((stalled, fast));
+            assert_eq!(budget.taken_bytes(), 0);
+        }
+    }
+
+    #[test]
+    fn earned_memory_repays_the_advance_and_stays_within_half_of_the_budget() {
+        let budget = Budget::for_memory(768 << 20);
+        let fast = shares(&budget, Pool::Sockets, 100, |share| share.earn(32 * MIB));
+        assert!(budget.taken_bytes() <= 128 * MIB && !budget.is_spent());
+        drop(fast);
+        let mut share = budget.share(Pool::Sockets);
+        share.advance(2 * MIB);
+        share.earn(MIB);
+        assert_eq!((share.advance, share.earned, budget.taken_bytes()), (MIB, MIB, 2 * MIB));
+    }
+
+    #[test]
+    fn the_backlog_of_stalled_flows_can_spend_the_budget() {
+        let budget = Budget::for_memory(96 << 20);
+        let mut stalled = shares(&budget, Pool::Sockets, 128, |share| share.set_backlog(MIB / 4));
+        assert!(budget.is_spent());
+        stalled.pop();
+        assert!(!budget.is_spent());
+    }
+}

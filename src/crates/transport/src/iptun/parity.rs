@@ -1,0 +1,330 @@
+//! Sums over the last packets, out of which lost ones are solved: as many as there are sums.
+//!
+//! A sum reaches back over the packets before it, whatever earlier ones reached, instead of closing a group. So most lost
+//! packets come back with the next sum, and those that one sum cannot give with the one after.
+
+use arctic_core::model::Mono;
+use reed_solomon_simd::engine::{DefaultEngine, Engine, GF_MODULUS, GfElement, tables, utils};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+/// Numbers of messages that a sum reaches back, and a lost packet is looked for: 15 ms at 2,000 a second.
+pub(super) const REACH: u64 = 30;
+/// Nor does it reach packets that are older; at low rates their time has passed.
+const REACH_TIME: Duration = Duration::from_millis(50);
+const HEADER_BYTES: usize = 9;
+
+/// Half of a chunk holds the first bytes of 32 pairs, the other one the second ones.
+type Chunk = [u8; 64];
+type Chunks = Vec<Chunk>;
+
+fn chunks_of(bytes: &[u8]) -> Chunks {
+    chunks_in(vec![], bytes)
+}
+
+/// The same in the memory of others.
+fn chunks_in(mut chunks: Chunks, bytes: &[u8]) -> Chunks {
+    chunks.clear();
+    chunks.resize(bytes.len().div_ceil(64), [0; 64]);
+    for (chunk, bytes) in chunks.iter_mut().zip(bytes.chunks(64)) {
+        let (first, second) = chunk.split_at_mut(32);
+        for ((first, second), pair) in first.iter_mut().zip(second).zip(bytes.chunks(2)) {
+            *first = pair[0];
+            *second = pair.get(1).copied().unwrap_or(0);
+        }
+    }
+    chunks
+}
+
+fn bytes_of(chunks: &[Chunk]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(chunks.len() * 64);
+    for chunk in chunks {
+        let (first, second) = chunk.split_at(32);
+        bytes.extend(first.iter().zip(second).flat_map(|(first, second)| [*first, *second]));
+    }
+    bytes
+}
+
+/// Adds packets times factors.
+struct Adder {
+    engine: DefaultEngine,
+    scaled: Chunks,
+}
+
+impl Adder {
+    fn new() -> Self {
+        Self { engine: DefaultEngine::new(), scaled: vec![] }
+    }
+
+    /// `factor` is not 0.
+    fn add(&mut self, sum: &mut Chunks, packet: &[Chunk], factor: GfElement) {
+        self.scaled.clear();
+        self.scaled.extend_from_slice(packet);
+        self.engine.mul(&mut self.scaled, log(factor));
+        if sum.len() < packet.len() {
+            sum.resize(packet.len(), [0; 64]);
+        }
+        utils::xor(&mut sum[..packet.len()], &self.scaled);
+    }
+}
+
+fn log(factor: GfElement) -> GfElement {
+    tables::get_exp_log().log[usize::from(factor)]
+}
+
+fn times(x: GfElement, y: GfElement) -> GfElement {
+    let field = tables::get_exp_log();
+    if y == 0 { 0 } else { tables::mul(x, log(y), &field.exp, &field.log) }
+}
+
+fn inverse(x: GfElement) -> GfElement {
+    tables::get_exp_log().exp[usize::from((GF_MODULUS - log(x)) % GF_MODULUS)]
+}
+
+/// Of a packet in the sum `row`: a matrix of Cauchy, any square part of which can be solved. All factors are of 128, whose
+/// tables stay in the cache.
+fn factor(row: u8, number: u64) -> GfElement {
+    inverse(GfElement::from(row | 0x80) ^ (number & 0x7f) as GfElement)
+}
+
+/// A sum as it is sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Parity {
+    row: u8,
+    /// The last packet in it, and by bits how far before it the others are.
+    newest: u64,
+    covered: u32,
+    sum: Vec<u8>,
+}
+
+impl Parity {
+    pub fn encode_to(&self, out: &mut Vec<u8>) {
+        out.push(self.row);
+        out.extend_from_slice(&(self.newest as u32).to_be_bytes());
+        out.extend_from_slice(&self.covered.to_be_bytes());
+        out.extend_from_slice(&self.sum);
+    }
+
+    /// `number`: of the message that it came with, which is later than what it covers.
+    pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
+        let ([row, newest @ .., c0, c1, c2, c3], sum) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+        let behind = (number as u32).wrapping_sub(u32::from_be_bytes(*newest));
+        let newest = number.checked_sub(behind.into())?;
+        Some(Self { row: *row, newest, covered: u32::from_be_bytes([*c0, *c1, *c2, *c3]), sum: sum.to_vec() })
+    }
+
+    fn numbers(&self) -> impl Iterator<Item = u64> {
+        let (newest, covered) = (self.newest, self.covered);
+        (0..u64::from(u32::BITS))
+            .filter(move |back| covered >> back & 1 == 1)
+            .filter_map(move |n| newest.checked_sub(n))
+    }
+}
+
+struct Sent {
+    number: u64,
+    at: Mono,
+    len: usize,
+    chunks: Chunks,
+}
+
+/// The packets that the next sum covers.
+#[derive(Default)]
+pub(super) struct Window {
+    packets: VecDeque<Sent>,
+    /// The memory of those that it has let go.
+    spare: Vec<Chunks>,
+}
+
+impl Window {
+    pub fn push(&mut self, now: Mono, number: u64, packet: &[u8]) {
+        while let Some(old) = self.packets.pop_front_if(|p| p.number + REACH <= number || now - p.at > REACH_TIME) {
+            self.spare.push(old.chunks);
+        }
+        let chunks = chunks_in(self.spare.pop().unwrap_or_default(), packet);
+        self.packets.push_back(Sent { number, at: now, len: packet.len(), chunks });
+    }
+
+    /// Bytes of the longest packet.
+    pub fn longest(&self) -> usize {
+        self.packets.iter().map(|p| p.len).max().unwrap_or(0)
+    }
+
+    /// `latest`: of the messages to the peer, which may hold other packets too.
+    pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
+        let newest = self.packets.back()?.number;
+        let (mut adder, mut sum, mut covered, mut longest) = (Adder::new(), vec![], 0, 0);
+        for packet in self.packets.iter().filter(|p| p.number + REACH > latest) {
+            adder.add(&mut sum, &packet.chunks, factor(row, packet.number));
+            covered |= 1 << (newest - packet.number);
+            longest = longest.max(packet.len.next_multiple_of(2));
+        }
+        if covered == 0 {
+            return None;
+        }
+        let mut sum = bytes_of(&sum);
+        sum.truncate(longest);
+        Some(Parity { row, newest, covered, sum })
+    }
+}
+
+/// What a sum is of packets that are missing, by their numbers.
+struct Equation {
+    factors: BTreeMap<u64, GfElement>,
+    sum: Chunks,
+}
+
+impl Equation {
+    /// `other`: its factor of `number` is 1.
+    fn take_out(&mut self, number: u64, other: &Self, adder: &mut Adder) {
+        let Some(&factor) = self.factors.get(&number) else { return };
+        for (number, f) in &other.factors {
+            let left = self.factors.entry(*number).or_default();
+            *left ^= times(*f, factor);
+            if *left == 0 {
+                self.factors.remove(number);
+            }
+        }
+        adder.add(&mut self.sum, &other.sum, factor);
+    }
+
+    fn scale(&mut self, factor: GfElement, adder: &mut Adder) {
+        self.factors.values_mut().for_each(|f| *f = times(*f, factor));
+        let mut sum = vec![];
+        adder.add(&mut sum, &self.sum, factor);
+        self.sum = sum;
+    }
+}
+
+/// The last packets that arrived, each in the place of its number.
+#[derive(Default)]
+struct Arrived(Vec<(Option<u64>, Chunks)>);
+
+impl Arrived {
+    /// A sum that is late by its whole reach finds what it covers.
+    const PLACES: u64 = 2 * REACH + 1;
+
+    fn get(&self, number: u64) -> Option<&Chunks> {
+        let (held, chunks) = self.0.get((number % Self::PLACES) as usize)?;
+        (*held == Some(number)).then_some(chunks)
+    }
+
+    fn insert(&mut self, number: u64, packet: &[u8]) {
+        self.0.resize_with(Self::PLACES as usize, Default::default);
+        let (held, chunks) = &mut self.0[(number % Self::PLACES) as usize];
+        if *held <= Some(number) {
+            (*held, *chunks) = (Some(number), chunks_in(std::mem::take(chunks), packet));
+        }
+    }
+}
+
+/// What arrived lately, and sums of what did not. The first number of each is in no other one.
+#[derive(Default)]
+pub(super) struct Solver {
+    arrived: Arrived,
+    equations: Vec<Equation>,
+}
+
+impl Solver {
+    /// Gives up what is too old. `newest`: of all messages that arrived.
+    pub fn forget(&mut self, newest: u64) {
+        self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + REACH >= newest));
+    }
+
+    /// Packets that this one completes a sum with: their numbers, and their bytes with zeros behind.
+    pub fn arrived(&mut self, number: u64, packet: &[u8]) -> Vec<(u64, Vec<u8>)> {
+        self.arrived.insert(number, packet);
+        if !self.equations.iter().any(|e| e.factors.contains_key(&number)) {
+            return vec![];
+        }
+        let held = std::mem::take(&mut self.equations);
+        held.into_iter().flat_map(|equation| self.add(equation)).collect()
+    }
+
+    /// As above. `is_missing`: whether a packet has not arrived and is still looked for.
+    pub fn parity(&mut self, parity: &Parity, is_missing: impl Fn(u64) -> bool) -> Vec<(u64, Vec<u8>)> {
+        let missing: Vec<u64> = parity.numbers().filter(|number| self.arrived.get(*number).is_none()).collect();
+        // Nothing to solve, or what it holds is not known any more.
+        if missing.is_empty() || missing.into_iter().any(|number| !is_missing(number)) {
+            return vec![];
+        }
+        let factors = parity.numbers().map(|number| (number, factor(parity.row, number))).collect();
+        self.add(Equation { factors, sum: chunks_of(&parity.sum) })
+    }
+
+    fn add(&mut self, mut equation: Equation) -> Vec<(u64, Vec<u8>)> {
+        let mut adder = Adder::new();
+        equation.factors.retain(|number, factor| {
+            self.arrived.get(*number).map(|known| adder.add(&mut equation.sum, known, *factor)).is_none()
+        });
+        for held in &self.equations {
+            if let Some((first, _)) = held.factors.first_key_value() {
+                equation.take_out(*first, held, &mut adder);
+            }
+        }
+        let Some((&first, &factor)) = equation.factors.first_key_value() else { return vec![] };
+        equation.scale(inverse(factor), &mut adder);
+        self.equations.iter_mut().for_each(|held| held.take_out(first, &equation, &mut adder));
+        self.equations.push(equation);
+        let solved = self.equations.extract_if(.., |e| e.factors.len() == 1);
+        let packets: Vec<_> =
+            solved.filter_map(|e| Some((*e.factors.first_key_value()?.0, bytes_of(&e.sum)))).collect();
+        packets.iter().for_each(|(number, packet)| self.arrived.insert(*number, packet));
+        packets
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn as_many_lost_packets_come_back_as_there_are_sums(
+            sizes in proptest::collection::vec(1..1420usize, 1..REACH as usize),
+            lost in proptest::collection::btree_set(0..REACH, 0..7),
+            late: bool,
+        ) {
+            const FIRST: u64 = 1 << 33;
+            let packets: Vec<Vec<u8>> = sizes.iter().zip(1u8..).map(|(n, salt)| vec![salt; *n]).collect();
+            let numbers = FIRST..FIRST + packets.len() as u64;
+            let lost: Vec<u64> = lost.iter().map(|n| FIRST + n).filter(|n| numbers.contains(n)).collect();
+            let mut window = Window::default();
+            numbers.clone().zip(&packets).for_each(|(number, packet)| window.push(Mono::from_ms(1), number, packet));
+            let sums: Vec<Parity> = (0..lost.len()).map(|n| window.sum(125 + n as u8, numbers.end - 1).unwrap()).collect();
+            let (mut solver, mut solved) = (Solver::default(), vec![]);
+            let arriving = numbers.clone().zip(&packets).filter(|(number, _)| !lost.contains(number));
+            let (before, after): (Vec<_>, Vec<_>) = arriving.partition(|(number, _)| !late || number % 2 == 0);
+            let mut told = before.iter().map(|(n, _)| *n).collect::<Vec<_>>();
+            before.into_iter().for_each(|(number, packet)| solved.extend(solver.arrived(number, packet)));
+            for (sum, number) in sums.iter().zip(numbers.end + 5..) {
+                let mut bytes = vec![];
+                sum.encode_to(&mut bytes);
+                let sum = Parity::decode(number, &bytes).unwrap();
+                solved.extend(solver.parity(&sum, |n| !told.contains(&n)));
+            }
+            for (number, packet) in after {
+                if !solved.iter().any(|(n, _)| *n == number) {
+                    told.push(number);
+                    solved.extend(solver.arrived(number, packet));
+                }
+            }
+            prop_assert!(lost.iter().all(|n| solved.iter().any(|(s, _)| s == n)), "{:?} of {:?}", solved.len(), lost);
+            for (number, bytes) in solved {
+                let packet = &packets[(number - FIRST) as usize];
+                prop_assert_eq!(&bytes[..packet.len()], &packet[..]);
+                prop_assert!(bytes[packet.len()..].iter().all(|b| *b == 0));
+            }
+        }
+
+        #[test]
+        fn no_sum_is_read_beyond_its_end(bytes in proptest::collection::vec(any::<u8>(), 0..40), number: u64) {
+            if let Some(sum) = Parity::decode(number, &bytes) {
+                Solver::default().parity(&sum, |_| true);
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! What a packet costs on its way from one device to the other.
+
+use super::{wire::Wire, *};
+use crate::iptun::train::{FRAME_HEADER_BYTES, Pieces, Trains};
+use arctic_testing::{count, print_cost};
+
+const TRAIN: usize = 32;
+
+/// All machines of both ends, in the order in which `drive` has them.
+struct Passage {
+    gates: Three,
+    wire: Wire,
+    /// As the device of the source gives it.
+    frame: Vec<u8>,
+    space: Vec<u8>,
+    out: Outbox,
+    answers: Outbox,
+    trains: Trains,
+    delivered_bytes: usize,
+}
+
+impl Passage {
+    fn new() -> Self {
+        let (mut wire, mut trains, mut frame) = (Wire::new(), Trains::default(), vec![]);
+        wire.rekey(0);
+        let mut packet = udp("10.1.0.2", "10.9.0.2", 5000, 443, &[7; 1200]);
+        // Not to be fragmented, as QUIC has it.
+        (packet[6], packet[10], packet[11]) = (0x40, 0, 0);
+        let sum = arctic_core::wire::ip::checksum(&packet[..20]);
+        packet[10..12].copy_from_slice(&sum.to_be_bytes());
+        (0..TRAIN).for_each(|_| trains.push(&packet, true));
+        trains.drain(|joined| frame = joined.to_vec());
+        assert!(frame.len() > FRAME_HEADER_BYTES + TRAIN * 1200);
+        let (gates, space) = (Three::new(&[(None, Some("10.9.0.0/16"))]), vec![0; 2000]);
+        let (out, answers) = Default::default();
+        Self { gates, wire, frame, space, out, answers, trains, delivered_bytes: 0 }
+    }
+
+    fn carry_train(&mut self) {
+        let Wire { ends: [source, exit], ways, now, .. } = &mut self.wire;
+        let [from, to] = [Wire::peer_of(1), Wire::peer_of(0)];
+        *now = *now + Duration::from_micros(1);
+        let mut pieces = Pieces::of(&mut self.frame).unwrap();
+        while let Some(len) = pieces.next_into(&mut self.space) {
+            self.gates.one.take_from_device(&mut self.space[..len], *now).unwrap();
+            source.send(to, &self.space[..len], *now, &mut self.out);
+        }
+        for (_, datagram) in self.out.datagrams() {
+            let arrived = &mut self.space[..datagram.len()];
+            arrived.copy_from_slice(datagram);
+            let Received::Packet(_, packet) = exit.receive(ways[0], arrived, *now, &mut self.answers) else { panic!() };
+            let passed = self.gates.exit.take_from_peer(from, packet, *now).unwrap();
+            self.trains.push(&packet[..passed.len], true);
+        }
+        self.out.clear();
+        self.trains.drain(|frame| self.delivered_bytes += frame.len());
+    }
+}
+
+#[test]
+fn packets_ask_for_no_memory() {
+    let mut passage = Passage::new();
+    passage.carry_train();
+    assert_eq!(count(|| (0..20).for_each(|_| passage.carry_train())), 0);
+    assert_eq!(passage.delivered_bytes, 21 * passage.frame.len());
+}
+
+// Sums themselves do, and what is solved of them.
+#[test]
+fn packets_that_are_kept_for_sums_ask_for_none_either() {
+    use crate::iptun::parity::{Solver, Window};
+    let (mut window, mut solver) = (Window::default(), Solver::default());
+    let mut keep = |number| {
+        window.push(Mono::default(), number, &[7; 1200]);
+        solver.forget(number);
+        solver.arrived(number, &[7; 1200]);
+    };
+    (0..100).for_each(&mut keep);
+    assert_eq!(count(|| (100..300).for_each(&mut keep)), 0);
+}
+
+#[test]
+#[ignore = "a benchmark"]
+fn cost_of_the_tunnel() {
+    let mut passage = Passage::new();
+    print_cost("tunnel: 32 packets, both ends", || passage.carry_train());
+}

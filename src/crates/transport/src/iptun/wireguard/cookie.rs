@@ -1,0 +1,167 @@
+//! The two macs behind a handshake message (§5.4.4, §5.4.7). By the first its sender shows that it knows the receiver's key; by
+//! the second, where it sends many, that it is at its address. Without them a message costs no Diffie-Hellman.
+
+use super::message::{self, COOKIE, COOKIE_NONCE};
+use crate::noise::StaticKey;
+use arctic_core::model::{Mono, Rng};
+use blake2::{
+    Blake2s256, Blake2sMac, Digest,
+    digest::{Mac as _, consts::U16},
+};
+use chacha20poly1305::{
+    KeyInit, XChaCha20Poly1305,
+    aead::{Aead, Payload},
+};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+use subtle::ConstantTimeEq;
+
+pub const MAC_BYTES: usize = 16;
+/// Handshake messages of one address in a second before it has to show that it is there; and addresses that are counted.
+const UNPROVEN_MAX: u32 = 100;
+const COUNTED_FOR: Duration = Duration::from_secs(1);
+const COUNTED_MAX: usize = 4096;
+/// Of a cookie, and of the secret that it is made of.
+const COOKIE_AGE_MAX: Duration = Duration::from_secs(120);
+
+type Mac = [u8; MAC_BYTES];
+
+fn mac(key: &[u8], said: &[u8]) -> Mac {
+    let mac = <Blake2sMac<U16> as blake2::digest::Mac>::new_from_slice(key).expect("no key is longer than a digest");
+    mac.chain_update(said).finalize().into_bytes().into()
+}
+
+/// What both ends make of the static key of a message's receiver.
+struct ReceiverKeys {
+    mac1: [u8; 32],
+    cookie: XChaCha20Poly1305,
+}
+
+impl ReceiverKeys {
+    fn of(receiver: &StaticKey) -> Self {
+        let key =
+            |label: &[u8]| -> [u8; 32] { Blake2s256::new_with_prefix(label).chain_update(receiver).finalize().into() };
+        Self { mac1: key(b"mac1----"), cookie: XChaCha20Poly1305::new(&key(b"cookie--").into()) }
+    }
+}
+
+/// The sender's side, towards one peer.
+pub(super) struct CookieJar {
+    keys: ReceiverKeys,
+    /// A cookie is taken only in answer to the last message.
+    last_mac1: Option<Mac>,
+    cookie: Option<(Mac, Mono)>,
+}
+
+impl CookieJar {
+    pub fn new(peer: &StaticKey) -> Self {
+        Self { keys: ReceiverKeys::of(peer), last_mac1: None, cookie: None }
+    }
+
+    /// The second one is zero without a cookie.
+    pub fn append_macs(&mut self, now: Mono, message: &mut Vec<u8>) {
+        let mac1 = mac(&self.keys.mac1, message);
+        self.last_mac1 = Some(mac1);
+        message.extend(mac1);
+        let cookie = self.cookie.filter(|(_, since)| now - *since < COOKIE_AGE_MAX);
+        message.extend(cookie.map(|(cookie, _)| mac(&cookie, message)).unwrap_or_default());
+    }
+
+    /// `None` for a cookie message that is not authentic, or was taken before.
+    pub fn take(&mut self, now: Mono, datagram: &[u8]) -> Option<()> {
+        let sealed = Payload { msg: datagram.get(COOKIE_NONCE.end..)?, aad: &self.last_mac1? };
+        let cookie = self.keys.cookie.decrypt(datagram.get(COOKIE_NONCE)?.try_into().ok()?, sealed).ok()?;
+        (self.cookie, self.last_mac1) = (Some((cookie.try_into().ok()?, now)), None);
+        Some(())
+    }
+}
+
+/// The receiver's side, for all who send.
+pub struct CookieChecker {
+    keys: ReceiverKeys,
+    secret: Option<([u8; 32], Mono)>,
+    counted: BTreeMap<IpAddr, u32>,
+    counted_since: Mono,
+}
+
+/// A handshake message whose first mac is right.
+pub enum Checked {
+    Passes,
+    /// Its sender gets this cookie message and nothing else.
+    Unproven(Vec<u8>),
+}
+
+impl CookieChecker {
+    pub fn new(own: &StaticKey) -> Self {
+        Self { keys: ReceiverKeys::of(own), secret: None, counted: BTreeMap::new(), counted_since: Mono::default() }
+    }
+
+    /// `sender`: the index that the message names as its own.
+    pub fn check(
+        &mut self,
+        now: Mono,
+        from: SocketAddr,
+        sender: u32,
+        datagram: &[u8],
+        rng: &mut Rng,
+    ) -> Option<Checked> {
+        let (with_mac1, mac2) = datagram.split_last_chunk::<MAC_BYTES>()?;
+        let (said, mac1) = with_mac1.split_last_chunk::<MAC_BYTES>()?;
+        if mac(&self.keys.mac1, said).ct_ne(mac1).into() {
+            return None;
+        }
+        if self.count(now, from.ip()) <= UNPROVEN_MAX {
+            return Some(Checked::Passes);
+        }
+        self.secret.take_if(|(_, since)| now - *since >= COOKIE_AGE_MAX);
+        let (secret, _) = self.secret.get_or_insert_with(|| (rng.secret(), now));
+        let cookie = mac(secret, from.to_string().as_bytes());
+        if mac(&cookie, with_mac1).ct_eq(mac2).into() {
+            return Some(Checked::Passes);
+        }
+        let (mut reply, nonce) = (vec![], rng.bytes::<24>());
+        message::begin(COOKIE, sender, &mut reply);
+        reply.extend(nonce);
+        reply.extend(self.keys.cookie.encrypt(&nonce.into(), Payload { msg: &cookie, aad: mac1 }).ok()?);
+        Some(Checked::Unproven(reply))
+    }
+
+    /// How many have come from there of late, with this one.
+    fn count(&mut self, now: Mono, from: IpAddr) -> u32 {
+        if now - self.counted_since >= COUNTED_FOR || self.counted.len() >= COUNTED_MAX {
+            self.counted.clear();
+            self.counted_since = now;
+        }
+        let count = self.counted.entry(from).or_default();
+        *count = count.saturating_add(1);
+        *count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::hex;
+
+    /// Computed by the paper's formulas with Python's hashlib and libsodium.
+    #[test]
+    fn macs_and_cookies_are_those_of_the_paper_and_a_cookie_serves_for_120_s() {
+        let mut jar = CookieJar::new(&[7; 32]);
+        let macs = |jar: &mut CookieJar, ms| {
+            let mut message = b"said".to_vec();
+            jar.append_macs(Mono::from_ms(ms), &mut message);
+            [hex(&message[4..20]), hex(&message[20..])]
+        };
+        let without = ["bdc13afb90c36eb8dc7873ec0a8ebff7", "00000000000000000000000000000000"];
+        assert_eq!(macs(&mut jar, 0), without);
+        let sealed =
+            [0xbc09c6fd0ff614791dc3624db0d85510_u128, 0x1b8f41739a4981d615c3d966348b90d1].map(u128::to_be_bytes);
+        jar.take(Mono::default(), &[&[COOKIE, 0, 0, 0, 0, 0, 0, 0][..], &[5; 24], sealed.as_flattened()].concat())
+            .unwrap();
+        assert_eq!(macs(&mut jar, 119_999), [without[0], "b77149099228a30a6ca985aa9ee470db"]);
+        assert_eq!(macs(&mut jar, 120_000), without);
+    }
+}

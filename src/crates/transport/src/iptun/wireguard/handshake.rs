@@ -1,0 +1,92 @@
+//! Noise IKpsk2 as WireGuard has it (§5.4.2, §5.4.3): handshake messages up to their macs, and the keys that they give.
+
+use super::message::{self, INITIATION, INITIATION_NOISE, RESPONSE, RESPONSE_NOISE};
+use crate::noise::{self, KEY_BYTES, Keys, StaticKey, append};
+use arctic_core::model::Rng;
+use snow::{Builder, HandshakeState};
+use std::time::Duration;
+use x25519_dalek::StaticSecret;
+
+const PATTERN: &str = "Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s";
+const PROLOGUE: &[u8] = b"WireGuard v1 zx2c4 Jason@zx2c4.com";
+/// What stands for the pre-shared key where there is none.
+const NO_PSK: [u8; KEY_BYTES] = [0; KEY_BYTES];
+/// 1970 in TAI64, with today's leap seconds. With fewer, peers would take an agent's first initiations for older than the last
+/// ones of an earlier release.
+const TAI64_EPOCH: u64 = (1 << 62) + 37;
+
+/// When an initiation was made, in TAI64N: a later one is greater.
+pub(super) type Timestamp = [u8; 12];
+
+pub(super) fn timestamp(since_1970: Duration) -> Timestamp {
+    let mut stamp = Timestamp::default();
+    stamp[..8].copy_from_slice(&(TAI64_EPOCH + since_1970.as_secs()).to_be_bytes());
+    stamp[8..].copy_from_slice(&since_1970.subsec_nanos().to_be_bytes());
+    stamp
+}
+
+/// This peer's static key.
+pub struct Identity(StaticSecret);
+
+/// An own initiation that waits for its response.
+pub(super) struct Initiated(HandshakeState);
+
+/// An authentic initiation of another peer; it may be a recorded one.
+pub struct Initiation {
+    state: HandshakeState,
+    pub peer: StaticKey,
+    pub(super) made: Timestamp,
+}
+
+impl Identity {
+    pub fn new(secret: StaticSecret) -> Self {
+        Self(secret)
+    }
+
+    fn builder(&self, rng: &mut Rng) -> Builder<'_> {
+        noise::builder(PATTERN, PROLOGUE, &self.0, rng).psk(2, &NO_PSK).expect("the pattern has it there")
+    }
+
+    /// `None` for a key that no honest peer has.
+    pub(super) fn initiate(
+        &self,
+        peer: &StaticKey,
+        index: u32,
+        made: Timestamp,
+        rng: &mut Rng,
+    ) -> Option<(Initiated, Vec<u8>)> {
+        let mut state = self.builder(rng).remote_public_key(peer).ok()?.build_initiator().ok()?;
+        let mut out = vec![];
+        message::begin(INITIATION, index, &mut out);
+        append(&mut out, INITIATION_NOISE.len(), |noise| state.write_message(&made, noise))?;
+        Some((Initiated(state), out))
+    }
+
+    pub fn read_initiation(&self, datagram: &[u8], rng: &mut Rng) -> Option<Initiation> {
+        let (mut state, mut made) = (self.builder(rng).build_responder().ok()?, Timestamp::default());
+        state.read_message(datagram.get(INITIATION_NOISE)?, &mut made).ok()?;
+        Some(Initiation { peer: state.get_remote_static()?.try_into().ok()?, state, made })
+    }
+}
+
+impl Initiation {
+    pub(super) fn respond(mut self, index: u32, remote_index: u32) -> Option<(Keys, Vec<u8>)> {
+        let mut out = vec![];
+        message::begin(RESPONSE, index, &mut out);
+        out.extend(remote_index.to_le_bytes());
+        append(&mut out, RESPONSE_NOISE.len(), |noise| self.state.write_message(&[], noise))?;
+        Some((Keys::new(self.state, false)?, out))
+    }
+}
+
+impl Initiated {
+    /// A wrong response changes nothing.
+    pub fn read_response(&mut self, datagram: &[u8]) -> Option<()> {
+        self.0.read_message(datagram.get(RESPONSE_NOISE)?, &mut []).ok().map(drop)
+    }
+
+    /// After the right one.
+    pub fn into_keys(self) -> Option<Keys> {
+        Keys::new(self.0, false)
+    }
+}

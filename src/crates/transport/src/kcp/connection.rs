@@ -1,0 +1,183 @@
+//! One connection of an endpoint: its peer, and how far it is.
+
+use super::{
+    HANDSHAKE_RETRY, KEEPALIVE, REJECT_AFTER, REKEY_AFTER, UNANSWERED,
+    handshake::{Initiated, SessionId},
+    session::Session,
+};
+use crate::{
+    Role,
+    noise::{Keys, StaticKey},
+};
+use arctic_core::model::{Mono, PeerId};
+use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+
+/// Where datagrams go, and the own address they leave from, if that matters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NetworkPath {
+    pub remote: SocketAddr,
+    pub local: Option<SocketAddr>,
+}
+
+pub struct Connection {
+    pub key: StaticKey,
+    pub peer: PeerId,
+    pub id: SessionId,
+    pub role: Role,
+    /// Where a source looks for its peer.
+    pub addresses: Vec<SocketAddr>,
+    /// The peer keeps this session beside one with the next process.
+    pub peer_keeps_both: bool,
+    pub state: State,
+}
+
+pub enum State {
+    /// A source without keys.
+    Connecting(Dialling),
+    /// `renewing`: a source asks for new keys, because these grow old or the peer is silent.
+    Established { secured: Secured, renewing: Option<Dialling> },
+    /// Closed from here: it ends with its last packet.
+    Closing(Secured),
+}
+
+/// What there is once a handshake has succeeded.
+pub struct Secured {
+    pub session: Session,
+    pub keys: KeyPhases,
+    pub path: NetworkPath,
+}
+
+/// The keys of one handshake, and the indices that name them in packets.
+pub struct KeyPhase {
+    pub index: u32,
+    pub remote_index: u32,
+    pub keys: Keys,
+    pub since: Mono,
+}
+
+/// Packets leave under the current keys; those on their way may be under older ones.
+pub struct KeyPhases {
+    pub current: KeyPhase,
+    older: VecDeque<KeyPhase>,
+}
+
+const OLDER_PHASES_MAX: usize = 2;
+
+impl KeyPhases {
+    pub fn new(current: KeyPhase) -> Self {
+        Self { current, older: VecDeque::new() }
+    }
+
+    pub fn renew(&mut self, new: KeyPhase) {
+        self.older.push_back(std::mem::replace(&mut self.current, new));
+        if self.older.len() > OLDER_PHASES_MAX {
+            self.older.pop_front();
+        }
+    }
+
+    pub fn find(&self, index: u32) -> Option<&KeyPhase> {
+        self.older.iter().chain([&self.current]).find(|phase| phase.index == index)
+    }
+
+    pub fn are_expired(&self, now: Mono) -> bool {
+        now - self.current.since >= REJECT_AFTER
+    }
+}
+
+/// A source's handshakes in progress.
+pub struct Dialling {
+    pub began: Mono,
+    pub attempts: VecDeque<Attempt>,
+    pub next: Mono,
+    pub wait: Duration,
+    /// Which address is next; the path that worked last comes before all.
+    pub turn: usize,
+    pub last_path: Option<NetworkPath>,
+}
+
+pub struct Attempt {
+    pub index: u32,
+    pub initiated: Initiated,
+    pub at: Mono,
+}
+
+pub(super) const ATTEMPTS_MAX: usize = 5;
+
+impl Dialling {
+    pub fn new(now: Mono, last_path: Option<NetworkPath>) -> Self {
+        Self { began: now, attempts: VecDeque::new(), next: now, wait: HANDSHAKE_RETRY, turn: 0, last_path }
+    }
+}
+
+impl Connection {
+    pub fn secured(&self) -> Option<&Secured> {
+        match &self.state {
+            State::Connecting(_) => None,
+            State::Established { secured, .. } | State::Closing(secured) => Some(secured),
+        }
+    }
+
+    pub fn secured_mut(&mut self) -> Option<&mut Secured> {
+        match &mut self.state {
+            State::Connecting(_) => None,
+            State::Established { secured, .. } | State::Closing(secured) => Some(secured),
+        }
+    }
+
+    pub fn dialling(&mut self) -> Option<&mut Dialling> {
+        match &mut self.state {
+            State::Connecting(dialling) => Some(dialling),
+            State::Established { renewing, .. } => renewing.as_mut(),
+            State::Closing(_) => None,
+        }
+    }
+
+    /// How long the peer has owed an answer.
+    pub fn unanswered(&self, now: Mono) -> Duration {
+        let since = match &self.state {
+            State::Connecting(dialling) => Some(dialling.began),
+            State::Established { secured, .. } => secured.session.unanswered_since,
+            State::Closing(_) => None,
+        };
+        since.map_or(Duration::ZERO, |since| now - since)
+    }
+
+    pub fn is_closing(&self) -> bool {
+        matches!(self.state, State::Closing(_))
+    }
+
+    /// What a source does about age and silence.
+    pub fn keep_alive(&mut self, now: Mono) {
+        let State::Established { secured: Secured { session, keys, path }, renewing } = &mut self.state else { return };
+        if self.role == Role::Exit {
+            return;
+        }
+        let stale = now - keys.current.since >= REKEY_AFTER;
+        let silent = session.unanswered_since.is_some_and(|at| now - at >= UNANSWERED);
+        if session.unanswered_since.is_none() && now - session.last_heard >= KEEPALIVE {
+            session.ping();
+        }
+        if stale || silent {
+            renewing.get_or_insert_with(|| Dialling::new(now, Some(*path)));
+        }
+    }
+
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        let (Secured { session, keys, .. }, renewing) = match &self.state {
+            State::Connecting(dialling) => return Some(dialling.next),
+            State::Established { secured, renewing } => (secured, renewing),
+            State::Closing(secured) => return Some(secured.session.poll_timeout().unwrap_or_default()),
+        };
+        let since = keys.current.since;
+        let (mut renewal, mut keepalive) = (None, None);
+        if self.role == Role::Source {
+            renewal = Some(match (renewing, session.unanswered_since) {
+                (Some(dialling), _) => dialling.next,
+                (None, Some(at)) => (at + UNANSWERED).min(since + REKEY_AFTER),
+                (None, None) => since + REKEY_AFTER,
+            });
+            keepalive = session.unanswered_since.is_none().then(|| session.last_heard + KEEPALIVE);
+        }
+        [session.poll_timeout(), Some(since + REJECT_AFTER), renewal, keepalive].into_iter().flatten().min()
+    }
+}

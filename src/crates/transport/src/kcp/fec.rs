@@ -1,0 +1,425 @@
+//! Parity over the payloads of consecutive packets (Reed-Solomon), and how much of it.
+//!
+//! A shard is a payload's length (two bytes) and the payload, filled with zeros to the longest of its group.
+
+use super::{GROUP_DELAY, SOURCE_MAX_BYTES, repair};
+use arctic_core::model::Mono;
+use reed_solomon_simd::ReedSolomonEncoder;
+use std::collections::BTreeMap;
+
+/// Packets of a group, and parity of a group, at most; and of one for peers that know long ones: the larger a group, the less
+/// parity does as well.
+const GROUP_MAX: usize = 20;
+const PARITY_MAX: usize = 6;
+const LONG_GROUP_MAX: usize = 160;
+const LONG_PARITY_MAX: usize = 48;
+/// Until this many packets were acknowledged or lost the loss is unknown, and short groups have the 10+3 of the spec.
+const LOSS_KNOWN_AFTER: u64 = 256;
+const LOSS_WINDOW: u64 = 128;
+const LASTING_WINDOWS: u64 = 32;
+/// Below this loss packets go without parity.
+const CLEAN: f64 = 0.0005;
+/// Groups that lose more than parity makes up for, and long ones.
+const NOT_REBUILT: f64 = 0.02;
+const LONG_NOT_REBUILT: f64 = 0.0005;
+/// Packets behind the newest that may still be rebuilt, and groups that wait for packets.
+const KEPT_PACKETS: u64 = 512;
+const KEPT_GROUPS: usize = 64;
+/// After as many packets without parity the peer sends none, and nothing is kept for it.
+const SILENT_AFTER: u64 = 4096;
+/// A sender that never used parity is not waited for any longer than this.
+const FIRST_KEPT: u64 = 4096;
+
+/// Of the losses that tell how long bursts are, the older ones count less by this part with each new burst.
+const BURSTS_FADE: f64 = 1.0 / 32.0;
+/// A longer one counts as no longer: one outage is no habit of the path.
+const BURST_MAX: u64 = 16;
+
+/// The part of packets that get lost, as the sender learns it from acknowledgements.
+pub(super) struct LossRate {
+    packets: u64,
+    window: u64,
+    lost: u64,
+    part: f64,
+    /// The same of more packets: a lucky moment is no reason for less parity.
+    lasting: f64,
+    /// How many packets are lost in a row, on average.
+    burst: f64,
+}
+
+impl LossRate {
+    pub fn new() -> Self {
+        Self { packets: 0, window: 0, lost: 0, part: 0.03, lasting: 0.0, burst: 1.0 }
+    }
+
+    /// So many packets in a row got lost.
+    pub fn record_burst(&mut self, packets: u64) {
+        self.burst += (packets.min(BURST_MAX) as f64 - self.burst) * BURSTS_FADE;
+    }
+
+    /// Whether what follows a lost packet at once is likely to get lost as well.
+    pub fn comes_in_bursts(&self) -> bool {
+        self.burst >= 2.0
+    }
+
+    pub fn record(&mut self, arrived: u64, lost: u64) {
+        self.packets += arrived + lost;
+        self.window += arrived + lost;
+        self.lost += lost;
+        if self.window >= LOSS_WINDOW {
+            let measured = self.lost as f64 / self.window as f64;
+            let first = self.packets < 2 * LOSS_KNOWN_AFTER;
+            self.part += (measured - self.part) * if first { 0.5 } else { 0.25 };
+            self.lasting += (measured - self.lasting) / (self.packets / LOSS_WINDOW).min(LASTING_WINDOWS) as f64;
+            (self.window, self.lost) = (0, 0);
+        }
+    }
+
+    /// Rebuilt packets arrived, and yet the path lost them.
+    pub fn record_recovered(&mut self, count: u64) {
+        self.lost += count.min(self.window);
+    }
+
+    /// The part that gets lost, as far as known.
+    pub fn rate(&self) -> f64 {
+        if self.packets < LOSS_KNOWN_AFTER { 0.0 } else { self.part }
+    }
+
+    fn parity_for(&self, packets: usize) -> usize {
+        let is_long = packets > GROUP_MAX;
+        if self.packets < LOSS_KNOWN_AFTER && !is_long {
+            return (3 * packets).div_ceil(10);
+        }
+        if self.part < CLEAN {
+            return 0;
+        }
+        let (most, rest) = if is_long { (LONG_PARITY_MAX, LONG_NOT_REBUILT) } else { (PARITY_MAX, NOT_REBUILT) };
+        let (most, part) = (most.min(packets), self.part.max(self.lasting));
+        (1..most).find(|parity| part_that_loses_more(*parity, packets + parity, part) < rest).unwrap_or(most)
+    }
+}
+
+/// Of groups of so many packets those that lose more than `lost` of them (Poisson).
+fn part_that_loses_more(lost: usize, packets: usize, part: f64) -> f64 {
+    let mean = packets as f64 * part;
+    let mut just = (-mean).exp();
+    let mut fewer = just;
+    for n in 1..=lost {
+        just *= mean / n as f64;
+        fewer += just;
+    }
+    1.0 - fewer
+}
+
+/// A shard ready to be sent.
+#[derive(Debug, Clone)]
+pub(super) struct Parity {
+    pub base: u64,
+    pub data: u8,
+    pub count: u8,
+    pub index: u8,
+    pub shard: Vec<u8>,
+}
+
+/// The group being sent.
+pub(super) struct ParityEncoder {
+    base: u64,
+    since: Mono,
+    /// The first so many of `payloads`; the others keep their memory.
+    packets: usize,
+    payloads: Vec<Vec<u8>>,
+    /// Of a group.
+    packets_max: usize,
+    encoder: Option<ReedSolomonEncoder>,
+}
+
+impl ParityEncoder {
+    pub fn new() -> Self {
+        Self { base: 0, since: Mono::default(), packets: 0, payloads: vec![], packets_max: GROUP_MAX, encoder: None }
+    }
+
+    pub fn set_long(&mut self, long: bool) {
+        self.packets_max = if long { LONG_GROUP_MAX } else { GROUP_MAX };
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.packets > 0
+    }
+
+    pub fn deadline(&self) -> Option<Mono> {
+        let delay = if self.packets > GROUP_MAX { 2 * GROUP_DELAY } else { GROUP_DELAY };
+        self.is_open().then(|| self.since + delay)
+    }
+
+    /// Whether a packet sent now begins or continues a group.
+    pub fn wants(&self, loss: &LossRate, is_urgent: bool) -> bool {
+        self.is_open() || (is_urgent && loss.parity_for(1) > 0)
+    }
+
+    /// Adds a packet; numbers follow each other. Whether the group is full.
+    pub fn add(&mut self, now: Mono, number: u64, payload: &[u8]) -> bool {
+        if !self.is_open() {
+            (self.base, self.since) = (number, now);
+        }
+        debug_assert!(number == self.base + self.packets as u64 && payload.len() <= SOURCE_MAX_BYTES);
+        self.payloads.resize_with(self.payloads.len().max(self.packets + 1), Vec::new);
+        payload.clone_into(&mut self.payloads[self.packets]);
+        self.packets += 1;
+        self.packets >= self.packets_max
+    }
+
+    /// Ends the group: the first number, how many, and their parity if somebody waits for them.
+    pub fn close(&mut self, loss: &LossRate, is_awaited: bool) -> (u64, u64, Vec<Parity>) {
+        let count = if is_awaited { loss.parity_for(self.packets) } else { 0 };
+        let parity = self.encode(count).unwrap_or_default();
+        (self.base, std::mem::take(&mut self.packets) as u64, parity)
+    }
+
+    fn encode(&mut self, count: usize) -> Option<Vec<Parity>> {
+        let payloads = &self.payloads[..self.packets];
+        let longest = payloads.iter().map(Vec::len).max()?;
+        if count == 0 {
+            return None;
+        }
+        let size = (longest + 2).next_multiple_of(2);
+        let encoder = match &mut self.encoder {
+            Some(encoder) => {
+                encoder.reset(payloads.len(), count, size).ok()?;
+                encoder
+            }
+            none => none.insert(ReedSolomonEncoder::new(payloads.len(), count, size).ok()?),
+        };
+        let mut shard = Vec::with_capacity(size);
+        for payload in payloads {
+            shard.clear();
+            put_shard(payload, size, &mut shard)?;
+            encoder.add_original_shard(&shard).ok()?;
+        }
+        let result = encoder.encode().ok()?;
+        let parity = result.recovery_iter().zip(0..).map(|(bytes, index)| Parity {
+            base: self.base,
+            data: payloads.len() as u8,
+            count: count as u8,
+            index,
+            shard: bytes.to_vec(),
+        });
+        Some(parity.collect())
+    }
+}
+
+/// `None` if the payload is too long for it.
+fn put_shard(payload: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
+    let zeros = size.checked_sub(2 + payload.len())?;
+    out.extend((payload.len() as u16).to_be_bytes());
+    out.extend_from_slice(payload);
+    out.resize(out.len() + zeros, 0);
+    Some(())
+}
+
+fn payload_of(shard: &[u8]) -> Option<Vec<u8>> {
+    let (length, rest) = shard.split_first_chunk::<2>()?;
+    rest.get(..usize::from(u16::from_be_bytes(*length))).map(<[u8]>::to_vec)
+}
+
+struct Group {
+    data: u8,
+    count: u8,
+    shards: BTreeMap<u8, Vec<u8>>,
+}
+
+/// Payloads of the last packets, each in the memory of an earlier one.
+#[derive(Default)]
+struct Payloads(Vec<(Option<u64>, Vec<u8>)>);
+
+impl Payloads {
+    fn insert(&mut self, number: u64, payload: &[u8]) {
+        let at = (number % KEPT_PACKETS) as usize;
+        self.0.resize_with(self.0.len().max(at + 1), Default::default);
+        let (of, bytes) = &mut self.0[at];
+        if *of < Some(number) {
+            *of = Some(number);
+            payload.clone_into(bytes);
+        }
+    }
+
+    fn get(&self, number: u64) -> Option<&[u8]> {
+        let (of, bytes) = self.0.get((number % KEPT_PACKETS) as usize)?;
+        (*of == Some(number)).then_some(bytes)
+    }
+}
+
+/// The receiver's side: what may still be needed to rebuild a lost packet.
+pub(super) struct ParityDecoder {
+    payloads: Payloads,
+    groups: BTreeMap<u64, Group>,
+    newest: u64,
+    newest_parity: u64,
+    pub rebuilt: u64,
+}
+
+impl ParityDecoder {
+    pub fn new() -> Self {
+        Self {
+            payloads: Payloads::default(),
+            groups: BTreeMap::new(),
+            newest: 0,
+            newest_parity: FIRST_KEPT,
+            rebuilt: 0,
+        }
+    }
+
+    /// Keeps the payload of a packet that is no parity. Packets it completes a group with: their numbers and payloads.
+    pub fn arrived(&mut self, number: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
+        self.newest = self.newest.max(number);
+        if self.newest > self.newest_parity + SILENT_AFTER {
+            if !self.payloads.0.is_empty() || !self.groups.is_empty() {
+                (self.payloads, self.groups) = Default::default();
+            }
+            return vec![];
+        }
+        if payload.len() <= SOURCE_MAX_BYTES {
+            self.payloads.insert(number, payload);
+        }
+        match self.groups.range(..=number).next_back().map(|(base, group)| (*base, group.data)) {
+            Some((base, data)) if number < base + u64::from(data) => self.rebuild(base),
+            _ => vec![],
+        }
+    }
+
+    /// Takes a shard of the packet `number`; as above.
+    pub fn parity(&mut self, number: u64, parity: Parity) -> Vec<(u64, Vec<u8>)> {
+        let Parity { base, data, count, index, shard } = parity;
+        let sane = usize::from(data) <= LONG_GROUP_MAX && usize::from(count) <= LONG_PARITY_MAX && base < number;
+        if !sane || base + KEPT_PACKETS <= self.newest || shard.len() > SOURCE_MAX_BYTES + 3 {
+            return vec![];
+        }
+        self.newest_parity = self.newest_parity.max(number);
+        let group = self.groups.entry(base).or_insert_with(|| Group { data, count, shards: BTreeMap::new() });
+        let fits = group.data == data && group.count == count;
+        if fits && group.shards.values().all(|other| other.len() == shard.len()) {
+            group.shards.insert(index, shard);
+        }
+        if self.groups.len() > KEPT_GROUPS {
+            self.groups.pop_first();
+        }
+        self.rebuild(base)
+    }
+
+    fn rebuild(&mut self, base: u64) -> Vec<(u64, Vec<u8>)> {
+        let Some(group) = self.groups.get(&base) else { return vec![] };
+        let numbers = base..base + u64::from(group.data);
+        let missing = numbers.clone().filter(|n| self.payloads.get(*n).is_none()).count();
+        if missing > group.shards.len() {
+            return vec![];
+        }
+        let restored = if missing == 0 { Some(vec![]) } else { restore(group, base, &self.payloads) };
+        self.groups.remove(&base);
+        let restored = restored.unwrap_or_default();
+        self.rebuilt += restored.len() as u64;
+        // What is left of the parity has nothing to do.
+        restored.iter().for_each(|(number, payload)| self.payloads.insert(*number, payload));
+        restored
+    }
+}
+
+fn restore(group: &Group, base: u64, payloads: &Payloads) -> Option<Vec<(u64, Vec<u8>)>> {
+    let size = group.shards.values().next()?.len();
+    let (mut shards, mut lost) = (Vec::with_capacity(usize::from(group.data) * size), vec![]);
+    for at in 0..group.data {
+        let payload = payloads.get(base + u64::from(at));
+        lost.extend(payload.is_none().then_some(usize::from(at)));
+        put_shard(payload.unwrap_or_default(), size, &mut shards)?;
+    }
+    let restored = repair::restore(&shards, lost, &group.shards, group.count.into())?;
+    Some(restored.into_iter().filter_map(|(at, bytes)| Some((base + at as u64, payload_of(&bytes)?))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn as_many_lost_packets_are_rebuilt_as_there_is_parity(
+            sizes in proptest::collection::vec(0..SOURCE_MAX_BYTES, 1..GROUP_MAX),
+            lost in proptest::collection::btree_set(0..GROUP_MAX, 0..4),
+            late: bool,
+        ) {
+            let payloads: Vec<Vec<u8>> = sizes.iter().zip(1u8..).map(|(n, salt)| vec![salt; *n]).collect();
+            let mut grouping = ParityEncoder::new();
+            for (number, payload) in (100..).zip(&payloads) {
+                grouping.add(Mono::from_ms(1), number, payload);
+            }
+            let (base, count, parity) = grouping.close(&LossRate::new(), true);
+            prop_assert_eq!((base, count as usize), (100, payloads.len()));
+            let lost: Vec<usize> = lost.into_iter().filter(|i| *i < payloads.len()).take(parity.len()).collect();
+            let mut rebuilding = ParityDecoder::new();
+            let mut restored = vec![];
+            let arrivals = (0..payloads.len()).filter(|i| !lost.contains(i));
+            let (before, after): (Vec<_>, Vec<_>) = arrivals.partition(|i| !late || i % 2 == 0);
+            for i in before {
+                restored.extend(rebuilding.arrived(100 + i as u64, &payloads[i]));
+            }
+            for (shard, number) in parity.into_iter().zip(200..) {
+                restored.extend(rebuilding.parity(number, shard));
+            }
+            for i in after {
+                restored.extend(rebuilding.arrived(100 + i as u64, &payloads[i]));
+            }
+            for i in lost {
+                prop_assert!(restored.contains(&(100 + i as u64, payloads[i].clone())), "{} is rebuilt", i);
+            }
+            prop_assert!(restored.iter().all(|(n, p)| *p == payloads[(n - 100) as usize]), "nothing else comes of it");
+        }
+    }
+
+    #[test]
+    fn a_long_group_rebuilds_as_much_with_a_smaller_part_of_parity() {
+        let mut loss = LossRate::new();
+        (0..60).for_each(|_| loss.record(125, 3));
+        assert!(loss.parity_for(LONG_GROUP_MAX) * GROUP_MAX < loss.parity_for(GROUP_MAX) * LONG_GROUP_MAX);
+        let mut encoder = ParityEncoder::new();
+        let close = |encoder: &mut ParityEncoder| {
+            let payload = |number| vec![number as u8; 1000];
+            let count = (0..).take_while(|number| !encoder.add(Mono::from_ms(1), *number, &payload(*number))).count();
+            (count + 1, payload, encoder.close(&loss, true).2)
+        };
+        assert_eq!(close(&mut encoder).0, GROUP_MAX, "for a peer that says nothing of long groups");
+        encoder.set_long(true);
+        let (count, payload, parity) = close(&mut encoder);
+        let (lost, mut decoder) = (parity.len() as u64, ParityDecoder::new());
+        (lost..count as u64).for_each(|number| assert!(decoder.arrived(number, &payload(number)).is_empty()));
+        let rebuilt: Vec<_> = (200..).zip(parity).flat_map(|(number, shard)| decoder.parity(number, shard)).collect();
+        assert_eq!(rebuilt, (0..lost).map(|number| (number, payload(number))).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn what_parity_rebuilt_counts_as_lost_by_the_path() {
+        let mut loss = LossRate::new();
+        for _ in 0..60 {
+            loss.record(100, 0);
+            loss.record_recovered(13);
+            loss.record(28, 0);
+        }
+        assert!((0.09..0.11).contains(&loss.rate()), "13 of 128 are {}", loss.rate());
+    }
+
+    #[test]
+    fn parity_follows_the_loss() {
+        let mut loss = LossRate::new();
+        assert_eq!((loss.parity_for(10), loss.parity_for(1)), (3, 1), "10+3 until the loss is known");
+        for _ in 0..60 {
+            loss.record(128, 0);
+        }
+        assert_eq!(loss.parity_for(20), 0, "none on a clean path");
+        for _ in 0..60 {
+            loss.record(125, 3);
+        }
+        assert_eq!((loss.parity_for(20), loss.parity_for(1)), (2, 1));
+        for _ in 0..60 {
+            loss.record(64, 64);
+        }
+        assert_eq!(loss.parity_for(20), PARITY_MAX);
+    }
+}

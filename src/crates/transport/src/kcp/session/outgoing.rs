@@ -1,0 +1,328 @@
+//! Packets out: what goes into each, and in which order.
+
+use super::{GOODBYES, Lifetime, Session, Stream};
+use crate::kcp::{
+    ACK_RANGES_SENT, datagram_bytes,
+    fec::Parity,
+    frame::{Ack, Frame, STREAM_OVERHEAD_BYTES},
+    loss::{SentFrame, SentFrames},
+    session::StreamEvent,
+};
+use arctic_core::model::Mono;
+use std::time::Duration;
+
+/// How long somebody is taken to wait for the beginning of a transfer.
+const FIRST_TIME: Duration = Duration::from_millis(1500);
+/// A path that carries less in that time has groups so small that their parity takes longer than what it spares.
+const FIRST_MIN_BYTES: u64 = 1 << 20;
+/// With more than this on its way, a stream is in the middle of a long transfer.
+const LONG_BYTES: u64 = 64 << 10;
+/// Over such a path what gets lost is not to get lost again: all behind it waits for as long.
+pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
+/// For this part of it what got lost there waits for more of its kind: together they need less parity.
+pub(super) const REPEATS_PART: u32 = 8;
+
+/// Where losses come in bursts, the parity of a few packets leaves again so many times, each time after such a pause, while
+/// all of this takes no more than a part of the path.
+const COPIES: u32 = 8;
+const COPY_PAUSE: Duration = Duration::from_millis(2);
+const COPIED_PACKETS_MAX: u64 = 4;
+const COPIES_PART: u64 = 8;
+/// In place of that part, while the path has never been full.
+const COPIES_FIRST_BYTES: u64 = 8 << 10;
+
+/// Parity that leaves again.
+pub(super) struct Copies {
+    pub next: Mono,
+    left: u32,
+    parity: Parity,
+}
+
+/// What the loss of a packet would hold up.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// It is the middle of a long transfer, which can be repeated at no cost.
+    Low,
+    /// Its bytes got lost before; whether more such follow.
+    Repeated { more: bool },
+    /// Somebody waits for it: it begins or ends what a stream has to say.
+    High,
+    /// It is all that a stream has to say.
+    Message,
+}
+
+impl Session {
+    pub(super) fn has_work(&self) -> bool {
+        let queued = !self.sendable_first.is_empty() || !self.sendable.is_empty();
+        queued
+            || self.ping_due
+            || !self.parity.is_empty()
+            || !self.resets_due.is_empty()
+            || !self.max_data_due.is_empty()
+    }
+
+    /// The next payload, of at most `PAYLOAD_MAX_BYTES`, and its number; `None` until something happens or is due.
+    pub fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<u64> {
+        out.clear();
+        match self.lifetime {
+            Lifetime::Open => {}
+            Lifetime::Closing { told, next } if next <= now => {
+                let next = now + self.congestion.probe_timeout() * 2u32.pow(told);
+                let told = told + 1;
+                self.lifetime = if told < GOODBYES { Lifetime::Closing { told, next } } else { Lifetime::Closed };
+                Frame::ConnectionClose.encode(out);
+                return Some(self.send(now, None, Urgency::Low, out));
+            }
+            Lifetime::Closing { .. } | Lifetime::Closed => return None,
+        }
+        if self.encoder.deadline().is_some_and(|due| due <= now) {
+            self.close_group(now);
+        }
+        let may_send = self.probes > 0 || self.congestion.may_send(now);
+        if may_send && let Some(parity) = self.parity.pop_front() {
+            return Some(self.send_parity(now, &parity, out));
+        }
+        if may_send && let Some(parity) = self.poll_copy(now) {
+            return Some(self.send_parity(now, &parity, out));
+        }
+        // What asks for an answer after a silence has to be of a size that arrives.
+        let asks = self.probes > 0 && self.has_work();
+        if may_send
+            && !asks
+            && let Some(payload) = self.mtu.poll_probe(now)
+        {
+            return Some(self.send_mtu_probe(now, payload, out));
+        }
+        let work = may_send && self.has_work();
+        if !work && self.ack_due.is_none_or(|due| due > now) {
+            if !self.has_work() {
+                self.congestion.on_app_limited();
+            }
+            return None;
+        }
+        if self.unacked_packets > 0 {
+            self.put_ack(now, out);
+        }
+        let (mut frames, mut urgency) = (SentFrames::new(), Urgency::Low);
+        if work {
+            self.put_control(&mut frames, out);
+            let is_control = !frames.is_empty();
+            urgency = self.put_streams(now, &mut frames, out);
+            if is_control {
+                urgency = urgency.max(Urgency::High);
+            }
+            if std::mem::take(&mut self.ping_due) && frames.is_empty() {
+                Frame::Ping.encode(out);
+                return Some(self.send(now, Some(frames), urgency, out));
+            }
+        }
+        if out.is_empty() {
+            return None;
+        }
+        let packet = (!frames.is_empty()).then_some(frames);
+        Some(self.send(now, packet, urgency, out))
+    }
+
+    fn put_ack(&mut self, now: Mono, out: &mut Vec<u8>) {
+        let since = self.largest_received.map_or(now, |(_, at)| at);
+        let ranges = self.received.descending().take(ACK_RANGES_SENT).map(|(start, end)| (start, end - 1)).collect();
+        let delay_us = u64::try_from((now - since).as_micros()).unwrap_or(0);
+        Frame::Ack(Ack { delay_us, recovered: self.decoder.rebuilt, ranges }).encode(out);
+        (self.unacked_packets, self.ack_due, self.acked_at) = (0, None, now);
+    }
+
+    fn put_control(&mut self, frames: &mut SentFrames, out: &mut Vec<u8>) {
+        const CONTROL_MAX_BYTES: usize = 24;
+        while out.len() + CONTROL_MAX_BYTES <= self.mtu.source_max() {
+            if let Some(stream) = self.resets_due.pop_front() {
+                Frame::ResetStream { stream }.encode(out);
+                frames.push(SentFrame::ResetStream(stream));
+            } else if let Some(id) = self.max_data_due.pop_front() {
+                let Some(stream) = self.streams.get_mut(&id) else { continue };
+                stream.max_data_due = false;
+                Frame::MaxStreamData { stream: id, max_data: stream.receiving.max_data }.encode(out);
+                frames.push(SentFrame::MaxStreamData(id));
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn put_streams(&mut self, now: Mono, frames: &mut SentFrames, out: &mut Vec<u8>) -> Urgency {
+        let unsent_max = self.unsent_max();
+        // Who wrote late goes on: nothing in the group needs parity.
+        if self.encoder.is_open() && self.group_urgency == Urgency::Low && !self.has_end() {
+            self.close_group(now);
+        }
+        let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
+        let expected = self.congestion.expected_within(FIRST_TIME);
+        let first_bytes = if expected < FIRST_MIN_BYTES { 0 } else { expected / sending };
+        let held_from = if now < self.repeats_at { first_bytes } else { u64::MAX };
+        // The middle of a long transfer alone goes without parity, and needs no room for its head.
+        let is_middle = |stream: &Stream| {
+            let Stream { sending, .. } = stream;
+            let is_long = sending.in_flight() > LONG_BYTES && sending.sent() >= first_bytes;
+            is_long && !stream.is_reset() && sending.fills(held_from, self.mtu.payload_max())
+        };
+        let is_ungrouped = !self.encoder.is_open() && self.paused.is_empty() && frames.is_empty();
+        let next = self.sendable_first.front().or(self.sendable.front());
+        let is_alone = is_ungrouped && next.and_then(|id| self.streams.get(id)).is_some_and(is_middle);
+        let room = if is_alone { self.mtu.payload_max() } else { self.mtu.source_max() };
+        let mut urgency = Urgency::Low;
+        while room - out.len() > STREAM_OVERHEAD_BYTES {
+            let first = self.sendable_first.pop_front();
+            let Some(id) = first.or_else(|| self.sendable.pop_front()) else { break };
+            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            stream.in_turn = false;
+            if stream.is_reset() {
+                continue;
+            }
+            let (is_long, sent) = (stream.sending.in_flight() > LONG_BYTES, stream.sending.sent());
+            if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
+                frames.push(SentFrame::Stream(range));
+                let is_last = !stream.sending.is_sendable();
+                if first.is_some() && is_last && !is_long {
+                    urgency = Urgency::Message;
+                } else if range.offset < first_bytes || ((first.is_some() || is_last) && !is_long) {
+                    urgency = urgency.max(Urgency::High);
+                } else if range.offset < sent && urgency < Urgency::High {
+                    urgency = Urgency::Repeated { more: stream.sending.repeats() };
+                }
+                if is_last && is_long {
+                    // Whoever writes may just be late.
+                    self.paused.push((id, stream.sending.sent()));
+                }
+            }
+            if stream.writer_blocked && stream.sending.unsent() < unsent_max.min(stream.unsent_max) / 2 {
+                stream.writer_blocked = false;
+                self.events.push_back(StreamEvent::Writable(id));
+            }
+            if stream.sending.is_sendable() {
+                stream.in_turn = true;
+                self.sendable.push_back(id);
+            }
+        }
+        urgency
+    }
+
+    /// Gives the payload its number and keeps what its loss would cost.
+    fn send(&mut self, now: Mono, frames: Option<SentFrames>, urgency: Urgency, payload: &[u8]) -> u64 {
+        let number = self.next_number;
+        let urgency = match urgency {
+            Urgency::Repeated { .. } if self.congestion.min_rtt() < LONG_ROUND_TRIP => Urgency::Low,
+            other => other,
+        };
+        let grouped = self.encoder.wants(&self.loss, urgency > Urgency::Low || !self.paused.is_empty());
+        if grouped {
+            self.group_urgency = self.group_urgency.max(urgency);
+        } else {
+            self.paused.clear();
+        }
+        let is_last = urgency == Urgency::Repeated { more: false } && self.group_urgency < Urgency::High;
+        // Its copies can leave at once.
+        let is_message = urgency == Urgency::Message && self.loss.comes_in_bursts();
+        let ends = grouped && (self.encoder.add(now, number, payload) || is_last || is_message);
+        self.sent(now, frames, grouped, payload);
+        if ends {
+            self.close_group(now);
+        }
+        number
+    }
+
+    /// `frames`: none if no answer is needed.
+    fn sent(&mut self, now: Mono, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
+        let packet = frames.map(|frames| {
+            self.probes = self.probes.saturating_sub(1);
+            self.unanswered_since.get_or_insert(now);
+            let mut sent = self.congestion.on_sent(now, datagram_bytes(payload.len()));
+            sent.is_mtu_probe = !self.mtu.fits(sent.bytes);
+            (sent, frames, grouped)
+        });
+        self.sent_packets.push(now, self.next_number, packet);
+        self.next_number += 1;
+    }
+
+    /// Whether a stream had its end in the open group, as far as known.
+    fn has_end(&self) -> bool {
+        self.paused.iter().any(|(id, offset)| {
+            self.streams.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)
+        })
+    }
+
+    fn close_group(&mut self, now: Mono) {
+        let urgency = std::mem::replace(&mut self.group_urgency, Urgency::Low);
+        let is_awaited = urgency > Urgency::Low || self.has_end();
+        self.paused.clear();
+        let (base, count, parity) = self.encoder.close(&self.loss, is_awaited);
+        if parity.is_empty() || self.sent_packets.all_acked(base, count) {
+            self.sent_packets.on_parity_sent(base, count, 0);
+        } else {
+            if urgency == Urgency::Message {
+                self.copy(now, count, &parity);
+            }
+            self.parity.extend(parity);
+        }
+    }
+
+    fn copy(&mut self, now: Mono, packets: u64, parity: &[Parity]) {
+        let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
+        let waiting =
+            self.copies.iter().map(|copies| copies.parity.shard.len() as u64 * u64::from(copies.left)).sum::<u64>();
+        let most = match self.congestion.carried() {
+            Some(_) => self.congestion.carried_within(COPY_PAUSE * COPIES) / COPIES_PART,
+            None => COPIES_FIRST_BYTES,
+        };
+        // Of many messages each has fewer.
+        let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
+        if self.loss.comes_in_bursts() && left > 0 {
+            self.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
+        }
+    }
+
+    /// Parity that is due again, and whose packets are not known to have arrived.
+    fn poll_copy(&mut self, now: Mono) -> Option<Parity> {
+        while let Some(mut copies) = self.copies.pop_front_if(|copies| copies.next <= now) {
+            let Parity { base, data, .. } = copies.parity;
+            if self.sent_packets.all_acked(base, data.into()) {
+                continue;
+            }
+            let parity = copies.parity.clone();
+            copies.left -= 1;
+            if copies.left > 0 {
+                copies.next = now + COPY_PAUSE;
+                self.copies.push_back(copies);
+            }
+            return Some(parity);
+        }
+        None
+    }
+
+    fn send_parity(&mut self, now: Mono, parity: &Parity, out: &mut Vec<u8>) -> u64 {
+        let Parity { base, data, count, index, shard } = parity;
+        Frame::Parity { base: *base, data: *data, count: *count, index: *index, shard }.encode(out);
+        // The group it belongs to is closed; one that has begun since must stay in one piece.
+        if self.encoder.is_open() {
+            self.close_group(now);
+        }
+        let number = self.next_number;
+        self.sent(now, Some(SentFrames::new()), false, out);
+        if index + 1 == *count {
+            self.sent_packets.on_parity_sent(*base, u64::from(*data), number);
+        }
+        number
+    }
+
+    /// Asks whether the path carries larger datagrams: nothing but PING frames.
+    fn send_mtu_probe(&mut self, now: Mono, payload: usize, out: &mut Vec<u8>) -> u64 {
+        // A group has to stay in one piece.
+        if self.encoder.is_open() {
+            self.close_group(now);
+        }
+        while out.len() < payload {
+            Frame::Ping.encode(out);
+        }
+        // Its loss is to show by an answer, not by silence.
+        self.ping_due = true;
+        self.send(now, Some(SentFrames::new()), Urgency::Low, out)
+    }
+}

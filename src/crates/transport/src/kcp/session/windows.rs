@@ -1,0 +1,51 @@
+//! How much a stream may buffer: its receive window, which comes from the memory budget, and its unsent bytes.
+
+use super::Session;
+use crate::{
+    budget::Pool,
+    kcp::{
+        UNSENT_ALL_BYTES, UNSENT_MAX_BYTES, UNSENT_MIN_BYTES, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES, frame::StreamId,
+        stream::Stream,
+    },
+};
+use arctic_core::model::Mono;
+
+impl Session {
+    pub(super) fn add_stream(&mut self, now: Mono, id: StreamId) {
+        let mut stream = Stream::new(now, self.budget.share(Pool::Streams));
+        // A new stream gets the window that earlier streams of this session needed, as an advance.
+        if self.learned_window > WINDOW_INITIAL_BYTES {
+            stream.receiving.share.advance((self.learned_window - WINDOW_MIN_BYTES) as usize);
+        }
+        if stream.receiving.window() > WINDOW_INITIAL_BYTES {
+            stream.receiving.raise();
+            stream.max_data_due = true;
+            self.max_data_due.push_back(id);
+        }
+        self.streams.insert(id, stream);
+    }
+
+    /// What the session lets each stream hold unsent.
+    pub(super) fn unsent_max(&self) -> usize {
+        (UNSENT_ALL_BYTES / self.streams.len().max(1)).clamp(UNSENT_MIN_BYTES, UNSENT_MAX_BYTES)
+    }
+
+    /// Lets a stream hold fewer unsent bytes than the session would.
+    pub fn set_unsent_max(&mut self, id: StreamId, bytes: usize) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.unsent_max = bytes;
+        }
+    }
+
+    /// Returns the window that an idle stream has earned to the budget. The peer keeps the credit that it was given.
+    pub fn release_window(&mut self, id: StreamId) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.receiving.share.release_earned();
+        }
+    }
+
+    /// Bytes that were written and that the peer has not acknowledged. An unacknowledged end counts as one.
+    pub fn undelivered_bytes(&self, id: StreamId) -> usize {
+        self.streams.get(&id).filter(|stream| !stream.is_reset()).map_or(0, |stream| stream.sending.unacknowledged())
+    }
+}

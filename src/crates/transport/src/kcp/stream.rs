@@ -1,0 +1,458 @@
+//! One byte stream each way: what is to be sent, repeated and acknowledged; what has arrived and in which order.
+
+use super::{
+    PIECES_MAX, WINDOW_INITIAL_BYTES, WINDOW_MAX_BYTES, WINDOW_MIN_BYTES, WINDOW_SPAN_MIN, WINDOW_UNPROVEN_BYTES,
+    frame::{End, NUMBER_MAX, StreamId, put_stream, stream_overhead},
+    ranges::RangeSet,
+};
+use crate::budget::Share;
+use arctic_core::model::Mono;
+use bytes::BufMut;
+use std::{collections::VecDeque, time::Duration};
+
+/// Memory that streams have left to the next ones of their session: an idle stream holds none.
+#[derive(Default)]
+pub(super) struct Spare(Vec<VecDeque<u8>>);
+
+const SPARE_MAX: usize = 2;
+const SPARE_MAX_BYTES: usize = 256 << 10;
+
+impl Spare {
+    fn fill(&mut self, buffer: &mut VecDeque<u8>) {
+        if buffer.capacity() == 0 {
+            *buffer = self.0.pop().unwrap_or_default();
+        }
+    }
+
+    fn take(&mut self, buffer: &mut VecDeque<u8>) {
+        let unused = std::mem::take(buffer);
+        if self.0.len() < SPARE_MAX && (1..=SPARE_MAX_BYTES).contains(&unused.capacity()) {
+            self.0.push(unused);
+        }
+    }
+}
+
+/// What a STREAM frame carried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct StreamRange {
+    pub stream: StreamId,
+    pub offset: u64,
+    pub length: u32,
+    pub end: bool,
+}
+
+/// How far the end of a direction is (RFC 9000 §3.1: Data Sent, Data Recvd).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum EndState {
+    Due,
+    Sent,
+    Acked,
+}
+
+/// Bytes from the first unacknowledged one on.
+pub(super) struct Sending {
+    buffer: VecDeque<u8>,
+    /// Offset of the first byte in `buffer`, and of the first that was never sent.
+    base: u64,
+    next: u64,
+    lost: RangeSet,
+    acked: RangeSet,
+    end: Option<(End, EndState)>,
+    max_data: u64,
+}
+
+impl Sending {
+    fn new() -> Self {
+        Self {
+            buffer: VecDeque::new(),
+            base: 0,
+            next: 0,
+            lost: RangeSet::default(),
+            acked: RangeSet::default(),
+            end: None,
+            max_data: WINDOW_INITIAL_BYTES,
+        }
+    }
+
+    fn written(&self) -> u64 {
+        self.base + self.buffer.len() as u64
+    }
+
+    pub fn unsent(&self) -> usize {
+        (self.written() - self.next) as usize
+    }
+
+    /// How many bytes have been sent.
+    pub fn sent(&self) -> u64 {
+        self.next
+    }
+
+    /// Bytes that the peer has not said to have.
+    pub fn in_flight(&self) -> u64 {
+        self.next - self.base
+    }
+
+    /// Bytes, and the end as one, that the peer has not acknowledged.
+    pub fn unacknowledged(&self) -> usize {
+        self.buffer.len() + usize::from(self.is_ended() && !self.end_is(EndState::Acked))
+    }
+
+    pub fn write(&mut self, data: &[u8], spare: &mut Spare) {
+        debug_assert!(self.end.is_none());
+        if !data.is_empty() {
+            spare.fill(&mut self.buffer);
+            self.buffer.extend(data);
+        }
+    }
+
+    pub fn is_ended(&self) -> bool {
+        self.end.is_some()
+    }
+
+    pub fn end(&mut self, end: End) {
+        self.end.get_or_insert((end, EndState::Due));
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.end_is(EndState::Acked) && self.buffer.is_empty()
+    }
+
+    fn end_is(&self, state: EndState) -> bool {
+        self.end.is_some_and(|(_, now)| now == state)
+    }
+
+    pub fn on_max_data(&mut self, max_data: u64) {
+        self.max_data = self.max_data.max(max_data);
+    }
+
+    /// Whether there is something to send that the peer has room for.
+    pub fn is_sendable(&self) -> bool {
+        !self.lost.is_empty()
+            || self.next < self.written().min(self.max_data)
+            || (self.end_is(EndState::Due) && self.next == self.written())
+    }
+
+    /// Whether some of what was sent got lost and is to be sent again.
+    pub fn repeats(&self) -> bool {
+        !self.lost.is_empty()
+    }
+
+    /// Whether what got lost behind this offset, and nothing before it, can wait while other bytes are sent.
+    fn holds(&self, from: u64) -> bool {
+        self.next < self.written().min(self.max_data) && self.lost.first().is_some_and(|(start, _)| start >= from)
+    }
+
+    /// Whether the next frame has this many bytes that were never sent, and more are behind them.
+    pub fn fills(&self, held_from: u64, room: usize) -> bool {
+        (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.written().min(self.max_data)
+    }
+
+    /// Whether nothing of this direction has been acknowledged.
+    pub fn is_untouched(&self) -> bool {
+        self.base == 0 && self.acked.is_empty()
+    }
+
+    /// Writes the next frame of at most `room` bytes. What got lost from `held_from` on is not sent before what is new.
+    pub fn poll_frame(
+        &mut self,
+        stream: StreamId,
+        held_from: u64,
+        room: usize,
+        out: &mut Vec<u8>,
+    ) -> Option<StreamRange> {
+        let room = room.checked_sub(stream_overhead(stream, self.next))? as u64;
+        let repeated = if self.holds(held_from) { None } else { self.lost.take_first(room) };
+        let (start, stop) = match repeated {
+            Some(range) => range,
+            None => {
+                let start = self.next;
+                let stop = self.written().min(self.max_data).min(start + room).max(start);
+                if start == stop && !(self.end_is(EndState::Due) && stop == self.written()) {
+                    return None;
+                }
+                self.next = stop;
+                (start, stop)
+            }
+        };
+        let is_last = stop == self.written() && self.next == stop;
+        let end = self.end.as_mut().filter(|_| is_last).map(|(end, state)| {
+            *state = (*state).max(EndState::Sent);
+            *end
+        });
+        let (front, back) = self.buffer.as_slices();
+        let (from, to) = ((start - self.base) as usize, (stop - self.base) as usize);
+        let split = front.len();
+        let data = [&front[from.min(split)..to.min(split)], &back[from.max(split) - split..to.max(split) - split]];
+        put_stream(out, stream, start, end, data);
+        Some(StreamRange { stream, offset: start, length: (stop - start) as u32, end: end.is_some() })
+    }
+
+    pub fn on_lost(&mut self, range: StreamRange) {
+        let (mut from, end) = (range.offset.max(self.base), range.offset + u64::from(range.length));
+        while let Some((start, stop)) = self.acked.next_gap(from, end) {
+            self.lost.insert(start, stop);
+            from = stop;
+        }
+        if range.end && self.end_is(EndState::Sent) {
+            self.end = self.end.map(|(end, _)| (end, EndState::Due));
+        }
+    }
+
+    pub fn on_acked(&mut self, range: StreamRange, spare: &mut Spare) {
+        let (start, stop) = (range.offset, range.offset + u64::from(range.length));
+        if stop > self.base {
+            self.acked.insert(start.max(self.base), stop);
+            self.lost.remove(start, stop);
+        }
+        if let Some((start, stop)) = self.acked.first()
+            && start == self.base
+        {
+            self.acked.pop_first();
+            self.buffer.drain(..(stop - start) as usize);
+            self.base = stop;
+            if self.buffer.is_empty() {
+                spare.take(&mut self.buffer);
+            } else if self.base == self.max_data && self.buffer.capacity() > 2 * self.buffer.len() {
+                // The reader has stalled, so the space for bytes in flight is not needed.
+                self.buffer.shrink_to_fit();
+            }
+        }
+        if range.end {
+            self.end = self.end.map(|(end, _)| (end, EndState::Acked));
+        }
+    }
+}
+
+pub(super) struct Receiving {
+    /// From the first unread byte to the last that has arrived, with room for those that have not.
+    buffer: VecDeque<u8>,
+    /// What has arrived behind a gap.
+    pieces: RangeSet,
+    /// First byte that has not arrived, first byte not yet read.
+    next: u64,
+    read: u64,
+    end: Option<(u64, End)>,
+    pub max_data: u64,
+    pub share: Share,
+    /// When and where the reader was a round trip ago.
+    was: (Mono, u64),
+}
+
+impl Receiving {
+    fn new(now: Mono, share: Share) -> Self {
+        Self {
+            buffer: VecDeque::new(),
+            pieces: RangeSet::default(),
+            next: 0,
+            read: 0,
+            end: None,
+            max_data: WINDOW_INITIAL_BYTES,
+            share,
+            was: (now, 0),
+        }
+    }
+
+    /// How far the peer may send ahead of the reader.
+    pub fn window(&self) -> u64 {
+        WINDOW_MIN_BYTES + self.share.bytes() as u64
+    }
+
+    /// Whether an honest peer could have sent this part.
+    pub fn permits(&self, offset: u64, length: usize, end: Option<End>) -> bool {
+        let stop = offset.saturating_add(length as u64);
+        let ends_once = match (self.end, end) {
+            (Some((at, known)), Some(said)) => at == stop && known == said,
+            (Some((at, _)), None) => stop <= at,
+            (None, Some(_)) => stop >= self.read + self.buffer.len() as u64,
+            (None, None) => true,
+        };
+        ends_once && stop <= self.max_data && self.max_data <= NUMBER_MAX
+    }
+
+    /// Whether it has to be dropped like a lost one: too many pieces wait already.
+    pub fn is_full(&self, offset: u64) -> bool {
+        offset > self.next && self.pieces.len() >= PIECES_MAX
+    }
+
+    /// Whether there is something new to read.
+    pub fn take(&mut self, offset: u64, data: &[u8], end: Option<End>, spare: &mut Spare) -> bool {
+        let before = (self.next, self.is_at_end());
+        let stop = offset + data.len() as u64;
+        if let Some(end) = end {
+            self.end = Some((stop, end));
+        }
+        if offset == self.next && self.pieces.is_empty() && !data.is_empty() {
+            spare.fill(&mut self.buffer);
+            self.buffer.extend(data);
+            self.next = stop;
+            return true;
+        }
+        let mut from = offset.max(self.next);
+        while let Some((start, until)) = self.pieces.next_gap(from, stop) {
+            spare.fill(&mut self.buffer);
+            self.put(start, &data[(start - offset) as usize..(until - offset) as usize]);
+            from = until;
+        }
+        self.pieces.insert(offset.max(self.next), stop);
+        if let Some((_, until)) = self.pieces.first().filter(|(start, _)| *start == self.next) {
+            self.pieces.pop_first();
+            self.next = until;
+        }
+        before != (self.next, self.is_at_end())
+    }
+
+    /// Bytes that lie in one gap, or behind all others.
+    fn put(&mut self, offset: u64, data: &[u8]) {
+        let at = (offset - self.read) as usize;
+        if at >= self.buffer.len() {
+            self.buffer.resize(at, 0);
+            self.buffer.extend(data);
+        } else {
+            self.buffer.range_mut(at..).zip(data).for_each(|(place, byte)| *place = *byte);
+        }
+    }
+
+    pub fn is_at_end(&self) -> bool {
+        self.end.is_some_and(|(at, _)| at == self.next)
+    }
+
+    /// Appends at most `max` bytes to `out`.
+    pub fn read(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
+        let n = ((self.next - self.read) as usize).min(max);
+        let (front, back) = self.buffer.as_slices();
+        let from_front = n.min(front.len());
+        out.put_slice(&front[..from_front]);
+        out.put_slice(&back[..n - from_front]);
+        self.buffer.drain(..n);
+        if self.buffer.is_empty() {
+            spare.take(&mut self.buffer);
+        }
+        self.read += n as u64;
+        // The initial window is larger than what a stream keeps when the budget has nothing for it.
+        let kept = self.max_data.saturating_sub(self.read).max(self.window()) as usize;
+        if self.read < WINDOW_UNPROVEN_BYTES && self.buffer.capacity() > kept + kept / 4 {
+            self.buffer.shrink_to(kept);
+        }
+        n
+    }
+
+    /// How it ended, once all is read.
+    pub fn ended(&self) -> Option<End> {
+        self.end.filter(|(at, _)| *at == self.read).map(|(_, end)| end)
+    }
+
+    /// Once a round trip: the window that a reader as quick as this one needs. What lies behind a lost packet comes a
+    /// round trip late, and the path may be about to carry twice as much.
+    pub fn needed_window(&mut self, now: Mono, rtt: Duration) -> Option<u64> {
+        let (at, read) = self.was;
+        let span = rtt.max(WINDOW_SPAN_MIN);
+        if now - at < span {
+            return None;
+        }
+        self.was = (now, self.read);
+        let in_round_trip = (self.read - read) as f64 * span.as_secs_f64() / (now - at).as_secs_f64();
+        (self.read > WINDOW_UNPROVEN_BYTES).then(|| ((4.0 * in_round_trip) as u64).min(WINDOW_MAX_BYTES))
+    }
+
+    /// Whether the peer is to hear of more room.
+    pub fn wants_raise(&self) -> bool {
+        self.end.is_none() && self.read + self.window() >= self.max_data + self.window() / 8
+    }
+
+    pub fn raise(&mut self) {
+        self.max_data = self.max_data.max(self.read + self.window());
+    }
+}
+
+/// Where a stream stands with its owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StreamState {
+    Open,
+    /// By either side: neither sends any more. What arrived before can be read.
+    Reset,
+    /// The owner has let go of a stream that ended both ways; it stays until the peer has all of it.
+    Detached,
+}
+
+pub(super) struct Stream {
+    pub sending: Sending,
+    pub receiving: Receiving,
+    pub state: StreamState,
+    /// It has its place among those that send in turn.
+    pub in_turn: bool,
+    /// The peer has not been told yet of the room that it has.
+    pub max_data_due: bool,
+    /// A write found no room.
+    pub writer_blocked: bool,
+    /// The limit that its owner has set on unsent bytes.
+    pub unsent_max: usize,
+}
+
+impl Stream {
+    pub fn new(now: Mono, share: Share) -> Self {
+        Self {
+            sending: Sending::new(),
+            receiving: Receiving::new(now, share),
+            state: StreamState::Open,
+            in_turn: false,
+            max_data_due: false,
+            writer_blocked: false,
+            unsent_max: usize::MAX,
+        }
+    }
+
+    pub fn is_reset(&self) -> bool {
+        self.state == StreamState::Reset
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::budget::{Budget, Pool};
+    use proptest::prelude::*;
+
+    fn receiving() -> Receiving {
+        Receiving::new(Mono::default(), Budget::for_memory(1 << 30).share(Pool::Streams))
+    }
+
+    proptest! {
+        #[test]
+        fn parts_in_any_order_and_number_give_the_bytes_once(
+            cuts in proptest::collection::vec((0..3000u64, 0..700usize), 1..120),
+        ) {
+            let whole: Vec<u8> = (0..4000u32).map(|i| ((i * 7) >> 3) as u8).collect();
+            let (mut receiving, mut spare) = (receiving(), Spare::default());
+            let mut out = vec![];
+            for (i, (offset, length)) in cuts.iter().enumerate() {
+                let at = *offset as usize;
+                prop_assert!(receiving.permits(*offset, *length, None));
+                receiving.take(*offset, &whole[at..at + length], None, &mut spare);
+                if i % 3 == 0 {
+                    receiving.read(500, &mut out, &mut spare);
+                }
+            }
+            receiving.take(0, &whole, Some(End::Finished), &mut spare);
+            receiving.read(usize::MAX, &mut out, &mut spare);
+            prop_assert!(out == whole);
+            prop_assert_eq!(receiving.ended(), Some(End::Finished));
+            prop_assert!(receiving.pieces.is_empty());
+        }
+    }
+
+    #[test]
+    fn an_end_is_said_once_and_binds() {
+        let (mut receiving, mut spare) = (receiving(), Spare::default());
+        assert!(receiving.permits(0, 10, Some(End::Finished)));
+        receiving.take(5, b"world", Some(End::Finished), &mut spare);
+        assert!(!receiving.permits(5, 6, None), "beyond the end");
+        assert!(!receiving.permits(0, 4, Some(End::Finished)), "another end");
+        assert!(!receiving.permits(5, 5, Some(End::Cut)), "another kind of end");
+        assert!(!receiving.permits(WINDOW_INITIAL_BYTES, 1, None), "beyond the window");
+        assert_eq!(receiving.ended(), None);
+        receiving.take(0, b"hello", None, &mut spare);
+        let mut out = vec![];
+        receiving.read(100, &mut out, &mut spare);
+        assert_eq!((out.as_slice(), receiving.ended()), (&b"helloworld"[..], Some(End::Finished)));
+    }
+}

@@ -1,0 +1,112 @@
+//! Paths that change under a flow.
+
+use super::*;
+use crate::{Role, kcp::congestion::Carried};
+
+/// Mbit/s that arrive in the next two seconds.
+fn rate(world: &mut World) -> f64 {
+    const SPAN: Duration = Duration::from_secs(2);
+    let got = |world: &World| world.work[0].values().map(|work| work.got.len()).sum::<usize>();
+    let before = got(world);
+    world.run_for(SPAN);
+    (got(world) - before) as f64 * 8e-6 / SPAN.as_secs_f64()
+}
+
+#[test]
+fn a_flow_soon_has_what_a_changed_path_carries() {
+    // Mbit/s and one-way milliseconds before and after, and the seconds that it may take.
+    let cases = [
+        ((20.0, 40), (5.0, 40), 3),
+        ((5.0, 40), (20.0, 40), 4),
+        ((20.0, 40), (20.0, 125), 8),
+        ((20.0, 125), (20.0, 40), 2),
+    ];
+    for (before, after, seconds) in cases {
+        let link = |(mbps, delay)| Link { rate_mbps: Some(mbps), ..Link::lossy(delay, 0.002) };
+        let (mut world, handle) = World::connected(link(before), 3);
+        world.open(handle, vec![], pattern(45_000_000, 1));
+        world.run_for(Duration::from_secs(5));
+        let found = rate(&mut world);
+        assert!(found > 0.75 * before.0, "{before:?}: {found:.1} Mbit/s");
+        world.link = link(after);
+        world.run_for(Duration::from_secs(seconds));
+        let found = rate(&mut world);
+        assert!(found > 0.75 * after.0, "{before:?} to {after:?}: {found:.1} Mbit/s after {seconds} s");
+    }
+}
+
+#[test]
+fn a_flow_goes_on_at_its_rate_after_a_black_hole() {
+    let (mut world, handle) = World::connected(Link { rate_mbps: Some(20.0), ..Link::lossy(40, 0.002) }, 4);
+    world.open(handle, vec![], pattern(40_000_000, 1));
+    world.run_for(Duration::from_secs(5));
+    world.link.cut = true;
+    world.run_for(Duration::from_secs(5));
+    world.link.cut = false;
+    // The last probe into the hole may have left just before its end.
+    world.run_for(Duration::from_secs(4));
+    let found = rate(&mut world);
+    assert!(found > 15.0, "{found:.1} Mbit/s");
+}
+
+#[test]
+fn a_later_session_begins_where_the_one_before_was() {
+    let link = Link { rate_mbps: Some(20.0), ..Link::new(150) };
+    let first_seconds = |world: &mut World, handle| {
+        world.open(handle, vec![], pattern(20_000_000, 1));
+        rate(world)
+    };
+    let (mut world, handle) = World::connected(link, 5);
+    let cold = first_seconds(&mut world, handle);
+    world.run_until(Duration::from_secs(60), World::all_done_mut);
+    // Both processes begin anew; the exit has what it knew in a file.
+    let (rng, known) = (world.rng.fork(), world.ends[1].known_paths());
+    world.restart_b(known);
+    world.ends[0] = Endpoint::new(StaticSecret::from([1; 32]), true, rng, KnownPaths::new());
+    world.ends[0].trust([(world.keys[1], world.peers[1])].into());
+    let handle = world.connect();
+    world.run_until(Duration::from_secs(10), |w| w.ends[0].is_established(handle) && !w.established[1].is_empty());
+    let warm = first_seconds(&mut world, handle);
+    assert!(warm > 1.1 * cold, "{cold:.1} Mbit/s at first, {warm:.1} later");
+}
+
+// Half of the rate for a round trip and then all of it, with parity from the first byte on.
+#[test]
+fn the_first_second_after_a_restart_has_most_of_a_satellite() {
+    let mut world = World::new(Link { rate_mbps: Some(50.0), ..Link::lossy(300, 0.01) }, 2);
+    world.restart_b([((world.keys[0], Role::Exit), Carried::new(6.25e6, Duration::from_millis(600)))].into());
+    let handle = world.connect();
+    world.run_for(Duration::from_secs(4));
+    let stream = (handle, world.open(handle, vec![1], vec![7; 12_000_000]));
+    world.run_until(Duration::from_secs(2), |w| !w.work[0][&stream].got.is_empty());
+    world.run_for(Duration::from_secs(1));
+    let got = world.work[0][&stream].got.len();
+    assert!(got > 3_600_000, "{got} of 6 MB");
+}
+
+#[test]
+fn only_an_acknowledgement_answers() {
+    let (mut world, handle) = World::connected(Link::new(50), 4);
+    let stream = world.open(handle, b"what is new?".to_vec(), pattern(1_000_000, 1));
+    world.run_until(Duration::from_secs(10), |w| w.work[0][&(handle, stream)].got.len() > 100_000);
+    let (since, before) = (world.now, world.ends[0].session(handle).unwrap().last_heard);
+    world.lose_next = usize::MAX;
+    world.open(handle, pattern(10_000, 2), vec![]);
+    world.run_for(Duration::from_secs(3));
+    let session = world.ends[0].session(handle).unwrap();
+    assert!(session.last_heard > before, "the peer goes on sending");
+    let unanswered = world.now - session.unanswered_since.unwrap();
+    assert!(unanswered + Duration::from_millis(200) > world.now - since, "{unanswered:?}");
+}
+
+#[test]
+fn a_peer_without_an_address_is_asked_where_its_own_session_came_from_until_it_answers() {
+    let mut world = World::new(Link::new(20), 6);
+    let from_b = world.ends[1].connect(world.now, world.keys[0], &[address(0)]).unwrap();
+    world.run_until(Duration::from_secs(5), |w| w.ends[1].is_established(from_b) && !w.established[0].is_empty());
+    world.link.cut = true;
+    let handle = world.ends[0].connect(world.now, world.keys[1], &[]).unwrap();
+    world.run_for(Duration::from_millis(100));
+    world.link.cut = false;
+    world.run_until(Duration::from_secs(10), |w| w.ends[0].is_established(handle));
+}

@@ -1,0 +1,25 @@
+//! The two protocols that carry user traffic over UDP: [`kcp`] for TCP streams, and [`iptun`] for all other packets.
+//!
+//! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
+//! sockets or a runtime. `arctic-dataplane` drives it on a real host.
+
+#![forbid(unsafe_code)]
+
+pub mod budget;
+pub mod iptun;
+pub mod kcp;
+pub mod noise;
+pub mod recent;
+mod replay;
+
+pub use arctic_core::model::Way;
+
+use serde::{Deserialize, Serialize};
+
+/// The end of a flow that this peer is. The source opens streams and sessions, and the exit dials the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    Source,
+    Exit,
+}

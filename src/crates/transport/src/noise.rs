@@ -1,0 +1,183 @@
+//! What the handshakes of kcp and of the IP tunnel have in common: Noise (revision 34) by `snow`, and the keys that it gives.
+
+use arctic_core::model::Rng;
+use aws_lc_rs::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use snow::{
+    Builder, Error, HandshakeState,
+    params::{CipherChoice, DHChoice, HashChoice},
+    resolvers::{CryptoResolver, DefaultResolver},
+    types::{Cipher, Dh, Hash, Random},
+};
+use x25519_dalek::{PublicKey, StaticSecret};
+use zeroize::Zeroizing;
+
+pub(super) const KEY_BYTES: usize = 32;
+pub type StaticKey = [u8; KEY_BYTES];
+/// Behind a ciphertext.
+pub const TAG_BYTES: usize = 16;
+
+/// For one handshake. Its ephemeral key comes of `rng`, which has to be from a good source.
+pub(super) fn builder<'a>(pattern: &str, prologue: &'a [u8], secret: &'a StaticSecret, rng: &mut Rng) -> Builder<'a> {
+    let params = pattern.parse().expect("the name of a Noise pattern");
+    Builder::with_resolver(params, Box::new(Primitives(rng.secret())))
+        .prologue(prologue)
+        .and_then(|builder| builder.local_private_key(secret.as_bytes()))
+        .expect("each is set once")
+}
+
+/// Appends a handshake message of this length.
+pub(super) fn append(
+    out: &mut Vec<u8>,
+    length: usize,
+    write: impl FnOnce(&mut [u8]) -> Result<usize, Error>,
+) -> Option<()> {
+    let start = out.len();
+    out.resize(start + length, 0);
+    (write(&mut out[start..]).ok()? == length).then_some(())
+}
+
+/// Keys of one handshake. Each number is to be used once.
+pub struct Keys {
+    sealing: LessSafeKey,
+    opening: LessSafeKey,
+    nonce: fn(u64) -> Nonce,
+}
+
+impl Keys {
+    /// `aes`: for AES-256-GCM in place of ChaCha20-Poly1305.
+    pub fn new(mut finished: HandshakeState, aes: bool) -> Option<Self> {
+        if !finished.is_handshake_finished() {
+            return None;
+        }
+        let is_initiator = finished.is_initiator();
+        let (first, second) = finished.dangerously_get_raw_split();
+        let (first, second) = (Zeroizing::new(first), Zeroizing::new(second));
+        let (sealing, opening) = if is_initiator { (first, second) } else { (second, first) };
+        let (algorithm, nonce): (_, fn(u64) -> Nonce) =
+            if aes { (&AES_256_GCM, nonce_of_aes) } else { (&CHACHA20_POLY1305, nonce) };
+        let key = |bytes: &[u8; KEY_BYTES]| UnboundKey::new(algorithm, bytes).ok().map(LessSafeKey::new);
+        Some(Self { sealing: key(&sealing)?, opening: key(&opening)?, nonce })
+    }
+
+    /// Appends the sealed payload.
+    pub fn seal(&self, number: u64, payload: &[u8], out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(payload);
+        self.seal_from(start, number, out);
+    }
+
+    /// Seals what `out` has from `start` on.
+    pub fn seal_from(&self, start: usize, number: u64, out: &mut Vec<u8>) {
+        let tag = self.sealing.seal_in_place_separate_tag((self.nonce)(number), Aad::empty(), &mut out[start..]);
+        out.extend_from_slice(tag.expect("a packet is far below the cipher's limit").as_ref());
+    }
+
+    /// The payload in `out`; `None` if it was not sealed with these keys and this number.
+    pub fn open(&self, number: u64, sealed: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        let (text, tag) = sealed.split_last_chunk::<TAG_BYTES>()?;
+        out.resize(text.len(), 0);
+        self.opening.open_separate_gather((self.nonce)(number), Aad::empty(), text, tag, out).ok()
+    }
+
+    /// The same in the place of what is sealed, which is lost either way.
+    pub fn open_in_place<'a>(&self, number: u64, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
+        self.opening.open_in_place((self.nonce)(number), Aad::empty(), sealed).ok()
+    }
+
+    #[cfg(test)]
+    pub fn is_aes(&self) -> bool {
+        self.sealing.algorithm() == &AES_256_GCM
+    }
+}
+
+/// Those of `snow` for handshakes, but for X25519, and randomness from a seed that is used for one handshake.
+struct Primitives([u8; 32]);
+
+impl CryptoResolver for Primitives {
+    fn resolve_rng(&self) -> Option<Box<dyn Random>> {
+        Some(Box::new(Seeded(Rng::from_seed(self.0))))
+    }
+    fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
+        matches!(choice, DHChoice::Curve25519).then(|| Box::new(X25519::default()) as _)
+    }
+    fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
+        DefaultResolver.resolve_hash(choice)
+    }
+    fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
+        DefaultResolver.resolve_cipher(choice)
+    }
+}
+
+struct Seeded(Rng);
+
+impl Random for Seeded {
+    fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Error> {
+        dest.chunks_mut(32).for_each(|part| part.copy_from_slice(&self.0.bytes::<32>()[..part.len()]));
+        Ok(())
+    }
+}
+
+struct X25519 {
+    secret: StaticSecret,
+    public: StaticKey,
+}
+
+impl Default for X25519 {
+    fn default() -> Self {
+        Self { secret: StaticSecret::from([0; 32]), public: [0; 32] }
+    }
+}
+
+impl Dh for X25519 {
+    fn name(&self) -> &'static str {
+        "25519"
+    }
+    fn pub_len(&self) -> usize {
+        KEY_BYTES
+    }
+    fn priv_len(&self) -> usize {
+        KEY_BYTES
+    }
+    fn set(&mut self, secret: &[u8]) {
+        let mut bytes = [0; KEY_BYTES];
+        bytes.copy_from_slice(secret);
+        self.secret = StaticSecret::from(bytes);
+        self.public = PublicKey::from(&self.secret).to_bytes();
+    }
+    fn generate(&mut self, rng: &mut dyn Random) -> Result<(), Error> {
+        let mut bytes = [0; KEY_BYTES];
+        rng.try_fill_bytes(&mut bytes)?;
+        self.set(&bytes);
+        Ok(())
+    }
+    fn pubkey(&self) -> &[u8] {
+        &self.public
+    }
+    fn privkey(&self) -> &[u8] {
+        self.secret.as_bytes()
+    }
+    fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
+        let public = StaticKey::try_from(public.get(..KEY_BYTES).ok_or(Error::Dh)?).map_err(|_| Error::Dh)?;
+        let shared = self.secret.diffie_hellman(&PublicKey::from(public));
+        // A public key of small order would give a secret that everyone knows.
+        if !shared.was_contributory() {
+            return Err(Error::Dh);
+        }
+        out[..KEY_BYTES].copy_from_slice(shared.as_bytes());
+        Ok(())
+    }
+}
+
+/// Noise revision 34 §12.3: 32 zero bits, then the number, little-endian.
+fn nonce(number: u64) -> Nonce {
+    let mut bytes = [0; 12];
+    bytes[4..].copy_from_slice(&number.to_le_bytes());
+    Nonce::assume_unique_for_key(bytes)
+}
+
+/// Noise revision 34 §12.4: the same, big-endian.
+fn nonce_of_aes(number: u64) -> Nonce {
+    let mut bytes = [0; 12];
+    bytes[4..].copy_from_slice(&number.to_be_bytes());
+    Nonce::assume_unique_for_key(bytes)
+}
