@@ -25,6 +25,8 @@ pub mod tun;
 
 pub use claim::HostClaim;
 pub use nft::Repeater;
+#[cfg(feature = "fuzzing")]
+pub use nft::fuzzing;
 
 use arctic_core::model::lock;
 use arctic_host::kernel::{

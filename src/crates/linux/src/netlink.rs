@@ -327,7 +327,7 @@ impl AsRawFd for Netlink {
 }
 
 /// The refusal in an error or done message; none when it says 0.
-fn parse_error(message: &Message) -> Option<Refusal> {
+pub fn parse_error(message: &Message) -> Option<Refusal> {
     let code = message.payload.get(..4).and_then(|b| b.try_into().ok()).map_or(0, i32::from_ne_bytes);
     if code == 0 {
         return None;
