@@ -17,37 +17,32 @@
 
 mod addresses;
 mod buffers;
-mod call;
-mod carrier;
-mod choice;
-mod counters;
-mod echo;
-mod exit;
-mod flows;
-mod frames;
-mod intercept;
-pub mod iptun;
+mod diagnostics;
 mod kcp;
 mod limits;
-mod measurement;
-mod meter;
-mod opening;
-mod pace;
-mod pool;
-mod relay;
-mod repeats;
+mod proxy;
 mod shaper;
-mod source;
-mod stop;
+mod stats;
+mod stream;
+mod tcp;
 #[cfg(test)]
 mod tests;
-mod tls;
-mod tls_stream;
-mod welcome;
+mod tunnel;
 
 pub use call::Called;
 pub use counters::{Counters, Refusal, ServiceCounters};
 pub use iptun::TunnelRefusal;
+
+/// The state machines of the IP tunnel.
+pub mod iptun {
+    pub use arctic_transport::iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal};
+}
+
+use diagnostics::{call, echo, measurement};
+use proxy::{choice, copy as relay, deliveries as stop, exit, intercept, opening, source, synack as welcome};
+use stats::{counters, flows, meter};
+use stream as carrier;
+use tcp::{duplication as repeats, frames, pacing as pace, pool, stream as tls_stream, tls};
 
 use arctic_core::{
     model::{DataPorts, Finding, Findings, PeerId, PublicKey, Rng},
@@ -396,7 +391,7 @@ impl Engine {
         let (tunnel, state) = watch::channel(TunnelState::Off);
         // Without privileges there is no device either.
         if ports.is_some() {
-            core.tasks.spawn(iptun::serve(core.clone(), config.key, rng, tunnel_port, tunnel, questions));
+            core.tasks.spawn(tunnel::serve(core.clone(), config.key, rng, tunnel_port, tunnel, questions));
         }
         if let Some(intercept) = intercept {
             intercept.accept(&core);

@@ -1,10 +1,10 @@
 //! The socket and the clock under an [`Endpoint`], and the tasks around it.
 
 use super::{
-    gathering::{GATHER_FOR, Gathering},
+    coalescing::{GATHER_FOR, Gathering},
     handover::Others,
-    io::{KcpStream, Wakers},
     known_paths,
+    stream::{KcpStream, Wakers},
 };
 use crate::{Core, Refusal, addresses, choice::UdpPath, each_snapshot, exit, tls};
 use arctic_core::{

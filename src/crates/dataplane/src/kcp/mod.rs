@@ -4,12 +4,12 @@
 //! task holds it. `handover` keeps the sessions of a retired process running beside those of its successor.
 //! `known_paths` keeps the measured rates of paths over a restart.
 
+mod coalescing;
 mod driver;
-mod gathering;
 mod handover;
-mod io;
 mod known_paths;
+mod stream;
 
 pub(super) use driver::Kcp;
 pub(super) use handover::{Retired, greet};
-pub(super) use io::KcpStream;
+pub(super) use stream::KcpStream;

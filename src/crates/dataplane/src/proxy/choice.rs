@@ -1,0 +1,49 @@
+//! By which transport the next flow goes of a service that leaves the choice to the agent (`auto`, dataplane.md §2).
+
+use arctic_core::model::Transport;
+use std::time::Duration;
+
+/// On a shorter path TCP has repaired a loss before anybody notices.
+const NEAR: Duration = Duration::from_millis(8);
+/// Nothing comes back by UDP for so long, and for so many round trips.
+const SILENT: Duration = Duration::from_millis(500);
+const SILENT_ROUND_TRIPS: u32 = 3;
+
+/// What the kcp session with a peer knows of the path.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UdpPath {
+    pub round_trip: Duration,
+    /// How long an answer is awaited.
+    pub unanswered: Duration,
+}
+
+/// The transport, and why.
+pub(crate) fn choose(udp: Option<UdpPath>) -> (Transport, String) {
+    let Some(UdpPath { round_trip, unanswered }) = udp else {
+        return (Transport::Tcp, "the target does not answer by UDP".to_owned());
+    };
+    let ms = round_trip.as_secs_f64() * 1e3;
+    if unanswered > SILENT + SILENT_ROUND_TRIPS * round_trip {
+        (Transport::Tcp, "the target does not answer by UDP any more".to_owned())
+    } else if round_trip < NEAR {
+        (Transport::Tcp, format!("the target is near: {ms:.1} ms there and back"))
+    } else {
+        (Transport::Kcp, format!("the target is far: {ms:.0} ms there and back"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn far_peers_are_reached_by_kcp_while_it_gets_through() {
+        let ms = Duration::from_millis;
+        let by = |round_trip, unanswered| choose(Some(UdpPath { round_trip, unanswered })).0;
+        assert_eq!(choose(None).0, Transport::Tcp);
+        assert_eq!(by(ms(1), ms(0)), Transport::Tcp);
+        assert_eq!(by(ms(100), ms(0)), Transport::Kcp);
+        assert_eq!(by(ms(600), ms(1_300)), Transport::Kcp, "two round trips of a satellite are no silence");
+        assert_eq!(by(ms(100), ms(900)), Transport::Tcp);
+    }
+}

@@ -1,0 +1,327 @@
+//! A model of a TCP connection between two Linux hosts, and the edge socket and the carrier that are built on it.
+
+use crate::{carrier::Carrier, flows::RoundTrip, proxy::copy::edge::Edge};
+use arctic_core::model::{Transport, lock};
+use std::{
+    collections::VecDeque,
+    io::{self, ErrorKind},
+    sync::{Arc, Mutex},
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+
+/// A byte, or one of the two marks by which a carrier ends a stream.
+type Symbol = u16;
+const END: Symbol = 256;
+const CUT: Symbol = 257;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Buffers {
+    pub send: usize,
+    pub receive: usize,
+}
+
+struct Kernel {
+    buffers: Buffers,
+    unacknowledged: VecDeque<Symbol>,
+    unread: VecDeque<Symbol>,
+    acknowledged: usize,
+    fin_queued: bool,
+    fin_acknowledged: bool,
+    fin_received: bool,
+    /// The application has closed the socket.
+    is_orphan: bool,
+    /// The kernel has no such connection any more, and answers every segment with a reset.
+    is_gone: bool,
+    reset_queued: bool,
+    error: Option<ErrorKind>,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+impl Kernel {
+    fn new(buffers: Buffers) -> Self {
+        Self {
+            buffers,
+            unacknowledged: VecDeque::new(),
+            unread: VecDeque::new(),
+            acknowledged: 0,
+            fin_queued: false,
+            fin_acknowledged: false,
+            fin_received: false,
+            is_orphan: false,
+            is_gone: false,
+            reset_queued: false,
+            error: None,
+            reader: None,
+            writer: None,
+        }
+    }
+
+    fn abort(&mut self) {
+        (self.is_gone, self.reset_queued) = (true, true);
+        self.unacknowledged.clear();
+    }
+
+    fn on_reset(&mut self) {
+        if self.is_gone || (self.fin_acknowledged && self.fin_received) {
+            return;
+        }
+        let is_close_wait = self.fin_received && !self.fin_queued;
+        self.error = Some(if is_close_wait { ErrorKind::BrokenPipe } else { ErrorKind::ConnectionReset });
+        self.is_gone = true;
+        self.unacknowledged.clear();
+        wake(&mut self.reader);
+        wake(&mut self.writer);
+    }
+
+    /// Sends at most `most` symbols, or a FIN or a reset. Returns whether anything happened.
+    fn transmit(&mut self, to: &mut Self, most: usize) -> bool {
+        if std::mem::take(&mut self.reset_queued) {
+            to.on_reset();
+            return true;
+        }
+        let has_fin = self.fin_queued && !self.fin_acknowledged;
+        if self.is_gone || (self.unacknowledged.is_empty() && !has_fin) {
+            return false;
+        }
+        if to.is_gone || (to.is_orphan && !self.unacknowledged.is_empty()) {
+            let was_queued = to.reset_queued;
+            to.abort();
+            return !was_queued;
+        }
+        let count = most.min(self.unacknowledged.len()).min(to.buffers.receive - to.unread.len());
+        to.unread.extend(self.unacknowledged.drain(..count));
+        self.acknowledged += count;
+        if has_fin && self.unacknowledged.is_empty() {
+            (self.fin_acknowledged, to.fin_received) = (true, true);
+        } else if count == 0 {
+            return false;
+        }
+        wake(&mut to.reader);
+        wake(&mut self.writer);
+        true
+    }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}
+
+#[derive(Clone)]
+pub struct Connection(Arc<Mutex<[Kernel; 2]>>);
+
+impl Connection {
+    pub fn new(buffers: [Buffers; 2]) -> (Self, [Socket; 2]) {
+        let connection = Self(Arc::new(Mutex::new(buffers.map(Kernel::new))));
+        let sockets = [0, 1].map(|side| Socket { connection: connection.clone(), side, is_orderly: false.into() });
+        (connection, sockets)
+    }
+
+    fn with<T>(&self, side: usize, work: impl FnOnce(&mut Kernel, &mut Kernel) -> T) -> T {
+        let [first, second] = &mut *lock(&self.0);
+        if side == 0 { work(first, second) } else { work(second, first) }
+    }
+
+    /// Lets one side send. Returns whether anything happened.
+    pub fn transmit(&self, side: usize, most: usize) -> bool {
+        self.with(side, |from, to| from.transmit(to, most))
+    }
+
+    /// The kernel of one side forgets a closed socket whose FIN was acknowledged. A probe from the other side then draws a reset.
+    pub fn expire(&self, side: usize, is_probed: bool) {
+        self.with(side, |own, _| {
+            if own.is_orphan && own.fin_acknowledged && !own.is_gone {
+                (own.is_gone, own.reset_queued) = (true, is_probed);
+            }
+        });
+    }
+
+    /// What the application on one side knows to have arrived: bytes, and whether its FIN did.
+    pub fn acknowledged(&self, side: usize) -> (usize, bool) {
+        self.with(side, |own, _| (own.acknowledged, own.fin_acknowledged))
+    }
+
+    /// Whether `epoll` would report an error.
+    pub fn has_error(&self, side: usize) -> bool {
+        self.with(side, |own, _| own.error.is_some())
+    }
+}
+
+pub struct Socket {
+    connection: Connection,
+    side: usize,
+    /// Whether `SO_LINGER` is off.
+    is_orderly: Mutex<bool>,
+}
+
+impl Socket {
+    fn with<T>(&self, work: impl FnOnce(&mut Kernel) -> T) -> T {
+        self.connection.with(self.side, |own, _| work(own))
+    }
+
+    pub fn close_in_order(&self) {
+        *lock(&self.is_orderly) = true;
+    }
+
+    /// Closes the socket with `SO_LINGER` 0.
+    pub fn reset(self) {
+        *lock(&self.is_orderly) = false;
+    }
+
+    pub fn room(&self) -> usize {
+        self.with(|own| if own.is_gone { usize::MAX } else { own.buffers.send - own.unacknowledged.len() })
+    }
+
+    fn poll_write(
+        &self,
+        cx: &mut Context<'_>,
+        symbols: impl ExactSizeIterator<Item = Symbol>,
+    ) -> Poll<io::Result<usize>> {
+        self.with(|own| {
+            if own.is_gone || own.fin_queued {
+                return Poll::Ready(Err(own.error.take().unwrap_or(ErrorKind::BrokenPipe).into()));
+            }
+            let count = symbols.len().min(own.buffers.send - own.unacknowledged.len());
+            if count == 0 {
+                own.writer = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            own.unacknowledged.extend(symbols.take(count));
+            Poll::Ready(Ok(count))
+        })
+    }
+
+    /// Reads the bytes up to the next mark, or returns that mark.
+    fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<Result<usize, Symbol>>> {
+        self.with(|own| {
+            if let Some(mark) = own.unread.pop_front_if(|symbol| *symbol >= END) {
+                return Poll::Ready(Ok(Err(mark)));
+            }
+            let count = own.unread.iter().take(into.len()).take_while(|symbol| **symbol < END).count();
+            into.iter_mut().zip(own.unread.drain(..count)).for_each(|(byte, symbol)| *byte = symbol as u8);
+            if count > 0 || own.fin_received {
+                return Poll::Ready(Ok(Ok(count)));
+            }
+            if own.is_gone {
+                return Poll::Ready(own.error.take().map_or(Ok(Ok(0)), |kind| Err(kind.into())));
+            }
+            own.reader = Some(cx.waker().clone());
+            Poll::Pending
+        })
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let is_orderly = *lock(&self.is_orderly);
+        self.with(|own| match own.is_gone {
+            true => {}
+            false if is_orderly && own.unread.is_empty() => (own.is_orphan, own.fin_queued) = (true, true),
+            false => own.abort(),
+        });
+    }
+}
+
+impl Edge for Socket {
+    fn poll_receive(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_read(cx, into).map_ok(|read| read.expect("an edge carries no marks"))
+    }
+    fn poll_send(&self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write(cx, data.iter().map(|byte| Symbol::from(*byte)))
+    }
+    fn finish(&self) -> io::Result<()> {
+        if self.with(|own| own.is_gone) {
+            return Err(ErrorKind::NotConnected.into());
+        }
+        self.with(|own| own.fin_queued = true);
+        self.close_in_order();
+        Ok(())
+    }
+    fn undelivered_bytes(&self) -> usize {
+        self.with(|own| own.unacknowledged.len() + usize::from(own.fin_queued && !own.fin_acknowledged && !own.is_gone))
+    }
+    fn unread_bytes(&self) -> usize {
+        self.with(|own| own.unread.len())
+    }
+    fn has_peer_ended(&self) -> bool {
+        self.with(|own| own.fin_received || own.is_gone)
+    }
+    fn round_trip(&self) -> Option<Duration> {
+        None
+    }
+    fn set_window(&self, _: usize) {}
+    fn set_unsent_max(&self, _: usize) {}
+    // The model probes anyway, as a real socket does in the end.
+    fn postpone_keepalive(&self) {}
+}
+
+/// A carrier that ends a stream with marks behind its data, as both real carriers do.
+pub struct Framed {
+    socket: Socket,
+    has_end: bool,
+}
+
+impl Framed {
+    pub fn new(socket: Socket) -> Self {
+        Self { socket, has_end: false }
+    }
+
+    fn poll_mark(&self, cx: &mut Context<'_>, mark: Symbol) -> Poll<io::Result<()>> {
+        self.socket.poll_write(cx, [mark].into_iter()).map_ok(drop)
+    }
+}
+
+impl Carrier for Framed {
+    fn transport(&self) -> Transport {
+        Transport::Tcp
+    }
+    fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        if self.has_end {
+            return Poll::Ready(Ok(0));
+        }
+        Poll::Ready(match ready!(self.socket.poll_read(cx, &mut out[..wanted]))? {
+            Ok(bytes @ 1..) => Ok(bytes),
+            Err(END) => {
+                self.has_end = true;
+                Ok(0)
+            }
+            _ => Err(ErrorKind::ConnectionReset.into()),
+        })
+    }
+    fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.socket.poll_send(cx, data)
+    }
+    fn poll_flush(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_mark(cx, END)
+    }
+    fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_mark(cx, CUT)
+    }
+    fn undelivered_bytes(&self) -> usize {
+        self.socket.undelivered_bytes()
+    }
+    fn set_unsent_max(&mut self, _: usize) {}
+    fn poll_discard(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        unreachable!("the copy loop counts what it discards")
+    }
+    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.socket.poll_read(cx, &mut [0]).map(drop)
+    }
+    fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
+        std::future::pending()
+    }
+    fn round_trip(&self) -> RoundTrip {
+        Box::new(|| None)
+    }
+    fn let_go(&self) {}
+    fn next_stream(self) -> Option<Self> {
+        None
+    }
+    fn expect_reads_at(&mut self, _: u64) {}
+}

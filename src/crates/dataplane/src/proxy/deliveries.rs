@@ -1,0 +1,123 @@
+//! An orderly stop: the engine first delivers what senders have finished (operations.md §5).
+//!
+//! Every flow holds a [`Delivery`] and reports through it whether the stop should wait. The engine waits in two steps. While
+//! the flows that were open at the stop deliver, it still accepts new connections, so that they neither fail nor take
+//! the plain route. Then it accepts no more, and waits for the flows that began in the meantime.
+
+use arctic_core::model::lock;
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+/// How often the engine and its flows check their progress during a stop.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// New connections are accepted for at most this many fifths of the time that a stop may take.
+const ACCEPTING_FIFTHS: u32 = 4;
+/// Flows that the log names one by one.
+const LOGGED_FLOWS_MAX: usize = 100;
+
+#[derive(Default)]
+pub(crate) struct Deliveries {
+    pub stopping: CancellationToken,
+    flows: Mutex<Flows>,
+}
+
+#[derive(Default)]
+struct Flows {
+    next_number: u64,
+    /// The flows for which a stop waits.
+    awaited: BTreeMap<u64, Awaited>,
+}
+
+#[derive(Clone, Copy)]
+struct Awaited {
+    client: SocketAddr,
+    destination: SocketAddr,
+    /// What the flow held at its last report.
+    bytes: usize,
+}
+
+/// Makes a stop wait for a flow until the flow reports that it has nothing to deliver, or drops this.
+pub(crate) struct Delivery {
+    deliveries: Arc<Deliveries>,
+    number: u64,
+    ends: (SocketAddr, SocketAddr),
+}
+
+impl Deliveries {
+    pub fn track(self: &Arc<Self>, client: SocketAddr, destination: SocketAddr) -> Delivery {
+        let mut flows = lock(&self.flows);
+        let number = flows.next_number;
+        flows.next_number += 1;
+        flows.awaited.insert(number, Awaited { client, destination, bytes: 0 });
+        Delivery { deliveries: self.clone(), number, ends: (client, destination) }
+    }
+
+    /// Waits for the flows for at most `timeout`, and logs those that are not done by then. It cancels `closed` when the
+    /// engine must accept no more connections. Only the first call waits.
+    pub async fn finish(&self, closed: &CancellationToken, timeout: Duration) {
+        if self.stopping.is_cancelled() {
+            return;
+        }
+        self.stopping.cancel();
+        let (began, first_new) = (Instant::now(), lock(&self.flows).next_number);
+        self.wait_for_flows_before(first_new, began + timeout * ACCEPTING_FIFTHS / 5).await;
+        closed.cancel();
+        // A connection that was accepted just now has not been tracked yet.
+        sleep(CHECK_INTERVAL).await;
+        self.wait_for_flows_before(u64::MAX, began + timeout).await;
+        self.log_undelivered(timeout);
+    }
+
+    async fn wait_for_flows_before(&self, number: u64, deadline: Instant) {
+        let is_waiting = || lock(&self.flows).awaited.range(..number).next().is_some();
+        while is_waiting() && Instant::now() < deadline {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn log_undelivered(&self, timeout: Duration) {
+        let left: Vec<Awaited> = lock(&self.flows).awaited.values().copied().collect();
+        for Awaited { client, destination, bytes } in left.iter().take(LOGGED_FLOWS_MAX) {
+            tracing::warn!(%client, %destination, bytes, "the stop resets a connection that has undelivered data");
+        }
+        if !left.is_empty() {
+            let (connections, bytes) = (left.len(), left.iter().map(|flow| flow.bytes).sum::<usize>());
+            let seconds = timeout.as_secs();
+            tracing::warn!(
+                connections,
+                bytes,
+                "not all data was delivered within {seconds} s of the stop, because a reader or the path was too slow; \
+                 repeat these transfers, and use `systemctl reload arctic` to replace an agent without ending connections"
+            );
+        }
+    }
+}
+
+impl Delivery {
+    /// Reports how many bytes the flow still holds, or `None` if a stop need not wait for it.
+    pub fn report(&self, bytes: Option<usize>) {
+        let (client, destination) = self.ends;
+        let awaited = &mut lock(&self.deliveries.flows).awaited;
+        match bytes {
+            Some(bytes) => awaited.insert(self.number, Awaited { client, destination, bytes }),
+            None => awaited.remove(&self.number),
+        };
+    }
+
+    /// Tracks a second part of the same flow, which may end later than this one.
+    pub fn split(&self) -> Self {
+        self.deliveries.track(self.ends.0, self.ends.1)
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        self.report(None);
+    }
+}

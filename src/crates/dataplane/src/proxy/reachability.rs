@@ -1,0 +1,91 @@
+//! Keeps clients from being accepted for a target that is down.
+//!
+//! A target is in doubt while its path is down, and after a stream could not reach it. That is no proof, because the
+//! path is probed at the API port and the ports for data may still work. So a client's SYN starts a probe over the
+//! service's own transport. All clients share that probe, and no server sees it.
+
+use super::synack::freshness::ANSWER_GOOD_FOR;
+use crate::{Core, echo::echo, source};
+use arctic_core::{
+    model::{PeerId, Transport, lock},
+    routing::ForwardedService,
+};
+use arctic_host::env::EchoError;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+/// A probe that gets no answer ends after this time, and the next SYN starts another one.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an answer to a probe counts. On a slow path this has to cover the client's next SYN.
+const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(5);
+
+/// A target, and the transport that a service asks for.
+type Path = (PeerId, Transport);
+
+#[derive(Default)]
+pub(crate) struct Reachability {
+    /// A stream failed on these paths, and no probe has succeeded since.
+    failed: Mutex<BTreeSet<Path>>,
+    /// The last probe of each path, with the time of its answer. The channel closes when the probe ends.
+    probes: Mutex<BTreeMap<Path, watch::Receiver<Option<Instant>>>>,
+}
+
+fn path_of(service: &ForwardedService) -> Path {
+    (service.target, service.transport)
+}
+
+impl Reachability {
+    pub fn handle_failure(&self, service: &ForwardedService) {
+        lock(&self.failed).insert(path_of(service));
+        lock(&self.probes).retain(|path, probe| *path != path_of(service) || probe.borrow().is_none());
+    }
+
+    /// Whether the target of the service with this mark may be down.
+    pub fn is_in_doubt(&self, core: &Core, mark: u32) -> bool {
+        let forwarding = core.forwarding.borrow();
+        if forwarding.unreachable.is_empty() && lock(&self.failed).is_empty() {
+            return false;
+        }
+        source::marked(core, &forwarding, mark).is_some_and(|(_, service)| {
+            forwarding.unreachable.contains(&service.target) || lock(&self.failed).contains(&path_of(service))
+        })
+    }
+
+    /// Whether a stream can be expected to reach the target. It waits no longer than the client's SYN-ACK is of use.
+    pub async fn confirm(&self, core: &Arc<Core>, service: &ForwardedService) -> bool {
+        if !service.mark.is_some_and(|mark| self.is_in_doubt(core, mark)) {
+            return true;
+        }
+        let mut probe = self.probe(core, service);
+        timeout(ANSWER_GOOD_FOR, probe.wait_for(Option::is_some)).await.is_ok_and(|answered| answered.is_ok())
+    }
+
+    /// The probe that is running or has just succeeded, or else a new one.
+    fn probe(&self, core: &Arc<Core>, service: &ForwardedService) -> watch::Receiver<Option<Instant>> {
+        let (path, transport) = (path_of(service), source::transport_of(core, service));
+        let mut probes = lock(&self.probes);
+        probes.retain(|_, probe| {
+            let is_running = probe.has_changed().is_ok();
+            is_running || probe.borrow().is_some_and(|answered_at| answered_at.elapsed() < ANSWER_COUNTS_FOR)
+        });
+        let start = || {
+            let ((answered, probe), owned) = (watch::channel(None), core.clone());
+            core.spawn(async move {
+                let answer = timeout(PROBE_TIMEOUT, echo(&owned, path.0, Some(transport))).await;
+                if matches!(answer, Ok(Ok(_) | Err(EchoError::TooOld))) {
+                    lock(&owned.welcome.reachability.failed).remove(&path);
+                    answered.send_replace(Some(Instant::now()));
+                }
+            });
+            probe
+        };
+        probes.entry(path).or_insert_with(start).clone()
+    }
+}

@@ -1,0 +1,89 @@
+//! Decides whether the kernel still knows the connection of a held SYN-ACK.
+//!
+//! The kernel retransmits a SYN-ACK after one second. Our rule drops that packet too, and the kernel then forgets the
+//! half-open connection. A client that gets the SYN-ACK after this point completes its handshake and is reset. A client
+//! that gets nothing sends its SYN again and is only delayed, so old SYN-ACKs and retransmissions are discarded.
+//!
+//! The kernel gives held packets no timestamp. Their age is bounded by the last time at which the queue was empty.
+
+use arctic_linux::answers::SynAck;
+use arctic_transport::recent::Recent;
+use std::{net::SocketAddr, ops::Range, time::Duration};
+use tokio::time::Instant;
+
+/// How long after the kernel made it a SYN-ACK may be passed on. The rest of the second is for the client's ACK.
+pub(crate) const ANSWER_GOOD_FOR: Duration = Duration::from_millis(800);
+/// How often an empty queue is read. This tells an idle agent from one that did not run.
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// When the kernel retransmits a SYN-ACK, with the slack of its timers.
+const RETRANSMITTED_AFTER: Range<Duration> = Duration::from_millis(950)..Duration::from_millis(1150);
+/// Half of this must cover the SYN-ACKs of one second.
+const SEEN_MAX: usize = 65_536;
+
+pub(super) struct Freshness {
+    empty_at: Instant,
+    /// Client, destination and sequence number.
+    seen: Recent<(SocketAddr, SocketAddr, [u8; 4])>,
+    /// When the retransmissions of SYN-ACKs that were lost in an overflow arrive. They look like new ones.
+    suspect: Range<Instant>,
+}
+
+impl Freshness {
+    pub fn new(now: Instant) -> Self {
+        Self { empty_at: now, seen: Recent::new(SEEN_MAX), suspect: now..now }
+    }
+
+    pub fn handle_empty(&mut self, looked_at: Instant) {
+        self.empty_at = looked_at;
+    }
+
+    pub fn handle_overflow(&mut self, now: Instant) {
+        let start = if now < self.suspect.end { self.suspect.start } else { self.empty_at + RETRANSMITTED_AFTER.start };
+        self.suspect = start..now + RETRANSMITTED_AFTER.end;
+    }
+
+    /// Returns about when the kernel made this SYN-ACK, or nothing if it must not reach the client.
+    pub fn admit(&mut self, answer: &SynAck, now: Instant) -> Option<Instant> {
+        let key = (answer.client, answer.dest, answer.sequence_number());
+        if self.seen.contains(&key) {
+            return None;
+        }
+        self.seen.insert(key);
+        let is_fresh = now - self.empty_at < ANSWER_GOOD_FOR && !self.suspect.contains(&now);
+        is_fresh.then(|| now.min(self.empty_at + LOOK_INTERVAL))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from_port(port: u16) -> SynAck {
+        SynAck::between(SocketAddr::from(([10, 0, 0, 1], port)), "192.0.2.1:80".parse().unwrap())
+    }
+
+    #[test]
+    fn what_waited_during_a_pause_is_discarded_and_so_is_its_retransmission() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut freshness = Freshness::new(start);
+        assert_eq!(freshness.admit(&from_port(1), at(100)), Some(at(100)));
+        assert_eq!(freshness.admit(&from_port(2), at(700)), Some(at(250)), "the agent was late");
+        assert_eq!(freshness.admit(&from_port(3), at(800)), None);
+        freshness.handle_empty(at(1000));
+        assert_eq!([1, 3].map(|port| freshness.admit(&from_port(port), at(1100))), [None; 2]);
+        assert_eq!(freshness.admit(&from_port(4), at(1100)), Some(at(1100)));
+    }
+
+    #[test]
+    fn nothing_is_passed_on_while_retransmissions_of_lost_answers_arrive() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut freshness = Freshness::new(start);
+        freshness.handle_overflow(at(100));
+        for (ms, is_passed) in [(900, true), (1000, false), (1200, false), (1300, true)] {
+            freshness.handle_empty(at(ms));
+            assert_eq!(freshness.admit(&from_port(ms as u16), at(ms)).is_some(), is_passed, "after {ms} ms");
+        }
+    }
+}

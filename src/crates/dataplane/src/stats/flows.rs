@@ -1,0 +1,212 @@
+//! Who uses what: every flow that is open, and the last ones that ended or were refused.
+
+use crate::{counters::ServiceCounters, meter::Meter, relay::End};
+use arctic_core::model::{FlowState, UnixTime, lock};
+use arctic_host::env::{Carried, Clock, Flow, FlowEnds, FlowFilter, Flows, SystemClock};
+use arctic_transport::Role;
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Kept of those that ended, and as many of those that were refused.
+const PAST_MAX: usize = 1000;
+/// A flow whose task was given up, as its service, its target or its trust went.
+const CUT: &str = "cut: its service or its peer is gone";
+
+/// The present round trip between the two peers, as long as the carrier is there.
+pub(crate) type RoundTrip = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
+
+/// How many there may be is up to those who open them.
+#[derive(Default)]
+pub(crate) struct FlowTable {
+    clock: SystemClock,
+    listed: Mutex<Listed>,
+}
+
+#[derive(Default)]
+struct Listed {
+    /// Flows that began or ended so far.
+    changes: u64,
+    open: BTreeMap<u64, Arc<Entry>>,
+    ended: VecDeque<Past>,
+    refused: VecDeque<Past>,
+}
+
+struct Entry {
+    /// As it began.
+    flow: Flow,
+    meter: Meter,
+    round_trip: RoundTrip,
+}
+
+/// With the number of its last change.
+#[derive(Clone)]
+struct Past(u64, Flow);
+
+impl Entry {
+    fn show(&self, now: Instant) -> Flow {
+        Flow { carried: self.meter.read(now), round_trip: (self.round_trip)(), ..self.flow.clone() }
+    }
+
+    fn ended(&self, at: UnixTime, reason: &'static str) -> Flow {
+        let carried = Carried { bps_to_target: 0, bps_to_source: 0, ..self.meter.read(Instant::now()) };
+        let (ended_at, reason) = (Some(at), Some(Cow::Borrowed(reason)));
+        Flow { state: FlowState::Ended, carried, ended_at, reason, ..self.flow.clone() }
+    }
+}
+
+impl Listed {
+    fn change(&mut self) -> u64 {
+        self.changes += 1;
+        self.changes
+    }
+
+    fn begin(&mut self, ends: FlowEnds, started_at: UnixTime) -> Flow {
+        let (number, carried, state) = (self.change(), Carried::default(), FlowState::Open);
+        Flow { number, ends, state, carried, round_trip: None, started_at, ended_at: None, reason: None }
+    }
+}
+
+fn keep(past: &mut VecDeque<Past>, one: Past) {
+    if past.len() >= PAST_MAX {
+        past.pop_front();
+    }
+    past.push_back(one);
+}
+
+/// Those that carry most at present, most first.
+fn busiest<'a>(open: impl Iterator<Item = &'a Arc<Entry>>, limit: usize, now: Instant) -> Vec<Arc<Entry>> {
+    let rate = |entry: &Entry| {
+        let carried = entry.meter.read(now);
+        carried.bps_to_target + carried.bps_to_source
+    };
+    let mut all: Vec<_> = open.map(|entry| (Reverse((rate(entry), entry.flow.number)), entry)).collect();
+    if limit < all.len() {
+        all.select_nth_unstable_by_key(limit, |(order, _)| *order);
+        all.truncate(limit);
+    }
+    all.sort_unstable_by_key(|(order, _)| *order);
+    all.into_iter().map(|(_, entry)| entry.clone()).collect()
+}
+
+impl FlowTable {
+    /// Lists a flow as open until what this gives is dropped. A connection counts for its service, too.
+    pub fn open(
+        self: &Arc<Self>,
+        ends: FlowEnds,
+        connection_of: Option<Arc<ServiceCounters>>,
+        round_trip: RoundTrip,
+    ) -> OpenFlow {
+        if let Some(service) = &connection_of {
+            service.opened.fetch_add(1, Relaxed);
+            service.active.fetch_add(1, Relaxed);
+        }
+        let started_at = self.clock.unix();
+        let mut listed = self.lock();
+        let flow = listed.begin(ends, started_at);
+        let entry = Arc::new(Entry { flow, meter: Meter::default(), round_trip });
+        listed.open.insert(entry.flow.number, entry.clone());
+        OpenFlow { table: self.clone(), entry, connection_of, reason: CUT }
+    }
+
+    pub fn refuse(&self, ends: FlowEnds, reason: Cow<'static, str>) {
+        let now = self.clock.unix();
+        let mut listed = self.lock();
+        let begun = listed.begin(ends, now);
+        let flow = Flow { state: FlowState::Refused, ended_at: Some(now), reason: Some(reason), ..begun };
+        keep(&mut listed.refused, Past(flow.number, flow));
+    }
+
+    /// For the rates.
+    pub fn look(&self, now: Instant) {
+        self.lock().open.values().for_each(|entry| entry.meter.look(now));
+    }
+
+    pub fn read(&self, filter: &FlowFilter, now: Instant) -> Flows {
+        let is_of = |ends: &FlowEnds| filter.service.is_none_or(|service| service == ends.service);
+        let wants = |state| !filter.busiest && filter.state.is_none_or(|wanted| wanted == state);
+        let listed = self.lock();
+        let open = || listed.open.values().rev().filter(|entry| is_of(&entry.flow.ends));
+        let count = if filter.service.is_some() { open().count() } else { listed.open.len() };
+        let entries: Vec<Arc<Entry>> = if filter.busiest {
+            busiest(open(), filter.limit, now)
+        } else {
+            let most = if wants(FlowState::Open) { filter.limit } else { 0 };
+            open().take(most).cloned().collect()
+        };
+        let past = [(FlowState::Ended, &listed.ended), (FlowState::Refused, &listed.refused)];
+        let past = past.into_iter().filter(|(state, _)| wants(*state));
+        // Of each as many as could be the newest of all.
+        let newest = past
+            .flat_map(move |(_, past)| past.iter().rev().filter(move |past| is_of(&past.1.ends)).take(filter.limit));
+        let past: Vec<Past> = newest.cloned().collect();
+        drop(listed);
+        let mut all: Vec<Past> = entries.iter().map(|entry| Past(entry.flow.number, entry.show(now))).collect();
+        if !filter.busiest {
+            all.extend(past);
+            all.sort_by_key(|Past(change, _)| Reverse(*change));
+        }
+        Flows { flows: all.into_iter().take(filter.limit).map(|Past(_, flow)| flow).collect(), open: count }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Listed> {
+        lock(&self.listed)
+    }
+}
+
+/// A flow that is open until dropped.
+pub(crate) struct OpenFlow {
+    table: Arc<FlowTable>,
+    entry: Arc<Entry>,
+    connection_of: Option<Arc<ServiceCounters>>,
+    reason: &'static str,
+}
+
+impl OpenFlow {
+    pub fn count(&self, to_target: bool, bytes: usize) {
+        let bytes = bytes as u64;
+        self.entry.meter.count(to_target, bytes);
+        if let Some(service) = &self.connection_of {
+            service.meter.count(to_target, bytes);
+        }
+    }
+
+    /// Bytes that its service has counted already.
+    pub fn has_sent(&self, bytes: usize) {
+        self.entry.meter.count(true, bytes as u64);
+    }
+
+    /// What is told of its end.
+    pub fn ends(&mut self, reason: &'static str) {
+        self.reason = reason;
+    }
+
+    pub fn relayed(&mut self, end: End, role: Role) {
+        self.ends(match (end, role) {
+            (End::Closed, _) => "closed",
+            (End::EdgeReset, Role::Source) => "reset by the client",
+            (End::EdgeReset, Role::Exit) => "reset by the destination",
+            (End::CarrierReset, Role::Source) => "reset by the destination, or on the way to it",
+            (End::CarrierReset, Role::Exit) => "reset by the client, or on the way from it",
+            (End::WriterBlocked, _) => "reset by one end while the other kept writing without reading",
+        });
+    }
+}
+
+impl Drop for OpenFlow {
+    fn drop(&mut self) {
+        if let Some(service) = &self.connection_of {
+            service.active.fetch_sub(1, Relaxed);
+        }
+        let flow = self.entry.ended(self.table.clock.unix(), self.reason);
+        let mut listed = self.table.lock();
+        listed.open.remove(&flow.number);
+        let change = listed.change();
+        keep(&mut listed.ended, Past(change, flow));
+    }
+}

@@ -1,0 +1,94 @@
+//! Bytes both ways, and how many a second lately.
+
+use arctic_core::model::lock;
+use arctic_host::env::Carried;
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// So often somebody looks. A rate is that of the time since the look before the last one.
+pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// What has just begun has no rate of less than this.
+const RATE_OVER_MIN: Duration = Duration::from_secs(1);
+
+/// Counting is one atomic addition; whoever looks does the rest.
+pub(crate) struct Meter {
+    to_target: AtomicU64,
+    to_source: AtomicU64,
+    /// The last two.
+    looks: Mutex<[Look; 2]>,
+}
+
+#[derive(Clone, Copy)]
+struct Look {
+    at: Instant,
+    to_target: u64,
+    to_source: u64,
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        Self::since(Instant::now())
+    }
+}
+
+impl Meter {
+    fn since(at: Instant) -> Self {
+        let begun = Look { at, to_target: 0, to_source: 0 };
+        Self { to_target: AtomicU64::new(0), to_source: AtomicU64::new(0), looks: Mutex::new([begun; 2]) }
+    }
+
+    pub fn count(&self, to_target: bool, bytes: u64) {
+        if to_target { &self.to_target } else { &self.to_source }.fetch_add(bytes, Relaxed);
+    }
+
+    pub fn look(&self, now: Instant) {
+        let look = self.now(now);
+        let mut looks = lock(&self.looks);
+        *looks = [looks[1], look];
+    }
+
+    pub fn read(&self, now: Instant) -> Carried {
+        let now = self.now(now);
+        let [since, _] = *lock(&self.looks);
+        let seconds = (now.at - since.at).max(RATE_OVER_MIN).as_secs_f64();
+        let bps = |bytes: u64, before: u64| (bytes.saturating_sub(before) as f64 * 8.0 / seconds) as u64;
+        Carried {
+            bytes_to_target: now.to_target,
+            bytes_to_source: now.to_source,
+            bps_to_target: bps(now.to_target, since.to_target),
+            bps_to_source: bps(now.to_source, since.to_source),
+        }
+    }
+
+    fn now(&self, at: Instant) -> Look {
+        Look { at, to_target: self.to_target.load(Relaxed), to_source: self.to_source.load(Relaxed) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_that_of_the_last_seconds() {
+        let start = Instant::now();
+        let at = |s: u64| start + Duration::from_secs(s);
+        let meter = Meter::since(start);
+        meter.count(true, 1000);
+        let carried = meter.read(start);
+        assert_eq!((carried.bytes_to_target, carried.bps_to_target), (1000, 8000), "what came at once");
+        assert_eq!(meter.read(at(2)).bps_to_target, 4000);
+        meter.look(at(2));
+        meter.look(at(4));
+        meter.count(false, 3000);
+        let carried = meter.read(at(5));
+        assert_eq!((carried.bps_to_target, carried.bps_to_source), (0, 8000));
+        assert_eq!((carried.bytes_to_target, carried.bytes_to_source), (1000, 3000));
+    }
+}

@@ -1,0 +1,486 @@
+//! Moves packets between the device and the socket, in batches, in one task.
+
+use super::{TunnelError, exchanges::Exchanges};
+use crate::{Core, Refusal, ServiceCounters, addresses, echo::TunnelQuestion, shaper::FlowId};
+use arctic_core::{
+    model::{Mono, PeerId, Rng, ServiceId, SigningKey},
+    routing::Forwarding,
+    wire::detour::DatagramPort,
+};
+use arctic_host::env::{Clock, Echo, SystemClock, TunnelState};
+use arctic_linux::{
+    datagram::{Buffers, Datagrams, path_mtu},
+    since_boot, sockets,
+    tun::Tun,
+};
+use arctic_transport::iptun::{
+    INNER_MTU, TunnelRefusal,
+    gate::{Gate, Passed, Stop},
+    outbox::Outbox,
+    packet::{End, Header, Role, too_big},
+    sessions::{Received, Sessions},
+    train::{FRAME_MAX_BYTES, Pieces, Trains},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    hash::{DefaultHasher, Hash, Hasher},
+    io, iter,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval, sleep},
+};
+
+const TICK: Duration = Duration::from_millis(250);
+/// How often the device and the paths to the peers are looked at.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Host names in endpoints are looked up again so often.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
+const MAX_ADDRESSES_PER_PEER: usize = 16;
+/// Packets of one direction before all that is ready leaves and the other one has its turn; the last frame may hold more.
+const TURN_PACKETS: usize = 64;
+/// The largest packet that the device gives.
+const PACKET_MAX_BYTES: usize = 65_535;
+
+/// What the tunnel knows, beyond the life of one device.
+pub(super) struct TunnelDriver {
+    wall: SystemClock,
+    gate: Gate,
+    sessions: Sessions,
+    /// What the socket gets at the end of this turn, and what the device does.
+    out: Outbox,
+    trains: Trains,
+    frame: Box<[u8]>,
+    packet: Box<[u8]>,
+    /// The last packets, which are of one flow and not counted yet: how many, and their bytes as the length of one.
+    uncounted: Option<(u64, Passed)>,
+    services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
+    /// The one of which the last packet went to a peer.
+    sent_last: Option<ServiceId>,
+    /// Of clients here.
+    exchanges: Exchanges,
+    /// Packets whose turn has come, under the limits of their services. What waits is bounded by the lanes.
+    released: mpsc::UnboundedReceiver<Waited>,
+    release: mpsc::UnboundedSender<Waited>,
+    questions: mpsc::Receiver<TunnelQuestion>,
+    /// Questions that peers have not answered yet, and since when.
+    asked: Vec<(TunnelQuestion, Instant)>,
+}
+
+/// A packet that waited for its turn (dataplane.md §9).
+struct Waited {
+    packet: Vec<u8>,
+    passed: Passed,
+}
+
+impl TunnelDriver {
+    pub fn new(core: &Arc<Core>, key: &SigningKey, rng: Rng, questions: mpsc::Receiver<TunnelQuestion>) -> Self {
+        let weak = Arc::downgrade(core);
+        let (release, released) = mpsc::unbounded_channel();
+        let forbids = move |dest| weak.upgrade().is_none_or(|core| core.forbids(dest));
+        let wall = SystemClock::new();
+        Self {
+            gate: Gate::new(core.local, Box::new(forbids)),
+            sessions: Sessions::new(key, INNER_MTU, rng, now(), wall.unix()),
+            wall,
+            out: Outbox::default(),
+            frame: vec![0; FRAME_MAX_BYTES].into(),
+            packet: vec![0; PACKET_MAX_BYTES].into(),
+            trains: Trains::default(),
+            uncounted: None,
+            services: BTreeMap::new(),
+            sent_last: None,
+            exchanges: Exchanges::default(),
+            released,
+            release,
+            questions,
+            asked: vec![],
+        }
+    }
+
+    /// Peers that do not answer, and where they were asked.
+    pub fn silent(&self) -> BTreeMap<PeerId, SocketAddr> {
+        self.sessions.silent().collect()
+    }
+
+    /// Carries packets until device or socket fail, and tells who does not answer.
+    pub async fn carry(
+        &mut self,
+        core: &Core,
+        socket: &Datagrams,
+        device: &Tun,
+        state: &watch::Sender<TunnelState>,
+    ) -> Result<Infallible, TunnelError> {
+        let mut forwarding = core.forwarding.clone();
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.follow(&forwarding.borrow_and_update().clone());
+        let (mut resolve, mut resolving) = (interval(RESOLVE_INTERVAL), JoinSet::new());
+        let mut look = interval(LOOK_INTERVAL);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut changes, mut buffers) = (true, Buffers::default());
+        // Of a device that is gone.
+        self.trains.drain(|_| {});
+        loop {
+            let parity_due = self.sessions.parity_due();
+            tokio::select! {
+                biased;
+                changed = forwarding.changed(), if changes => match changed {
+                    Ok(()) => {
+                        self.follow(&forwarding.borrow_and_update().clone());
+                        resolve.reset_immediately();
+                    }
+                    Err(_) => changes = false,
+                },
+                _ = resolve.tick() => resolving = addresses::resolve_each(&forwarding.borrow().peers),
+                Some(first) = resolving.join_next() => {
+                    let resolved = iter::successors(Some(first), |_| resolving.try_join_next());
+                    self.locate(core, resolved.flatten().map(|(peer, _, found)| (peer, found)));
+                }
+                _ = tick.tick() => self.sessions.tick(now(), self.wall.unix(), &mut self.out),
+                _ = look.tick() => {
+                    device.check().map_err(TunnelError::DeviceGone)?;
+                    self.exchanges.look();
+                    self.sessions.measure(|remote| path_mtu(remote, core.own_mark).ok());
+                    let now = self.silent();
+                    state.send_if_modified(|state| match state {
+                        TunnelState::Ready { silent, .. } => std::mem::replace(silent, now.clone()) != now,
+                        TunnelState::Off | TunnelState::Failed(_) => false,
+                    });
+                }
+                waited = self.released.recv() => self.take_turns(core, device, waited),
+                Some(question) = self.questions.recv() => self.ask(question),
+                () = async { sleep(parity_due.unwrap_or_default() - now()).await }, if parity_due.is_some() => {}
+                ready = socket.readable() => ready.map_err(TunnelError::Socket)?,
+                ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
+            }
+            // Whichever woke us, both have their turn, so that neither starves the other.
+            self.read_socket(core, socket, device, &mut buffers).await?;
+            self.tell_answers();
+            self.end_turn(core, socket, device).await?;
+        }
+    }
+
+    /// Gives the device what came for it, and the socket what the device has.
+    async fn end_turn(&mut self, core: &Core, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
+        self.write_device(device);
+        self.read_device(core, device)?;
+        self.sessions.repair(now(), &mut self.out);
+        // Errors about what was read.
+        self.write_device(device);
+        self.count(core);
+        self.send(core, socket).await;
+        Ok(())
+    }
+
+    fn follow(&mut self, snapshot: &Arc<Forwarding>) {
+        // Without the tunnel there are no sessions either.
+        let peers = if snapshot.ip_tunnel { &snapshot.peers } else { &BTreeMap::new() };
+        self.sessions.follow(peers);
+        self.gate.follow(snapshot.clone());
+        self.services.retain(|id, _| snapshot.services.contains_key(id));
+        self.sent_last = self.sent_last.filter(|id| snapshot.services.contains_key(id));
+    }
+
+    /// Goes by addresses of peers, in the order of their endpoints, but for those of this host.
+    fn locate(&mut self, core: &Core, found: impl Iterator<Item = (PeerId, Vec<addresses::Found>)>) {
+        let local = sockets::local_addresses().unwrap_or_default();
+        let mut located = BTreeSet::new();
+        for (peer, found) in found {
+            let mut seen = BTreeSet::new();
+            let is_there = |ip: &IpAddr| !local.contains(ip) && !ip.is_loopback() && !ip.is_unspecified();
+            let addresses = found.into_iter().map(|(ip, _)| ip).filter(|ip| is_there(ip) && seen.insert(*ip));
+            self.sessions.set_addresses(peer, addresses.take(MAX_ADDRESSES_PER_PEER).collect(), now(), &mut self.out);
+            located.insert(peer);
+        }
+        self.greet(core, &located);
+    }
+
+    /// Sessions with those of `located` that share a service with this peer.
+    fn greet(&mut self, core: &Core, located: &BTreeSet<PeerId>) {
+        let snapshot = self.gate.snapshot().clone();
+        let sources = snapshot.services.values().map(|s| s.source).filter(|source| *source != core.local);
+        let mut others: BTreeSet<PeerId> = snapshot.targets_of(core.local).into_iter().chain(sources).collect();
+        others.retain(|peer| located.contains(peer));
+        for peer in &others {
+            self.sessions.lead(*peer, core.detours.datagrams_to(*peer, DatagramPort::Iptun));
+            if core.detours.keeps_open(*peer) {
+                // An empty packet: a firewall on the way here remembers that answers are welcome.
+                self.sessions.send(*peer, &[], now(), &mut self.out);
+            }
+        }
+        self.sessions.greet(others.into_iter(), now(), &mut self.out);
+    }
+
+    /// A handshake is a question that every peer answers; without an address the question is dropped.
+    fn ask(&mut self, question: TunnelQuestion) {
+        self.asked.retain(|((_, answer), _)| !answer.is_closed());
+        if self.sessions.rekey(question.0, now(), &mut self.out) {
+            self.asked.push((question, Instant::now()));
+        }
+    }
+
+    fn tell_answers(&mut self) {
+        for (peer, remote, mtu) in self.sessions.take_answered() {
+            for ((_, answer), asked_at) in self.asked.extract_if(.., |((asked, _), _)| *asked == peer) {
+                let (round_trip, mtu) = (asked_at.elapsed(), Some(u32::from(mtu)));
+                let _ = answer.send(Echo { round_trip, at: Some(remote), mtu, sent: 1, lost: 0 });
+            }
+        }
+    }
+
+    fn read_device(&mut self, core: &Core, device: &Tun) -> Result<(), TunnelError> {
+        let now = now();
+        let mut frame = std::mem::take(&mut self.frame);
+        let mut packets = 0;
+        let mut end = Ok(());
+        while packets < TURN_PACKETS {
+            let len = match device.try_read(&mut frame) {
+                Ok(len) => len,
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
+                Err(e) => {
+                    end = Err(TunnelError::DeviceGone(e));
+                    break;
+                }
+            };
+            packets += 1;
+            let Ok(mut pieces) = Pieces::of(&mut frame[..len]) else {
+                refuse(core, TunnelRefusal::Malformed, None);
+                continue;
+            };
+            while let Some(len) = pieces.next_into(&mut self.packet) {
+                packets += 1;
+                self.take_from_device(core, device, len, now);
+            }
+        }
+        self.frame = frame;
+        end
+    }
+
+    /// Of the first `len` bytes of `self.packet`.
+    fn take_from_device(&mut self, core: &Core, device: &Tun, len: usize, now: Mono) {
+        match self.gate.take_from_device(&mut self.packet[..len], now) {
+            Ok(passed) if self.must_wait(&passed, passed.to_target) => {
+                let packet = self.packet[..passed.len].to_vec();
+                self.wait(core, Waited { packet, passed });
+            }
+            Ok(passed) => self.hand_to_peer(core, device, &passed, now),
+            Err(stop) => stopped(core, stop),
+        }
+    }
+
+    fn write_device(&mut self, device: &Tun) {
+        self.trains.drain(|frame| {
+            if let Err(e) = device.write(frame) {
+                // The kernel says no to one frame, or the device is gone, which the next read tells.
+                tracing::debug!("the device took no frame of {} bytes: {e}", frame.len());
+            }
+        });
+    }
+
+    fn hand_to_peer(&mut self, core: &Core, device: &Tun, passed: &Passed, now: Mono) {
+        if let Some(error) = self.error_about(passed) {
+            // Its sender will send smaller ones; the kernel knows the way back to it.
+            self.trains.push(&error, device.joins_datagrams());
+            return refuse(core, TunnelRefusal::TooBig, Some((passed.service, passed.peer)));
+        }
+        if self.sessions.send(passed.peer, &self.packet[..passed.len], now, &mut self.out) {
+            self.sent_last = Some(passed.service);
+            self.note(core, passed);
+        } else {
+            refuse(core, TunnelRefusal::Unreachable, Some((passed.service, passed.peer)));
+        }
+    }
+
+    /// What the sender of the packet is told if it may not be cut and is too big for the path to the peer.
+    fn error_about(&mut self, passed: &Passed) -> Option<Vec<u8>> {
+        let mtu = self.sessions.mtu(passed.peer).filter(|mtu| passed.len > usize::from(*mtu))?;
+        let packet = &mut self.packet[..passed.len];
+        let header = Header::parse(packet).ok().filter(|h| !h.may_be_fragmented)?;
+        // As the kernel knows it.
+        header.set_address(packet, End::Dest, passed.was_for);
+        too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
+    }
+
+    async fn read_socket(
+        &mut self,
+        core: &Core,
+        socket: &Datagrams,
+        device: &Tun,
+        buffers: &mut Buffers,
+    ) -> Result<(), TunnelError> {
+        match socket.receive(buffers) {
+            Ok(()) => {}
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock || is_passing(&e) => return Ok(()),
+            Err(e) => return Err(TunnelError::Socket(e)),
+        }
+        let (now, mut packets) = (now(), 0);
+        for (way, datagram) in buffers.datagrams() {
+            match self.sessions.receive(way, datagram, now, &mut self.out) {
+                Received::Handled => {}
+                Received::Packet(peer, packet) => _ = self.take_from_peer(core, device, peer, packet, now),
+                Received::Refused => refuse(core, TunnelRefusal::NotAuthentic, None),
+            }
+            packets += 1;
+            // A sender that waits for answers is not to wait for a whole batch.
+            if packets % TURN_PACKETS == 0 {
+                self.end_turn(core, socket, device).await?;
+            }
+        }
+        for (peer, mut packet) in self.sessions.take_repaired() {
+            if let Some(service) = self.take_from_peer(core, device, peer, &mut packet, now) {
+                self.counters(core, service).tunnel_repaired.fetch_add(1, Relaxed);
+            }
+        }
+        Ok(())
+    }
+
+    /// The service of the packet, if it may pass.
+    fn take_from_peer(
+        &mut self,
+        core: &Core,
+        device: &Tun,
+        peer: PeerId,
+        packet: &mut [u8],
+        now: Mono,
+    ) -> Option<ServiceId> {
+        let passed = self.gate.take_from_peer(peer, packet, now).map_err(|stop| stopped(core, stop)).ok()?;
+        if self.must_wait(&passed, !passed.to_target) {
+            self.wait(core, Waited { packet: packet[..passed.len].to_vec(), passed });
+        } else {
+            self.hand_to_device(core, device, &packet[..passed.len], &passed);
+        }
+        Some(passed.service)
+    }
+
+    fn hand_to_device(&mut self, core: &Core, device: &Tun, packet: &[u8], passed: &Passed) {
+        self.trains.push(packet, device.joins_datagrams());
+        self.note(core, passed);
+    }
+
+    /// Whether the packet is of a service with a limit. Only its source peer shapes.
+    fn must_wait(&self, passed: &Passed, is_at_source: bool) -> bool {
+        is_at_source && self.gate.snapshot().services.get(&passed.service).is_some_and(|s| s.limit_mbps > 0)
+    }
+
+    fn wait(&self, core: &Core, waited: Waited) {
+        let (passed, bytes, flow) = (waited.passed, waited.packet.len(), flow_of(&waited.packet));
+        let lanes = core.shaper.lanes(core, passed.service);
+        let lane = if passed.to_target { &lanes.to_target } else { &lanes.to_source };
+        let release = self.release.clone();
+        if !lane.pass(flow, bytes, move || _ = release.send(waited)) {
+            refuse(core, TunnelRefusal::OverLimit, Some((passed.service, passed.peer)));
+        }
+    }
+
+    fn take_turns(&mut self, core: &Core, device: &Tun, first: Option<Waited>) {
+        first.into_iter().for_each(|waited| self.hand_on(core, device, &waited));
+        for _ in 1..TURN_PACKETS {
+            let Ok(waited) = self.released.try_recv() else { return };
+            self.hand_on(core, device, &waited);
+        }
+    }
+
+    fn hand_on(&mut self, core: &Core, device: &Tun, Waited { packet, passed }: &Waited) {
+        if passed.to_target {
+            self.packet[..passed.len].copy_from_slice(packet);
+            self.hand_to_peer(core, device, passed, now());
+        } else {
+            self.hand_to_device(core, device, packet, passed);
+        }
+    }
+
+    fn note(&mut self, core: &Core, passed: &Passed) {
+        match &mut self.uncounted {
+            Some((packets, sum)) if *sum == (Passed { len: sum.len, ..*passed }) => {
+                *packets += 1;
+                sum.len += passed.len;
+            }
+            _ => {
+                self.count(core);
+                self.uncounted = Some((1, *passed));
+            }
+        }
+    }
+
+    fn count(&mut self, core: &Core) {
+        if let Some((packets, sum)) = self.uncounted.take() {
+            self.exchanges.count(&core.counters.flows, &sum);
+            let counters = self.counters(core, sum.service);
+            counters.meter.count(sum.to_target, sum.len as u64);
+            counters.tunnel_packets.fetch_add(packets, Relaxed);
+        }
+        let parity = self.sessions.take_parity_bytes();
+        if let Some(service) = self.sent_last.filter(|_| parity > 0) {
+            self.counters(core, service).tunnel_parity_bytes.fetch_add(parity, Relaxed);
+        }
+    }
+
+    fn counters(&mut self, core: &Core, service: ServiceId) -> &ServiceCounters {
+        self.services.entry(service).or_insert_with(|| core.counters.service(service))
+    }
+
+    async fn send(&mut self, core: &Core, socket: &Datagrams) {
+        for (way, train, size) in self.out.trains(socket.train_max()) {
+            let mut sent = socket.send(way, train, size).await;
+            if way.local.is_some() && sent.as_ref().is_err_and(is_from_elsewhere) {
+                sent = socket.send(self.sessions.leave(way), train, size).await;
+            }
+            if let Err(e) = sent {
+                refuse(core, TunnelRefusal::Unreachable, None);
+                tracing::debug!("cannot send to {}: {e}", way.remote);
+            }
+        }
+        self.out.clear();
+    }
+}
+
+/// Keys grow old while the host sleeps, too.
+fn now() -> Mono {
+    Mono::from_duration(since_boot())
+}
+
+/// Packets of one flow have one number. Pieces behind the first have no ports, and a flow of their own.
+fn flow_of(packet: &[u8]) -> FlowId {
+    let Ok(header) = Header::parse(packet) else { return FlowId(0) };
+    let ports = match header.role(packet) {
+        Ok(Some(Role::Data { from, to })) => (from, to),
+        _ => (0, 0),
+    };
+    let mut hasher = DefaultHasher::new();
+    (header.source, header.dest, header.protocol, ports).hash(&mut hasher);
+    FlowId(hasher.finish() >> 32)
+}
+
+/// An error of an earlier datagram, reported by the network.
+fn is_passing(e: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, Interrupted, NetworkUnreachable};
+    matches!(e.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | Interrupted)
+}
+
+/// What the kernel says where the host has no longer the address that was to be the source: the last one for IPv4, which
+/// may mean other things as well.
+fn is_from_elsewhere(e: &io::Error) -> bool {
+    use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+    matches!(e.kind(), InvalidInput | AddrNotAvailable | NetworkUnreachable)
+}
+
+fn stopped(core: &Core, stop: Stop) {
+    match stop {
+        Stop::Ignored => {}
+        Stop::Refused { reason, service } => refuse(core, reason, service),
+    }
+}
+
+fn refuse(core: &Core, reason: TunnelRefusal, service: Option<(ServiceId, PeerId)>) {
+    let refusal = Refusal::Tunnel(reason);
+    match service {
+        Some((service, peer)) => core.counters.refuse_service(service, peer, refusal, format_args!("IP tunnel")),
+        None => core.counters.refuse(refusal, format_args!("IP tunnel")),
+    }
+}
