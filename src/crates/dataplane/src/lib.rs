@@ -32,6 +32,8 @@ mod tunnel;
 pub use call::Called;
 pub use counters::{Counters, Refusal, ServiceCounters};
 pub use iptun::TunnelRefusal;
+#[cfg(feature = "fuzzing")]
+pub use tcp::tls::records::fuzzing;
 
 /// The state machines of the IP tunnel.
 pub mod iptun {

@@ -41,7 +41,7 @@ pub(crate) async fn accept(config: Arc<ServerConfig>, tcp: &mut TcpStream) -> io
     Ok(Secured { records: Records::new(keys, Secrets::Server(secrets))?, protocol, certificate })
 }
 
-type Process<Side> =
+pub(super) type Process<Side> =
     for<'c, 'i> fn(&'c mut UnbufferedConnectionCommon<Side>, &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Side>;
 
 /// Reads record by record, so that what follows the handshake stays in the socket.
@@ -81,7 +81,7 @@ async fn shake<Side>(
 }
 
 /// Has rustls take what has arrived, and appends what it has to say.
-fn step<Side>(
+pub(super) fn step<Side>(
     tls: &mut UnbufferedConnectionCommon<Side>,
     process: Process<Side>,
     arrived: &mut Vec<u8>,

@@ -6,7 +6,7 @@
 //! Here is who is accepted; `handshake` has rustls ask that, and `records` carries what follows.
 
 mod handshake;
-mod records;
+pub(crate) mod records;
 
 pub(crate) use handshake::{Secured, accept, connect};
 pub(crate) use records::{CONTENT_MAX_BYTES, Records};
