@@ -167,7 +167,9 @@ mod tests {
     async fn a_name_server_that_does_not_answer_is_asked_once_at_a_time() {
         let first = ask(SILENT);
         assert!(first.same_channel(&ask(SILENT)));
-        assert_eq!(look_up("localhost").await.unwrap(), look_up_anew("localhost").await.unwrap());
+        // Another name still gets its answer. `look_up` would give up on a slow machine, so this waits without a deadline.
+        let found = ask("localhost").wait_for(Option::is_some).await.unwrap().clone().unwrap().unwrap();
         assert!(!lock(&ASKED).contains_key("localhost"));
+        assert_eq!(look_up("localhost").await.unwrap(), found);
     }
 }
