@@ -1,46 +1,43 @@
-//! Interfaces of services: MACVLANs and their addresses over rtnetlink, and what the kernel does on them by itself.
+//! Interfaces of services: MACVLANs and their addresses, and what the kernel does on them by itself.
 
 use super::{
-    announce,
-    link::{self, IFF_UP, IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINK, IFLA_LINKINFO, IFLA_MTU},
-    netlink::{CREATE_NEW, Netlink, Writer},
-    route::address_family,
+    announce, link,
+    rtnl::{Rtnl, address_family},
     sysctl,
 };
-use arctic_host::kernel::{Family, HostSetting, Interface, InterfaceChange, KernelError, Link, MACVLAN};
+use arctic_host::kernel::{Family, HostSetting, Interface, InterfaceChange, KernelError, Link};
 use ipnet::IpNet;
-use libc::{
-    IFA_ADDRESS, IFA_BROADCAST, IFA_F_NODAD, IFA_FLAGS, IFA_LOCAL, RTM_DELADDR, RTM_DELLINK, RTM_NEWADDR, RTM_NEWLINK,
-    RTM_SETLINK,
+use rtnetlink::{
+    LinkMacVlan, LinkMessageBuilder, LinkUnspec,
+    packet_route::{
+        address::{AddressAttribute, AddressFlags, AddressMessage},
+        link::MacVlanMode,
+    },
 };
 use std::net::IpAddr;
 
-const IFLA_INFO_DATA: u16 = 2;
-const IFLA_MACVLAN_MODE: u16 = 1;
-const MODE_BRIDGE: u32 = 4;
-
 /// `kernel::Kernel::set_interface`.
-pub fn set(netlink: &Netlink, wanted: &Interface) -> Result<InterfaceChange, KernelError> {
+pub fn set(rtnl: &Rtnl, wanted: &Interface) -> Result<InterfaceChange, KernelError> {
     let name = wanted.name();
-    let mut found = find(netlink, &name)?;
+    let mut found = find(rtnl, &name)?;
     if let Some((index, link)) = &found {
         if !link.is_of(wanted.service) {
             return Err(KernelError::from_errno(format!("creating interface {name}"), libc::EEXIST));
         }
         if link.parent != wanted.carrier {
-            delete(netlink, *index, &name)?;
+            delete(rtnl, *index, &name)?;
             found = None;
         }
     }
     let is_new = found.is_none();
     if is_new {
-        create(netlink, wanted)?;
-        found = find(netlink, &name)?;
+        create(rtnl, wanted)?;
+        found = find(rtnl, &name)?;
     }
     let (index, link) = found.ok_or_else(|| vanished(&name))?;
-    adjust(netlink, index, &link, wanted)?;
+    adjust(rtnl, index, &link, wanted)?;
     if wanted.up {
-        let added = set_addresses(netlink, index, &name, wanted)?;
+        let added = set_addresses(rtnl, index, &name, wanted)?;
         announce::send(index, wanted.mac(), &added);
     }
     Ok(match is_new {
@@ -51,53 +48,50 @@ pub fn set(netlink: &Netlink, wanted: &Interface) -> Result<InterfaceChange, Ker
 }
 
 /// `kernel::Kernel::remove_interface`.
-pub fn remove(netlink: &Netlink, name: &str) -> Result<(), KernelError> {
-    match find(netlink, name)?.filter(|(_, link)| link.is_ours()) {
-        Some((index, _)) => delete(netlink, index, name),
+pub fn remove(rtnl: &Rtnl, name: &str) -> Result<(), KernelError> {
+    match find(rtnl, name)?.filter(|(_, link)| link.is_ours()) {
+        Some((index, _)) => delete(rtnl, index, name),
         None => Ok(()),
     }
 }
 
-fn find(netlink: &Netlink, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
-    Ok(link::read(netlink)?.links.into_iter().find(|(_, link)| link.name == name))
+fn find(rtnl: &Rtnl, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
+    Ok(link::read(rtnl)?.links.into_iter().find(|(_, link)| link.name == name))
 }
 
 fn vanished(name: &str) -> KernelError {
     KernelError::from_errno(format!("setting interface {name}"), libc::ENODEV)
 }
 
-fn create(netlink: &Netlink, wanted: &Interface) -> Result<(), KernelError> {
-    netlink.change(RTM_NEWLINK, CREATE_NEW, format!("creating interface {}", wanted.name()), |w| {
-        link_header(w, 0, 0, 0);
-        w.string(IFLA_IFNAME, &wanted.name());
-        w.bytes(IFLA_ADDRESS, &wanted.mac().0);
-        w.bytes(IFLA_LINK, &wanted.parent.to_ne_bytes());
-        w.nested(IFLA_LINKINFO, |w| {
-            w.string(IFLA_INFO_KIND, MACVLAN);
-            w.nested(IFLA_INFO_DATA, |w| w.bytes(IFLA_MACVLAN_MODE, &MODE_BRIDGE.to_ne_bytes()));
-        });
-    })
+fn create(rtnl: &Rtnl, wanted: &Interface) -> Result<(), KernelError> {
+    let name = wanted.name();
+    let link = LinkMacVlan::new(&name, wanted.parent, MacVlanMode::Bridge).address(wanted.mac().0.to_vec()).build();
+    rtnl.change(format!("creating interface {name}"), |handle| handle.link().add(link).execute())
 }
 
 /// Everything but addresses.
-fn adjust(netlink: &Netlink, index: u32, link: &Link, wanted: &Interface) -> Result<(), KernelError> {
+fn adjust(rtnl: &Rtnl, index: u32, link: &Link, wanted: &Interface) -> Result<(), KernelError> {
     let (name, alias) = (wanted.name(), wanted.alias());
+    let this = || LinkUnspec::new_with_index(index);
+    let set = |attempted: String, change: LinkMessageBuilder<LinkUnspec>| {
+        rtnl.change(attempted, |handle| handle.link().set(change.build()).execute())
+    };
     if link.alias.as_ref() != Some(&alias) {
-        change(netlink, index, &name, "naming", |w| w.bytes(IFLA_IFALIAS, alias.as_bytes()))?;
+        set(format!("naming interface {name}"), this().alias(alias))?;
     }
     if link.mac != Some(wanted.mac()) {
-        change(netlink, index, &name, "giving its MAC to", |w| w.bytes(IFLA_ADDRESS, &wanted.mac().0))?;
+        set(format!("giving its MAC to interface {name}"), this().address(wanted.mac().0.to_vec()))?;
     }
     if link.mtu != wanted.mtu {
-        change(netlink, index, &name, "giving its MTU to", |w| w.bytes(IFLA_MTU, &wanted.mtu.to_ne_bytes()))?;
+        set(format!("giving its MTU to interface {name}"), this().mtu(wanted.mtu))?;
     }
     if link.up != wanted.up {
         if wanted.up {
             behave(&name)?;
+            set(format!("setting interface {name} up"), this().up())?;
+        } else {
+            set(format!("setting interface {name} down"), this().down())?;
         }
-        let attempted = format!("setting interface {name} {}", if wanted.up { "up" } else { "down" });
-        let flags = u32::from(wanted.up) * IFF_UP;
-        netlink.change(RTM_SETLINK, 0, attempted, |w| link_header(w, index, flags, IFF_UP))?;
     }
     Ok(())
 }
@@ -118,69 +112,47 @@ fn behave(name: &str) -> Result<(), KernelError> {
     Ok(())
 }
 
-fn change(
-    netlink: &Netlink,
-    index: u32,
-    name: &str,
-    doing: &str,
-    body: impl FnOnce(&mut Writer),
-) -> Result<(), KernelError> {
-    netlink.change(RTM_SETLINK, 0, format!("{doing} interface {name}"), |w| {
-        link_header(w, index, 0, 0);
-        body(w);
-    })
-}
-
-fn delete(netlink: &Netlink, index: u32, name: &str) -> Result<(), KernelError> {
-    match netlink.change(RTM_DELLINK, 0, format!("removing interface {name}"), |w| link_header(w, index, 0, 0)) {
+fn delete(rtnl: &Rtnl, index: u32, name: &str) -> Result<(), KernelError> {
+    match rtnl.change(format!("removing interface {name}"), |handle| handle.link().del(index).execute()) {
         Err(e) if e.errno == Some(libc::ENODEV) => Ok(()),
         other => other,
     }
 }
 
-fn link_header(w: &mut Writer, index: u32, flags: u32, changes: u32) {
-    w.raw(&[0; 4]);
-    w.raw(&index.to_ne_bytes());
-    w.raw(&flags.to_ne_bytes());
-    w.raw(&changes.to_ne_bytes());
-}
-
 /// Makes the addresses exactly the wanted ones; those that were added. Deletion comes first: with the first address of a
 /// network the kernel deletes the others in it.
-fn set_addresses(netlink: &Netlink, index: u32, name: &str, wanted: &Interface) -> Result<Vec<IpAddr>, KernelError> {
-    let present = || Ok(find(netlink, name)?.ok_or_else(|| vanished(name))?.1);
+fn set_addresses(rtnl: &Rtnl, index: u32, name: &str, wanted: &Interface) -> Result<Vec<IpAddr>, KernelError> {
+    let present = || Ok(find(rtnl, name)?.ok_or_else(|| vanished(name))?.1);
     let link = present()?;
     let surplus: Vec<IpNet> = link.set_addresses().filter(|net| !wanted.addresses.contains(net)).collect();
     for net in &surplus {
-        match write_address(netlink, RTM_DELADDR, 0, index, *net) {
+        match delete_address(rtnl, index, *net) {
             Err(e) if e.errno == Some(libc::EADDRNOTAVAIL) => {}
             other => other?,
         }
     }
     let link = if surplus.is_empty() { link } else { present()? };
     let missing = wanted.addresses.iter().filter(|net| !link.addresses.contains(net));
-    missing.map(|net| write_address(netlink, RTM_NEWADDR, CREATE_NEW, index, *net).map(|()| net.addr())).collect()
+    missing.map(|net| add_address(rtnl, index, *net).map(|()| net.addr())).collect()
 }
 
-fn write_address(netlink: &Netlink, kind: u16, flags: u16, index: u32, net: IpNet) -> Result<(), KernelError> {
-    let doing = if kind == RTM_NEWADDR { "giving" } else { "taking" };
-    netlink.change(kind, flags, format!("{doing} address {net}"), |w| {
-        w.raw(&[address_family(Family::of(net.addr())), net.prefix_len(), 0, 0]);
-        w.raw(&index.to_ne_bytes());
-        match net {
-            IpNet::V4(v4) => {
-                w.bytes(IFA_LOCAL, &v4.addr().octets());
-                w.bytes(IFA_ADDRESS, &v4.addr().octets());
-                if v4.prefix_len() < 31 {
-                    w.bytes(IFA_BROADCAST, &v4.broadcast().octets());
-                }
-            }
-            IpNet::V6(v6) => {
-                w.bytes(IFA_LOCAL, &v6.addr().octets());
-                w.bytes(IFA_ADDRESS, &v6.addr().octets());
-                // Usable at once: a second of duplicate address detection would hold back its announcement.
-                w.bytes(IFA_FLAGS, &IFA_F_NODAD.to_ne_bytes());
-            }
+fn add_address(rtnl: &Rtnl, index: u32, net: IpNet) -> Result<(), KernelError> {
+    rtnl.change(format!("giving address {net}"), |handle| {
+        let mut request = handle.address().add(index, net.addr(), net.prefix_len());
+        if net.addr().is_ipv6() {
+            // Usable at once: a second of duplicate address detection would hold back its announcement.
+            request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
+        request.execute()
     })
+}
+
+fn delete_address(rtnl: &Rtnl, index: u32, net: IpNet) -> Result<(), KernelError> {
+    // `AddressMessageBuilder` omits a multicast address, and the kernel would then delete the link's first address.
+    let mut message = AddressMessage::default();
+    message.header.family = address_family(Family::of(net.addr()));
+    message.header.prefix_len = net.prefix_len();
+    message.header.index = index;
+    message.attributes = vec![AddressAttribute::Local(net.addr()), AddressAttribute::Address(net.addr())];
+    rtnl.change(format!("taking address {net}"), |handle| handle.address().del(message).execute())
 }

@@ -14,10 +14,13 @@ mod monitor;
 pub mod names;
 pub mod net;
 mod netlink;
+mod netlink_socket;
 mod nft;
 mod packet;
+mod policy;
 pub mod ports;
 mod route;
+mod rtnl;
 mod rule;
 pub mod sockets;
 mod sysctl;
@@ -31,13 +34,13 @@ pub use nft::fuzzing;
 use arctic_core::model::lock;
 use arctic_host::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
-    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyItem,
-    PolicyRouting, Ruleset, SettingsChange, Taken,
+    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyRouting,
+    Ruleset, SettingsChange, Taken,
 };
 use monitor::Monitor;
 use netlink::Netlink;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use route::Found;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rtnl::Rtnl;
 use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
     time::{ClockId, clock_gettime},
@@ -64,7 +67,7 @@ pub struct LinuxKernel {
 /// One request at a time on each.
 struct Sockets {
     netfilter: Netlink,
-    route: Netlink,
+    route: Rtnl,
     tables: nft::Written,
     /// The kernel lacks no expression; it is not asked again.
     is_whole: bool,
@@ -77,8 +80,7 @@ impl LinuxKernel {
     }
 
     fn open_sockets() -> io::Result<Self> {
-        let (netfilter, route) = (Netlink::open(NETLINK_NETFILTER)?, Netlink::open(NETLINK_ROUTE)?);
-        route.set_strict()?;
+        let (netfilter, route) = (Netlink::open(NETLINK_NETFILTER)?, Rtnl::open_strict()?);
         let sockets = Sockets { netfilter, route, tables: nft::Written::default(), is_whole: false };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
@@ -126,7 +128,7 @@ impl Kernel for LinuxKernel {
 
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>> {
         let policy = policy.clone();
-        self.run("setting policy routing", move |s| set_policy(&s.route, &policy))
+        self.run("setting policy routing", move |s| policy::set(&s.route, &policy))
     }
 
     fn set_interface<'a>(&'a self, interface: &'a Interface) -> BoxFuture<'a, Result<InterfaceChange, KernelError>> {
@@ -206,7 +208,7 @@ impl Kernel for LinuxKernel {
     fn read_owned(&self) -> BoxFuture<'_, Result<Owned, KernelError>> {
         self.run("reading own state", |s| {
             let tables = s.tables.read(&s.netfilter)?;
-            let policy = read_policy(&s.route)?.into_iter().map(|found| found.item).collect();
+            let policy = policy::Installed::read(&s.route)?.items();
             Ok(Owned { tables, policy })
         })
     }
@@ -270,39 +272,4 @@ pub fn open_files_max() -> u64 {
 /// With the time that the host has slept, which `Instant` leaves out.
 pub fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
-}
-
-fn read_policy(netlink: &Netlink) -> Result<Vec<Found>, KernelError> {
-    let mut found = vec![];
-    for family in Family::BOTH {
-        // Asked for a family that is off, the kernel lists the routes of all others.
-        let of_family = |f: &Found| f.item.family() == family;
-        found.extend(route::read(netlink, family)?.into_iter().filter(of_family));
-        found.extend(rule::read(netlink, family)?.into_iter().filter(of_family));
-    }
-    Ok(found)
-}
-
-fn set_policy(netlink: &Netlink, policy: &PolicyRouting) -> Result<PolicyChange, KernelError> {
-    let have = read_policy(netlink)?;
-    let change = PolicyChange::between(&have.iter().map(|found| found.item).collect(), &policy.items);
-    for item in &change.added {
-        match *item {
-            PolicyItem::LocalDefault { family, table } => route::add_default(netlink, family, table, None)?,
-            PolicyItem::DeviceDefault { family, table, device } => {
-                route::add_default(netlink, family, table, Some(device))?;
-            }
-            PolicyItem::Rule { family, priority, rule } => rule::add(netlink, family, priority, rule)?,
-            PolicyItem::UnknownRoute { .. } => {}
-        }
-    }
-    for item in &change.deleted {
-        for found in have.iter().filter(|found| found.item == *item) {
-            match route::delete(netlink, found) {
-                Err(e) if e.is_missing() || e.errno == Some(libc::ESRCH) => {}
-                other => other?,
-            }
-        }
-    }
-    Ok(change)
 }

@@ -6,13 +6,15 @@ use super::{
     netlink::{Message, Netlink, messages},
     nft::{self, NFNLGRP_NFTABLES},
     route::table_of,
+    rtnl::Rtnl,
 };
 use arctic_host::kernel::{Hints, POLICY_TABLES};
-use libc::{
-    RTM_DELROUTE, RTM_DELRULE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWROUTE, RTM_NEWRULE, RTNLGRP_IPV4_IFADDR,
-    RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE, RTNLGRP_LINK,
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::{
+    MulticastGroup,
+    packet_core::{NetlinkMessage, NetlinkPayload},
+    packet_route::RouteNetlinkMessage,
 };
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use std::{
     io,
     sync::{Arc, Mutex},
@@ -38,20 +40,21 @@ impl Monitor {
             (sockets.netfilter.port(), sockets.route.port())
         };
         let hints = watch::Sender::new(Hints::default());
-        let netfilter = register(Netlink::open_listening(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?)?;
-        let groups = [
-            RTNLGRP_LINK,
-            RTNLGRP_IPV4_IFADDR,
-            RTNLGRP_IPV4_ROUTE,
-            RTNLGRP_IPV4_RULE,
-            RTNLGRP_IPV6_IFADDR,
-            RTNLGRP_IPV6_ROUTE,
-            RTNLGRP_IPV6_RULE,
-        ];
-        let route = register(Netlink::open_listening(NETLINK_ROUTE, &groups)?)?;
+        let netfilter = Netlink::open_listening(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
+        let route = Rtnl::open_listening(&[
+            MulticastGroup::Link,
+            MulticastGroup::Ipv4Ifaddr,
+            MulticastGroup::Ipv4Route,
+            MulticastGroup::Ipv4Rule,
+            MulticastGroup::Ipv6Ifaddr,
+            MulticastGroup::Ipv6Route,
+            MulticastGroup::Ipv6Rule,
+        ])?;
+        // SAFETY: each of the two keeps one descriptor open from its opening until it is dropped, and always returns it.
+        let (netfilter, route) = unsafe { (AsyncFd::register(netfilter)?, AsyncFd::register(route)?) };
         let tasks = [
-            tokio::spawn(listen(netfilter, netfilter_port, hints.clone(), note_table, sockets.clone())),
-            tokio::spawn(listen(route, route_port, hints.clone(), note_routing, sockets.clone())),
+            tokio::spawn(watch_tables(netfilter, netfilter_port, hints.clone(), sockets.clone())),
+            tokio::spawn(watch_routing(route, route_port, hints.clone())),
         ];
         Ok(Self { hints, tasks })
     }
@@ -67,19 +70,10 @@ impl Drop for Monitor {
     }
 }
 
-fn register(netlink: Netlink) -> io::Result<AsyncFd<Netlink>> {
-    // SAFETY: a `Netlink` keeps one descriptor open from its opening until it is dropped, and always returns it.
-    Ok(unsafe { AsyncFd::register(netlink) }?)
-}
-
-/// Whether the message is a hint; counts it if so.
-type Note = fn(&Message, &mut Hints) -> bool;
-
-async fn listen(
+async fn watch_tables(
     netlink: AsyncFd<Netlink>,
     own_port: u32,
     hints: watch::Sender<Hints>,
-    note: Note,
     sockets: Arc<Mutex<Sockets>>,
 ) {
     // The tables were written again, and what is heard is from before that.
@@ -99,19 +93,29 @@ async fn listen(
                 is_late |= put_back;
                 hints.send_if_modified(|h| {
                     h.put_back += u64::from(put_back);
-                    messages.iter().fold(put_back, |noted, m| note(m, h) | noted)
+                    messages.iter().fold(put_back, |noted, m| note_table(m, h) | noted)
                 });
             }
             Ok(None) => ready.clear_ready(),
-            // ENOBUFS: notifications were lost, so anything may have changed.
             Err(_) => {
                 is_late = false;
-                hints.send_modify(|h| {
-                    h.tables += 1;
-                    h.policy += 1;
-                    h.links += 1;
-                });
+                hints.send_modify(note_loss);
             }
+        }
+    }
+}
+
+async fn watch_routing(rtnl: AsyncFd<Rtnl>, own_port: u32, hints: watch::Sender<Hints>) {
+    while let Ok(mut ready) = rtnl.readable().await {
+        match rtnl.get_ref().notifications() {
+            Ok(Some(messages)) => {
+                let foreign = messages.iter().filter(|message| message.header.port_number != own_port);
+                hints.send_if_modified(|h| foreign.fold(false, |noted, m| note_routing(m, h) | noted));
+                // A routing daemon can keep this socket readable for a long time.
+                tokio::task::yield_now().await;
+            }
+            Ok(None) => ready.clear_ready(),
+            Err(_) => hints.send_modify(note_loss),
         }
     }
 }
@@ -131,20 +135,30 @@ async fn put_back(sockets: Arc<Mutex<Sockets>>) -> bool {
     put_back.await.unwrap_or(false)
 }
 
+/// Notifications were lost (`ENOBUFS`), so anything may have changed.
+fn note_loss(hints: &mut Hints) {
+    hints.tables += 1;
+    hints.policy += 1;
+    hints.links += 1;
+}
+
+/// Counts the message if it is a hint, and returns whether it is.
 fn note_table(message: &Message, hints: &mut Hints) -> bool {
     let noted = nft::concerns_us(message);
     hints.tables += u64::from(noted);
     noted
 }
 
-fn note_routing(message: &Message, hints: &mut Hints) -> bool {
-    match message.kind {
-        RTM_NEWRULE | RTM_DELRULE => hints.policy += 1,
-        RTM_NEWROUTE | RTM_DELROUTE if table_of(message).is_some_and(|t| POLICY_TABLES.contains(&t)) => {
+/// Counts the message if it is a hint, and returns whether it is.
+fn note_routing(message: &NetlinkMessage<RouteNetlinkMessage>, hints: &mut Hints) -> bool {
+    use RouteNetlinkMessage::{DelAddress, DelLink, DelRoute, DelRule, NewAddress, NewLink, NewRoute, NewRule};
+    let NetlinkPayload::InnerMessage(change) = &message.payload else { return false };
+    match change {
+        NewRule(_) | DelRule(_) => hints.policy += 1,
+        NewRoute(route) | DelRoute(route) if table_of(route).is_some_and(|t| POLICY_TABLES.contains(&t)) => {
             hints.policy += 1;
         }
-        // New and deleted ones.
-        kind if [RTM_NEWLINK, RTM_NEWADDR].contains(&(kind & !1)) => hints.links += 1,
+        NewLink(_) | DelLink(_) | NewAddress(_) | DelAddress(_) => hints.links += 1,
         _ => return false,
     }
     true

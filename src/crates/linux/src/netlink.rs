@@ -1,35 +1,27 @@
-//! Netlink sockets and the bytes of netlink messages.
+//! Our own netlink messages, for netfilter: nftables, its packet log, and conntrack. Links, addresses, routes and policy
+//! rules go through the `rtnetlink` library instead; see `rtnl`.
 
-use super::{failed, sockets};
+use super::{
+    failed,
+    netlink_socket::{Dump, NLMSGERR_ATTR_MSG, NetlinkSocket, consistent_dump, refused},
+};
 use arctic_host::kernel::KernelError;
-use netlink_sys::{Socket, SocketAddr};
 use std::{io, os::fd::AsRawFd};
+
+pub use super::netlink_socket::text;
 
 pub const NLM_F_REQUEST: u16 = 0x1;
 pub const NLM_F_ACK: u16 = 0x4;
 pub const NLM_F_DUMP: u16 = 0x300;
-const NLM_F_EXCL: u16 = 0x200;
 pub const NLM_F_CREATE: u16 = 0x400;
-/// Refused where it is there already.
-pub const CREATE_NEW: u16 = NLM_F_CREATE | NLM_F_EXCL;
 pub const NLM_F_APPEND: u16 = 0x800;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_CAPPED: u16 = 0x100;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-const NLMSGERR_ATTR_MSG: u16 = 1;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 const HEADER_BYTES: usize = 16;
-
-/// A whole ruleset goes into one datagram.
-const SEND_BUFFER_BYTES: usize = 64 << 20;
-/// Notifications of a large commit fit: one of 10,000 routes has some 60,000 of them.
-const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
-/// The kernel splits dumps at 32 KiB.
-const DATAGRAM_BYTES: usize = 64 << 10;
-/// How often a dump that raced with a change is read again.
-const DUMP_TRIES: u32 = 8;
 
 /// A received message.
 #[derive(Debug, Clone)]
@@ -55,9 +47,7 @@ pub struct Refusal {
 impl Refusal {
     /// The error of what was attempted, with the kernel's own words.
     pub fn of(self, attempted: String) -> KernelError {
-        let mut error = KernelError::from_errno(attempted, self.errno);
-        error.reason.extend(self.detail.map(|detail| format!(": {detail}")));
-        error
+        refused(attempted, self.errno, self.detail)
     }
 }
 
@@ -138,11 +128,6 @@ pub fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
-/// A string attribute up to its NUL.
-pub fn text(value: &[u8]) -> String {
-    String::from_utf8_lossy(value.split(|b| *b == 0).next().unwrap_or_default()).into_owned()
-}
-
 /// Splits a datagram into messages; ends at the first malformed one.
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message> {
     std::iter::from_fn(move || {
@@ -161,73 +146,34 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message> {
     })
 }
 
-/// A netlink socket. It belongs to the network namespace of the thread that opens it, whoever uses it later.
-///
-/// The kernel handles a request inside `sendmsg`, so its answers wait in the socket when `send` returns: no call blocks.
+/// A socket for our own messages. It belongs to the network namespace of the thread that opens it, and no call blocks.
 pub struct Netlink {
-    socket: Socket,
-    port: u32,
+    socket: NetlinkSocket,
 }
 
 impl Netlink {
     pub fn open(protocol: isize) -> io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
-        let port = socket.bind_auto()?.port_number();
-        socket.set_non_blocking(true)?;
-        socket.set_cap_ack(true)?;
-        socket.set_ext_ack(true)?;
-        // Beyond the limit of the host where we may, which an unprivileged container may not; else up to it.
-        sockets::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
-        sockets::set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
-        Ok(Self { socket, port })
+        Self::open_listening(protocol, &[])
     }
 
     /// Also receives the notifications of these multicast groups.
     pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
-        let netlink = Self::open(protocol)?;
-        for group in groups {
-            netlink.socket.add_membership(*group)?;
-        }
-        Ok(netlink)
-    }
-
-    /// Filter dumps in the kernel by the header and attributes of the request.
-    pub fn set_strict(&self) -> io::Result<()> {
-        self.socket.set_netlink_get_strict_chk(true)
+        Ok(Self { socket: NetlinkSocket::open_listening(protocol, groups)? })
     }
 
     /// The port number that marks notifications caused by this socket.
     pub fn port(&self) -> u32 {
-        self.port
+        self.socket.port()
     }
 
     /// The next datagram, if there is one. `ENOBUFS` says that notifications were lost.
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
-        match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
-            Ok((len, _)) if len > bytes.len() => Err(io::Error::other("netlink sent more than 64 KiB at once")),
-            Ok(_) => Ok(Some(bytes)),
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            Err(e) => Err(e),
-        }
-    }
-
-    fn send(&self, bytes: &[u8]) -> io::Result<()> {
-        // A refused batch leaves answers that were not all read; they must not be taken for those of the next request.
-        while self.receive()?.is_some() {}
-        let sent = self.socket.send_to(bytes, &SocketAddr::new(0, 0), 0).map_err(|e| match e.raw_os_error() {
-            Some(libc::EMSGSIZE) => io::Error::other(format!(
-                "{} bytes at once are more than this container may send: raise net.core.wmem_max on its host",
-                bytes.len()
-            )),
-            _ => e,
-        })?;
-        if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("netlink took only part of a request")) }
+        self.socket.receive()
     }
 
     /// Sends messages of which at least the last asks for an acknowledgement. `Ok(Err(_))` is the first refusal.
     pub fn request(&self, bytes: &[u8]) -> io::Result<Result<(), Refusal>> {
-        self.send(bytes)?;
+        self.socket.send(bytes)?;
         let mut acknowledged = false;
         let mut refusal = None;
         while let Some(datagram) = self.receive()? {
@@ -284,39 +230,30 @@ impl Netlink {
     ) -> Result<Vec<Message>, KernelError> {
         let mut w = Writer::default();
         w.message(kind, NLM_F_REQUEST | flags, 0, body);
-        match self.dump(&w.bytes, &keep) {
-            Ok(Ok(messages)) => Ok(messages),
-            Ok(Err(refusal)) if [libc::ENOENT, libc::EAFNOSUPPORT].contains(&refusal.errno) => Ok(vec![]),
-            Ok(Err(refusal)) => Err(KernelError::from_errno(attempted, refusal.errno)),
-            Err(e) => Err(failed(attempted, &e)),
-        }
+        consistent_dump(attempted, || self.dump(&w.bytes, &keep))
     }
 
-    /// All messages that answer a dump request. Reads again when the state changed meanwhile.
-    fn dump(&self, bytes: &[u8], keep: &dyn Fn(&Message) -> bool) -> io::Result<Result<Vec<Message>, Refusal>> {
-        for _ in 0..DUMP_TRIES {
-            self.send(bytes)?;
-            let mut found = vec![];
-            let mut done = None;
-            let mut interrupted = false;
-            while let (None, Some(datagram)) = (&done, self.receive()?) {
-                for message in messages(&datagram) {
-                    interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
-                    match message.kind {
-                        NLMSG_ERROR | NLMSG_DONE => done = Some(parse_error(&message)),
-                        _ => found.extend(Some(message).filter(|message| keep(message))),
-                    }
+    /// Sends a dump request once, and collects the messages that answer it.
+    fn dump(&self, bytes: &[u8], keep: &dyn Fn(&Message) -> bool) -> io::Result<Dump<Message>> {
+        self.socket.send(bytes)?;
+        let mut found = vec![];
+        let mut done = None;
+        let mut interrupted = false;
+        while let (None, Some(datagram)) = (&done, self.receive()?) {
+            for message in messages(&datagram) {
+                interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
+                match message.kind {
+                    NLMSG_ERROR | NLMSG_DONE => done = Some(parse_error(&message)),
+                    _ => found.extend(Some(message).filter(|message| keep(message))),
                 }
             }
-            match done {
-                Some(Some(refusal)) if refusal.errno == libc::EINTR => {}
-                Some(Some(refusal)) => return Ok(Err(refusal)),
-                Some(None) if !interrupted => return Ok(Ok(found)),
-                Some(None) => {}
-                None => return Err(io::Error::other("netlink ended a dump early")),
-            }
         }
-        Err(io::Error::other("the state changed during every try to read it"))
+        match done {
+            Some(Some(refusal)) => Ok(Dump::Refused(refusal.errno)),
+            Some(None) if interrupted => Ok(Dump::Interrupted),
+            Some(None) => Ok(Dump::Complete(found)),
+            None => Err(io::Error::other("netlink ended a dump early")),
+        }
     }
 }
 

@@ -1,126 +1,113 @@
-//! Routes in our tables over rtnetlink (`linux/rtnetlink.h`), and what rules, routes and links share.
+//! The routes in our tables, and the default route of the host.
 
-use super::netlink::{CREATE_NEW, Message, NLM_F_DUMP, Netlink, attribute};
-use arctic_core::wire::ip::address;
+use super::rtnl::{Rtnl, address_family, attribute};
 use arctic_host::kernel::{DefaultRoute, Family, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
-use libc::{
-    RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTM_DELROUTE, RTM_DELRULE, RTM_GETROUTE,
-    RTM_NEWROUTE, RTN_LOCAL, RTN_UNICAST,
+use rtnetlink::{
+    RouteMessageBuilder,
+    packet_route::route::{
+        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    },
 };
+use std::net::IpAddr;
 
-const HEADER_BYTES: usize = 12;
 const TABLE_MAIN: u32 = 254;
-const SCOPE_LINK: u8 = 253;
-const SCOPE_HOST: u8 = 254;
 /// In every namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-/// An object of ours as the kernel listed it; its payload names it exactly.
-#[derive(Debug, Clone)]
-pub struct Found {
-    pub item: PolicyItem,
-    pub payload: Vec<u8>,
-}
-
-/// Our routes of one family in all our tables.
-pub fn read(netlink: &Netlink, family: Family) -> Result<Vec<Found>, KernelError> {
+/// Our routes of one family in all our tables, each with the message that `delete` needs.
+pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
+    let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
     let mut found = vec![];
     for table in POLICY_TABLES {
-        found.extend(list(netlink, family, table, "reading routes")?.iter().filter_map(parse));
+        let routes = list(rtnl, family, table, is_ours, "reading routes")?;
+        found.extend(routes.into_iter().map(|route| (policy_item(family, table, &route), route)));
     }
     Ok(found)
 }
 
-/// A table at a time: the kernel filters, so a host with a million foreign routes costs nothing.
-fn list(netlink: &Netlink, family: Family, table: u32, attempted: &str) -> Result<Vec<Message>, KernelError> {
-    netlink.list(RTM_GETROUTE, NLM_F_DUMP, attempted, |w| {
-        w.raw(&[address_family(family), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-        w.bytes(RTA_TABLE, &table.to_ne_bytes());
-    })
+/// The kernel filters by table, so a million foreign routes in other tables cost nothing.
+fn list(
+    rtnl: &Rtnl,
+    family: Family,
+    table: u32,
+    keep: fn(&[u8]) -> bool,
+    attempted: &str,
+) -> Result<Vec<RouteMessage>, KernelError> {
+    // The builder's defaults would restrict the dump to static unicast routes.
+    let filter = builder(family, table).protocol(RouteProtocol::Unspec).kind(RouteType::Unspec).build();
+    let mut routes = rtnl.list_where(attempted, keep, |handle| handle.route().get(filter.clone()).execute())?;
+    // If the family is disabled, the kernel lists the routes of all other families instead.
+    routes.retain(|route| route.header.address_family == address_family(family) && table_of(route) == Some(table));
+    Ok(routes)
+}
+
+fn builder(family: Family, table: u32) -> RouteMessageBuilder {
+    let mut builder = RouteMessageBuilder::<IpAddr>::new().table_id(table);
+    builder.get_mut().header.address_family = address_family(family);
+    builder
 }
 
 /// `default dev <device> table <table>`; without a device `local default dev lo table <table>`.
-pub fn add_default(netlink: &Netlink, family: Family, table: u32, device: Option<u32>) -> Result<(), KernelError> {
+pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>) -> Result<(), KernelError> {
     let (scope, kind, attempted) = match device {
         Some(device) => {
             let attempted = format!("adding the default route of {family:?} by device {device} to table {table}");
-            (SCOPE_LINK, RTN_UNICAST, attempted)
+            (RouteScope::Link, RouteType::Unicast, attempted)
         }
-        None => (SCOPE_HOST, RTN_LOCAL, format!("adding the local default route of {family:?} to table {table}")),
+        None => {
+            let attempted = format!("adding the local default route of {family:?} to table {table}");
+            (RouteScope::Host, RouteType::Local, attempted)
+        }
     };
-    netlink.change(RTM_NEWROUTE, CREATE_NEW, attempted, |w| {
-        w.raw(&[address_family(family), 0, 0, 0, 0, POLICY_PROTOCOL, scope, kind, 0, 0, 0, 0]);
-        w.bytes(RTA_TABLE, &table.to_ne_bytes());
-        w.bytes(RTA_OIF, &device.unwrap_or(LOOPBACK_INDEX).to_ne_bytes());
-    })
+    let route = builder(family, table).protocol(POLICY_PROTOCOL.into()).scope(scope).kind(kind);
+    let route = route.output_interface(device.unwrap_or(LOOPBACK_INDEX)).build();
+    rtnl.change(attempted, |handle| handle.route().add(route).execute())
+}
+
+/// Deletes exactly the route that was read.
+pub fn delete(rtnl: &Rtnl, item: &PolicyItem, route: &RouteMessage) -> Result<(), KernelError> {
+    rtnl.change(format!("deleting route {item:?}"), |handle| handle.route().del(route.clone()).execute())
 }
 
 /// The preferred default route in the main table.
-pub fn default_route(netlink: &Netlink, family: Family) -> Result<Option<DefaultRoute>, KernelError> {
-    let routes = list(netlink, family, TABLE_MAIN, "reading the default route")?;
-    let of_family = routes.iter().filter(|m| m.payload.first() == Some(&address_family(family)));
-    Ok(of_family.filter_map(parse_default).min_by_key(|(metric, route)| (*metric, route.link)).map(|(_, route)| route))
-}
-
-/// A default route in the main table, and its metric.
-fn parse_default(message: &Message) -> Option<(u32, DefaultRoute)> {
-    let header = message.payload.get(..HEADER_BYTES)?;
-    let attributes = message.payload.get(HEADER_BYTES..)?;
-    let everywhere = header[1] == 0 && header[7] == RTN_UNICAST && table_of(message) == Some(TABLE_MAIN);
-    // The first next hop of several: length, flags, weight, index.
-    let first_hop = || ne32(attribute(attributes, RTA_MULTIPATH)?.get(4..8)?);
-    let link = attribute(attributes, RTA_OIF).and_then(ne32).or_else(first_hop)?;
-    let gateway = attribute(attributes, RTA_GATEWAY).and_then(address);
-    let metric = attribute(attributes, RTA_PRIORITY).and_then(ne32).unwrap_or(0);
-    (message.kind == RTM_NEWROUTE && everywhere).then_some((metric, DefaultRoute { link, gateway }))
-}
-
-/// Deletes exactly the route or rule that was read.
-pub fn delete(netlink: &Netlink, found: &Found) -> Result<(), KernelError> {
-    let (kind, noun) = match found.item {
-        PolicyItem::Rule { .. } => (RTM_DELRULE, "policy rule"),
-        _ => (RTM_DELROUTE, "route"),
+pub fn default_route(rtnl: &Rtnl, family: Family) -> Result<Option<DefaultRoute>, KernelError> {
+    // The kernel cannot filter by prefix length, and the main table may hold a full BGP feed.
+    let is_default = |route: &[u8]| {
+        RouteHeader::parse(route).is_ok_and(|h| h.destination_prefix_length == 0 && h.kind == RouteType::Unicast)
     };
-    netlink.change(kind, 0, format!("deleting {noun} {:?}", found.item), |w| w.raw(&found.payload))
+    let routes = list(rtnl, family, TABLE_MAIN, is_default, "reading the default route")?;
+    let preferred = routes.iter().filter_map(parse_default).min_by_key(|(metric, route)| (*metric, route.link));
+    Ok(preferred.map(|(_, route)| route))
 }
 
-/// None for a foreign route.
-fn parse(message: &Message) -> Option<Found> {
-    let table = table_of(message)?;
-    let header = message.payload.get(..HEADER_BYTES)?;
-    if message.kind != RTM_NEWROUTE || header[5] != POLICY_PROTOCOL || !POLICY_TABLES.contains(&table) {
-        return None;
-    }
-    let family = family_of(header[0])?;
-    let leaves_by = attribute(message.payload.get(HEADER_BYTES..)?, RTA_OIF).and_then(ne32);
-    let plain = header[1..4] == [0; 3];
-    let gateway = attribute(message.payload.get(HEADER_BYTES..)?, RTA_GATEWAY);
-    let item = match (header[7], leaves_by) {
-        (RTN_LOCAL, Some(LOOPBACK_INDEX)) if plain => PolicyItem::LocalDefault { family, table },
-        (RTN_UNICAST, Some(device)) if plain && gateway.is_none() => {
+/// The metric and the next hop of a default route.
+fn parse_default(route: &RouteMessage) -> Option<(u32, DefaultRoute)> {
+    let attributes = &route.attributes;
+    let first_hop = || Some(attribute!(attributes, RouteAttribute::MultiPath)?.first()?.interface_index);
+    let link = attribute!(attributes, RouteAttribute::Oif).copied().or_else(first_hop)?;
+    let gateway = match attribute!(attributes, RouteAttribute::Gateway) {
+        Some(RouteAddress::Inet(v4)) => Some(IpAddr::V4(*v4)),
+        Some(RouteAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
+        _ => None,
+    };
+    let metric = attribute!(attributes, RouteAttribute::Priority).copied().unwrap_or(0);
+    Some((metric, DefaultRoute { link, gateway }))
+}
+
+fn policy_item(family: Family, table: u32, route: &RouteMessage) -> PolicyItem {
+    let RouteMessage { header, attributes, .. } = route;
+    let matches_all = header.destination_prefix_length == 0 && header.source_prefix_length == 0 && header.tos == 0;
+    let has_gateway = attribute!(attributes, RouteAttribute::Gateway).is_some();
+    match (header.kind, attribute!(attributes, RouteAttribute::Oif).copied()) {
+        (RouteType::Local, Some(LOOPBACK_INDEX)) if matches_all => PolicyItem::LocalDefault { family, table },
+        (RouteType::Unicast, Some(device)) if matches_all && !has_gateway => {
             PolicyItem::DeviceDefault { family, table, device }
         }
         _ => PolicyItem::UnknownRoute { family, table },
-    };
-    Some(Found { item, payload: message.payload.clone() })
-}
-
-/// The table of a route message.
-pub fn table_of(message: &Message) -> Option<u32> {
-    attribute(message.payload.get(HEADER_BYTES..)?, RTA_TABLE).and_then(ne32)
-}
-
-pub fn address_family(family: Family) -> u8 {
-    match family {
-        Family::V4 => libc::AF_INET as u8,
-        Family::V6 => libc::AF_INET6 as u8,
     }
 }
 
-pub fn family_of(number: u8) -> Option<Family> {
-    Family::BOTH.into_iter().find(|f| address_family(*f) == number)
-}
-
-pub fn ne32(bytes: &[u8]) -> Option<u32> {
-    bytes.try_into().ok().map(u32::from_ne_bytes)
+/// The header has room only for table numbers below 256, but the kernel always sends the attribute as well.
+pub fn table_of(route: &RouteMessage) -> Option<u32> {
+    attribute!(route.attributes, RouteAttribute::Table).copied()
 }

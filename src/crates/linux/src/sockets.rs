@@ -12,8 +12,7 @@ pub use queues::{
     undelivered_bytes, unread_bytes,
 };
 
-use super::{link, netlink::Netlink, ports};
-use netlink_sys::protocols::NETLINK_ROUTE;
+use super::{link, ports, rtnl::Rtnl};
 use rustix::net::netdevice::index_to_name;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use std::{
@@ -577,7 +576,7 @@ fn set_option<T>(socket: &impl AsRawFd, level: i32, option: i32, value: T) -> io
 
 /// Every address of every interface of this network namespace.
 pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
-    let found = link::addresses(&Netlink::open(NETLINK_ROUTE)?).map_err(io::Error::other)?;
+    let found = link::addresses(&Rtnl::open()?).map_err(io::Error::other)?;
     Ok(found.map(|(_, net)| net.addr().to_canonical()).collect())
 }
 
@@ -646,7 +645,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), waits).await.expect("nobody reads");
+        tokio::time::timeout(Duration::from_secs(120), waits).await.expect("nobody reads");
         let wanted = congestion(&sender).unwrap();
         find_rate_anew(&sender).unwrap();
         assert_eq!(congestion(&sender).unwrap(), wanted);

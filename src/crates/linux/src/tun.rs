@@ -1,22 +1,19 @@
 //! The device of the IP tunnel: one TUN device, gone when dropped. Each packet has a `virtio_net_hdr` before it.
 
-use super::{
-    netlink::{CREATE_NEW, NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer},
-    sysctl,
+use super::{rtnl::Rtnl, sysctl};
+use arctic_host::kernel::{Family, HostSetting, KernelError, alias_network};
+use rtnetlink::{
+    LinkUnspec,
+    packet_route::{
+        AddressFamily,
+        address::AddressScope,
+        link::{LinkFlags, LinkHeader},
+    },
 };
-use arctic_host::kernel::{Family, HostSetting, alias_network};
-use libc::{IFA_ADDRESS, IFA_LOCAL, RTM_NEWADDR};
-use netlink_sys::protocols::NETLINK_ROUTE;
-use rustix::net::netdevice::name_to_index;
-use socket2::{Domain, Socket, Type};
 use std::{
     fs::File,
     io::{self, Read, Write},
-    net::IpAddr,
-    os::{
-        fd::{AsRawFd, RawFd},
-        unix::fs::OpenOptionsExt,
-    },
+    os::{fd::AsRawFd, unix::fs::OpenOptionsExt},
 };
 use tokio::io::unix::AsyncFd;
 
@@ -25,15 +22,13 @@ const NAME_PATTERN: &[u8] = b"arctic-tun%d";
 /// So their names begin.
 pub const NAME_START: &str = "arctic-tun";
 /// Packets that wait to be read; the default of 500 is one burst.
-const QUEUE_PACKETS: libc::c_int = 4096;
-/// Not chosen as source of what leaves by the device.
-const SCOPE_HOST: u8 = 254;
+const QUEUE_PACKETS: u32 = 4096;
 
 /// A TUN device of the network namespace of the thread that made it.
 pub struct Tun {
     file: AsyncFd<File>,
     /// To ask about the device.
-    control: Socket,
+    rtnl: Rtnl,
     name: String,
     index: u32,
     joins_datagrams: bool,
@@ -43,19 +38,15 @@ impl Tun {
     /// Makes the device and sets it up. Needs CAP_NET_ADMIN.
     pub fn create(mtu: u16) -> io::Result<Self> {
         let file = open_clone_device()?;
-        let mut request = named(NAME_PATTERN);
-        request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
-        control(file.as_raw_fd(), libc::TUNSETIFF, &mut request)?;
-        let name: Vec<u8> = request.ifr_name.iter().map(|c| c.cast_unsigned()).take_while(|c| *c != 0).collect();
-        let text = String::from_utf8(name.clone()).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        let control = Socket::new(Domain::IPV4, Type::DGRAM.cloexec(), None)?;
-        set_up(&control, &name, &text, mtu)?;
-        let index = name_to_index(&control, &text)?;
-        give_address(index)?;
+        let name = attach_device(&file)?;
+        let rtnl = Rtnl::open_strict()?;
+        let index = read_link(&rtnl, &name)?.index;
+        set_up(&rtnl, index, &name, mtu)?;
+        give_address(&rtnl, index)?;
         let joins_datagrams = leave_checksums_and_cuts(&file)?;
         // SAFETY: the descriptor stays open for as long as the `File` lives, and it always returns it.
         let file = unsafe { AsyncFd::register(file) }?;
-        Ok(Self { file, control, name: text, index, joins_datagrams })
+        Ok(Self { file, rtnl, name, index, joins_datagrams })
     }
 
     pub fn name(&self) -> &str {
@@ -73,14 +64,20 @@ impl Tun {
 
     /// Fails when someone has removed the device, or set it down, or taken its address, so that the routes into it are gone.
     pub fn check(&self) -> io::Result<()> {
-        let mut request = named(self.name.as_bytes());
-        control(self.control.as_raw_fd(), libc::SIOCGIFFLAGS, &mut request)?;
-        // SAFETY: SIOCGIFFLAGS has written this member.
-        let flags = unsafe { request.ifr_ifru.ifru_flags };
-        if flags & libc::IFF_UP as libc::c_short == 0 {
+        if !read_link(&self.rtnl, &self.name)?.flags.contains(LinkFlags::Up) {
             return Err(io::ErrorKind::NetworkDown.into());
         }
-        control(self.control.as_raw_fd(), libc::SIOCGIFADDR, &mut request)
+        let addresses = self.rtnl.list("reading the addresses of the tunnel device", |handle| {
+            let mut request = handle.address().get();
+            // The kernel filters by the header, whereas the builder's filters would read every address of the host.
+            let header = &mut request.message_mut().header;
+            (header.family, header.index) = (AddressFamily::Inet, self.index);
+            request.execute()
+        });
+        if addresses.map_err(os_error)?.is_empty() {
+            return Err(io::Error::from_raw_os_error(libc::EADDRNOTAVAIL));
+        }
+        Ok(())
     }
 
     /// Ready when there may be a frame to read.
@@ -118,59 +115,65 @@ fn leave_checksums_and_cuts(file: &File) -> io::Result<bool> {
     }
 }
 
-fn set_up(socket: &Socket, name: &[u8], text: &str, mtu: u16) -> io::Result<()> {
+fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
     // No IPv6 addresses, and nobody to ask for any.
     // It is on here also where new links have none.
     for (key, value) in [("disable_ipv6", 0), ("addr_gen_mode", 1), ("accept_ra", 0), ("router_solicitations", 0)] {
-        sysctl::prefer(&format!("net/ipv6/conf/{text}/{key}"), value);
+        sysctl::prefer(&format!("net/ipv6/conf/{name}/{key}"), value);
     }
-    let forwards = sysctl::set(&format!("net/ipv4/conf/{text}/forwarding"), 1);
+    let forwards = sysctl::set(&format!("net/ipv4/conf/{name}/forwarding"), 1);
     forwards.map_err(|e| io::Error::other(sysctl::with_cure(e, &[&HostSetting::Forwarding])))?;
     // Replies come out of it for which the plain route goes elsewhere. The stricter of this and of `all` counts, so
     // that a strict host needs the loose value here.
     let all = sysctl::read("net/ipv4/conf/all/rp_filter").map_err(io::Error::other)?;
-    let loose = HostSetting::LooseReversePath { link: text.to_owned() };
+    let loose = HostSetting::LooseReversePath { link: name.to_owned() };
     let value = if all == 0 { 0 } else { loose.value() };
     sysctl::need(&[(loose, value)]).map_err(io::Error::other)?;
-    let mut request = named(name);
-    request.ifr_ifru.ifru_mtu = libc::c_int::from(mtu);
-    control(socket.as_raw_fd(), libc::SIOCSIFMTU, &mut request)?;
-    request.ifr_ifru.ifru_metric = QUEUE_PACKETS;
-    control(socket.as_raw_fd(), libc::SIOCSIFTXQLEN, &mut request)?;
-    request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_NOARP) as libc::c_short;
-    control(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &mut request)
+    // The queue length is set first, because some qdiscs take their limit from it when the link comes up.
+    let sizes = LinkUnspec::new_with_index(index).mtu(mtu.into()).txqueuelen(QUEUE_PACKETS);
+    let flags = LinkUnspec::new_with_index(index).up().arp(false).multicast(false);
+    [sizes, flags].into_iter().try_for_each(|change| {
+        let attempted = format!("setting up {name}");
+        rtnl.change(attempted, |handle| handle.link().set(change.build()).execute()).map_err(os_error)
+    })
 }
 
 /// Wherever `rp_filter` is on, for any link, packets out of a device without an IPv4 address have to come by the device
 /// that leads back to their source (`fib_validate_source`), which replies out of the tunnel do not. The first address of
 /// the alias network is no client's.
-fn give_address(index: u32) -> io::Result<()> {
-    let IpAddr::V4(address) = alias_network(Family::V4).network() else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
-    let mut w = Writer::default();
-    w.message(RTM_NEWADDR, NLM_F_REQUEST | NLM_F_ACK | CREATE_NEW, 0, |w| {
-        w.raw(&[libc::AF_INET as u8, 32, 0, SCOPE_HOST]);
-        w.raw(&index.to_ne_bytes());
-        w.bytes(IFA_LOCAL, &address.octets());
-        w.bytes(IFA_ADDRESS, &address.octets());
+fn give_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
+    let added = rtnl.change("giving the tunnel device its address".to_owned(), |handle| {
+        let mut request = handle.address().add(index, alias_network(Family::V4).network(), 32);
+        // With host scope, the address is never chosen as the source of packets that leave by the device.
+        request.message_mut().header.scope = AddressScope::Host;
+        request.execute()
     });
-    let refused = Netlink::open(NETLINK_ROUTE)?.request(&w.bytes)?;
-    refused.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))
+    added.map_err(os_error)
 }
 
-fn named(name: &[u8]) -> libc::ifreq {
+fn read_link(rtnl: &Rtnl, name: &str) -> io::Result<LinkHeader> {
+    let found = rtnl.list("reading the tunnel device", |handle| handle.link().get().match_name(name).execute());
+    let link = found.map_err(os_error)?.pop().ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?;
+    Ok(link.header)
+}
+
+/// Keeps the error number, from which callers tell what went wrong.
+fn os_error(error: KernelError) -> io::Error {
+    error.errno.map_or_else(|| io::Error::other(error), io::Error::from_raw_os_error)
+}
+
+/// Creates the device behind `file` and returns its name. The kernel does not create TUN devices over netlink.
+fn attach_device(file: &File) -> io::Result<String> {
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    // The last byte stays 0.
-    let room = request.ifr_name.len() - 1;
-    for (to, from) in request.ifr_name[..room].iter_mut().zip(name) {
+    for (to, from) in request.ifr_name.iter_mut().zip(NAME_PATTERN) {
         *to = from.cast_signed();
     }
-    request
-}
-
-fn control(fd: RawFd, verb: libc::Ioctl, request: &mut libc::ifreq) -> io::Result<()> {
-    // SAFETY: every verb used here reads and writes one ifreq, which outlives the call; the descriptor is open.
-    if unsafe { libc::ioctl(fd, verb, request) } < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
+    // SAFETY: TUNSETIFF reads and writes one ifreq, which outlives the call; the descriptor is open.
+    if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let name = request.ifr_name.iter().map(|c| c.cast_unsigned()).take_while(|c| *c != 0).collect();
+    String::from_utf8(name).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }

@@ -1,0 +1,148 @@
+//! A netlink socket, and what its users have in common: `netlink` for netfilter, and `rtnl` for links, addresses, routes
+//! and policy rules.
+
+use super::sockets;
+use arctic_host::kernel::KernelError;
+use netlink_sys::{Socket, SocketAddr};
+use std::{
+    io,
+    os::fd::{AsRawFd, RawFd},
+};
+
+/// A whole ruleset goes into one datagram.
+const SEND_BUFFER_BYTES: usize = 64 << 20;
+/// Notifications of a large commit fit: one of 10,000 routes has some 60,000 of them.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
+/// The kernel splits dumps at 32 KiB.
+const DATAGRAM_BYTES: usize = 64 << 10;
+/// How often a dump is attempted while concurrent changes interrupt it.
+const DUMP_TRIES: u32 = 8;
+/// The attribute of an extended ACK in which the kernel explains an error.
+pub const NLMSGERR_ATTR_MSG: u16 = 1;
+
+/// The socket belongs to the network namespace of the thread that opens it, whoever uses it later.
+///
+/// The kernel handles a request inside `sendmsg`, so its answers wait in the socket when `send` returns: no call blocks.
+pub struct NetlinkSocket {
+    pub socket: Socket,
+    port: u32,
+}
+
+impl NetlinkSocket {
+    pub fn open(protocol: isize) -> io::Result<Self> {
+        let mut socket = Socket::new(protocol)?;
+        let port = socket.bind_auto()?.port_number();
+        socket.set_non_blocking(true)?;
+        socket.set_cap_ack(true)?;
+        socket.set_ext_ack(true)?;
+        // Beyond the limit of the host where we may, which an unprivileged container may not; else up to it.
+        sockets::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
+        sockets::set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
+        Ok(Self { socket, port })
+    }
+
+    /// Also receives the notifications of these multicast groups.
+    pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
+        let opened = Self::open(protocol)?;
+        for group in groups {
+            opened.socket.add_membership(*group)?;
+        }
+        Ok(opened)
+    }
+
+    /// The port number that marks notifications caused by this socket.
+    pub fn port(&self) -> u32 {
+        self.port
+    }
+
+    /// The next datagram, if there is one. `ENOBUFS` says that notifications were lost.
+    pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
+        let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
+        match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
+            Ok((len, _)) if len > bytes.len() => Err(io::Error::other("netlink sent more than 64 KiB at once")),
+            Ok(_) => Ok(Some(bytes)),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
+        // A refused batch leaves answers that were not all read; they must not be taken for those of the next request.
+        while self.receive()?.is_some() {}
+        let sent = self.socket.send_to(bytes, &SocketAddr::new(0, 0), 0).map_err(|e| match e.raw_os_error() {
+            Some(libc::EMSGSIZE) => io::Error::other(format!(
+                "{} bytes at once are more than this container may send: raise net.core.wmem_max on its host",
+                bytes.len()
+            )),
+            _ => e,
+        })?;
+        if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("netlink took only part of a request")) }
+    }
+}
+
+impl AsRawFd for NetlinkSocket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.socket.as_raw_fd()
+    }
+}
+
+/// The outcome of one attempt to dump objects.
+pub enum Dump<T> {
+    Complete(Vec<T>),
+    /// The objects changed during the dump (`NLM_F_DUMP_INTR`), so some may be missing or repeated.
+    Interrupted,
+    /// The kernel answered with this error number.
+    Refused(i32),
+}
+
+/// Repeats a dump until no change interrupts it. A table, set or address family that does not exist has no objects.
+pub fn consistent_dump<T>(
+    attempted: &str,
+    mut dump: impl FnMut() -> io::Result<Dump<T>>,
+) -> Result<Vec<T>, KernelError> {
+    for _ in 0..DUMP_TRIES {
+        match dump().map_err(|e| super::failed(attempted, &e))? {
+            Dump::Complete(objects) => return Ok(objects),
+            Dump::Interrupted | Dump::Refused(libc::EINTR) => {}
+            Dump::Refused(libc::ENOENT | libc::EAFNOSUPPORT) => return Ok(vec![]),
+            Dump::Refused(errno) => return Err(KernelError::from_errno(attempted, errno)),
+        }
+    }
+    Err(KernelError::new(attempted, "the state changed during every try to read it"))
+}
+
+/// The error for a request that the kernel refused. It quotes the explanation from the extended ACK, if there is one.
+pub fn refused(attempted: String, errno: i32, explanation: Option<String>) -> KernelError {
+    let mut error = KernelError::from_errno(attempted, errno);
+    error.reason.extend(explanation.map(|explanation| format!(": {explanation}")));
+    error
+}
+
+/// A string attribute up to its NUL.
+pub fn text(value: &[u8]) -> String {
+    String::from_utf8_lossy(value.split(|b| *b == 0).next().unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(outcomes: impl IntoIterator<Item = Dump<u8>>) -> Result<Vec<u8>, KernelError> {
+        let mut outcomes = outcomes.into_iter();
+        consistent_dump("reading", || Ok(outcomes.next().expect("no further attempt is made")))
+    }
+
+    #[test]
+    fn an_interrupted_dump_is_repeated_a_limited_number_of_times() {
+        assert_eq!(read([Dump::Interrupted, Dump::Refused(libc::EINTR), Dump::Complete(vec![7])]), Ok(vec![7]));
+        let error = read((0..DUMP_TRIES).map(|_| Dump::Interrupted)).unwrap_err();
+        assert_eq!(error.reason, "the state changed during every try to read it");
+    }
+
+    #[test]
+    fn a_missing_table_is_empty_and_any_other_refusal_is_an_error() {
+        assert_eq!(read([Dump::Refused(libc::ENOENT)]), Ok(vec![]));
+        assert_eq!(read([Dump::Refused(libc::EAFNOSUPPORT)]), Ok(vec![]));
+        assert_eq!(read([Dump::Refused(libc::EPERM)]).unwrap_err().errno, Some(libc::EPERM));
+    }
+}

@@ -1,0 +1,65 @@
+//! Our policy routing as a whole: the rules, and the routes in the tables that they select.
+
+use super::{route, rtnl::Rtnl, rule};
+use arctic_host::kernel::{Family, KernelError, PolicyChange, PolicyItem, PolicyRouting, PolicyRule};
+use rtnetlink::packet_route::{route::RouteMessage, rule::RuleMessage};
+use std::collections::BTreeSet;
+
+/// Our objects as the kernel listed them. Several of them can be the same item, such as `UnknownRoute`.
+#[derive(Default)]
+pub struct Installed {
+    routes: Vec<(PolicyItem, RouteMessage)>,
+    rules: Vec<(PolicyItem, RuleMessage)>,
+}
+
+impl Installed {
+    pub fn read(rtnl: &Rtnl) -> Result<Self, KernelError> {
+        let mut installed = Self::default();
+        for family in Family::BOTH {
+            installed.routes.extend(route::read(rtnl, family)?);
+            installed.rules.extend(rule::read(rtnl, family)?);
+        }
+        Ok(installed)
+    }
+
+    pub fn items(&self) -> BTreeSet<PolicyItem> {
+        self.routes.iter().map(|(item, _)| *item).chain(self.rules.iter().map(|(item, _)| *item)).collect()
+    }
+
+    /// Deletes every object that is `item`, and forgets it. It is no error if somebody else has already deleted one.
+    fn delete(&mut self, rtnl: &Rtnl, item: &PolicyItem) -> Result<(), KernelError> {
+        let routes = self.routes.extract_if(.., |(i, _)| i == item).map(|(_, found)| route::delete(rtnl, item, &found));
+        let rules = self.rules.extract_if(.., |(i, _)| i == item).map(|(_, found)| rule::delete(rtnl, item, &found));
+        routes.chain(rules).try_for_each(|deleted| match deleted {
+            Err(e) if e.is_missing() || e.errno == Some(libc::ESRCH) => Ok(()),
+            other => other,
+        })
+    }
+}
+
+/// `kernel::Kernel::set_policy`.
+pub fn set(rtnl: &Rtnl, policy: &PolicyRouting) -> Result<PolicyChange, KernelError> {
+    let mut installed = Installed::read(rtnl)?;
+    let change = PolicyChange::between(&installed.items(), &policy.items);
+    for item in &change.added {
+        match *item {
+            PolicyItem::LocalDefault { family, table } => route::add_default(rtnl, family, table, None)?,
+            PolicyItem::DeviceDefault { family, table, device } => {
+                route::add_default(rtnl, family, table, Some(device))?;
+            }
+            PolicyItem::Rule { family, priority, rule } => match rule::add(rtnl, family, priority, rule) {
+                // The kernel takes a copy of our rule with an extra `not`, `from`, `to` or `tos` for the same rule.
+                Err(e) if e.errno == Some(libc::EEXIST) => {
+                    installed.delete(rtnl, &PolicyItem::Rule { family, priority, rule: PolicyRule::Unknown })?;
+                    rule::add(rtnl, family, priority, rule)?;
+                }
+                added => added?,
+            },
+            PolicyItem::UnknownRoute { .. } => {}
+        }
+    }
+    for item in &change.deleted {
+        installed.delete(rtnl, item)?;
+    }
+    Ok(change)
+}

@@ -1,0 +1,168 @@
+//! The socket that the library reads and writes. It sees each datagram first, and records what the library would ignore.
+
+use super::opaque;
+use crate::netlink_socket::NetlinkSocket;
+use bytes::BufMut;
+use rtnetlink::{
+    packet_core::{DoneBuffer, NLM_F_DUMP_INTR, NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer},
+    sys::{AsyncSocket, Socket, SocketAddr},
+};
+use std::{
+    cell::{Cell, RefCell},
+    io,
+    task::{Context, Poll},
+};
+
+/// Selects objects by the payload of their message, which starts with the header of the link, address, route or rule.
+pub type Filter = fn(&[u8]) -> bool;
+
+/// What has happened on the socket since the last request was sent.
+#[derive(Default)]
+pub struct Observed {
+    /// A datagram was sent or received.
+    pub is_active: bool,
+    /// The number of links, addresses, routes and rules that were passed to the library.
+    pub objects: usize,
+    /// A message had the flag `NLM_F_DUMP_INTR`.
+    pub is_interrupted: bool,
+    /// The error with which `NLMSG_DONE` ended a dump.
+    pub dump_errno: Option<i32>,
+    /// The library never sees this error. It would close the connection, which makes pending requests report success.
+    pub error: Option<io::Error>,
+}
+
+impl Observed {
+    /// Records the messages of a received datagram, and returns those that the library should decode.
+    fn receive(&mut self, mut datagram: &[u8], keep: Filter) -> Vec<u8> {
+        self.is_active = true;
+        let mut passed = vec![];
+        while let Ok(message) = NetlinkBuffer::new_checked(datagram) {
+            let (start, length) = (passed.len(), message.length() as usize);
+            self.is_interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
+            if message.message_type() == NLMSG_DONE {
+                let code = DoneBuffer::new_checked(message.payload()).map_or(0, |done| done.code());
+                self.dump_errno = (code != 0).then_some(code.saturating_neg());
+            }
+            if [NLMSG_DONE, NLMSG_ERROR].contains(&message.message_type()) {
+                passed.extend_from_slice(&datagram[..length]);
+            } else if keep(message.payload()) {
+                passed.extend_from_slice(&datagram[..length]);
+                opaque::mark(&mut passed[start..]);
+                self.objects += 1;
+            }
+            datagram = datagram.get(length.next_multiple_of(NLMSG_ALIGNTO.into())..).unwrap_or_default();
+        }
+        passed
+    }
+}
+
+/// Lends our socket to one connection of the library. It registers no waker: `Pending` means that there is nothing more
+/// to read, or that `Observed::error` is set.
+pub struct Adapter<'a> {
+    socket: &'a mut NetlinkSocket,
+    keep: Filter,
+    datagrams_left: Cell<usize>,
+    observed: RefCell<Observed>,
+}
+
+impl<'a> Adapter<'a> {
+    pub fn new(socket: &'a mut NetlinkSocket, keep: Filter, datagrams_max: usize) -> Self {
+        Self { socket, keep, datagrams_left: Cell::new(datagrams_max), observed: RefCell::default() }
+    }
+
+    pub fn observed(&mut self) -> &mut Observed {
+        self.observed.get_mut()
+    }
+}
+
+impl AsyncSocket for Adapter<'_> {
+    fn socket_ref(&self) -> &Socket {
+        &self.socket.socket
+    }
+
+    fn socket_mut(&mut self) -> &mut Socket {
+        &mut self.socket.socket
+    }
+
+    fn new(_protocol: isize) -> io::Result<Self> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "the adapter can only borrow a socket that is already open"))
+    }
+
+    fn poll_send(&self, _: &mut Context<'_>, request: &[u8]) -> Poll<io::Result<usize>> {
+        let mut request = request.to_vec();
+        opaque::unmark(&mut request);
+        let error = self.socket.send(&request).err();
+        let sent = if error.is_none() { Poll::Ready(Ok(request.len())) } else { Poll::Pending };
+        self.observed.replace(Observed { is_active: true, error, ..Observed::default() });
+        sent
+    }
+
+    /// The library addresses every request to the kernel.
+    fn poll_send_to(&self, cx: &mut Context<'_>, request: &[u8], _: &SocketAddr) -> Poll<io::Result<usize>> {
+        self.poll_send(cx, request)
+    }
+
+    fn poll_recv<B: BufMut>(&self, cx: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<()>> {
+        self.poll_recv_from(cx, buffer).map_ok(|_| ())
+    }
+
+    fn poll_recv_from<B: BufMut>(&self, cx: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<SocketAddr>> {
+        self.poll_recv_from_full(cx).map_ok(|(datagram, sender)| {
+            buffer.put_slice(&datagram);
+            sender
+        })
+    }
+
+    fn poll_recv_from_full(&self, _: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
+        let Some(left) = self.datagrams_left.get().checked_sub(1) else { return Poll::Pending };
+        let mut observed = self.observed.borrow_mut();
+        match self.socket.receive() {
+            Ok(Some(datagram)) => {
+                self.datagrams_left.set(left);
+                Poll::Ready(Ok((observed.receive(&datagram, self.keep), SocketAddr::new(0, 0))))
+            }
+            Ok(None) => Poll::Pending,
+            Err(e) => {
+                observed.error = Some(e);
+                Poll::Pending
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::Writer;
+    use proptest::prelude::*;
+
+    fn message(kind: u16, flags: u16, payload: &[u8]) -> Vec<u8> {
+        let mut w = Writer::default();
+        w.message(kind, flags, 1, |w| w.raw(payload));
+        w.bytes
+    }
+
+    #[test]
+    fn an_interruption_is_noticed_even_on_an_object_that_is_filtered_out() {
+        let (kept, dropped) = (message(libc::RTM_NEWROUTE, 0, &[0; 12]), [1; 12]);
+        let datagram = [message(libc::RTM_NEWROUTE, NLM_F_DUMP_INTR, &dropped), kept.clone()].concat();
+        let mut observed = Observed::default();
+        assert_eq!(observed.receive(&datagram, |payload| payload[0] == 0), kept);
+        assert_eq!((observed.is_interrupted, observed.objects), (true, 1));
+    }
+
+    #[test]
+    fn the_end_of_a_dump_can_report_an_error_or_an_interruption() {
+        let done = message(NLMSG_DONE, NLM_F_DUMP_INTR, &(-libc::EMSGSIZE).to_ne_bytes());
+        let mut observed = Observed::default();
+        assert_eq!(observed.receive(&done, |_| false), done);
+        assert_eq!((observed.dump_errno, observed.is_interrupted), (Some(libc::EMSGSIZE), true));
+    }
+
+    proptest! {
+        #[test]
+        fn no_payload_causes_a_panic(kind in 0u16..36, payload in proptest::collection::vec(0u8..24, 0..100)) {
+            Observed::default().receive(&message(kind, 0, &payload), |_| true);
+        }
+    }
+}

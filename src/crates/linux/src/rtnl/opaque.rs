@@ -1,0 +1,172 @@
+//! Keeps unusual attributes away from the library's decoders.
+//!
+//! The library drops a whole message if it cannot decode one attribute, such as a name that is not UTF-8 or driver data
+//! that a newer kernel has extended. It does carry attributes of an unknown type as plain bytes, in the variant `Other`.
+//! So `mark` gives an unknown type to each attribute that could cause trouble. `unmark` restores the type in a request,
+//! so that deleting an object that was read names it exactly as the kernel did.
+
+use crate::netlink_socket;
+use libc::{
+    IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINK, IFLA_LINK_NETNSID, IFLA_LINKINFO, IFLA_MTU,
+    RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWROUTE, RTM_NEWRULE,
+};
+use rtnetlink::{
+    packet_core::{
+        DefaultNla, Emitable, NLA_ALIGNTO, NLA_HEADER_SIZE, NetlinkBuffer, Nla, NlaBuffer, Parseable,
+        ParseableParametrized,
+    },
+    packet_route::{
+        AddressFamily,
+        address::{AddressAttribute, AddressHeader},
+        link::{LinkAttribute, LinkHeader},
+        route::{RouteAttribute, RouteHeader, RouteLwEnCapType},
+        rule::{RuleAttribute, RuleHeader},
+    },
+};
+
+/// A bit of the attribute type that the kernel does not use.
+const OPAQUE: u16 = 0x2000;
+/// The attributes that this crate reads. Links and routes have many others, whose large decoders never run.
+const LINK_ATTRIBUTES: [u16; 7] =
+    [IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_LINK, IFLA_LINK_NETNSID, IFLA_LINKINFO, IFLA_MTU];
+const ROUTE_ATTRIBUTES: [u16; 5] = [RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTA_PRIORITY, RTA_TABLE];
+
+/// Marks the attributes of a received message that the library cannot decode or does not need to.
+pub(super) fn mark(message: &mut [u8]) {
+    let Some((object, header, attributes)) = split(message) else { return };
+    for_each(attributes, |bytes| {
+        if object == RTM_NEWLINK && NlaBuffer::new(&*bytes).kind() == IFLA_LINKINFO {
+            for_each(&mut bytes[NLA_HEADER_SIZE..], |info| {
+                set_opaque(info, NlaBuffer::new(&*info).kind() != IFLA_INFO_KIND);
+            });
+        }
+        set_opaque(bytes, !should_decode(object, header, &NlaBuffer::new(&*bytes)));
+    });
+}
+
+/// Restores the types of the marked attributes in a request.
+pub(super) fn unmark(message: &mut [u8]) {
+    if let Some((_, _, attributes)) = split(message) {
+        for_each(attributes, |bytes| set_opaque(bytes, false));
+    }
+}
+
+/// The text of a string attribute of type `kind` that was marked because it is not UTF-8. Invalid bytes are replaced.
+pub fn text(attribute: &DefaultNla, kind: u16) -> Option<String> {
+    (attribute.kind() == kind | OPAQUE).then(|| {
+        let mut value = vec![0; attribute.value_len()];
+        attribute.emit_value(&mut value);
+        netlink_socket::text(&value)
+    })
+}
+
+fn should_decode(object: u16, header: &[u8], attribute: &NlaBuffer<&[u8]>) -> bool {
+    match object {
+        RTM_NEWLINK => {
+            LINK_ATTRIBUTES.contains(&attribute.kind())
+                && LinkAttribute::parse_with_param(attribute, AddressFamily::Unspec).is_ok()
+        }
+        RTM_NEWROUTE => {
+            ROUTE_ATTRIBUTES.contains(&attribute.kind())
+                && RouteHeader::parse(header)
+                    .map(|header| (header.address_family, header.kind, RouteLwEnCapType::None))
+                    .is_ok_and(|context| RouteAttribute::parse_with_param(attribute, context).is_ok())
+        }
+        RTM_NEWADDR => AddressAttribute::parse(attribute).is_ok(),
+        _ => RuleAttribute::parse(attribute).is_ok(),
+    }
+}
+
+/// Splits a message into the kind of its object (as the `RTM_NEW*` number), the object's header, and the attributes.
+fn split(message: &mut [u8]) -> Option<(u16, &[u8], &mut [u8])> {
+    let buffer = NetlinkBuffer::new_checked(&*message).ok()?;
+    let end = buffer.length() as usize;
+    let start = end - buffer.payload_length();
+    // Each kind of object has four consecutive message types: new, delete, get and set.
+    let object = buffer.message_type() & !3;
+    let header_length = match object {
+        RTM_NEWLINK => LinkHeader::default().buffer_len(),
+        RTM_NEWADDR => AddressHeader::default().buffer_len(),
+        RTM_NEWROUTE => RouteHeader::default().buffer_len(),
+        RTM_NEWRULE => RuleHeader::default().buffer_len(),
+        _ => return None,
+    };
+    let (header, attributes) = message[start..end].split_at_mut_checked(header_length)?;
+    Some((object, header, attributes))
+}
+
+fn for_each(mut attributes: &mut [u8], mut edit: impl FnMut(&mut [u8])) {
+    while let Ok(length) = NlaBuffer::new_checked(&*attributes).map(|attribute| usize::from(attribute.length())) {
+        edit(&mut attributes[..length]);
+        attributes = attributes.get_mut(length.next_multiple_of(NLA_ALIGNTO)..).unwrap_or_default();
+    }
+}
+
+/// Edits the type in place, because `NlaBuffer::set_kind` would clear the flags that share its field.
+fn set_opaque(attribute: &mut [u8], is_opaque: bool) {
+    let kind = u16::from_ne_bytes([attribute[2], attribute[3]]);
+    let kind = if is_opaque { kind | OPAQUE } else { kind & !OPAQUE };
+    attribute[2..4].copy_from_slice(&kind.to_ne_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::Writer;
+    use rtnetlink::{
+        packet_core::{NetlinkMessage, NetlinkPayload},
+        packet_route::{
+            RouteNetlinkMessage,
+            link::{InfoKind, LinkInfo},
+        },
+    };
+
+    fn message(kind: u16, header: &[u8], attributes: impl FnOnce(&mut Writer)) -> Vec<u8> {
+        let mut w = Writer::default();
+        w.message(kind, 0, 1, |w| {
+            w.raw(header);
+            attributes(w);
+        });
+        w.bytes
+    }
+
+    /// Decodes a message that the library would drop if it were not marked.
+    fn decode(mut bytes: Vec<u8>) -> NetlinkMessage<RouteNetlinkMessage> {
+        assert!(NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes).is_err());
+        mark(&mut bytes);
+        NetlinkMessage::deserialize(&bytes).unwrap()
+    }
+
+    #[test]
+    fn a_link_keeps_its_name_and_kind_whatever_its_other_attributes_hold() {
+        let decoded = decode(message(RTM_NEWLINK, &[0; 16], |w| {
+            w.bytes(IFLA_IFNAME, b"caf\xe9\0");
+            w.bytes(libc::IFLA_TXQLEN, &[1]);
+            w.nested(IFLA_LINKINFO, |w| {
+                w.string(IFLA_INFO_KIND, "bridge");
+                w.bytes(libc::IFLA_INFO_DATA, &[1, 2, 3]);
+            });
+        }));
+        let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewLink(link)) = decoded.payload else { panic!() };
+        let [LinkAttribute::Other(name), _, LinkAttribute::LinkInfo(info)] = &link.attributes[..] else { panic!() };
+        assert_eq!(text(name, IFLA_IFNAME).as_deref(), Some("caf\u{fffd}"));
+        assert_eq!(info[0], LinkInfo::Kind(InfoKind::Bridge));
+    }
+
+    #[test]
+    fn an_object_goes_back_to_the_kernel_exactly_as_it_came() {
+        let route = message(RTM_NEWROUTE, &[2; 12], |w| {
+            w.bytes(RTA_TABLE, &610u32.to_ne_bytes());
+            w.bytes(libc::RTA_METRICS, &[1, 2, 3]);
+        });
+        let rule = message(RTM_NEWRULE, &[0; 12], |w| w.bytes(3, b"caf\xe9\0"));
+        // An MCTP address has one byte.
+        let address = message(RTM_NEWADDR, &[45, 0, 0, 0, 1, 0, 0, 0], |w| w.bytes(libc::IFA_LOCAL, &[8]));
+        for original in [route, rule, address] {
+            let mut sent = vec![0; original.len()];
+            decode(original.clone()).serialize(&mut sent);
+            unmark(&mut sent);
+            assert_eq!(sent, original);
+        }
+    }
+}
