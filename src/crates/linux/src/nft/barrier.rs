@@ -9,8 +9,8 @@ mod iptables;
 mod ruleset;
 mod values;
 
-use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6};
-use crate::netlink::Netlink;
+use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6, content};
+use crate::netlink::{Message, Netlink};
 use arctic_host::kernel::{Barrier, BarrierHook, KernelError, SamplePacket, Taken};
 use evaluate::Evaluation;
 use ruleset::{Base, ForeignRules};
@@ -20,9 +20,21 @@ const HOOK_PREROUTING: u32 = 0;
 const HOOK_INPUT: u32 = 1;
 const HOOK_FORWARD: u32 = 2;
 
+/// Answers a dump request. The arguments are the message type, the address family, and the attributes that select objects.
+type Dump<'a> = &'a dyn Fn(u16, u8, &[u8]) -> Result<Vec<Message>, KernelError>;
+
 /// The chains that are certain to drop each packet. It fails if there are none but rules exist that cannot be read.
 pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
-    let rules = ForeignRules::read(netlink)?;
+    let found = find_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), taken)?;
+    if found.is_empty() && has_legacy_filter() {
+        return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
+    }
+    Ok(found)
+}
+
+/// The chains that are certain to drop each packet, among the nftables rules that `dump` lists.
+pub(super) fn find_in(dump: Dump<'_>, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
+    let rules = ForeignRules::read(dump)?;
     let mut found = vec![];
     for (id, base) in rules.base_chains() {
         for (index, packet) in taken.packets.iter().enumerate() {
@@ -40,9 +52,6 @@ pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelErro
                 found.push(Barrier { family, table: id.table.clone(), chain: id.name.clone(), hook, packet: index });
             }
         }
-    }
-    if found.is_empty() && has_legacy_filter() {
-        return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
     }
     Ok(found)
 }

@@ -41,7 +41,7 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
 
 /// Of what tells contents apart in the messages that make them, which are those that list them. Only rules are in an order
 /// that means something.
-fn fingerprint(messages: &[Message]) -> Fingerprint {
+pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
     /// The kernel lists some zeros that are not sent, and leaves out others.
     fn values<'a>(of: &'a [u8], kinds: &[u16]) -> Vec<Option<&'a [u8]>> {
         let value = |kind: &u16| attribute(of, *kind).filter(|value| value.iter().any(|byte| *byte != 0));

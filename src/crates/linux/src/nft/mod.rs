@@ -7,6 +7,8 @@ mod barrier;
 mod content;
 mod element;
 mod expression;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod repeat;
 mod written;
 

@@ -1,10 +1,11 @@
 //! The chains and sets of all active nftables tables except Arctic's own.
 
+use super::Dump;
 use crate::{
-    netlink::{Message, Netlink, attribute, attributes, text},
+    netlink::{Message, Writer, attribute, attributes, text},
     nft::{
         FAMILY_ALL, GETCHAIN, GETRULE, GETSET, GETSETELEM, GETTABLE,
-        content::{be32, dump, field, number},
+        content::{be32, field, number},
     },
 };
 use arctic_host::kernel::{KernelError, TABLE_TCP, TABLE_TUNNEL};
@@ -71,7 +72,7 @@ impl Set {
 }
 
 pub(super) struct ForeignRules<'a> {
-    netlink: &'a Netlink,
+    dump: Dump<'a>,
     bases: BTreeMap<Id, Base>,
     /// The expressions of each rule of each chain.
     rules: BTreeMap<Id, Vec<Vec<u8>>>,
@@ -79,14 +80,14 @@ pub(super) struct ForeignRules<'a> {
 }
 
 impl<'a> ForeignRules<'a> {
-    pub fn read(netlink: &'a Netlink) -> Result<Self, KernelError> {
-        let list = |kind| dump(netlink, kind, FAMILY_ALL, |_| {});
+    pub fn read(dump: Dump<'a>) -> Result<Self, KernelError> {
+        let list = |kind| dump(kind, FAMILY_ALL, &[]);
         let is_active = |table: &Message| number(table, 2) & TABLE_DORMANT == 0;
         let tables: BTreeSet<Id> = list(GETTABLE)?.iter().filter(|t| is_active(t)).map(|t| Id::of(t, 1)).collect();
         let counts = |id: &Id| {
             ![TABLE_TCP, TABLE_TUNNEL].contains(&id.table.as_str()) && tables.contains(&id.sibling(id.table.clone()))
         };
-        let mut found = Self { netlink, bases: BTreeMap::new(), rules: BTreeMap::new(), sets: BTreeMap::new() };
+        let mut found = Self { dump, bases: BTreeMap::new(), rules: BTreeMap::new(), sets: BTreeMap::new() };
         for chain in list(GETCHAIN)? {
             let is_filter = field(&chain, 7).map(text).as_deref() == Some("filter");
             let id = Id::of(&chain, 3);
@@ -130,10 +131,10 @@ impl<'a> ForeignRules<'a> {
     }
 
     fn read_elements(&self, id: &Id) -> Option<Vec<Element>> {
-        let messages = dump(self.netlink, GETSETELEM, id.family, |w| {
-            w.string(1, &id.table);
-            w.string(2, &id.name);
-        });
+        let mut filter = Writer::default();
+        filter.string(1, &id.table);
+        filter.string(2, &id.name);
+        let messages = (self.dump)(GETSETELEM, id.family, &filter.bytes);
         let mut bounds = vec![];
         for message in messages.ok()? {
             for (_, element) in attributes(field(&message, 3).unwrap_or_default()) {
