@@ -20,6 +20,8 @@ const SET_INTERVAL: u32 = 0x04;
 const SET_DYNAMIC: u32 = 0x20;
 const SET_CONCATENATED_RANGES: u32 = 0x80;
 const ELEMENT_INTERVAL_END: u32 = 1;
+/// The longest key that the kernel allows (`NFT_DATA_VALUE_MAXLEN`).
+const KEY_MAX_BYTES: usize = 64;
 
 /// Names a chain or a set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,7 +108,10 @@ impl<'a> ForeignRules<'a> {
         }
         for set in list(GETSET)? {
             let (key_bytes, flags) = (number(&set, 5) as usize, number(&set, 3));
-            found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, elements: OnceCell::new() });
+            // Each lookup allocates a key of this length. A lookup in a set that is left out has an unknown result.
+            if key_bytes <= KEY_MAX_BYTES {
+                found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, elements: OnceCell::new() });
+            }
         }
         Ok(found)
     }
@@ -167,4 +172,36 @@ pub(super) fn value(attributes: &[u8], kind: u16) -> Option<&[u8]> {
 pub(super) fn verdict(attributes: &[u8], kind: u16) -> Option<Verdict> {
     let verdict = attribute(attribute(attributes, kind)?, 2)?;
     Some((be32(attribute(verdict, 1)?), attribute(verdict, 2).map(text).unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nft::FAMILY_INET;
+
+    #[test]
+    fn a_set_whose_key_is_longer_than_the_kernel_allows_is_left_out() {
+        for (key_bytes, is_known) in [(64, true), (65, false), (u32::MAX, false)] {
+            // A table with one base chain and one set.
+            let dump = |kind: u16, _: u8, _: &[u8]| {
+                let mut w = Writer::default();
+                w.raw(&[FAMILY_INET, 0, 0, 0]);
+                w.string(1, "filter");
+                match kind {
+                    GETCHAIN => {
+                        w.nested(4, |_| {});
+                        w.string(7, "filter");
+                    }
+                    GETSET => {
+                        w.string(2, "blocked");
+                        w.be32(5, key_bytes);
+                    }
+                    _ => {}
+                }
+                Ok(vec![Message { kind, flags: 0, sequence: 0, port: 0, payload: w.bytes }])
+            };
+            let id = Id { family: FAMILY_INET, table: "filter".into(), name: "blocked".into() };
+            assert_eq!(ForeignRules::read(&dump).unwrap().set(&id).is_some(), is_known, "{key_bytes} bytes");
+        }
+    }
 }
