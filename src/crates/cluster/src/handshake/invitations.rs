@@ -1,5 +1,8 @@
 //! Invitations of a member (cluster.md §11): who bears one gets the license of the cluster, once.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 use super::failure::Reason;
 use super::seal::{DirectionKey, Ephemeral};
 use arctic_core::model::{ClusterId, Invitation, Mono, PublicKey, Rng, SigningKey};

@@ -22,6 +22,8 @@ pub use failure::{Direction, Failure, Reason, Refusal, Tried};
 pub use initiator::{
     ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Event, HandshakeCall, Initiator, Purpose, Reply, Request, Target,
 };
+#[cfg(feature = "fuzzing")]
+pub use invitations::fuzzing;
 pub use invitations::{Asking, INVITATION_LIFETIME, INVITATIONS_MAX, Invitations, Inviter};
 pub use responder::{PendingReverse, REVERSE_BUDGET, ReverseAnswer};
 pub use sessions::{

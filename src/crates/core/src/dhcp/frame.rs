@@ -62,7 +62,7 @@ pub fn unwrap(frame: &[u8]) -> Option<([u8; 6], &[u8])> {
     (ports == (SERVER_PORT, CLIENT_PORT)).then_some((from, datagram.get(UDP_BYTES..length)?))
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn answered(server_mac: [u8; 6], message: &[u8]) -> Vec<u8> {
     let mut frame = wrap(To::ALL, server_mac, Ipv4Addr::new(10, 0, 0, 1), message);
     frame[34..36].copy_from_slice(&SERVER_PORT.to_be_bytes());

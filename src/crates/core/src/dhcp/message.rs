@@ -215,7 +215,7 @@ impl Options {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn encoded(answer: &ServerMessage) -> Vec<u8> {
     let mut out = vec![REPLY, ETHERNET, MAC_BYTES, 0];
     out.extend(answer.transaction.to_be_bytes());

@@ -4,6 +4,8 @@
 //! changes nothing.
 
 mod frame;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod message;
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,8 @@
 //! The data plane and the simulator drive [`Gate`] and [`Sessions`] in the same way.
 
 pub mod flows;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 pub mod gate;
 pub mod outbox;
 pub mod packet;

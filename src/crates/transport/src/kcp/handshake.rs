@@ -21,8 +21,8 @@ const MAC_LABEL: &[u8] = b"arctic/kcp/mac/v1";
 const MAC_BYTES: usize = 16;
 /// Sealed in an initiation: the session's name, and flags.
 const SAID_BYTES: usize = size_of::<SessionId>() + 1;
-const NOISE_INITIATION_BYTES: usize = KEY_BYTES + (KEY_BYTES + TAG_BYTES) + (SAID_BYTES + TAG_BYTES);
-const NOISE_RESPONSE_BYTES: usize = KEY_BYTES + 1 + TAG_BYTES;
+pub(super) const NOISE_INITIATION_BYTES: usize = KEY_BYTES + (KEY_BYTES + TAG_BYTES) + (SAID_BYTES + TAG_BYTES);
+pub(super) const NOISE_RESPONSE_BYTES: usize = KEY_BYTES + 1 + TAG_BYTES;
 pub(super) const INITIATION_BYTES: usize = 8 + NOISE_INITIATION_BYTES + MAC_BYTES;
 pub(super) const RESPONSE_BYTES: usize = 12 + NOISE_RESPONSE_BYTES + MAC_BYTES;
 pub(super) const INITIATION: u8 = 1;
@@ -32,7 +32,7 @@ pub(super) const DATA: u8 = 4;
 /// Flags of a response.
 const KNOWN: u8 = 1;
 /// Of both. Who does not know a flag takes no notice of it.
-const AES: u8 = 2;
+pub(super) const AES: u8 = 2;
 /// The peer keeps sessions with two processes of a host beside each other.
 const KEEPS_BOTH: u8 = 4;
 /// The peer rebuilds packets of long groups too.
@@ -88,7 +88,7 @@ impl Identity {
         Self { secret, public, aes }
     }
 
-    fn builder(&self, rng: &mut Rng) -> Builder<'_> {
+    pub(super) fn builder(&self, rng: &mut Rng) -> Builder<'_> {
         noise::builder(PATTERN, PROLOGUE, &self.secret, rng)
     }
 
@@ -173,7 +173,7 @@ fn mac(receiver: &StaticKey, said: &[u8]) -> [u8; MAC_BYTES] {
     tag.as_ref()[..MAC_BYTES].try_into().expect("SHA-256 is longer than the mac")
 }
 
-fn seal_mac(receiver: &StaticKey, out: &mut Vec<u8>) {
+pub(super) fn seal_mac(receiver: &StaticKey, out: &mut Vec<u8>) {
     let tag = mac(receiver, out);
     out.extend_from_slice(&tag);
 }

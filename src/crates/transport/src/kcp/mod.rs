@@ -35,6 +35,8 @@ pub mod connection;
 pub mod endpoint;
 mod fec;
 pub mod frame;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 pub mod handshake;
 mod header;
 mod loss;

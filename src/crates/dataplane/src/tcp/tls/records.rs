@@ -1,6 +1,9 @@
 //! The records of TLS 1.3 after the handshake (RFC 8446 §5), sealed and opened from one buffer into the next. rustls would copy
 //! each byte four times more, and ask for memory with each record; it keeps the secrets and derives the next keys.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 use arctic_transport::noise::TAG_BYTES;
 use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use rustls::{

@@ -11,6 +11,8 @@
 //! WireGuard understands the rest is tested against wireguard-go.
 
 mod cookie;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod handshake;
 mod message;
 mod peer;

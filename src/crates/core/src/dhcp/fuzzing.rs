@@ -1,0 +1,13 @@
+//! The server's side of DHCP, for the fuzz target.
+
+use super::{ServerMessage, frame, message};
+
+/// Encodes a message of a server.
+pub fn encode(answer: &ServerMessage) -> Vec<u8> {
+    message::encoded(answer)
+}
+
+/// Puts any bytes into a valid Ethernet frame from a DHCP server to its clients.
+pub fn frame(server_mac: [u8; 6], message: &[u8]) -> Vec<u8> {
+    frame::answered(server_mac, message)
+}

@@ -1,0 +1,189 @@
+//! Signed records and the gossip messages that carry them, given to the gossip state machine of a cluster member.
+
+mod seeds;
+
+use crate::{Target, key, peer_id, rng, steps};
+use arctic_cluster::gossip::{Event, Facts, Gossip, Local, Transmit};
+use arctic_core::{
+    model::{Mono, PeerId, ServiceBody, SigningKey, UnixTime},
+    wire::{
+        gossip::{Content, Exchange, Op, PushRequest, Reply, Request},
+        record::{
+            AdmissionBody, ApprovalBody, ClusterBody, CredentialBody, DepartureBody, FloorBody, PeerBody,
+            ReadmissionBody, Record, RevocationBody, Voucher, kind,
+        },
+    },
+};
+use serde_json::json;
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+pub const TARGET: Target = Target { run, seeds: seeds::all };
+
+/// The body is the JSON of a record. It gets the signature of its owner, and a trusted peer pushes it.
+const RECORD: u8 = 0;
+/// The body is one byte that chooses the exchange, and then the JSON of a request of a trusted peer.
+const REQUEST: u8 = 1;
+/// The same for the reply of that peer.
+const REPLY: u8 = 2;
+/// The body is a time in 8 bits, in seconds.
+const WAIT: u8 = 3;
+const OPERATIONS: u8 = 4;
+
+/// The hosts of the test. The first three are members, and all messages come from `REMOTE`.
+const LOCAL: u8 = 0;
+const REMOTE: u8 = 1;
+const THIRD: u8 = 2;
+const STRANGER: u8 = 3;
+const START: UnixTime = UnixTime::from_secs(1_800_000_000);
+
+static KEYS: LazyLock<[SigningKey; 4]> = LazyLock::new(|| [LOCAL, REMOTE, THIRD, STRANGER].map(key));
+/// The records that the member starts with. There are too many for one leaf of the Merkle trie.
+static STORED: LazyLock<Vec<Arc<Record>>> =
+    LazyLock::new(|| (0..17).map(|n| Arc::new(record(THIRD, kind::STATUS, &n.to_string(), json!(n)))).collect());
+
+/// Returns the number of merged records and discovered peers.
+fn run(input: &[u8]) -> usize {
+    let mut member = Member::new(LOCAL, STORED.clone());
+    steps::split(input, OPERATIONS).for_each(|(operation, body)| _ = member.step(operation, body));
+    member.learned
+}
+
+struct Member {
+    gossip: Gossip,
+    now: Mono,
+    /// The requests that the member has sent.
+    sent: Vec<Transmit>,
+    learned: usize,
+}
+
+impl Member {
+    /// A member that has just sent a heartbeat to each of its peers.
+    fn new(host: u8, records: Vec<Arc<Record>>) -> Self {
+        let public_key = |host: u8| KEYS[usize::from(host)].public();
+        let facts = Facts {
+            instance: format!("instance-{host}"),
+            starts: 1,
+            time: START,
+            version: "v0.1.0".into(),
+            endpoints: vec!["192.0.2.1:8080".parse().unwrap()],
+            license_state: "valid".into(),
+        };
+        let local = Local { peer_id: peer_id(host), public_key: public_key(host) };
+        let trusted = [LOCAL, REMOTE, THIRD].map(|host| (peer_id(host), public_key(host))).into();
+        let now = Mono::default();
+        let mut gossip = Gossip::new(local, facts, records, &trusted, rng(host), now);
+        gossip.handle_sync(now);
+        let mut member = Self { gossip, now, sent: vec![], learned: 0 };
+        member.drain();
+        member
+    }
+
+    /// Returns the member's reply if the step is a request that it has accepted.
+    fn step(&mut self, operation: u8, mut body: &[u8]) -> Option<Reply> {
+        let op = |body: &mut &[u8]| Op::ALL[usize::from(steps::take::<1>(body)[0]) % Op::ALL.len()];
+        let request = match operation {
+            RECORD => {
+                let record = serde_json::from_slice(body).ok()?;
+                check_body(&record);
+                let (records, digests) = (vec![signed(record)].into(), self.gossip.digests());
+                Some(Request::Push(PushRequest { instance: String::new(), records, hops: 1, digests }))
+            }
+            REQUEST => Some(Request::decode(op(&mut body), body).ok().inspect(check_encoding)?),
+            REPLY => {
+                let reply = Reply::decode(op(&mut body), body).ok().inspect(check_encoding)?;
+                let before = self.gossip.digests();
+                if self.gossip.handle_reply(peer_id(REMOTE), Ok(&reply), self.now).is_err() {
+                    assert_eq!(self.gossip.digests(), before, "a rejected reply has changed the records");
+                }
+                None
+            }
+            WAIT => {
+                self.now = self.now + Duration::from_secs(steps::take::<1>(&mut body)[0].into());
+                self.gossip.handle_timeout(self.now);
+                None
+            }
+            _ => unreachable!(),
+        };
+        let reply = request.and_then(|request| self.gossip.handle_request(peer_id(REMOTE), &request, self.now).ok());
+        self.drain();
+        reply.inspect(check_encoding)
+    }
+
+    fn drain(&mut self) {
+        while let Some(event) = self.gossip.poll_event() {
+            match event {
+                Event::Merge(records) => {
+                    let is_signed = |record: &Record| {
+                        let mut keys = [signer(record)].into_iter().chain(&*KEYS);
+                        keys.any(|key| record.verify(&key.public()).is_ok())
+                    };
+                    assert!(records.iter().all(is_signed), "a record without a valid signature is merged");
+                    self.learned += records.len();
+                }
+                Event::Moved(..) => self.learned += 1,
+                _ => {}
+            }
+        }
+        while let Some(transmit) = self.gossip.poll_transmit() {
+            check_encoding(&transmit.request);
+            self.sent.push(transmit);
+        }
+    }
+}
+
+/// Every message that a member accepts or sends must be one that another member can read.
+fn check_encoding<Reconcile: Content, Push: Content>(message: &Exchange<Reconcile, Push>) {
+    Exchange::<Reconcile, Push>::decode(message.op(), &message.encode()).expect("the message can be decoded again");
+}
+
+/// If the body is valid for its kind, it must not change when it is written and read again.
+fn check_body(record: &Record) {
+    macro_rules! round_trip {
+        ($($body:ty),*) => {{$(
+            if let Ok(body) = record.body_as::<$body>() {
+                assert_eq!(serde_json::from_value::<$body>(json!(body)).unwrap(), body);
+            }
+        )*}};
+    }
+    match record.key.kind.as_str() {
+        kind::PEER => round_trip!(PeerBody),
+        kind::SERVICE => round_trip!(ServiceBody),
+        kind::CREDENTIAL => round_trip!(CredentialBody),
+        kind::REVOCATION => round_trip!(RevocationBody, DepartureBody),
+        kind::READMISSION => round_trip!(ReadmissionBody),
+        kind::VOUCHER => round_trip!(Voucher),
+        kind::CLUSTER => round_trip!(ClusterBody),
+        kind::FLOOR => round_trip!(FloorBody),
+        kind::ADMISSION => round_trip!(AdmissionBody),
+        kind::APPROVAL => round_trip!(ApprovalBody),
+        _ => {}
+    }
+}
+
+/// The key that must sign a record. All unknown peers have the key of the stranger.
+fn signer(record: &Record) -> &'static SigningKey {
+    let peer: PeerId = record.deleted_by().unwrap_or(record.key.owner);
+    &KEYS[usize::from((LOCAL..STRANGER).find(|host| peer_id(*host) == peer).unwrap_or(STRANGER))]
+}
+
+/// The record with valid signatures. A record that cannot be signed is returned as it is.
+fn signed(mut record: Record) -> Record {
+    let signer = signer(&record);
+    if let (Ok(voucher), true) = (record.body_as::<Voucher>(), record.body.is_object()) {
+        record.body["signature"] = json!(voucher.transcript().sign(signer));
+    }
+    let (key, version) = (record.key.clone(), record.version);
+    let signed = match record.deleted_by() {
+        Some(by) => Record::sign_tombstone_of_another(signer, by, key, version),
+        None if record.deleted => Record::sign_tombstone(signer, key, version),
+        None => Record::sign(signer, key.owner, &key.kind, &key.id, version, record.body.clone()),
+    };
+    Record { signature: signed.map_or(record.signature, |signed| signed.signature), ..record }
+}
+
+fn record(owner: u8, kind: &str, id: &str, body: serde_json::Value) -> Record {
+    Record::sign(&KEYS[usize::from(owner)], peer_id(owner), kind, id, 5, body).unwrap()
+}

@@ -1,0 +1,136 @@
+//! The text of an invitation, and the request and the answer that redeem it.
+
+use crate::{Target, key, rng, steps};
+use arctic_cluster::handshake::{Asking, Invitations, Inviter, Reason, fuzzing};
+use arctic_core::{
+    model::{ClusterId, Invitation, Mono},
+    wire::{
+        canonical,
+        handshake::decode,
+        invitation::{LicensePart, Redeem, Redeemed, transcript},
+    },
+};
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+pub const TARGET: Target = Target { run, seeds };
+
+/// The body is text that a user has pasted.
+const TEXT: u8 = 0;
+/// The body is the binary content of an invitation. It gets a valid checksum.
+const CONTENT: u8 = 1;
+/// The body is the JSON of a request.
+const REQUEST: u8 = 2;
+/// The same, but the request gets a valid MAC and signature.
+const AUTHENTIC_REQUEST: u8 = 3;
+/// The body is the JSON of an answer. It gets the member's signature.
+const SIGNED_ANSWER: u8 = 4;
+/// The body is the plaintext of the encrypted part of an answer.
+const LICENSE: u8 = 5;
+const OPERATIONS: u8 = 6;
+
+const MEMBER: u8 = 1;
+const NEW_HOST: u8 = 2;
+const PREFIX: &str = "inv_";
+const CHECKSUM_BYTES: usize = 4;
+
+/// Returns the number of accepted texts and messages. The steps are independent of each other.
+fn run(input: &[u8]) -> usize {
+    let is_accepted = |&(operation, body): &(u8, &[u8])| match operation {
+        TEXT => parse(&String::from_utf8_lossy(body)),
+        CONTENT => {
+            let code = URL_SAFE_NO_PAD.encode([body, &Sha256::digest(body)[..CHECKSUM_BYTES]].concat());
+            parse(&format!("{PREFIX}{code}"))
+        }
+        REQUEST | AUTHENTIC_REQUEST => decode(body).is_ok_and(|ask| request(ask, operation == AUTHENTIC_REQUEST)),
+        SIGNED_ANSWER => decode(body).is_ok_and(signed_answer),
+        LICENSE => decode(body).is_ok_and(|part: LicensePart| transfer(&part.license)),
+        _ => unreachable!(),
+    };
+    steps::split(input, OPERATIONS).filter(is_accepted).count()
+}
+
+fn parse(text: &str) -> bool {
+    let Ok(first) = text.parse::<Invitation>() else { return false };
+    let second: Invitation = first.reveal().parse().expect("an accepted invitation can be written and read again");
+    assert_eq!((first.cluster_id, first.public_key), (second.cluster_id, second.public_key));
+    assert_eq!((&first.secret, &first.endpoints), (&second.secret, &second.endpoints));
+    true
+}
+
+fn request(mut ask: Redeem, authenticate: bool) -> bool {
+    let (mut member, invitation) = Member::inviting();
+    if authenticate {
+        fuzzing::authenticate(&mut ask, &invitation, &key(NEW_HOST));
+    }
+    let is_accepted = member.answer(&ask, &license()).is_ok();
+    // A rejected request must not spend the invitation, and an accepted one must spend it.
+    assert_eq!(member.invitations.is_repeated(&asking(&invitation).ask), is_accepted);
+    is_accepted
+}
+
+fn signed_answer(mut answer: Redeemed) -> bool {
+    let (_, invitation) = Member::inviting();
+    let asking = asking(&invitation);
+    let signed = transcript(&asking.ask, invitation.cluster_id, &answer.ephemeral, &answer.sealed);
+    answer.signature = signed.sign(&key(MEMBER));
+    // The only ciphertext that the fuzzer knows is that of the seed.
+    asking.license_in(&answer).inspect(|received| assert_eq!(*received, license())).is_some()
+}
+
+fn transfer(license: &Value) -> bool {
+    let (mut member, invitation) = Member::inviting();
+    let asking = asking(&invitation);
+    let Ok(answer) = member.answer(&asking.ask, license) else { return false };
+    let received = asking.license_in(&answer).expect("the new host can open the answer of its member");
+    // A floating-point number may lose its last digit, but no license can contain one.
+    assert!(received == *license || canonical::digest(license).is_err());
+    true
+}
+
+struct Member {
+    cluster_id: ClusterId,
+    invitations: Invitations,
+}
+
+impl Member {
+    fn inviting() -> (Self, Invitation) {
+        let mut member = Self { cluster_id: ClusterId::from_bytes([1; 16]), invitations: Invitations::default() };
+        let endpoints = ["192.0.2.1", "[2001:db8::1]:81", "agent.example.net:8080"].map(|text| text.parse().unwrap());
+        let mut invitation = Invitation::mint(member.cluster_id, key(MEMBER).public(), endpoints.into(), &mut rng(3));
+        member.invitations.add(&mut invitation, Mono::default());
+        (member, invitation)
+    }
+
+    fn answer(&mut self, ask: &Redeem, license: &Value) -> Result<Redeemed, Reason> {
+        let inviter = Inviter { cluster_id: self.cluster_id, key: &key(MEMBER), license };
+        self.invitations.redeem(&inviter, ask, Mono::default(), &mut rng(4))
+    }
+}
+
+fn asking(invitation: &Invitation) -> Asking<'_> {
+    Asking::new(invitation, &key(NEW_HOST), &mut rng(5))
+}
+
+fn license() -> Value {
+    json!({"license_id": "lic_1", "max_nodes": 3, "features": ["kcp"]})
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let (mut member, invitation) = Member::inviting();
+    let text = invitation.reveal();
+    let content = URL_SAFE_NO_PAD.decode(&text[PREFIX.len()..]).unwrap();
+    let ask = asking(&invitation).ask;
+    let answer = member.answer(&ask, &license()).unwrap();
+    let steps = [
+        (TEXT, format!("> arctic up --join {}\r\n> {}.", &text[..40], &text[40..]).into_bytes()),
+        (CONTENT, content[..content.len() - CHECKSUM_BYTES].to_vec()),
+        (REQUEST, serde_json::to_vec(&ask).unwrap()),
+        (AUTHENTIC_REQUEST, serde_json::to_vec(&ask).unwrap()),
+        (AUTHENTIC_REQUEST, serde_json::to_vec(&Redeem { signature: None, ..ask }).unwrap()),
+        (SIGNED_ANSWER, serde_json::to_vec(&answer).unwrap()),
+        (LICENSE, serde_json::to_vec(&LicensePart { license: license() }).unwrap()),
+    ];
+    steps.map(|step| steps::join([step])).into()
+}

@@ -1,0 +1,165 @@
+//! Handshake messages and packet headers, given to a `kcp` endpoint that both accepts and opens sessions.
+
+use crate::{Target, key, peer_id, rng, steps};
+use arctic_core::model::Mono;
+use arctic_transport::{
+    budget::Budget,
+    kcp::{
+        COMMON_MTU_BYTES, MTU_BYTES,
+        endpoint::{Endpoint, Event, Reject},
+        fuzzing::Peer,
+    },
+};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+pub const TARGET: Target = Target { run, seeds };
+
+/// The body is a datagram.
+const RAW: u8 = 0;
+/// The same, but a valid MAC is appended.
+const WITH_MAC: u8 = 1;
+/// The body is the sender's index in 32 bits, and then the encrypted payload of an authentic initiation.
+const INITIATION: u8 = 2;
+/// The body is the sender's index in 32 bits, and the flags of an authentic response to the endpoint's last initiation.
+const RESPONSE: u8 = 3;
+/// The body is a packet number in 64 bits, and then the payload of an authentic packet.
+const PACKET: u8 = 4;
+/// The endpoint opens a session.
+const CONNECT: u8 = 5;
+/// The body is a time in 8 bits, in seconds.
+const WAIT: u8 = 6;
+const OPERATIONS: u8 = 7;
+
+const LOCAL: u8 = 1;
+const REMOTE: u8 = 2;
+const REMOTE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, REMOTE)), 61000);
+const INITIATION_TYPE: u8 = 1;
+const RESPONSE_TYPE: u8 = 2;
+const MAC_BYTES: usize = 16;
+/// A session id, and the flags of a current release.
+const VALID_PAYLOAD: &[u8] = b"0123456789abcdef\x16";
+
+/// Returns the number of established sessions.
+fn run(input: &[u8]) -> usize {
+    let mut link = Link::new();
+    for (operation, mut body) in steps::split(input, OPERATIONS) {
+        let index = |body: &mut &[u8]| u32::from_be_bytes(steps::take(body));
+        let datagram = match operation {
+            RAW => Some(body.to_vec()),
+            WITH_MAC => Some(link.peer.with_mac(body.to_vec())),
+            INITIATION => link.peer.initiation(index(&mut body), body),
+            RESPONSE => link.peer.response(&link.last_initiation, index(&mut body), steps::take::<1>(&mut body)[0]),
+            PACKET => link.peer.packet(u64::from_be_bytes(steps::take(&mut body)), body),
+            CONNECT => {
+                link.endpoint.connect(link.now, link.remote_key, &[REMOTE_ADDRESS]);
+                None
+            }
+            WAIT => {
+                link.now = link.now + Duration::from_secs(steps::take::<1>(&mut body)[0].into());
+                link.endpoint.handle_timeout(link.now);
+                None
+            }
+            _ => unreachable!(),
+        };
+        match datagram {
+            Some(datagram) => link.receive(&datagram),
+            None => _ = link.transmit(),
+        }
+    }
+    // This costs a key exchange, so it is checked only after a rejection that has cost one too.
+    if link.has_failed_handshake {
+        let initiation = link.peer.initiation(1, VALID_PAYLOAD).unwrap();
+        let outcome = link.endpoint.handle_datagram(link.now, REMOTE_ADDRESS, None, &initiation);
+        assert_eq!(outcome, Ok(()), "a rejected handshake has blocked a valid one");
+    }
+    link.established
+}
+
+struct Link {
+    endpoint: Endpoint,
+    peer: Peer,
+    remote_key: [u8; 32],
+    now: Mono,
+    last_initiation: Vec<u8>,
+    has_failed_handshake: bool,
+    established: usize,
+}
+
+impl Link {
+    fn new() -> Self {
+        let (local, remote, budget) = (key(LOCAL), key(REMOTE), Budget::for_memory(1 << 30));
+        let mut endpoint = Endpoint::with_budget(local.x25519_secret(), true, rng(3), Default::default(), budget);
+        let remote_key = remote.x25519_public().0;
+        endpoint.trust([(remote_key, peer_id(REMOTE))].into());
+        let (peer, now) = (Peer::new(&remote, local.x25519_public().0, rng(4)), Mono::from_ms(1000));
+        Self { endpoint, peer, remote_key, now, last_initiation: vec![], has_failed_handshake: false, established: 0 }
+    }
+
+    fn receive(&mut self, datagram: &[u8]) {
+        let outcome = self.endpoint.handle_datagram(self.now, REMOTE_ADDRESS, None, datagram);
+        let answered_bytes = self.transmit();
+        self.has_failed_handshake |= outcome == Err(Reject::Handshake);
+        match outcome {
+            Ok(()) => {
+                let is_initiation = datagram[0] == INITIATION_TYPE;
+                assert!(!is_initiation || answered_bytes <= datagram.len(), "the endpoint amplifies an initiation");
+                let again = self.endpoint.handle_datagram(self.now, REMOTE_ADDRESS, None, datagram);
+                assert!(again.is_err(), "a replayed datagram is accepted");
+            }
+            // An authentic packet completes the handshake even if its frames are invalid.
+            Err(Reject::Violation(_)) => {}
+            Err(_) => assert_eq!(answered_bytes, 0, "a rejected datagram is answered"),
+        }
+    }
+
+    /// Passes all that the endpoint sends to the peer, and returns its size in bytes.
+    fn transmit(&mut self) -> usize {
+        let (mut datagram, mut bytes) = (vec![], 0);
+        while self.endpoint.poll_transmit(self.now, &mut datagram).is_some() {
+            assert!(datagram.len() <= MTU_BYTES);
+            match datagram[0] {
+                INITIATION_TYPE => self.last_initiation = datagram.clone(),
+                RESPONSE_TYPE => _ = self.peer.take_response(&datagram),
+                _ => {}
+            }
+            bytes += datagram.len();
+            datagram.clear();
+        }
+        while let Some(event) = self.endpoint.poll_event() {
+            self.established += usize::from(matches!(event, Event::Established(_)));
+        }
+        bytes
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    const PING: u8 = 1;
+    const CONNECTION_CLOSE: u8 = 6;
+    let initiation = [&[0, 0, 0, 1], VALID_PAYLOAD].concat();
+    let [first, second] = [0, 1].map(|number| steps::numbered(number, &[PING]));
+    let with_short_header = steps::numbered(2, &[PING; COMMON_MTU_BYTES]);
+    let close = steps::numbered(3, &[CONNECTION_CLOSE]);
+    let (new_session, known_session) = ([0, 0, 0, 2, 0x16], [0, 0, 0, 3, 0x17]);
+
+    let mut link = Link::new();
+    let raw_initiation = link.peer.initiation(1, VALID_PAYLOAD).unwrap();
+    link.receive(&raw_initiation);
+    let raw_packet = link.peer.packet(0, &[PING]).unwrap();
+    let mut link = Link::new();
+    link.endpoint.connect(link.now, link.remote_key, &[REMOTE_ADDRESS]);
+    link.transmit();
+    let raw_response = link.peer.response(&link.last_initiation, 2, 0).unwrap();
+
+    let scripts: [&[(u8, &[u8])]; 6] = [
+        &[(RAW, &raw_initiation), (RAW, &raw_packet)],
+        &[(WITH_MAC, &raw_initiation[..raw_initiation.len() - MAC_BYTES]), (RAW, &raw_packet)],
+        &[(CONNECT, &[]), (WITH_MAC, &raw_response[..raw_response.len() - MAC_BYTES])],
+        &[(INITIATION, &initiation), (PACKET, &first), (PACKET, &with_short_header), (PACKET, &close)],
+        &[(INITIATION, &initiation), (PACKET, &first), (WAIT, &[120]), (INITIATION, &initiation), (PACKET, &second)],
+        &[(CONNECT, &[]), (RESPONSE, &new_session), (PACKET, &first), (WAIT, &[121]), (RESPONSE, &known_session)],
+    ];
+    scripts.map(|script| steps::join(script.iter().copied())).into()
+}

@@ -1,0 +1,54 @@
+//! Fuzz targets for the parsers that Arctic implements itself. README.md explains how to run and extend them.
+//!
+//! Each target is an ordinary function, so the tests of this crate need neither libFuzzer nor a C++ compiler. The programs in
+//! `bin/` pass the functions to libFuzzer.
+
+#![forbid(unsafe_code)]
+
+pub mod dhcp;
+pub mod gossip;
+pub mod invitations;
+pub mod kcp_handshakes;
+pub mod kcp_packets;
+pub mod nftables;
+mod steps;
+#[cfg(test)]
+mod tests;
+pub mod tls_records;
+pub mod tunnel_parity;
+pub mod wireguard;
+
+use arctic_core::model::{PeerId, Rng, SigningKey};
+use std::{env, fs, path::Path};
+
+pub struct Target {
+    /// Runs one input, and panics if the product violates a property. It returns how often the input got through all checks
+    /// of the code under test, which lets the smoke test prove that the seeds do.
+    pub run: fn(&[u8]) -> usize,
+    /// Generates valid inputs, from which the fuzzer starts.
+    pub seeds: fn() -> Vec<Vec<u8>>,
+}
+
+impl Target {
+    /// Writes the seeds into the directory that `ARCTIC_FUZZ_CORPUS` names. The variable is not needed to repeat one input.
+    pub fn write_seeds(&self) {
+        let Some(corpus) = env::var_os("ARCTIC_FUZZ_CORPUS") else { return };
+        for (number, seed) in (self.seeds)().iter().enumerate() {
+            let path = Path::new(&corpus).join(format!("seed-{number}"));
+            fs::write(&path, seed).unwrap_or_else(|e| panic!("cannot write {}: {e}", path.display()));
+        }
+    }
+}
+
+/// The identity key of the test host with this number.
+fn key(host: u8) -> SigningKey {
+    SigningKey::from_seed([host; 32])
+}
+
+fn peer_id(host: u8) -> PeerId {
+    PeerId::from_bytes([host; 16])
+}
+
+fn rng(seed: u8) -> Rng {
+    Rng::from_seed([seed; 32])
+}

@@ -1,0 +1,39 @@
+//! The input format of the targets that drive a state machine: a list of steps, each an operation code and a body.
+//!
+//! A marker separates the steps. With length prefixes, every byte that the fuzzer inserts would corrupt all later steps.
+
+const SEPARATOR: &[u8] = b"\xf5\xf5>>";
+/// Later steps are ignored, which bounds the time that one input takes.
+const STEPS_MAX: usize = 48;
+
+/// Splits an input into steps. Operation codes are reduced to `0..operations`.
+pub fn split(input: &[u8], operations: u8) -> impl Iterator<Item = (u8, &[u8])> {
+    let mut rest = Some(input);
+    let pieces = std::iter::from_fn(move || {
+        let input = rest?;
+        let end = (0..input.len()).find(|at| input[*at] == SEPARATOR[0] && input[*at..].starts_with(SEPARATOR));
+        rest = end.map(|end| &input[end + SEPARATOR.len()..]);
+        Some(&input[..end.unwrap_or(input.len())])
+    });
+    pieces.filter_map(<[u8]>::split_first).map(move |(code, body)| (code % operations, body)).take(STEPS_MAX)
+}
+
+/// The input that consists of these steps.
+pub fn join<B: AsRef<[u8]>>(steps: impl IntoIterator<Item = (u8, B)>) -> Vec<u8> {
+    let steps: Vec<_> = steps.into_iter().map(|(code, body)| [&[code], body.as_ref()].concat()).collect();
+    steps.join(SEPARATOR)
+}
+
+/// Removes `N` bytes from the front of a body. Bytes that are missing are zero.
+pub fn take<const N: usize>(body: &mut &[u8]) -> [u8; N] {
+    let (head, rest) = body.split_at(N.min(body.len()));
+    let mut bytes = [0; N];
+    bytes[..head.len()].copy_from_slice(head);
+    *body = rest;
+    bytes
+}
+
+/// The body of a step that has a 64-bit number in front of its bytes.
+pub fn numbered(number: u64, bytes: &[u8]) -> Vec<u8> {
+    [&number.to_be_bytes(), bytes].concat()
+}

@@ -1,0 +1,144 @@
+//! The tunnel's forward error correction: decrypted parity messages and loss reports, mixed with real traffic that loses packets.
+
+use crate::{Target, steps};
+use arctic_core::model::Mono;
+use arctic_transport::iptun::fuzzing::RepairEnd;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+pub const TARGET: Target = Target { run, seeds };
+
+/// The body is the end of a packet that the sender sends and the receiver gets.
+const DELIVER: u8 = 0;
+/// The same, but the packet is lost.
+const LOSE: u8 = 1;
+/// The body is an offset in 64 bits from the sender's next counter, and then any message for the receiver.
+const MESSAGE: u8 = 2;
+/// The body is any message for the sender, which expects loss reports.
+const REPORT: u8 = 3;
+/// The body is a time in 8 bits, in milliseconds.
+const WAIT: u8 = 4;
+/// A handshake starts the next WireGuard session.
+const REKEY: u8 = 5;
+const OPERATIONS: u8 = 6;
+
+/// WireGuard rejects higher counters before they get here.
+const COUNTER_MAX: u64 = u64::MAX - (1 << 13) - 1;
+const IPV4_FIRST_BYTE: u8 = 0x45;
+/// A packet of the test starts like an IPv4 packet and continues with its serial number.
+const LABEL_BYTES: usize = 9;
+
+/// Returns the number of recovered packets.
+fn run(input: &[u8]) -> usize {
+    let mut link = Link::lossy();
+    for (operation, mut body) in steps::split(input, OPERATIONS) {
+        match operation {
+            DELIVER | LOSE => link.send(body, operation == LOSE),
+            MESSAGE => {
+                link.is_honest = false;
+                let counter = link.counter.wrapping_add(u64::from_be_bytes(steps::take(&mut body)));
+                link.receive(counter.min(COUNTER_MAX), body);
+            }
+            REPORT => link.report(body),
+            WAIT => {
+                link.now = link.now + Duration::from_millis(steps::take::<1>(&mut body)[0].into());
+                link.sender.due(link.now).iter().for_each(|parity| link.send_parity(parity));
+            }
+            REKEY => (link.session, link.counter) = (link.session + 1, 0),
+            _ => unreachable!(),
+        }
+        if let Some(report) = link.receiver.report(link.now) {
+            link.report(&report);
+        }
+    }
+    link.recovered
+}
+
+#[derive(Default)]
+struct Link {
+    sender: RepairEnd,
+    receiver: RepairEnd,
+    now: Mono,
+    session: u32,
+    /// The counter of the next message to the receiver, and of the next one to the sender.
+    counter: u64,
+    report_counter: u64,
+    /// Stands for WireGuard's replay protection.
+    seen: BTreeSet<(u32, u64)>,
+    packets: u64,
+    /// The packets that were lost and have not been recovered, by their labels.
+    lost: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Whether all messages to the receiver came from the real sender.
+    is_honest: bool,
+    recovered: usize,
+}
+
+impl Link {
+    /// A link that has lost packets until the receiver reported it, so that the sender sends parity.
+    fn lossy() -> Self {
+        let mut link = Self { now: Mono::from_ms(1000), is_honest: true, ..Self::default() };
+        loop {
+            link.send(&[], link.packets % 5 == 1);
+            if let Some(report) = link.receiver.report(link.now) {
+                link.report(&report);
+                return link;
+            }
+        }
+    }
+
+    fn send(&mut self, body: &[u8], is_lost: bool) {
+        let packet = [&[IPV4_FIRST_BYTE][..], &self.packets.to_be_bytes(), body].concat();
+        let parity = self.sender.sent(self.now, (self.session, self.counter), &packet);
+        if is_lost {
+            self.lost.insert(packet[..LABEL_BYTES].to_vec(), packet);
+        } else {
+            self.receive(self.counter, &packet);
+        }
+        self.packets += 1;
+        self.counter += 1;
+        parity.iter().for_each(|parity| self.send_parity(parity));
+    }
+
+    fn send_parity(&mut self, parity: &[u8]) {
+        if self.sender.goes_with((self.session, self.counter)) {
+            self.receive(self.counter, parity);
+            self.counter += 1;
+        }
+    }
+
+    fn receive(&mut self, counter: u64, message: &[u8]) {
+        if !self.seen.insert((self.session, counter)) {
+            return;
+        }
+        for recovered in self.receiver.arrived(self.now, (self.session, counter), message) {
+            self.recovered += 1;
+            if self.is_honest {
+                let lost = self.lost.remove(&recovered[..LABEL_BYTES]).expect("only a lost packet is recovered, once");
+                let padding = recovered.strip_prefix(&lost[..]).expect("a recovered packet is the one that was sent");
+                assert!(padding.iter().all(|byte| *byte == 0));
+            }
+        }
+    }
+
+    fn report(&mut self, message: &[u8]) {
+        self.sender.arrived(self.now, (0, self.report_counter), message);
+        self.report_counter += 1;
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let (small, large) = (&[1; 20][..], &[2; 600][..]);
+    let mut link = Link::lossy();
+    link.send(small, true);
+    let parity = steps::numbered(0, &link.sender.due(link.now + Duration::from_millis(10))[0]);
+    let report = link.receiver.report(link.now + Duration::from_secs(1)).unwrap();
+    let scripts: [&[(u8, &[u8])]; 4] = [
+        &[(LOSE, small), (MESSAGE, &parity)],
+        &[(DELIVER, large), (LOSE, large), (DELIVER, small), (WAIT, &[10])],
+        &[(LOSE, small), (LOSE, small), (WAIT, &[10]), (DELIVER, small), (WAIT, &[10])],
+        &[(REKEY, &[]), (REPORT, &report), (DELIVER, small), (LOSE, small), (WAIT, &[10])],
+    ];
+    scripts.map(|script| steps::join(script.iter().copied())).into()
+}

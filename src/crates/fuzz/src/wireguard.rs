@@ -1,0 +1,184 @@
+//! The four WireGuard messages, given to the sessions of the IP tunnel.
+
+use crate::{Target, key, peer_id, rng, steps};
+use arctic_core::{
+    model::{DataPorts, Mono, UnixTime},
+    routing::PeerPath,
+};
+use arctic_transport::{
+    Way,
+    iptun::{INNER_MTU, Outbox, Received, Sessions, fuzzing::WireGuardPeer},
+};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+pub const TARGET: Target = Target { run, seeds };
+
+/// The body is a datagram.
+const RAW: u8 = 0;
+/// The same, but valid MACs are appended.
+const WITH_MACS: u8 = 1;
+/// The body is the sender's index in 32 bits and the timestamp of an authentic initiation. Further bytes replace its second MAC.
+const INITIATION: u8 = 2;
+/// The same for an authentic response to the tunnel's last initiation, which has no timestamp.
+const RESPONSE: u8 = 3;
+/// An authentic cookie reply to the tunnel's last initiation.
+const COOKIE: u8 = 4;
+/// The body is a counter in 64 bits, and then the payload of an authentic data message.
+const DATA: u8 = 5;
+/// So many handshake messages arrive that the tunnel asks for cookies.
+const FLOOD: u8 = 6;
+/// The body is a packet that the tunnel sends.
+const SEND: u8 = 7;
+/// The body is a time in 8 bits, in seconds.
+const WAIT: u8 = 8;
+const OPERATIONS: u8 = 9;
+
+const LOCAL: u8 = 1;
+const REMOTE: u8 = 2;
+const REMOTE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, REMOTE)), 51840);
+const START: UnixTime = UnixTime::from_secs(1_800_000_000);
+const INITIATION_TYPE: u8 = 1;
+const RESPONSE_TYPE: u8 = 2;
+const RESPONSE_BYTES: usize = 92;
+const MAC_BYTES: usize = 16;
+const FLOOD_MESSAGES: usize = 101;
+
+/// Returns the number of packets that came out of the tunnel.
+fn run(input: &[u8]) -> usize {
+    let mut link = Link::new();
+    steps::split(input, OPERATIONS).for_each(|(operation, body)| _ = link.step(operation, body));
+    link.delivered
+}
+
+struct Link {
+    tunnel: Sessions,
+    peer: WireGuardPeer,
+    now: Mono,
+    out: Outbox,
+    last_initiation: Vec<u8>,
+    delivered: usize,
+}
+
+impl Link {
+    fn new() -> Self {
+        let (local, remote, now, mut out) = (key(LOCAL), key(REMOTE), Mono::default(), Outbox::default());
+        let mut tunnel = Sessions::new(&local, INNER_MTU, rng(3), now, START);
+        let (public_key, x25519_key) = (remote.public(), remote.x25519_public());
+        let path = PeerPath { public_key, x25519_key, endpoints: vec![], data_ports: DataPorts::default() };
+        tunnel.follow(&[(peer_id(REMOTE), path)].into());
+        tunnel.set_addresses(peer_id(REMOTE), vec![REMOTE_ADDRESS.ip()], now, &mut out);
+        let peer = WireGuardPeer::new(&remote, local.x25519_public().0, rng(4));
+        Self { tunnel, peer, now, out, last_initiation: vec![], delivered: 0 }
+    }
+
+    /// Returns nothing if the peer cannot build the message in its current state.
+    fn step(&mut self, operation: u8, mut body: &[u8]) -> Option<()> {
+        let index = |body: &mut &[u8]| u32::from_be_bytes(steps::take(body));
+        match operation {
+            RAW => _ = self.receive(body),
+            WITH_MACS => self.receive_handshake(body.to_vec(), &[]),
+            INITIATION => {
+                let message = self.peer.initiation(index(&mut body), steps::take(&mut body))?;
+                self.receive_handshake(message, body);
+            }
+            RESPONSE => {
+                let message = self.peer.response(&self.last_initiation, index(&mut body))?;
+                self.receive_handshake(message, body);
+            }
+            COOKIE => {
+                let cookie = self.peer.cookie(self.now, REMOTE_ADDRESS, &self.last_initiation)?;
+                self.receive(&cookie);
+            }
+            DATA => {
+                let datagram = self.peer.data(u64::from_be_bytes(steps::take(&mut body)), body)?;
+                assert!(self.receive(&datagram).is_none_or(|packet| packet == body), "the tunnel has changed a packet");
+                assert_eq!(self.receive(&datagram), None, "a replayed packet is delivered");
+            }
+            FLOOD => {
+                // A response to an unknown index is counted, but it costs no key exchange.
+                let mut message = vec![0; RESPONSE_BYTES - 2 * MAC_BYTES];
+                message[0] = RESPONSE_TYPE;
+                (0..FLOOD_MESSAGES).for_each(|_| self.receive_handshake(message.clone(), &[]));
+            }
+            SEND => {
+                self.tunnel.send(peer_id(REMOTE), &body[..body.len().min(INNER_MTU.into())], self.now, &mut self.out);
+            }
+            WAIT => {
+                self.now = self.now + Duration::from_secs(steps::take::<1>(&mut body)[0].into());
+                self.tunnel.repair(self.now, &mut self.out);
+                self.tunnel.tick(self.now, START.plus(self.now.since_start()), &mut self.out);
+            }
+            _ => unreachable!(),
+        }
+        self.transmit();
+        Some(())
+    }
+
+    fn receive_handshake(&mut self, message: Vec<u8>, second_mac: &[u8]) {
+        let mut datagram = self.peer.with_macs(self.now, message);
+        if let Some(second_mac) = second_mac.first_chunk::<MAC_BYTES>() {
+            *datagram.last_chunk_mut().unwrap() = *second_mac;
+        }
+        self.receive(&datagram);
+    }
+
+    /// Returns the packet that comes out of the tunnel, if there is one.
+    fn receive(&mut self, datagram: &[u8]) -> Option<Vec<u8>> {
+        let mut datagram = datagram.to_vec();
+        let packet = match self.tunnel.receive(Way::to(REMOTE_ADDRESS), &mut datagram, self.now, &mut self.out) {
+            Received::Packet(from, packet) => {
+                assert_eq!(from, peer_id(REMOTE));
+                self.delivered += 1;
+                Some(packet.to_vec())
+            }
+            Received::Handled => None,
+            Received::Refused => {
+                assert_eq!(self.out.datagrams().count(), 0, "a refused datagram is answered");
+                None
+            }
+        };
+        self.transmit();
+        packet
+    }
+
+    /// Passes all that the tunnel has sent to the peer.
+    fn transmit(&mut self) {
+        for (_, datagram) in self.out.datagrams() {
+            match datagram[0] {
+                INITIATION_TYPE => self.last_initiation = datagram.to_vec(),
+                _ => _ = self.peer.take_answer(self.now, datagram),
+            }
+        }
+        self.out.clear();
+    }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let packet = b"\x45 stands for an IPv4 packet";
+    let [first, second] = [0, 9000].map(|counter| steps::numbered(counter, packet));
+    let mut link = Link::new();
+    link.step(SEND, packet);
+    // The tunnel announces its forward error correction in the second MAC.
+    let announcement = &link.last_initiation[link.last_initiation.len() - MAC_BYTES..];
+    let [early, late] = [1, 2].map(|time| [&[0, 0, 0, 1][..], &[time; 12]].concat());
+    let [initiation, response] = [&early[..], &[0, 0, 0, 2]].map(|head| [head, announcement].concat());
+
+    let mut link = Link::new();
+    let without_macs = link.peer.initiation(1, [1; 12]).unwrap();
+    let raw_initiation = link.peer.with_macs(link.now, without_macs.clone());
+    link.receive(&raw_initiation);
+    let raw_data = link.peer.data(0, packet).unwrap();
+
+    let scripts: [&[(u8, &[u8])]; 6] = [
+        &[(RAW, &raw_initiation), (RAW, &raw_data)],
+        &[(WITH_MACS, &without_macs), (RAW, &raw_data)],
+        &[(INITIATION, &initiation), (DATA, &first), (WAIT, &[11]), (INITIATION, &late), (DATA, &second)],
+        &[(FLOOD, &[]), (INITIATION, &early), (DATA, &first)],
+        &[(SEND, packet), (RESPONSE, &response), (DATA, &first), (WAIT, &[121]), (SEND, packet), (WAIT, &[1])],
+        &[(SEND, packet), (COOKIE, &[]), (WAIT, &[6]), (RESPONSE, &response), (DATA, &first)],
+    ];
+    scripts.map(|script| steps::join(script.iter().copied())).into()
+}
