@@ -92,10 +92,12 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(3600);
 
-    #[tokio::test]
-    async fn a_candidate_that_says_nothing_is_overtaken() {
+    #[tokio::test(start_paused = true)]
+    async fn each_silent_candidate_delays_the_next_one_by_250_ms() {
+        let began = tokio::time::Instant::now();
         let attempt = async |silent: bool| if silent { pending().await } else { Ok::<_, ()>("answered") };
-        assert_eq!(first([true, true, false], Duration::ZERO, attempt).await, Some(Ok("answered")));
+        assert_eq!(first([true, true, false], HEAD_START, attempt).await, Some(Ok("answered")));
+        assert_eq!(began.elapsed(), Duration::from_millis(500));
     }
 
     #[tokio::test]

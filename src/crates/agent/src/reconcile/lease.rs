@@ -221,7 +221,7 @@ mod tests {
     };
     use tokio::task::yield_now;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_link_that_is_down_is_looked_at_again_after_a_pause() {
         let service = ServiceId::mint(UnixTime::from_ms(1), &mut Rng::from_seed([1; 32]));
         let kernel = Arc::new(FakeKernel::new());

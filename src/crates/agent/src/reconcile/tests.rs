@@ -1,9 +1,12 @@
 //! The rules agree with the routes; the loop keeps its promises on a kernel that fails.
+//!
+//! The loop runs on a paused clock, so every duration in these tests is virtual time.
 
 mod exclusions;
 mod license;
 mod neighbours;
 mod network;
+mod reactions;
 mod targets;
 
 use super::*;
@@ -326,8 +329,6 @@ impl Running {
     }
 
     fn start_with(first: Desired, resync: Duration, clear_on_stop: bool, marks: KeptMarks) -> Self {
-        let kernel = Arc::new(FakeKernel::new());
-        let (input, source) = watch::channel(Ok(first));
         let pace = Pace {
             rest_longest: Duration::from_millis(20),
             coalesce: Duration::from_millis(5),
@@ -337,6 +338,12 @@ impl Running {
             retry_first: Duration::from_millis(20),
             retry_longest: Duration::from_millis(100),
         };
+        Self::at_pace(first, pace, clear_on_stop, marks)
+    }
+
+    fn at_pace(first: Desired, pace: Pace, clear_on_stop: bool, marks: KeptMarks) -> Self {
+        let kernel = Arc::new(FakeKernel::new());
+        let (input, source) = watch::channel(Ok(first));
         let findings = Findings::default();
         let settings = Settings { clear_on_stop, pace, findings: findings.clone(), ..Settings::default() };
         let status = settings.status.subscribe();
@@ -386,7 +393,7 @@ fn at_revision(revision: u64, services: Vec<Service>) -> Desired {
 }
 
 // accepts: 001-63, 001-65, 001-66, 001-78, 002-60
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_reaches_engine_and_kernel_and_is_reported() {
     let first = at_revision(1, vec![]);
     let mut running = Running::new(first.clone());
@@ -405,7 +412,7 @@ async fn a_change_reaches_engine_and_kernel_and_is_reported() {
     assert_eq!(running.reason(10, Reconciler::Firewall), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_mark_stays_with_its_service_when_the_agent_starts_anew_though_older_services_are_gone() {
     let kept = KeptMarks::default();
     let start = |first| Running::start_with(first, Duration::from_secs(60), true, kept.clone());
@@ -422,7 +429,7 @@ async fn a_mark_stays_with_its_service_when_the_agent_starts_anew_though_older_s
     assert_eq!(after.status.borrow().fwmarks[&used.id], mark);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn routes_exist_before_rules_and_rules_before_captures() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -436,7 +443,7 @@ async fn routes_exist_before_rules_and_rules_before_captures() {
 }
 
 // accepts: 001-71, 001-80
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_resync_without_change_writes_only_the_two_tables() {
     let first = at_revision(1, vec![]);
     let mut running = Running::start(first.clone(), Duration::from_millis(40), true);
@@ -448,7 +455,7 @@ async fn a_resync_without_change_writes_only_the_two_tables() {
     assert!(operations.len() >= 3 && operations.iter().all(|o| *o == Operation::ReplaceTables), "{operations:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_commit_about_other_things_writes_nothing_to_the_kernel() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -466,7 +473,7 @@ async fn a_commit_about_other_things_writes_nothing_to_the_kernel() {
     assert_eq!(running.reason(10, Reconciler::Firewall), Some((ConditionStatus::Applied, "APPLIED".into(), 2)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failure_keeps_the_last_good_state_and_is_retried() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -486,7 +493,7 @@ async fn a_failure_keeps_the_last_good_state_and_is_retried() {
     assert_eq!(running.reason(11, Reconciler::Firewall).unwrap().0, ConditionStatus::Applied);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unreadable_store_changes_nothing_and_says_so() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -498,7 +505,7 @@ async fn an_unreadable_store_changes_nothing_and_says_so() {
     running.in_sync(&Desired { revision: 2, ..first }).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn drift_is_repaired_and_counted() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -512,7 +519,7 @@ async fn drift_is_repaired_and_counted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_notification_is_healed_by_the_resync_and_vanished_tables_by_the_next_feed() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::start(first.clone(), Duration::from_millis(200), true);
@@ -525,7 +532,7 @@ async fn a_lost_notification_is_healed_by_the_resync_and_vanished_tables_by_the_
     running.in_sync(&first).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_engines_there_are_base_tables_and_failed_conditions_until_they_start() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -560,7 +567,7 @@ fn a_peer_that_does_not_answer_the_tunnel_is_named_with_address_and_port() {
     assert!(compiled.ruleset.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_family_without_a_listener_needs_no_policy() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -576,7 +583,7 @@ async fn a_family_without_a_listener_needs_no_policy() {
     assert!(running.kernel.read_owned().await.unwrap().policy.iter().any(|i| i.family() == Family::V4));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn liveness_is_fed_only_while_something_is_captured() {
     let first = at_revision(1, vec![]);
     let mut running = Running::new(first.clone());
@@ -596,7 +603,7 @@ async fn liveness_is_fed_only_while_something_is_captured() {
     .expect("fed again");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stop_removes_all_or_keeps_all_as_set() {
     for clear in [true, false] {
         let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
@@ -609,7 +616,7 @@ async fn a_stop_removes_all_or_keeps_all_as_set() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn any_sequence_of_faults_ends_in_sync() {
     let all = [
         Fault::Exists,

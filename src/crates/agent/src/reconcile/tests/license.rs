@@ -58,7 +58,7 @@ fn a_service_that_asks_for_a_feature_the_license_lacks_is_left_out_with_the_reas
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_tunnel_condition_comes_and_goes_with_the_feature() {
     let without = Desired { features: features(&[]), ..at_revision(1, vec![outgoing(10, "10.1.0.0/16")]) };
     let mut running = Running::new(without.clone());
@@ -73,7 +73,7 @@ async fn the_tunnel_condition_comes_and_goes_with_the_feature() {
 }
 
 // accepts: 003-15
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_suspended_license_empties_tables_and_engines_and_a_renewal_fills_them_again() {
     let running_license = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(running_license.clone());

@@ -21,7 +21,7 @@ fn reasons(compiled: &Compiled) -> Vec<(ServiceId, Reconciler, &'static str)> {
     compiled.skipped.iter().map(|((id, by), skipped)| (*id, *by, skipped.reason)).collect()
 }
 
-fn rule(priority: u32) -> ForeignRule {
+pub(super) fn rule(priority: u32) -> ForeignRule {
     ForeignRule {
         family: Family::V4,
         priority,
@@ -33,7 +33,7 @@ fn rule(priority: u32) -> ForeignRule {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
     let (out, into) = (service_id(10), service_id(11));
     let firewall = (out, Reconciler::Firewall, "KERNEL_LACKS_EXPRESSION");
@@ -59,7 +59,7 @@ async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn our_rules_go_before_those_of_others_and_a_rule_that_leaves_no_room_is_named() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
@@ -94,7 +94,7 @@ fn no_service_is_given_a_mark_that_a_rule_of_others_looks_for() {
     assert_eq!([1, 2, 3].map(|n| marks.of(service_id(n))), [Some(2), Some(4), Some(5)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn where_ipv6_is_off_all_else_is_captured() {
     let v6 = service(11, peer_id(HERE), peer_id(THERE), vec![route(1, None, net("2001:db8:2::/48"), 100)]);
     let found = Neighbours { is_v6_off: true, ..Neighbours::default() };
@@ -104,7 +104,7 @@ async fn where_ipv6_is_off_all_else_is_captured() {
     assert!(!items.is_empty() && items.iter().all(|item| item.family() == Family::V4));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_br_netfilter_hides_is_left_alone_and_told() {
     let kernel = FakeKernel::new();
     let bridge = |name: &str, net: &str| Link {

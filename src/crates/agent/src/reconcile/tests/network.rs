@@ -3,7 +3,7 @@
 use super::*;
 use arctic_host::kernel::{DefaultRoute, HostFacts, Interface, Link, MACVLAN, Mac};
 
-fn ethernet(name: &str, addresses: &[&str]) -> Link {
+pub(super) fn ethernet(name: &str, addresses: &[&str]) -> Link {
     Link {
         name: name.into(),
         mac: Some(Mac([2, 0, 0, 0, 0, 1])),
@@ -18,7 +18,7 @@ fn host(links: &[(u32, Link)]) -> HostFacts {
     HostFacts { links: links.iter().cloned().collect() }
 }
 
-fn with_interface(seed: u8, ipv4: Option<&str>) -> Service {
+pub(super) fn with_interface(seed: u8, ipv4: Option<&str>) -> Service {
     let mut service = outgoing(seed, "10.1.0.0/16");
     service.body.requires_interface = true;
     service.body.desired_ipv4_cidr = ipv4.map(|net| net.parse().unwrap());
@@ -163,7 +163,7 @@ fn interfaces(kernel: &FakeKernel) -> Vec<Link> {
 }
 
 // accepts: 001-64, 002-59
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_interface_comes_with_its_service_and_goes_with_it() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = with_eth0(at_revision(1, vec![service.clone()]));
@@ -192,7 +192,7 @@ fn has_reason(service: &Service, reason: &'static str) -> impl Fn(&Status) -> bo
     move |s| s.condition(id, Reconciler::Network).is_some_and(|c| c.reason == reason)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_address_that_somebody_has_is_left_to_them() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone()]));
@@ -210,7 +210,7 @@ async fn an_address_that_somebody_has_is_left_to_them() {
     assert!(running.findings.all().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_network_that_delivers_to_one_mac_only_is_told() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone()]));
@@ -223,7 +223,7 @@ async fn a_network_that_delivers_to_one_mac_only_is_told() {
     assert_eq!(running.findings.all().iter().map(|f| f.id).collect::<Vec<_>>(), ["network.one_mac"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn networks_of_the_host_are_left_alone_as_they_come_and_go() {
     let everything = outgoing(10, "0.0.0.0/0");
     let mut running = Running::new(at_revision(1, vec![everything]));
@@ -240,7 +240,7 @@ async fn networks_of_the_host_are_left_alone_as_they_come_and_go() {
     assert_eq!(running.forwarding.borrow().own_networks, running.status.borrow().ruleset.own_networks);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deleted_interface_is_back_and_an_unwanted_one_is_not() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = with_eth0(at_revision(1, vec![service.clone()]));
@@ -255,7 +255,7 @@ async fn a_deleted_interface_is_back_and_an_unwanted_one_is_not() {
     assert_eq!(running.status.borrow().network.drift_repairs, 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_missing_parent_is_said_and_looked_for_at_each_change_of_links() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone(), outgoing(11, "10.9.0.0/16")]));
@@ -268,7 +268,7 @@ async fn a_missing_parent_is_said_and_looked_for_at_each_change_of_links() {
     assert_eq!(running.status.borrow().network.drift_repairs, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_the_kernel_refuses_is_tried_again_and_does_not_stop_the_firewall() {
     let first = at_revision(1, vec![]);
     let mut running = with_eth0(first.clone());
@@ -281,7 +281,7 @@ async fn what_the_kernel_refuses_is_tried_again_and_does_not_stop_the_firewall()
     running.in_sync(&second).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stop_removes_interfaces_or_keeps_them_as_set() {
     for clear in [true, false] {
         let service = with_interface(10, Some("192.0.2.9/24"));
@@ -295,7 +295,7 @@ async fn a_stop_removes_interfaces_or_keeps_them_as_set() {
 }
 
 /// A look at the links once read the new state without applying it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_of_state_beside_one_of_links_is_applied() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone()]));
@@ -375,7 +375,7 @@ fn transparent(seed: u8, source: u8, target: u8) -> Service {
     service
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_host_is_set_for_transparent_exits_and_interfaces_only_while_there_are_some() {
     use arctic_host::kernel::HostSetting::{Forwarding, LooseReversePath, OwnArpOnly, UnmarkedReversePath};
     let (eth0, tun0) = (|| "eth0".to_owned(), || "tun0".to_owned());
@@ -419,7 +419,7 @@ fn a_transparent_service_is_carried_over_tcp_with_an_interface_only() {
     assert_eq!(now.skipped[&(service_id(12), Reconciler::Tproxy)].reason, "TRANSPARENT_UNAVAILABLE");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_desired_address_the_interface_waits_for_a_lease() {
     let service = with_interface(10, None);
     let mut running = with_eth0(at_revision(1, vec![service.clone()]));

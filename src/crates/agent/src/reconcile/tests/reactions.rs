@@ -1,0 +1,77 @@
+//! How soon the loop reacts with the timers of a real agent. The bounds are far below the periodic resync, so these tests
+//! fail if a reaction comes from that timer and not from its event.
+
+use super::{
+    neighbours::rule,
+    network::{ethernet, with_interface},
+    *,
+};
+use arctic_core::model::interface_name;
+use arctic_host::kernel::{LIVENESS_REFRESH, Neighbours};
+use tokio::time::Instant;
+
+/// The loop waits 50 ms for more changes before it acts.
+const AT_ONCE: Duration = Duration::from_millis(60);
+
+/// A loop with the default timers that has applied `first` and has nothing left to do.
+async fn settled(first: Desired) -> Running {
+    let mut running = Running::at_pace(first.clone(), Pace::default(), true, KeptMarks::default());
+    running.kernel.set_link(2, Some(ethernet("eth0", &["192.0.2.2/24"])));
+    running.wait("the first pass", |s| s.applied_revision == first.revision).await;
+    sleep(Duration::from_secs(10)).await;
+    running
+}
+
+async fn assert_within(limit: Duration, running: &mut Running, what: &str, good: impl Fn(&Status) -> bool) {
+    let began = Instant::now();
+    running.wait(what, good).await;
+    assert!(began.elapsed() <= limit, "{what} took {:?}", began.elapsed());
+}
+
+// accepts: 001-79
+#[tokio::test(start_paused = true)]
+async fn a_route_is_applied_and_removed_at_once() {
+    let mut running = settled(at_revision(1, vec![])).await;
+    for (revision, services) in [(2, vec![outgoing(10, "10.1.0.0/16")]), (3, vec![])] {
+        let captures = services.len();
+        running.set(&at_revision(revision, services));
+        let is_applied = |s: &Status| s.applied_revision == revision && s.ruleset.captures.len() == captures;
+        assert_within(AT_ONCE, &mut running, "the change", is_applied).await;
+        assert_eq!(running.forwarding.borrow().services.len(), captures);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn edits_of_tables_and_policy_are_repaired_at_once() {
+    let mut running = settled(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])).await;
+    let edits: [fn(&FakeKernel); 3] =
+        [FakeKernel::foreign_edit, FakeKernel::foreign_flush, FakeKernel::foreign_policy_flush];
+    for (repairs, edit) in (1..).zip(edits) {
+        edit(&running.kernel);
+        assert_within(AT_ONCE, &mut running, "the repair", |s| s.firewall.drift_repairs == repairs).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn our_policy_rules_move_ahead_of_a_new_foreign_rule_at_once() {
+    let mut running = settled(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])).await;
+    running.kernel.set_neighbours(Neighbours { rules: vec![rule(9999)], ..Neighbours::default() });
+    assert_within(AT_ONCE, &mut running, "the move", |s| s.ruleset.place == 9998).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn tables_that_vanish_without_a_notification_are_back_after_the_next_liveness_refresh() {
+    let mut running = settled(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])).await;
+    running.kernel.push_fault(Fault::Vanished);
+    assert_within(LIVENESS_REFRESH + AT_ONCE, &mut running, "the repair", |s| s.firewall.drift_repairs == 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_interface_is_back_at_once_and_within_a_second_if_it_is_deleted_again() {
+    let service = with_interface(10, Some("192.0.2.9/24"));
+    let mut running = settled(at_revision(1, vec![service.clone()])).await;
+    for (repairs, limit) in [(1, AT_ONCE), (2, Duration::from_secs(1) + AT_ONCE)] {
+        running.kernel.foreign_link_delete(&interface_name(service.id));
+        assert_within(limit, &mut running, "the repair", |s| s.network.drift_repairs == repairs).await;
+    }
+}
