@@ -1,6 +1,6 @@
 //! Who may do what: tokens, scopes, license states, `api_access`, the recovery token, and the order of the checks.
 
-use super::agent::{Agent, RECOVERY, license, terms, token_form};
+use super::agent::{Agent, DEADLINE, RECOVERY, license, terms, token_form};
 use crate::api::{endpoint::Access, endpoints::endpoints, token::tests::Forge};
 use arctic_core::model::ApiAccess;
 use hyper::Method;
@@ -69,14 +69,14 @@ async fn heads_and_bodies_are_bounded() {
     agent.caller.get("/livez").await.expect(200);
 }
 
-/// Sends bytes, then reads what comes within five seconds or until the end.
+/// Sends bytes, and returns the beginning of the answer. It is empty if the agent closes the connection without one.
 async fn raw(agent: &Agent, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
     // An agent that has refused reads no further.
     drop(stream.write_all(bytes).await);
     let mut answer = vec![0; 4096];
-    let read = tokio::time::timeout(Duration::from_secs(5), stream.read(&mut answer)).await;
-    let length = read.map_or(0, |r| r.unwrap_or(0));
+    let read = tokio::time::timeout(DEADLINE, stream.read(&mut answer)).await;
+    let length = read.expect("the agent answers or hangs up").unwrap_or(0);
     String::from_utf8_lossy(&answer[..length]).into_owned()
 }
 

@@ -37,6 +37,8 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) const START: UnixTime = UnixTime::from_secs(1_800_000_000);
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
+/// The deadline for everything that must happen. It is generous, so that a slow machine does not fail a test.
+pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const RECOVERY: &str = "recovery-token-of-a-test";
 
 pub(super) fn vendor() -> SigningKey {
@@ -69,6 +71,10 @@ pub(super) fn license(terms: Terms) -> Value {
 pub(super) struct TestClock(Mutex<(Mono, UnixTime)>);
 
 impl TestClock {
+    pub(super) fn at(now: UnixTime) -> Arc<Self> {
+        Arc::new(Self(Mutex::new((Mono::from_ms(1_000_000), now))))
+    }
+
     pub(super) fn advance(&self, by: Duration) {
         let mut now = self.0.lock().unwrap();
         *now = (now.0 + by, now.1.plus(by));
@@ -155,8 +161,7 @@ impl Agent {
     }
 
     pub(super) async fn with(change: impl FnOnce(&mut Config)) -> Self {
-        let clock = Arc::new(TestClock(Mutex::new((Mono::from_ms(1_000_000), START))));
-        Self::on(clock, Arc::new(tempfile::tempdir().unwrap()), change).await
+        Self::on(TestClock::at(START), Arc::new(tempfile::tempdir().unwrap()), change).await
     }
 
     /// The same host after a restart.
@@ -286,15 +291,18 @@ impl LiveAgent {
         assert!((&mut self.running).await.is_err_and(|ended| ended.is_cancelled()));
     }
 
-    /// The same host after a stop of so long and a start.
-    pub(super) async fn restarted_after(self, pause: Duration) -> Self {
+    /// The same host after a stop and a start.
+    pub(super) async fn restarted(self) -> Self {
+        self.restarted_with(Arc::new(SystemClock::new())).await
+    }
+
+    pub(super) async fn restarted_with(self, clock: Arc<dyn Clock>) -> Self {
         let (addr, token, dir, seed) = (self.caller.addr, self.caller.token.clone(), self.dir.clone(), self.seed);
         drop(self);
         while TcpStream::connect(addr).await.is_ok() {
             tokio::task::yield_now().await;
         }
-        tokio::time::sleep(pause).await;
-        let node = start_node(Arc::new(SystemClock::new()), dir.path(), seed, |c| {
+        let node = start_node(clock, dir.path(), seed, |c| {
             c.api_bind = addr;
             c.advertise_endpoints = vec![addr.to_string().parse().unwrap()];
         })

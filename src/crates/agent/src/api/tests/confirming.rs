@@ -1,12 +1,13 @@
 //! Commit-confirm: a change that nobody confirms is undone by its owner.
 
 use super::{
-    agent::{LiveAgent, client_of},
+    agent::{LiveAgent, TestClock, client_of},
     peers_only::until,
 };
 use arctic_core::model::ServiceId;
 use hyper::Method;
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const PATH: &str = "/v1/cluster/pending-confirm";
 
@@ -41,16 +42,16 @@ async fn what_nobody_confirms_becomes_what_it_was() {
     a.caller.post(&format!("{path}/routes"), json!({"routes": [{"dest_cidr": "10.0.0.0/8"}]})).await.expect(201);
     let before = services(&a);
 
-    let begun = a.caller.post(PATH, json!({"within_s": 5, "services": ["changed", "fresh"]})).await.expect(201);
+    let begun = a.caller.post(PATH, json!({"within_s": 3600, "services": ["changed", "fresh"]})).await.expect(201);
     let id = begun["pending"]["id"].as_str().unwrap().to_owned();
     assert_eq!(begun["pending"]["services"], json!(["changed", "fresh"]));
     let shown = b.caller.get(PATH).await.expect(200);
     assert_eq!(shown, json!({"pending": [begun["pending"]], "unreached": []}), "every agent shows it");
-    let other = a.caller.post(PATH, json!({"within_s": 5, "services": ["x"]})).await;
+    let other = a.caller.post(PATH, json!({"within_s": 3600, "services": ["x"]})).await;
     assert_eq!(other.refusal(), (409, "CONFLICT"));
-    let elsewhere = at(&a, &b, json!({"within_s": 5, "services": ["x"]})).await;
+    let elsewhere = at(&a, &b, json!({"within_s": 3600, "services": ["x"]})).await;
     assert_eq!(elsewhere.refusal(), (409, "CONFLICT"), "one for the cluster: {}", elsewhere.text);
-    at(&a, &b, json!({"within_s": 60, "services": ["x"], "id": id})).await.expect(201);
+    at(&a, &b, json!({"within_s": 3600, "services": ["x"], "id": id})).await.expect(201);
 
     a.caller.delete(&format!("{path}/routes/1")).await;
     a.caller.put(&path, json!({"name": "renamed", "requires_interface": true})).await.expect(200);
@@ -64,6 +65,8 @@ async fn what_nobody_confirms_becomes_what_it_was() {
                 (new.0, &same_time) == (old.0, &old.1)
             })
     };
+    // The deadline comes near only now that all changes are made.
+    a.caller.post(PATH, json!({"within_s": 5, "services": ["fresh"], "id": id})).await.expect(201);
     until(same).await;
     let left = a.caller.get(PATH).await.expect(200);
     assert_eq!(left["pending"].as_array().unwrap().len(), 1, "that of the other owner still runs: {left}");
@@ -78,10 +81,11 @@ async fn a_deadline_that_passes_while_the_agent_is_stopped_is_kept_at_its_start(
     let (a, b) = pair().await;
     let make = json!({"target_peer_id": b.id(), "name": "kept"});
     let made = a.caller.post("/v1/services", make).await.expect(201);
-    a.caller.post(PATH, json!({"within_s": 5, "services": ["kept", "fresh"]})).await.expect(201);
+    a.caller.post(PATH, json!({"within_s": 3600, "services": ["kept", "fresh"]})).await.expect(201);
     a.caller.post("/v1/services", json!({"target_peer_id": b.id(), "name": "fresh"})).await.expect(201);
     assert_eq!(a.caller.delete(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await.status, 204);
-    let a = a.restarted_after(std::time::Duration::from_secs(6)).await;
+    let later = a.node.env().clock.unix().plus(Duration::from_secs(3601));
+    let a = a.restarted_with(TestClock::at(later)).await;
     let names = || services(&a).into_iter().map(|(id, body)| (id.to_string(), body.name)).collect::<Vec<_>>();
     let kept = (made["id"].as_str().unwrap().to_owned(), "kept".to_owned());
     until(|| names() == [kept.clone()]).await;
@@ -91,9 +95,9 @@ async fn a_deadline_that_passes_while_the_agent_is_stopped_is_kept_at_its_start(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_confirmed_stays_at_every_owner() {
     let (a, b) = pair().await;
-    let begun = a.caller.post(PATH, json!({"within_s": 5, "services": ["fresh"]})).await.expect(201);
+    let begun = a.caller.post(PATH, json!({"within_s": 3600, "services": ["fresh"]})).await.expect(201);
     let id = begun["pending"]["id"].clone();
-    at(&a, &b, json!({"within_s": 5, "services": ["fresh2"], "id": id})).await.expect(201);
+    at(&a, &b, json!({"within_s": 3600, "services": ["fresh2"], "id": id})).await.expect(201);
     a.caller.post("/v1/services", json!({"target_peer_id": b.id(), "name": "fresh"})).await.expect(201);
     let dry = b.caller.delete(&format!("{PATH}?dry_run=true")).await.expect(200);
     assert_eq!(dry["confirmed"].as_array().unwrap().len(), 2);

@@ -1,9 +1,9 @@
 //! What goes wrong under a running agent neither ends it nor outlasts its cause.
 
 use super::{
-    agent::{Agent, Caller, LiveAgent, own_address},
+    agent::{Agent, Caller, DEADLINE, LiveAgent, START, TestClock, own_address},
     objects::know_peer,
-    peers_only::{Peer, post, until},
+    peers_only::{Peer, Stoppable, post, until},
 };
 use crate::{
     node::Node,
@@ -12,7 +12,7 @@ use crate::{
 use arctic_cluster::handshake::SESSION_LIFETIME;
 use arctic_core::{
     model::{
-        ApiAccess, CustomerId, DataPorts, Endpoint, LicenseId, Mono, PeerId, PeerStatus, PublicKey, Rng, Signature,
+        ApiAccess, CustomerId, DataPorts, Endpoint, LicenseId, PeerId, PeerStatus, PublicKey, Rng, Signature,
         SigningKey, UnixTime, VERSION, X25519Public,
     },
     wire::{
@@ -26,14 +26,7 @@ use arctic_core::{
 use arctic_host::env::{Clock, SystemClock};
 use hyper::Method;
 use serde_json::{Value, json};
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::net::TcpListener;
 
 fn lease(holder: PeerId, acquired_at: UnixTime) -> LockBody {
@@ -104,25 +97,13 @@ async fn an_agent_that_cannot_read_its_store_goes_on_and_works_again_when_it_can
     until(|| told("cluster.locked")).await;
 }
 
-/// The clock of the system, later by so many milliseconds.
-struct LaterClock(SystemClock, Arc<AtomicU64>);
-
-impl Clock for LaterClock {
-    fn mono(&self) -> Mono {
-        self.0.mono() + Duration::from_millis(self.1.load(Relaxed))
-    }
-    fn unix(&self) -> UnixTime {
-        self.0.unix()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_is_silent_because_of_its_clock_is_shown_with_both_clocks() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let now = SystemClock::new().unix();
     let mut peer = Peer::trusted_at(&agent.node, now).await;
     // From its start on it has not heard the peer.
-    let agent = agent.restarted_after(Duration::ZERO).await;
+    let agent = agent.restarted().await;
     let (path, body) = ("/v1/gossip/heartbeat", "{}");
     let [its, forged] = [3_600, 86_400].map(|seconds| now.minus(Duration::from_secs(seconds)));
     let headers = peer.headers((path, body), agent.id(), its, None);
@@ -139,11 +120,11 @@ async fn a_peer_that_is_silent_because_of_its_clock_is_shown_with_both_clocks() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clocks_that_differ_are_named_before_requests_are_refused_for_it() {
-    let agent = LiveAgent::bootstrapped(1, 1).await;
-    let mut peer = Peer::trusted_at(&agent.node, SystemClock::new().unix()).await;
+    let agent = LiveAgent::at(TestClock::at(START)).await;
+    let mut peer = Peer::trusted_at(&agent.node, START).await;
     let (path, body) = ("/v1/gossip/heartbeat", "{}");
     for (seconds, expected) in [(1, "pass"), (20, "warn"), (45, "fail"), (600, "fail")] {
-        let its = SystemClock::new().unix().minus(Duration::from_secs(seconds));
+        let its = START.minus(Duration::from_secs(seconds));
         let headers = peer.headers((path, body), agent.id(), its, None);
         post(&agent.caller, path, &headers, body).await;
         let doctor = agent.caller.get("/v1/doctor").await.expect(200);
@@ -157,7 +138,7 @@ async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let mut peer = Peer::trusted_at(&agent.node, SystemClock::new().unix()).await;
     // From its start on it talks with the peer.
-    let agent = agent.restarted_after(Duration::ZERO).await;
+    let agent = agent.restarted().await;
     until(|| !agent.node.cluster_view().registries.is_empty()).await;
     let path = "/v1/gossip/heartbeat";
     let nothing = format!("{}=", "A".repeat(43));
@@ -185,8 +166,8 @@ async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_
 
 #[tokio::test]
 async fn the_keys_of_a_handshake_that_nobody_finished_are_wiped_though_nobody_calls() {
-    let later = Arc::new(AtomicU64::new(0));
-    let agent = LiveAgent::at(Arc::new(LaterClock(SystemClock::new(), later.clone()))).await;
+    let clock = TestClock::at(START);
+    let agent = LiveAgent::at(clock.clone()).await;
     let mut rng = Rng::from_seed([9; 32]);
     let cluster_id = agent.node.store().read::<_, StoreError>(|v| v.cluster()).unwrap().unwrap().cluster_id;
     let init = Init {
@@ -204,9 +185,11 @@ async fn the_keys_of_a_handshake_that_nobody_finished_are_wiped_though_nobody_ca
     agent.caller.post("/v1/handshake/init", serde_json::to_value(init).unwrap()).await.expect(200);
     assert_eq!(agent.node.open_handshakes(), 1);
     // The driver sets its alarm anew, which then goes off by itself.
-    later.store((SESSION_LIFETIME - Duration::from_secs(3)).as_millis().try_into().unwrap(), Relaxed);
+    let moment = Duration::from_millis(200);
+    clock.advance(SESSION_LIFETIME - moment);
     agent.caller.post("/v1/cluster/sync", json!({})).await.expect(200);
     assert_eq!(agent.node.open_handshakes(), 1);
+    clock.advance(2 * moment);
     until(|| agent.node.open_handshakes() == 0).await;
 }
 
@@ -335,9 +318,12 @@ async fn an_unreachable_peer_is_tried_at_the_endpoint_that_gossip_tells_of() {
         tx.put_verified(&word).map(drop)
     });
     write.await.map_err(|e: StoreError| e).unwrap();
-    let agent = agent.restarted_after(Duration::ZERO).await;
+    let clock = Arc::new(Stoppable::default());
+    let agent = agent.restarted_with(clock.clone()).await;
     let status = || agent.node.peer_health(away).status;
     until(|| status() == PeerStatus::Unreachable).await;
+    // From here on no retry becomes due, so only the new endpoint can cause a call.
+    clock.stop();
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let body = PeerBody {
@@ -355,6 +341,6 @@ async fn an_unreachable_peer_is_tried_at_the_endpoint_that_gossip_tells_of() {
     let body = serde_json::to_value(body).unwrap();
     let record = Record::sign(&away_key, away, kind::PEER, &away.to_string(), 1, body).unwrap();
     push(&agent.node, &agent.caller, (friend, &friend_key), record).await;
-    let called = tokio::time::timeout(Duration::from_secs(5), listener.accept()).await;
-    called.expect("long before the next try at the old one").unwrap();
+    let called = tokio::time::timeout(DEADLINE, listener.accept()).await;
+    called.expect("the new endpoint is called").unwrap();
 }

@@ -15,11 +15,12 @@ async fn a_packet_is_told_its_service_and_every_other_route_why_not() {
         {"source_cidr": "10.1.0.0/16", "dest_cidr": "192.168.100.0/24", "priority": 200},
         {"dest_cidr": "fd00::/8"},
     ]);
-    let path = format!("/v1/services/{}/routes?wait=applied&timeout_s=2", made["id"].as_str().unwrap());
+    let path = format!("/v1/services/{}/routes?wait=applied&timeout_s=1", made["id"].as_str().unwrap());
     let added = a.caller.post(&path, json!({ "routes": routes })).await.expect(201);
     assert_eq!(added["applied"], false, "the fake engine has no listener for IPv6: {added}");
-    let listener = added["waiting_for"].as_array().unwrap().iter().find(|w| w["reason"] == "ENGINE_UNAVAILABLE");
-    assert_eq!(listener.unwrap()["peer_name"], "host-1");
+    assert!(added["waiting_for"].as_array().unwrap().iter().any(|w| w["peer_name"] == "host-1"), "{added}");
+    let conditions = || a.node.reconcile_status().conditions.into_values().flatten();
+    super::peers_only::until(|| conditions().any(|condition| condition.reason == "ENGINE_UNAVAILABLE")).await;
 
     let ask = async |src: &str, dst: &str, proto: &str| {
         let body = json!({"src": src, "dst": dst, "proto": proto, "dport": 443});

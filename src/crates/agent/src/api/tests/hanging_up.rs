@@ -1,7 +1,7 @@
 //! Callers that do not stay for their answer: what has begun ends.
 
 use super::{
-    agent::{Agent, RECOVERY, license, terms},
+    agent::{Agent, DEADLINE, RECOVERY, license, terms},
     peers_only::until,
 };
 use crate::{
@@ -80,7 +80,7 @@ async fn an_agent_that_is_bootstrapped_by_a_caller_who_hangs_up_is_bootstrapped(
             }
         }
     };
-    let entry: Value = tokio::time::timeout(Duration::from_secs(20), noted).await.unwrap();
+    let entry: Value = tokio::time::timeout(DEADLINE, noted).await.unwrap();
     assert_eq!((&entry["object"], &entry["result"]), (&json!(BOOTSTRAP), &json!("ok")));
 }
 
@@ -117,6 +117,6 @@ async fn a_request_is_answered_at_its_deadline_and_carried_through() {
 #[tokio::test]
 async fn a_handler_that_panics_is_an_internal_error() {
     let agent = Agent::new().await;
-    let answered = call(&agent, Duration::from_secs(3), |_| Box::pin(async { panic!("a defect") }));
-    assert_eq!(answered.await, 500);
+    let answered = call(&agent, Duration::from_secs(3600), |_| Box::pin(async { panic!("a defect") }));
+    assert_eq!(tokio::time::timeout(DEADLINE, answered).await, Ok(500));
 }

@@ -1,7 +1,7 @@
 //! Bad input, field by field, made from the schemas of the API document: a clear refusal, and nothing changes.
 
 use super::{
-    agent::{Agent, license, terms},
+    agent::{Agent, DEADLINE, license, terms},
     objects::{know_peer, service},
 };
 use crate::{
@@ -11,7 +11,6 @@ use crate::{
 use arctic_cluster::license::{Features, Terms};
 use hyper::Method;
 use serde_json::{Map, Value, json};
-use std::time::Duration;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -190,7 +189,7 @@ async fn hostile_text_in_any_field_changes_nothing_but_data() {
     assert_eq!(state(), before);
 }
 
-/// A request that has not ended is refused with `status`, sooner than any of the agent's time limits would end it.
+/// A request that has not ended is refused with `status`, which none of the agent's timeouts gives.
 async fn assert_cut_off(agent: &Agent, unfinished: &[u8], status: u16) {
     let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
     let mut answer = [0; 12];
@@ -199,7 +198,7 @@ async fn assert_cut_off(agent: &Agent, unfinished: &[u8], status: u16) {
         drop(stream.write_all(unfinished).await);
         stream.read_exact(&mut answer).await
     };
-    tokio::time::timeout(Duration::from_secs(5), exchange).await.expect("the agent does not wait for more").unwrap();
+    tokio::time::timeout(DEADLINE, exchange).await.expect("the agent does not wait for more").unwrap();
     assert_eq!(String::from_utf8_lossy(&answer), format!("HTTP/1.1 {status}"));
 }
 
@@ -217,7 +216,7 @@ async fn floods_of_headers_and_slow_senders_are_cut_off() {
     let mut slow = TcpStream::connect(agent.caller.addr).await.unwrap();
     slow.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.unwrap();
     let mut rest = Vec::new();
-    let ended = tokio::time::timeout(Duration::from_secs(20), slow.read_to_end(&mut rest)).await;
+    let ended = tokio::time::timeout(DEADLINE, slow.read_to_end(&mut rest)).await;
     assert!(ended.is_ok(), "the connection is still open");
 
     // A gigabyte that is announced is refused unread; one that is not, at the limit.

@@ -1,7 +1,7 @@
 //! A license is replaced while the agent runs, and each state is resumed after a restart (licensing.md §3-5).
 
 use super::{
-    agent::{Agent, DAY, LiveAgent, RECOVERY, START, license, terms, terms_at, token_form, vendor},
+    agent::{Agent, DAY, DEADLINE, LiveAgent, RECOVERY, START, license, terms, terms_at, token_form, vendor},
     peers_only::until,
 };
 use crate::store::{PeerRow, StoreError};
@@ -229,15 +229,11 @@ async fn an_update_is_gossiped_and_a_lost_feature_makes_its_services_inactive() 
             let reasons: Vec<Value> = conditions.iter().map(|c| c["reason"].clone()).collect();
             (service["state"] == state && reasons == [reason, reason]).then_some(()).ok_or(service)
         };
-        let mut last = shown().await;
-        for _ in 0..200 {
-            if last.is_ok() {
-                return;
-            }
+        let started = tokio::time::Instant::now();
+        while let Err(service) = shown().await {
+            assert!(started.elapsed() < DEADLINE, "{service}");
             tokio::time::sleep(Duration::from_millis(50)).await;
-            last = shown().await;
         }
-        last.unwrap();
     };
     shows("active", "APPLIED").await;
     let lowered = update(&["ip_tunnel"], 79).await;

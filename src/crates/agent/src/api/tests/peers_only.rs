@@ -1,6 +1,6 @@
 //! Peer-signed requests, and calls between two whole agents.
 
-use super::agent::{Agent, Caller, LiveAgent, Reply, client_of};
+use super::agent::{Agent, Caller, DEADLINE, LiveAgent, Reply, client_of};
 use crate::{
     api::forward::held_here,
     node::Node,
@@ -128,12 +128,17 @@ async fn large_bodies_of_unproven_senders_are_few() {
             let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();
             stream.write_all(head.as_bytes()).await.unwrap();
             let mut answer = [0; 12];
-            let read = tokio::time::timeout(Duration::from_secs(2), stream.read_exact(&mut answer)).await;
-            read.is_ok().then(|| String::from_utf8_lossy(&answer).into_owned())
+            stream.read_exact(&mut answer).await.unwrap();
+            String::from_utf8_lossy(&answer).into_owned()
         });
     }
-    let answers: Vec<String> = calls.join_all().await.into_iter().flatten().collect();
-    assert_eq!(answers, ["HTTP/1.1 429"; 4]);
+    for _ in 0..4 {
+        let answer = tokio::time::timeout(DEADLINE, calls.join_next()).await.expect("four calls are refused");
+        assert_eq!(answer.unwrap().unwrap(), "HTTP/1.1 429");
+    }
+    let more = tokio::time::timeout(Duration::from_millis(200), calls.join_next()).await;
+    assert!(more.is_err(), "the agent waits for the other bodies: {more:?}");
+    calls.shutdown().await;
     let small = peer.headers((path, "{}"), own_id, now, None);
     assert_ne!(post(&agent.caller, path, &small, "{}").await.status, 429);
 }
@@ -264,7 +269,14 @@ async fn a_forwarded_write_waits_for_the_very_version_that_was_written() {
 }
 
 /// A clock that can be stopped.
-struct Stoppable(SystemClock, OnceLock<(Mono, UnixTime)>);
+#[derive(Default)]
+pub(super) struct Stoppable(SystemClock, OnceLock<(Mono, UnixTime)>);
+
+impl Stoppable {
+    pub(super) fn stop(&self) {
+        self.1.set((self.0.mono(), self.0.unix())).unwrap();
+    }
+}
 
 impl Clock for Stoppable {
     fn mono(&self) -> Mono {
@@ -278,12 +290,12 @@ impl Clock for Stoppable {
 /// Of its own accord the owner tells others after some quiet, which never comes while its clock stands still.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_write_can_be_read_where_it_was_asked_for_without_waiting_for_quiet() {
-    let clock = Arc::new(Stoppable(SystemClock::new(), OnceLock::new()));
+    let clock = Arc::new(Stoppable::default());
     let (owner, called) = (LiveAgent::at(clock.clone()).await, LiveAgent::bootstrapped(2, 1).await);
     called.caller.post("/v1/peers", json!({"endpoints": [owner.caller.addr.to_string()]})).await.expect(201);
     let client = client_of(called.caller.token.as_deref().unwrap());
     until(|| owner.node.store().read(|v| v.credential(client)).unwrap().is_some()).await;
-    clock.1.set((clock.0.mono(), clock.0.unix())).unwrap();
+    clock.stop();
     let wish = json!({"source_peer_id": owner.id(), "target_peer_id": called.id()});
     let made = called.caller.post("/v1/services", wish).await.expect(201);
     called.caller.get(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await.expect(200);
@@ -295,7 +307,7 @@ async fn what_the_store_refused_is_committed_later() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let disk = rusqlite::Connection::open(a.node.config().data_dir.join("arctic.db")).unwrap();
-    disk.busy_timeout(Duration::from_secs(5)).unwrap();
+    disk.busy_timeout(DEADLINE).unwrap();
     let full = "CREATE TRIGGER full BEFORE INSERT ON records WHEN new.kind = 'service' \
                 BEGIN SELECT RAISE(ABORT, 'disk full'); END";
     disk.execute_batch(full).unwrap();
@@ -319,12 +331,12 @@ async fn a_peer_that_forgot_us_is_called_again() {
     until(|| b.node.store().read(|v| v.peer(a_id)).unwrap().is_some_and(|p| p.trusted)).await;
 }
 
-/// Polls for 20 s at most.
+/// Polls until the condition holds, and panics at the deadline.
 pub(super) async fn until(mut done: impl FnMut() -> bool) {
     let waited = async {
         while !done() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), waited).await.expect("it never came true");
+    tokio::time::timeout(DEADLINE, waited).await.expect("it never came true");
 }

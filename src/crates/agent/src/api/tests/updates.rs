@@ -236,7 +236,7 @@ async fn a_write_is_waited_for_at_both_ends_also_when_another_peer_owns_it() {
     let applied = |answer: &Value| {
         assert_eq!((&answer["applied"], &answer["waiting_for"]), (&json!(true), &json!([])), "{answer}")
     };
-    let wait = "?wait=applied&timeout_s=20";
+    let wait = "?wait=applied&timeout_s=60";
 
     // The owner is the other peer.
     let wish = json!({"target_peer_id": a.id(), "source_peer_id": b.id(), "name": "backwards"});

@@ -1,13 +1,12 @@
 //! What an operator watches: events, the audit, figures, and the document of the API.
 
 use super::{
-    agent::{Agent, Caller, LiveAgent, RECOVERY, client_of},
+    agent::{Agent, Caller, DEADLINE, LiveAgent, RECOVERY, client_of},
     objects::{know_peer, service},
     peers_only::until,
 };
 use hyper::Method;
 use serde_json::{Value, json};
-use std::time::Duration;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -33,7 +32,7 @@ impl Listener {
     }
 
     async fn line(&mut self) -> Option<String> {
-        let next = tokio::time::timeout(Duration::from_secs(20), self.lines.next_line());
+        let next = tokio::time::timeout(DEADLINE, self.lines.next_line());
         next.await.expect("nothing came").ok().flatten()
     }
 
@@ -145,7 +144,7 @@ async fn who_listens_and_who_looks_back_misses_nothing_of_a_restart() {
     let [_, made] = [told.until("credential.created").await, told.until("credential.created").await];
     assert_eq!((&made["description"], &made["issuer_peer_name"]), (&json!("one"), &json!("host-1")));
     let audit = agent.caller.get("/v1/audit").await.expect(200);
-    let agent = agent.restarted_after(Duration::ZERO).await;
+    let agent = agent.restarted().await;
     assert_eq!(agent.caller.get("/v1/audit").await.expect(200), audit);
     let last = made["id"].as_str().unwrap();
     let mut resumed = Listener::open(&agent.caller, "?type=agent.*", &[("Last-Event-ID", last)]).await;
