@@ -13,13 +13,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 
+use crate::deadline::PATIENCE;
 use crate::lab::{Host, Process};
 
-/// An agent answers `/livez` within this time of its start, or its start has failed.
-const LIVE_WITHIN: Duration = Duration::from_secs(20);
-/// The unit's TimeoutStopSec (operations.md §5).
-const STOP_WITHIN: Duration = Duration::from_secs(20);
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG_TAIL_LINES: usize = 20;
 
@@ -147,12 +143,12 @@ impl Agent {
         fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))
     }
 
-    /// SIGTERM, as systemd stops it; an error when it needs longer than the unit allows.
+    /// SIGTERM, as systemd stops it; an error if it has not ended by the deadline.
     pub fn stop(mut self) -> Result<ExitStatus> {
         self.process.signal(rustix::process::Signal::TERM)?;
-        match self.process.wait(STOP_WITHIN)? {
+        match self.process.wait(PATIENCE)? {
             Some(status) => Ok(status),
-            None => bail!("agent on {} still ran {STOP_WITHIN:?} after SIGTERM\n{}", self.host, self.log_tail()),
+            None => bail!("agent on {} still ran {PATIENCE:?} after SIGTERM\n{}", self.host, self.log_tail()),
         }
     }
 
@@ -163,7 +159,7 @@ impl Agent {
 
     fn wait_until_live(&mut self) -> Result<()> {
         let address = SocketAddr::from(([127, 0, 0, 1], self.settings.api_port));
-        let deadline = Instant::now() + LIVE_WITHIN;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             if let Some(status) = self.process.ended()? {
                 bail!("agent on {} ended at start: {status}\n{}", self.host, self.log_tail());
@@ -227,8 +223,8 @@ fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
 /// A plain HTTP/1.1 GET from inside a host: status and body.
 pub fn http_get(host: &Host, address: SocketAddr, path: &str) -> Result<(u16, String)> {
     host.run(|| {
-        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
-        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
+        let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;

@@ -14,12 +14,10 @@ use anyhow::{Context, Result, bail, ensure};
 use socket2::SockRef;
 
 use crate::content::{Content, digest};
+use crate::deadline::PATIENCE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest silence of an exact transfer.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const COMPANY: Duration = Duration::from_millis(500);
 const BLOCK_BYTES: usize = 256 * 1024;
 const PAGE_BYTES: usize = 4096;
@@ -191,11 +189,10 @@ pub fn set_congestion(stream: &TcpStream, congestion: &str) -> io::Result<()> {
 }
 
 fn open(server: SocketAddr, congestion: &str) -> Result<TcpStream> {
-    let stream =
-        TcpStream::connect_timeout(&server, CONNECT_TIMEOUT).with_context(|| format!("connecting to {server}"))?;
+    let stream = TcpStream::connect_timeout(&server, PATIENCE).with_context(|| format!("connecting to {server}"))?;
     set_congestion(&stream, congestion).with_context(|| format!("setting congestion control {congestion}"))?;
-    stream.set_read_timeout(Some(STALL_TIMEOUT))?;
-    stream.set_write_timeout(Some(STALL_TIMEOUT))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_write_timeout(Some(PATIENCE))?;
     Ok(stream)
 }
 
@@ -244,7 +241,7 @@ fn serve(mut stream: &TcpStream) -> io::Result<()> {
             writeln!(stream, "{}", counted.to_line())?;
             // Closing with unread bytes would reset the connection and lose the answer.
             stream.shutdown(Shutdown::Write)?;
-            stream.set_read_timeout(Some(STALL_TIMEOUT))?;
+            stream.set_read_timeout(Some(PATIENCE))?;
             io::copy(&mut stream, &mut io::sink()).map(drop)
         }
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, line)),

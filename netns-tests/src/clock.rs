@@ -1,23 +1,56 @@
-//! A wall clock that is off, for one program.
+//! Wall clocks that are off or stopped, for one program. Each is a library that the program loads with `LD_PRELOAD`.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// A library that makes the wall clock of who loads it (`LD_PRELOAD`) so many seconds wrong.
+/// Builds a library that adds `seconds` to the wall clock.
 pub fn off_by(directory: &Path, seconds: i64) -> Result<PathBuf> {
-    let (source, library) = (directory.join("clock.c"), directory.join(format!("clock{seconds}.so")));
+    build(directory, &format!("clock{seconds}"), &format!("now->tv_sec += {seconds};"))
+}
+
+/// A wall clock that a test can stop, so that a date does not pass before the test is ready for it. Peers refuse the
+/// requests of an agent whose clock has been stopped for more than a minute.
+pub struct Stoppable {
+    pub library: PathBuf,
+    /// While this file exists, its modification time is the time of the clock.
+    marker: PathBuf,
+}
+
+impl Stoppable {
+    pub fn build(directory: &Path) -> Result<Stoppable> {
+        let marker = directory.join("clock-is-stopped");
+        let change = format!("struct stat marker; if (stat({marker:?}, &marker) == 0) *now = marker.st_mtim;");
+        Ok(Stoppable { library: build(directory, "stoppable-clock", &change)?, marker })
+    }
+
+    pub fn stop(&self) -> Result<()> {
+        File::create(&self.marker).map(drop).context("stopping the clock")
+    }
+
+    /// Lets the clock jump to the real time and go on from there.
+    pub fn resume(&self) -> Result<()> {
+        fs::remove_file(&self.marker).context("resuming the clock")
+    }
+}
+
+/// Compiles a `clock_gettime` that runs the C statements `change` on each reading of the wall clock.
+fn build(directory: &Path, name: &str, change: &str) -> Result<PathBuf> {
+    let (source, library) = (directory.join(format!("{name}.c")), directory.join(format!("{name}.so")));
     let text = format!(
         r"#define _GNU_SOURCE
+#include <errno.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 int clock_gettime(clockid_t clock, struct timespec *now) {{
-    int failed = syscall(SYS_clock_gettime, clock, now);
-    if (!failed && clock == CLOCK_REALTIME) now->tv_sec += {seconds};
+    int failed = syscall(SYS_clock_gettime, clock, now), error = errno;
+    if (!failed && clock == CLOCK_REALTIME) {{ {change} }}
+    errno = error;
     return failed;
 }}
 "

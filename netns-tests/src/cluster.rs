@@ -1,19 +1,14 @@
 //! Two agents made one cluster, as an operator does it by hand with the real command line.
 
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::agent::{Agent, AgentSettings, Cli};
+use crate::deadline::{PATIENCE, poll};
 use crate::lab::Host;
 use crate::topology::{API_PORT, LONDON_WAN, TOKYO_WAN, TwoSites};
 use crate::vendor::{Grant, Vendor};
-
-/// Applied within 1-2 s (operations.md §2), with room for a busy machine.
-pub const APPLIED_WITHIN: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Agents in london and tokyo, trusted by each other, without services; and the operator who sits in london.
 pub struct Cluster {
@@ -77,6 +72,20 @@ pub fn serve_with(operator: &Cli, flags: &[&str], destinations: &[&str]) -> Resu
     Ok(id.to_owned())
 }
 
+/// Moves the deadline of every unconfirmed change as near as the API allows. A test that applies with a long
+/// `--confirm-within` and calls this when it is ready does not race with the deadline.
+pub fn shorten_confirm_deadlines(operator: &Cli) -> Result<()> {
+    const PATH: &str = "/v1/cluster/pending-confirm";
+    let shown: serde_json::Value = operator.json(&["api", "GET", PATH])?;
+    let pending = shown["pending"].as_array().filter(|pending| !pending.is_empty());
+    for one in pending.with_context(|| format!("nothing waits for a confirmation: {shown}"))? {
+        let owner = one["peer_id"].as_str().context("the owner of a pending change")?;
+        let sooner = serde_json::json!({"id": one["id"], "services": one["services"], "within_s": 5});
+        operator.ok(&["api", "POST", PATH, "--data", &sooner.to_string(), "--peer", owner])?;
+    }
+    Ok(())
+}
+
 /// `nft list table inet arctic` of a host, once it says `text`.
 pub fn wait_for_table(host: &Host, text: &str) -> Result<String> {
     wait_for_tables(host, &["arctic"], text)
@@ -90,20 +99,12 @@ pub fn wait_for_route(host: &Host, destination: &str) -> Result<String> {
 
 /// The first of the tables, once each of them says `text`.
 fn wait_for_tables(host: &Host, names: &[&str], text: &str) -> Result<String> {
-    let deadline = Instant::now() + APPLIED_WITHIN;
-    let look = || -> Result<String> {
+    poll(PATIENCE, || {
         let tables = names.iter().map(|name| host.sh(&format!("nft list table inet {name}")));
         let mut tables = tables.collect::<Result<Vec<_>>>()?;
         for table in &tables {
             ensure!(table.contains(text), "{text:?} is not in the table of {host}:\n{table}");
         }
         Ok(tables.swap_remove(0))
-    };
-    loop {
-        match look() {
-            Ok(table) => return Ok(table),
-            Err(error) if Instant::now() >= deadline => return Err(error),
-            Err(_) => thread::sleep(POLL_INTERVAL),
-        }
-    }
+    })
 }

@@ -1,5 +1,5 @@
 //! A disk under SQLite that records what is written and what is forced, and that fails on demand: as a VFS which hands
-//! everything on to the usual one. With the record, a power cut at any moment can be played.
+//! everything but syncs on to the usual one. With the record, a power cut at any moment can be played.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -316,7 +316,6 @@ hand_on! {
     real_read = xRead(to: *mut c_void, bytes: c_int, offset: ffi::sqlite3_int64) -> c_int;
     real_write = xWrite(from: *const c_void, bytes: c_int, offset: ffi::sqlite3_int64) -> c_int;
     real_truncate = xTruncate(size: ffi::sqlite3_int64) -> c_int;
-    real_sync = xSync(flags: c_int) -> c_int;
     real_close = xClose() -> c_int;
     file_size = xFileSize(size: *mut ffi::sqlite3_int64) -> c_int;
     lock = xLock(level: c_int) -> c_int;
@@ -401,18 +400,15 @@ unsafe extern "C" fn record_truncate(file: *mut ffi::sqlite3_file, size: ffi::sq
     unsafe { real_truncate(file, size) }
 }
 
-unsafe extern "C" fn record_sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
+unsafe extern "C" fn record_sync(file: *mut ffi::sqlite3_file, _flags: c_int) -> c_int {
     // SAFETY: an open file of ours.
     let path = unsafe { path_of(file) };
     if let Some(failed) = failure_of(path).map(Failure::of_sync).filter(|code| *code != ffi::SQLITE_OK) {
         return failed;
     }
-    // SAFETY: as it was given.
-    let outcome = unsafe { real_sync(file, flags) };
-    if outcome == ffi::SQLITE_OK {
-        record(path, |file| Event::Sync { file });
-    }
-    outcome
+    // Power cuts are played from the record, so the machine's own disk need not be waited for.
+    record(path, |file| Event::Sync { file });
+    ffi::SQLITE_OK
 }
 
 fn failure_of(file: &Path) -> Option<Failure> {

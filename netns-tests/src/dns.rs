@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::datagram::DatagramService;
+use crate::deadline::PATIENCE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
 const NAME: &str = "whoami.test";
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const HEADER_BYTES: usize = 12;
 const MESSAGE_MAX_BYTES: usize = 512;
 const A: u16 = 1;
@@ -27,7 +27,7 @@ pub struct NameServer {
 impl NameServer {
     pub fn start(host: &Host, address: SocketAddr) -> Result<NameServer> {
         let tcp = TcpService::start(host, address, |mut stream| {
-            stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+            stream.set_read_timeout(Some(PATIENCE))?;
             let asker = stream.peer_addr()?.ip().to_canonical();
             let answer = answer(&read_message(stream)?, asker).ok_or(io::ErrorKind::InvalidData)?;
             stream.write_all(&with_length(&answer))
@@ -37,18 +37,18 @@ impl NameServer {
 }
 
 /// From which address the name server sees a host that asks it for the name, over UDP or TCP.
-pub fn seen_from(host: &Host, server: SocketAddr, tcp: bool) -> Result<IpAddr> {
+pub fn seen_from(host: &Host, server: SocketAddr, tcp: bool, timeout: Duration) -> Result<IpAddr> {
     let question = question(if server.is_ipv4() { A } else { AAAA });
     let ask = || {
         if tcp {
-            let mut stream = TcpStream::connect_timeout(&server, ANSWER_WITHIN)?;
-            stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+            let mut stream = TcpStream::connect_timeout(&server, timeout)?;
+            stream.set_read_timeout(Some(timeout))?;
             stream.write_all(&with_length(&question))?;
             return read_message(&stream);
         }
         let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(server)?;
-        socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+        socket.set_read_timeout(Some(timeout))?;
         socket.send(&question)?;
         let mut answer = vec![0; MESSAGE_MAX_BYTES];
         let n = socket.recv(&mut answer)?;
@@ -67,9 +67,10 @@ pub fn seen_from(host: &Host, server: SocketAddr, tcp: bool) -> Result<IpAddr> {
 /// The same as `dig` and `nslookup` see it; the address that each of them prints.
 pub fn seen_by_programs(host: &Host, server: IpAddr) -> Result<Vec<IpAddr>> {
     let kind = if server.is_ipv4() { "A" } else { "AAAA" };
+    let seconds = PATIENCE.as_secs();
     let lines = [
-        format!("dig +short +tries=1 +time=5 -t {kind} {NAME} @{server}"),
-        format!("nslookup -type={kind} {NAME} {server} | sed -n 's/^Address: *//p' | tail -n 1"),
+        format!("dig +short +tries=1 +time={seconds} -t {kind} {NAME} @{server}"),
+        format!("nslookup -timeout={seconds} -type={kind} {NAME} {server} | sed -n 's/^Address: *//p' | tail -n 1"),
     ];
     lines
         .iter()

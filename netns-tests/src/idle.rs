@@ -11,12 +11,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::lab::{Process, resident_kib};
 use crate::topology::{SERVER, TwoSites, at};
-use crate::world::ANSWERED;
 
 pub const FLOWS: usize = 10_000;
 /// That open them side by side.
 const CLIENTS: usize = 20;
 const ADDRESS: SocketAddr = at(SERVER, 7001);
+/// A connection that takes longer than this to open counts as refused.
+const REFUSED_AFTER: Duration = Duration::from_secs(10);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The argument of the process that has the server's end of the connections: no process may have all files.
 const SERVE: &str = "serve-idle-flows";
@@ -61,8 +62,8 @@ impl IdleFlows {
 }
 
 fn connect() -> io::Result<TcpStream> {
-    let mut stream = TcpStream::connect_timeout(&ADDRESS, ANSWERED)?;
-    stream.set_read_timeout(Some(ANSWERED))?;
+    let mut stream = TcpStream::connect_timeout(&ADDRESS, REFUSED_AFTER)?;
+    stream.set_read_timeout(Some(REFUSED_AFTER))?;
     // Who says nothing is taken for a check of the server's health, and waits for it.
     stream.write_all(b"?")?;
     stream.read_exact(&mut [0])?;

@@ -1,13 +1,11 @@
 //! Two sites with agents, for services that have an interface in london.
 
-use std::thread;
-use std::time::{Duration, Instant};
-
 use anyhow::Result;
 use serde_json::Value;
 
 use crate::agent::http_get;
 use crate::cluster::Cluster;
+use crate::deadline::{PATIENCE, eventually};
 use crate::lab::{Host, Lab};
 use crate::probe::Feature;
 use crate::topology::{API_PORT, LONDON_WAN, Profile, TwoSites, at};
@@ -15,9 +13,6 @@ use crate::vendor::Grant;
 
 pub const PRODUCT: [Feature; 5] =
     [Feature::Root, Feature::Veth, Feature::Macvlan, Feature::NftTproxy, Feature::NftSocket];
-/// With room for a busy machine.
-pub const SEEN_WITHIN: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A clean WAN, a cluster of london and tokyo.
 pub struct World {
@@ -76,17 +71,15 @@ impl World {
     }
 }
 
-/// Waits until `seen` answers something; that, and how long it took.
+/// Waits until `seen` returns a value.
 #[track_caller]
-pub fn wait<T>(what: &str, within: Duration, seen: impl Fn() -> Option<T>) -> (T, Duration) {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = seen() {
-            return (found, started.elapsed());
-        }
-        assert!(started.elapsed() < within, "never: {what}");
-        thread::sleep(POLL_INTERVAL);
-    }
+pub fn wait<T>(what: &str, seen: impl Fn() -> Option<T>) -> T {
+    let mut found = None;
+    eventually(what, PATIENCE, || {
+        found = seen();
+        found.is_some()
+    });
+    found.expect("the wait ends only with a value")
 }
 
 /// `ip -d address show` of a link, if there is one.

@@ -5,6 +5,7 @@
 //! | `lab`      | [`lab::Lab`], [`lab::Host`]: namespaces held by file descriptor, veth pairs, processes, captures |
 //! | `wan`      | [`wan::Wan`]: a long link in user space: delay, jitter, loss, copies, rate, queue, size; `wan::path` is pure |
 //! | `topology` | [`topology::TwoSites`]: `client - london =WAN= tokyo - server`, and the named profiles        |
+//! | `deadline` | the one deadline of all tests, and the functions that wait with it                            |
 //! | `content`  | seeded byte streams and their digests, to prove byte-exactness                                |
 //! | `service`  | TCP services of the far end: echo, files over HTTP                                            |
 //! | `datagram` | services of the far end that are not TCP, and clients that ask them                             |
@@ -14,7 +15,7 @@
 //! | `agent`    | a real `arctic agent run`, and the real CLI, inside a host                                    |
 //! | `api`      | one connection to an agent's API                                                            |
 //! | `disk`     | a disk under SQLite: records, fails on demand, plays power cuts                             |
-//! | `clock`    | a wall clock that is off, for one program                                                      |
+//! | `clock`    | a wall clock that is off or stopped, for one program                                                |
 //! | `cluster`  | two agents bootstrapped, joined and given a service by the CLI                                |
 //! | `interfaces` | the same for services with an interface, and what is seen of it              |
 //! | `lines`    | command lines of the documents and of `--help`                                             |
@@ -38,6 +39,7 @@ pub mod clock;
 pub mod cluster;
 pub mod content;
 pub mod datagram;
+pub mod deadline;
 pub mod disk;
 pub mod dns;
 pub mod idle;

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -11,12 +9,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::api::Client;
 use crate::cluster::Cluster;
+use crate::deadline::{PATIENCE, poll};
 use crate::lab::{Host, Lab};
 use crate::topology::{LONDON_WAN, Profile, TwoSites};
 use crate::vendor::Grant;
-
-const SEEN_WITHIN: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// In prerouting and output behind the agent's chains: address pair, port and mark of what opens a connection. Not of
 /// what is sent again, to the socket that the first packet made: that carries the mark of established ones.
@@ -71,15 +67,14 @@ pub fn forget(host: &Host) -> Result<()> {
 
 /// Marks by flow, once a packet of each of these was seen.
 pub fn wait_for(host: &Host, flows: &[FlowKey]) -> Result<BTreeMap<FlowKey, BTreeSet<u64>>> {
-    let deadline = Instant::now() + SEEN_WITHIN;
-    loop {
+    poll(PATIENCE, || {
         let marks = seen(host)?;
-        if flows.iter().all(|flow| marks.contains_key(flow)) {
-            return Ok(marks);
-        }
-        ensure!(Instant::now() < deadline, "some packets of {flows:?} were not seen: {marks:?}");
-        thread::sleep(POLL_INTERVAL);
-    }
+        ensure!(
+            flows.iter().all(|flow| marks.contains_key(flow)),
+            "some packets of {flows:?} were not seen: {marks:?}"
+        );
+        Ok(marks)
+    })
 }
 
 /// Marks by flow.

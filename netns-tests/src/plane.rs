@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
 
 use arctic::dataplane::Engine;
 use arctic::env::{EngineSetup, InterceptPorts};
@@ -14,6 +13,7 @@ use arctic::model::{
 use arctic::routing::{ForwardedService, Forwarding, PeerPath};
 use tokio::sync::{oneshot, watch};
 
+use crate::deadline::{PATIENCE, eventually};
 use crate::lab::{Host, Lab};
 use crate::topology::{self, LONDON_WAN, Profile, TOKYO_WAN, TwoSites};
 
@@ -55,7 +55,7 @@ impl Running {
             });
         };
         let thread = host.thread(work).unwrap();
-        let engine: Arc<Engine> = told.recv_timeout(Duration::from_secs(10)).expect("the engine starts");
+        let engine: Arc<Engine> = told.recv_timeout(PATIENCE).expect("the engine starts");
         Running { intercept: engine.intercept_ports(), engine: Some(engine), stop: Some(stop), thread: Some(thread) }
     }
 
@@ -172,18 +172,14 @@ fn capture(host: &Host, ports: InterceptPorts) {
 
 /// Waits until connections to the exit stand ready, as a service has them that exists for a moment.
 pub fn warm(plane: &Plane) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !plane.london.engine().is_warm(plane.target) {
-        assert!(Instant::now() < deadline, "no connection is ready");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually("a connection is ready", PATIENCE, || plane.london.engine().is_warm(plane.target));
 }
 
 /// A new flow that says and hears one word; where it came from.
 pub fn echo_through(host: &Host, dest: SocketAddr) -> SocketAddr {
     host.run(|| {
         let mut stream = TcpStream::connect(dest).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream.write_all(b"hello").unwrap();
         let mut five = [0; 5];
         stream.read_exact(&mut five).unwrap();

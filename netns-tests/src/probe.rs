@@ -1,8 +1,10 @@
 //! Which kernel features exist here, and a skip that nobody can mistake for a pass.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
 use std::process::Stdio;
+use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
 use socket2::{Domain, Socket, Type};
@@ -84,9 +86,12 @@ impl fmt::Display for Feature {
 /// }
 /// ```
 pub fn require(features: &[Feature]) -> bool {
+    // A probe creates a namespace and starts programs, so a feature that was found is not probed again.
+    static FOUND: Mutex<BTreeSet<Feature>> = Mutex::new(BTreeSet::new());
+    let found = || FOUND.lock().expect("no holder panics");
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("test");
-    for feature in features {
+    for feature in features.iter().filter(|feature| !found().contains(feature)) {
         if let Err(reason) = feature.probe() {
             let line = format!("SKIP {test}: kernel feature {feature} missing: {reason:#}");
             if std::env::var_os("NETNS_REQUIRE").is_some_and(|value| value == "1") {
@@ -96,6 +101,7 @@ pub fn require(features: &[Feature]) -> bool {
             let _ = writeln!(std::io::stderr(), "{line}");
             return false;
         }
+        found().insert(*feature);
     }
     true
 }

@@ -11,11 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use socket2::SockRef;
 
+use crate::deadline::PATIENCE;
 use crate::lab::Host;
 
 /// An HTTP request's first line and headers together.
 const MAX_REQUEST_BYTES: u64 = 16 * 1024;
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// A listener inside a host, one thread a connection; on drop listener and connections are closed and joined.
 pub struct TcpService {
@@ -83,7 +83,7 @@ impl Drop for TcpService {
 
 /// From which address a [`TcpService::mirror`] sees `client`.
 pub fn seen_from(client: &Host, mirror: SocketAddr) -> Result<IpAddr> {
-    seen_from_within(client, mirror, ANSWER_WITHIN)
+    seen_from_within(client, mirror, PATIENCE)
 }
 
 /// The same for those who do not wait long, neither for the connection nor for the answer.

@@ -2,8 +2,7 @@
 //! second ones. What is not TCP goes by the tunnel. Servers say from where they see a client.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -12,9 +11,10 @@ use crate::agent::http_get;
 use crate::bulk;
 use crate::cluster::{Cluster, serve_with, wait_for_route};
 use crate::datagram::{DatagramService, ask_udp};
+pub use crate::deadline::{ATTEMPT, PATIENCE, SHORT, SetOnDrop, eventually, wait};
 use crate::lab::{Host, Lab};
 use crate::probe::Feature;
-use crate::service::{TcpService, seen_from, seen_from_within};
+use crate::service::{TcpService, seen_from_within};
 use crate::topology::{
     API_PORT, CLIENT, CLIENT_V6, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_NET, SERVER_NET_V6,
     SERVER_V6, TwoSites, at,
@@ -30,13 +30,8 @@ pub const MIRROR_PORT: u16 = 7000;
 pub const ECHO_PORT: u16 = 7;
 pub const BULK_PORT: u16 = 5001;
 pub const DNS: u16 = 53;
-/// With room for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-/// For an answer that has to come.
-pub const ANSWERED: Duration = Duration::from_secs(10);
-/// For one that is not to come, or is asked for again.
-pub const SHORT: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Another name for [`PATIENCE`].
+pub const ANSWERED: Duration = PATIENCE;
 /// The server's addresses; those of the service by tcp come first.
 const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6];
 
@@ -97,15 +92,37 @@ impl World {
     }
 }
 
-/// Asks each server once, by TCP and UDP, from a host; the first one that is not reached by way of tokyo is an error.
+/// Asks each server once, by TCP and UDP, and fails if one is not reached by way of tokyo. Its timeouts are short, so use it
+/// inside a [`wait`].
 pub fn is_carried(from: &Host) -> Result<()> {
+    ask_all_servers(from, ATTEMPT, SHORT)
+}
+
+/// Asserts that every server is reached by way of tokyo at the first attempt, however long its answer takes.
+#[track_caller]
+pub fn assert_carried(from: &Host) {
+    ask_all_servers(from, PATIENCE, PATIENCE).unwrap();
+}
+
+fn ask_all_servers(from: &Host, tcp_timeout: Duration, udp_timeout: Duration) -> Result<()> {
     SERVERS.into_iter().try_for_each(|ip| {
-        let seen = seen_from(from, at(ip, MIRROR_PORT)).with_context(|| format!("asking {ip} from {from}"))?;
+        let seen = seen_from_within(from, at(ip, MIRROR_PORT), tcp_timeout)
+            .with_context(|| format!("asking {ip} from {from}"))?;
         ensure!(seen == exit_towards(ip), "{ip} was reached from {seen}");
-        let seen = ask_udp(from, at(ip, DNS), b"who asks", SHORT)?;
+        let seen = ask_udp(from, at(ip, DNS), b"who asks", udp_timeout)?;
         ensure!(seen == exit_towards(ip), "{ip} was reached by UDP from {seen}");
         Ok(())
     })
+}
+
+/// Waits until the TCP mirror at `server` sees the connections of a host come from `expected`.
+#[track_caller]
+pub fn wait_until_seen_from(from: &Host, server: IpAddr, expected: IpAddr) {
+    wait(&format!("{server} sees {from} as {expected}"), PATIENCE, || {
+        let seen = seen_from_within(from, at(server, MIRROR_PORT), ATTEMPT)?;
+        ensure!(seen == expected, "it sees {seen}");
+        Ok(())
+    });
 }
 
 /// The same for plain routing of the client's packets; each answer comes within the time.
@@ -126,26 +143,6 @@ pub fn exit_towards(server: IpAddr) -> IpAddr {
         IpAddr::V4(v4) => IpAddr::V4((v4.to_bits() - 1).into()),
         IpAddr::V6(v6) => IpAddr::V6((v6.to_bits() - 1).into()),
     }
-}
-
-/// Waits until an attempt succeeds; how long that took.
-#[track_caller]
-pub fn wait(what: &str, within: Duration, mut attempt: impl FnMut() -> Result<()>) -> Duration {
-    let started = Instant::now();
-    while let Err(error) = attempt() {
-        assert!(started.elapsed() < within, "never in {within:?}: {what}: {error:#}");
-        thread::sleep(POLL_INTERVAL);
-    }
-    started.elapsed()
-}
-
-/// Waits until it is so; how long that took.
-#[track_caller]
-pub fn eventually(what: &str, within: Duration, mut is_so: impl FnMut() -> bool) -> Duration {
-    wait(what, within, || {
-        ensure!(is_so(), "it is not so");
-        Ok(())
-    })
 }
 
 /// The sum of a metric of the agent on a host, over the lines that hold all of these texts.

@@ -13,11 +13,9 @@ use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
 use netns_tests::topology::ThreeSites;
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PRODUCT, eventually};
+use netns_tests::world::{PATIENCE, PRODUCT, eventually};
 use serde_json::Value;
 
-/// Several heartbeats on a busy machine.
-const WITHIN: Duration = Duration::from_secs(90);
 const CUSTOMER: &str = "cust_01KR0000000000000000000000";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -87,7 +85,7 @@ impl Site {
 
     /// Asks for a round of gossip, so that the test does not wait for the next heartbeat.
     fn catch_up(&self) {
-        eventually("the host has caught up", WITHIN, || self.run("cluster sync").exit == 0 && !self.is_behind());
+        eventually("the host has caught up", PATIENCE, || self.run("cluster sync").exit == 0 && !self.is_behind());
     }
 
     fn routes(&self) -> usize {
@@ -133,7 +131,7 @@ fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
     for n in 2..=4 {
         london.ok(&format!("routes add --service s --dest-cidr 10.{n}.0.0/24"));
     }
-    eventually("tokyo has all routes", WITHIN, || tokyo.routes() == 4);
+    eventually("tokyo has all routes", PATIENCE, || tokyo.routes() == 4);
     tokyo.stop();
     london.stop();
     london.ok(&london.backup("restore --yes"));
@@ -158,7 +156,7 @@ fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
     tokyo.start();
     london.catch_up();
     london.ok(update);
-    eventually("tokyo has the limit", WITHIN, || tokyo.service()["bandwidth_limit_mbps"] == 50);
+    eventually("tokyo has the limit", PATIENCE, || tokyo.service()["bandwidth_limit_mbps"] == 50);
     assert_eq!(tokyo.routes(), 4);
 }
 
@@ -170,7 +168,7 @@ fn a_restored_host_that_removes_an_old_target_does_not_delete_a_service_that_has
     oslo.ok(&format!("up --name oslo --join {}", london.json("peers invite")["invitation"].as_str().unwrap()));
     london.ok(&london.backup("save"));
     london.ok("services update s --or oslo");
-    eventually("oslo has the change", WITHIN, || oslo.service()["version"] == london.service()["version"]);
+    eventually("oslo has the change", PATIENCE, || oslo.service()["version"] == london.service()["version"]);
     [&mut tokyo, &mut oslo, &mut london].into_iter().for_each(Site::stop);
     london.ok(&london.backup("restore --yes"));
     london.start();
@@ -197,7 +195,7 @@ fn a_host_whose_peers_are_gone_is_freed_by_allow_changes_or_by_removing_them() {
     london.start();
     assert!(london.is_behind());
     london.ok("peers delete tokyo --yes");
-    eventually("london is not behind", WITHIN, || !london.is_behind());
+    eventually("london is not behind", PATIENCE, || !london.is_behind());
     assert_eq!(london.json("services list"), serde_json::json!([]));
 }
 

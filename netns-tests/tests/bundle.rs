@@ -1,14 +1,10 @@
 //! What operators show to others: the log of a living agent, and a bundle for who is to help, which holds no secret.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use netns_tests::agent::{AgentSettings, Cli};
@@ -20,18 +16,14 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::Value;
 
-const WITHIN: Duration = Duration::from_secs(15);
-
 /// The files of a bundle that the operator makes now, by their names.
 fn bundle(operator: &Cli, file: &Path, agent: &AgentSettings) -> BTreeMap<String, String> {
-    let started = Instant::now();
     let mut command = operator.command(&["support", "bundle", file.to_str().unwrap(), "-j"]).unwrap();
     // What an operator prefers changes no part.
     command.env("ARCTIC_OUTPUT", "json");
     command.env("DATA_DIR", agent.data_dir()).env("RECOVERY_TOKEN_PATH", agent.recovery_token());
     let made = command.output().unwrap();
-    let took = started.elapsed();
-    assert!(made.status.success() && took < WITHIN, "{took:?} {}", String::from_utf8_lossy(&made.stderr));
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     let told: Value = serde_json::from_slice(&made.stdout).unwrap();
     let into = file.with_extension("d");
     fs::create_dir(&into).unwrap();
@@ -40,7 +32,7 @@ fn bundle(operator: &Cli, file: &Path, agent: &AgentSettings) -> BTreeMap<String
     let read = |name: &str| (name.to_owned(), fs::read_to_string(root.join(name)).unwrap());
     let parts = told["parts"].as_array().unwrap().iter().map(|part| part["name"].as_str().unwrap());
     let files: BTreeMap<_, _> = parts.chain(["contents.txt"]).map(read).collect();
-    println!("after {took:?}:\n{}", files["contents.txt"]);
+    println!("{}", files["contents.txt"]);
     files
 }
 

@@ -1,9 +1,6 @@
 //! A cluster from one file, on three real agents: made, made again, changed by two at once, and broken off at every
 //! step.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::IpAddr;
@@ -11,23 +8,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::thread;
-use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput};
-use netns_tests::cluster::wait_for_table;
+use netns_tests::cluster::{shorten_confirm_deadlines, wait_for_table};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::ThreeSites;
 use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::{PATIENCE, eventually, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-
-/// Heartbeats of 10 s, three of which are missed.
-const FORGOTTEN_WITHIN: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Three agents without a license, and an operator in london who reaches all of them.
 struct Trio {
@@ -222,65 +215,6 @@ fn of_two_applies_at_once_one_wins_and_the_other_names_the_holder() {
 }
 
 #[test]
-fn an_apply_that_was_killed_or_interrupted_at_any_step_is_completed_by_the_next() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let trio = Trio::start("killed");
-    let one = trio.file(
-        "one.yaml",
-        &(service("a", "london", "tokyo", &["10.91.0.0/16", "10.92.0.0/16"])
-            + &service("b", "oslo", "tokyo", &["10.93.0.0/16"])),
-    );
-    let other = trio.file(
-        "other.yaml",
-        &(service("a", "tokyo", "london", &["10.91.0.0/16"])
-            + &service("c", "oslo", "london", &["10.93.0.0/16", "10.94.0.0/16"])),
-    );
-    // Every peer joins by the run after the one that was killed while it joined. But for the first step: a credential that
-    // was given out to a process which is no more is known to nobody.
-    for number in 2..=5 {
-        trio.apply_broken_off(&one, number, Signal::KILL);
-    }
-    trio.apply(&one);
-    trio.is_done(&one);
-    let mut files = [(&other, &one), (&one, &other)].into_iter().cycle();
-    let mut left_locked = 0;
-    for signal in [Signal::KILL, Signal::INT] {
-        for number in 1.. {
-            let (file, _) = files.next().unwrap();
-            let Some(exit) = trio.apply_broken_off(file, number, signal) else {
-                trio.is_done(file);
-                break;
-            };
-            assert!(exit == if signal == Signal::KILL { 137 } else { 130 } || exit == 0, "step {number}: exit {exit}");
-            let lock: Value = trio.operator.json(&["cluster", "lock", "status"]).unwrap();
-            // The last step may be over when the signal comes.
-            let is_locked = !lock["lock"].is_null();
-            assert!(!is_locked || exit == 137, "step {number}: exit {exit}: {lock}");
-            left_locked += usize::from(is_locked);
-            trio.apply(file);
-            trio.is_done(file);
-        }
-    }
-    assert!(left_locked > 1, "{left_locked} runs that were killed held the lock");
-
-    // One that was killed between its question for the lock and the answer.
-    let identity: Value = trio.operator.json(&["cluster", "identity"]).unwrap();
-    let home = &trio.operator.environment()[0].1;
-    let note = home.join(".local/state/arctic").join(format!("lock-{}", identity["cluster_id"].as_str().unwrap()));
-    let (file, _) = files.next().unwrap();
-    let purpose = format!("compose apply {}", Path::new(file).file_name().unwrap().display());
-    let wish = serde_json::json!({ "purpose": purpose }).to_string();
-    trio.operator.ok(&["api", "POST", "/v1/cluster/lock", "--data", &wish]).unwrap();
-    let refused = trio.run(&["apply", file, "--prune", "--yes"]);
-    assert!(refused.exit == 1 && refused.stderr.contains("code: CLUSTER_LOCKED"), "{refused:?}");
-    fs::write(&note, format!("asked for: {purpose}")).unwrap();
-    trio.apply(file);
-    trio.is_done(file);
-}
-
-#[test]
 fn a_peer_that_does_not_answer_stops_an_apply_before_it_begins_and_no_deletion() {
     if !require(&PRODUCT) {
         return;
@@ -296,16 +230,13 @@ fn a_peer_that_does_not_answer_stops_an_apply_before_it_begins_and_no_deletion()
     assert_eq!(refused.exit, 4, "{refused:?}");
     assert!(refused.stderr.contains("Error: peer oslo does not answer: "), "{}", refused.stderr);
     assert_eq!(trio.services()[0].2, 1);
-    // A peer counts for the lock until it has not been heard for a while.
-    let deadline = Instant::now() + FORGOTTEN_WITHIN;
-    let oslo_counts = || {
-        let peers: Vec<Value> = trio.operator.json(&["peers", "list"]).unwrap();
-        peers.iter().any(|p| p["name"] == "oslo" && p["status"] == "healthy")
-    };
-    while oslo_counts() {
-        assert!(Instant::now() < deadline, "oslo is still healthy");
-        thread::sleep(POLL_INTERVAL);
-    }
+    // A peer counts for the lock while it is healthy. One that announces its stop is unhealthy without 30 s of silence.
+    let oslo = Agent::start(&trio.sites.oslo, AgentSettings::new(&trio.directory, "oslo")).unwrap();
+    wait("oslo is heard again", PATIENCE, || trio.operator.ok(&["cluster", "sync"]).map(drop));
+    oslo.stop().unwrap();
+    eventually("oslo is unhealthy", PATIENCE, || {
+        trio.operator.json::<Value>(&["peers", "get", "oslo"]).unwrap()["status"] != "healthy"
+    });
     let without = trio.run(&["apply", &more, "--yes", "--ignore-unreachable"]);
     assert_eq!((without.exit, trio.services()[0].2), (6, 2), "{without:?}");
     trio.operator.ok(&["services", "delete", "to-oslo", "--yes", "--wait"]).unwrap();
@@ -338,11 +269,11 @@ fn a_peer_bootstrapped_elsewhere_is_added_and_gets_name_and_qos_of_the_file_on_e
         let listed = || -> Vec<Value> {
             trio.operator.json(&["peers", "list", "--url", &format!("http://{address}:8080")]).unwrap()
         };
-        let deadline = Instant::now() + FORGOTTEN_WITHIN;
-        while !listed().iter().any(|peer| peer["name"] == "oslo" && peer["endpoints"] == endpoints) {
-            assert!(Instant::now() < deadline, "{address} does not know oslo's addresses: {:?}", listed());
-            thread::sleep(POLL_INTERVAL);
-        }
+        wait(&format!("{address} knows oslo's addresses"), PATIENCE, || {
+            let peers = listed();
+            ensure!(peers.iter().any(|peer| peer["name"] == "oslo" && peer["endpoints"] == endpoints), "{peers:?}");
+            Ok(())
+        });
         let peers = listed();
         let tokyo = peers.iter().find(|p| p["self_name"] == "odd one").unwrap();
         let expected = address == ThreeSites::TOKYO;
@@ -373,15 +304,11 @@ fn any_member_adds_a_peer() {
     trio.operator.ok(&bootstrap).unwrap();
     let add = ["peers", "add", &format!("{}:8080", ThreeSites::OSLO), "--url", &url(ThreeSites::TOKYO)];
     trio.operator.ok(&add).unwrap();
-    let deadline = Instant::now() + FORGOTTEN_WITHIN;
     let healthy = || {
         let peers: Vec<Value> = trio.operator.json(&["peers", "list", "--url", &url(ThreeSites::LONDON)]).unwrap();
         peers.iter().filter(|p| p["status"] == "healthy").count()
     };
-    while healthy() < 3 {
-        assert!(Instant::now() < deadline, "london does not know oslo");
-        thread::sleep(POLL_INTERVAL);
-    }
+    eventually("london knows oslo", PATIENCE, || healthy() == 3);
 }
 
 #[test]
@@ -423,14 +350,11 @@ fn a_change_by_way_of_another_member_is_undone_unless_it_is_confirmed() {
     let second = trio.file("second.yaml", &service("l2t", "london", "tokyo", &["10.92.0.0/16"]));
     trio.apply(&first);
     let url = format!("http://{}:8080", ThreeSites::TOKYO);
-    trio.ok(&["apply", &second, "--prune", "--yes", "--url", &url, "--confirm-within", "10s"]);
+    trio.ok(&["apply", &second, "--prune", "--yes", "--url", &url, "--confirm-within", "3600s"]);
     let refused = trio.run(&["apply", &first, "--prune", "--yes"]);
     assert!(refused.exit == 1 && refused.stderr.contains("hint: arctic compose confirm"), "{refused:?}");
-    let deadline = Instant::now() + FORGOTTEN_WITHIN;
-    while !trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n") {
-        assert!(Instant::now() < deadline, "it is not undone");
-        thread::sleep(POLL_INTERVAL);
-    }
+    shorten_confirm_deadlines(&trio.operator).unwrap();
+    eventually("it is undone", PATIENCE, || trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n"));
 }
 
 #[test]
@@ -449,4 +373,71 @@ fn a_member_that_takes_no_operators_has_its_services_by_compose_all_the_same() {
     trio.ok(&["export", "--file", exported.to_str().unwrap()]);
     assert!(fs::read_to_string(&exported).unwrap().contains("api_access: internal"));
     trio.is_done(exported.to_str().unwrap());
+}
+
+/// This runs `compose apply` about fifty times.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_apply_that_was_killed_or_interrupted_at_any_step_is_completed_by_the_next() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let trio = Trio::start("killed");
+        let one = trio.file(
+            "one.yaml",
+            &(service("a", "london", "tokyo", &["10.91.0.0/16", "10.92.0.0/16"])
+                + &service("b", "oslo", "tokyo", &["10.93.0.0/16"])),
+        );
+        let other = trio.file(
+            "other.yaml",
+            &(service("a", "tokyo", "london", &["10.91.0.0/16"])
+                + &service("c", "oslo", "london", &["10.93.0.0/16", "10.94.0.0/16"])),
+        );
+        // Every peer joins by the run after the one that was killed while it joined. But for the first step: a credential that
+        // was given out to a process which is no more is known to nobody.
+        for number in 2..=5 {
+            trio.apply_broken_off(&one, number, Signal::KILL);
+        }
+        trio.apply(&one);
+        trio.is_done(&one);
+        let mut files = [(&other, &one), (&one, &other)].into_iter().cycle();
+        let mut left_locked = 0;
+        for signal in [Signal::KILL, Signal::INT] {
+            for number in 1.. {
+                let (file, _) = files.next().unwrap();
+                let Some(exit) = trio.apply_broken_off(file, number, signal) else {
+                    trio.is_done(file);
+                    break;
+                };
+                assert!(
+                    exit == if signal == Signal::KILL { 137 } else { 130 } || exit == 0,
+                    "step {number}: exit {exit}"
+                );
+                let lock: Value = trio.operator.json(&["cluster", "lock", "status"]).unwrap();
+                // The last step may be over when the signal comes.
+                let is_locked = !lock["lock"].is_null();
+                assert!(!is_locked || exit == 137, "step {number}: exit {exit}: {lock}");
+                left_locked += usize::from(is_locked);
+                trio.apply(file);
+                trio.is_done(file);
+            }
+        }
+        assert!(left_locked > 1, "{left_locked} runs that were killed held the lock");
+
+        // One that was killed between its question for the lock and the answer.
+        let identity: Value = trio.operator.json(&["cluster", "identity"]).unwrap();
+        let home = &trio.operator.environment()[0].1;
+        let note = home.join(".local/state/arctic").join(format!("lock-{}", identity["cluster_id"].as_str().unwrap()));
+        let (file, _) = files.next().unwrap();
+        let purpose = format!("compose apply {}", Path::new(file).file_name().unwrap().display());
+        let wish = serde_json::json!({ "purpose": purpose }).to_string();
+        trio.operator.ok(&["api", "POST", "/v1/cluster/lock", "--data", &wish]).unwrap();
+        let refused = trio.run(&["apply", file, "--prune", "--yes"]);
+        assert!(refused.exit == 1 && refused.stderr.contains("code: CLUSTER_LOCKED"), "{refused:?}");
+        fs::write(&note, format!("asked for: {purpose}")).unwrap();
+        trio.apply(file);
+        trio.is_done(file);
+    }
 }

@@ -145,7 +145,7 @@ fn a_target_that_stops_first_delivers_finished_transfers() {
 }
 
 #[test]
-fn a_stop_ends_in_time_and_logs_what_a_reader_did_not_take() {
+fn a_stop_gives_up_after_15_s_and_logs_what_a_reader_did_not_take() {
     if !require(&PRODUCT) {
         return;
     }
@@ -161,6 +161,7 @@ fn a_stop_ends_in_time_and_logs_what_a_reader_did_not_take() {
     assert!(world.cluster.london.stop().unwrap().success());
     let (log, client) = (std::fs::read_to_string(log).unwrap(), reader.local_addr().unwrap().to_string());
     assert!(log.lines().any(|line| line.contains("undelivered data") && line.contains(&client)), "{log}");
+    assert!(log.contains("not all data was delivered within 15 s"), "{log}");
 }
 
 /// What the kernel has charged to the TCP sockets of a host: their receive and send queues.
@@ -211,8 +212,8 @@ fn stall_many_readers(lab: &str, server: IpAddr, is_download: bool) {
     transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can go on");
 }
 
-/// Each of these keeps both processors busy, so `scripts/test` runs them with the other measured tests.
-mod measured {
+/// Each of these moves hundreds of megabytes through unoptimized agents.
+mod slow {
     use super::*;
 
     #[test]

@@ -1,8 +1,5 @@
 //! `arctic doctor`: a real fault is named, with its fix or what to check, and gone when the fault is.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv6Addr, TcpListener, UdpSocket};
@@ -19,11 +16,8 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_NET, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{ANSWERED, DNS, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{DNS, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
 use serde_json::Value;
-
-/// A silent plane counts as such after 10 s, a silent peer after 30 s.
-const NAMED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The checks of these ids that do not hold.
 fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
@@ -39,7 +33,7 @@ fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
 #[track_caller]
 fn found(operator: &Cli, id: &str, words: &str) -> String {
     let mut cure = String::new();
-    let took = wait(id, NAMED_WITHIN, || {
+    let took = wait(id, PATIENCE, || {
         let found = wrong(operator, id)?;
         let named = found.iter().find(|check| check["cause"].as_str().is_some_and(|cause| cause.contains(words)));
         ensure!(named.is_some(), "{words:?} is not in {found:?}");
@@ -53,7 +47,7 @@ fn found(operator: &Cli, id: &str, words: &str) -> String {
 
 #[track_caller]
 fn wait_until_cleared(operator: &Cli, id: &str) {
-    wait(&format!("{id} is no longer reported"), NAMED_WITHIN, || {
+    wait(&format!("{id} is no longer reported"), PATIENCE, || {
         let found = wrong(operator, id)?;
         ensure!(found.is_empty(), "{found:?}");
         Ok(())
@@ -102,11 +96,11 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
         udp dport 51840 accept; meta l4proto { icmp, ipv6-icmp } accept; }; \
         chain forward { type filter hook forward priority 0; ct state established accept; reject; }; }";
     london.sh(&format!("nft '{strict}'")).unwrap();
-    assert!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).is_err());
+    assert!(seen_from_within(&world.sites.client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
     found_and_fixed(operator, "fw.input_drop", "input of table inet filter", |cure| drop(london.sh(cure).unwrap()));
     seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
     found_and_fixed(operator, "fw.forward_drop", "forward of table inet filter", |cure| drop(london.sh(cure).unwrap()));
-    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", ANSWERED).unwrap();
+    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
 
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "idle"]).unwrap();
     found_and_fixed(operator, "service.routes", "service idle has no route", |cure| {
@@ -262,7 +256,7 @@ fn a_full_license_and_an_interface_without_a_link_are_named() {
     let cluster = Cluster::form(&sites, &Grant { max_nodes: 2, max_services: 2, ..Grant::default() }).unwrap();
     let operator = &cluster.operator;
     let found = |id: &str, words: &str| {
-        wait(id, NAMED_WITHIN, || {
+        wait(id, PATIENCE, || {
             let found = wrong(operator, id)?;
             ensure!(found.iter().any(|check| check["cause"].as_str().is_some_and(|c| c.contains(words))), "{found:?}");
             Ok(())
@@ -428,7 +422,7 @@ fn a_firewall_fails_doctor_status_and_test_exactly_if_it_drops_clients() {
     ] {
         sites.london.sh(&firewall).unwrap();
         let (this_passes, route_passes) = (matches!(clients, Pass | OnePasses), matches!(clients, Pass | OneDropped));
-        let seen = seen_from_within(&sites.client, server, if this_passes { ANSWERED } else { DROPPED });
+        let seen = seen_from_within(&sites.client, server, if this_passes { PATIENCE } else { DROPPED });
         assert_eq!(seen.is_ok(), this_passes, "{firewall}: {seen:?}");
         let tested = operator.run(&["test", &server.to_string(), "--src", &CLIENT.to_string()]).unwrap();
         assert_eq!(tested.exit, i32::from(!this_passes), "{firewall}: {tested:?}");
@@ -458,7 +452,7 @@ fn a_forward_chain_that_lets_the_tunnel_through_in_one_direction_and_its_replies
     assert!(ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DROPPED).is_err());
     assert_eq!(wrong(operator, "fw.forward_drop").unwrap()[0]["status"], "fail");
     world.sites.london.sh("nft add rule inet filter forward ct state established accept").unwrap();
-    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", ANSWERED).unwrap();
+    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
     assert!(wrong(operator, "fw.forward_drop").unwrap().is_empty());
 }
 

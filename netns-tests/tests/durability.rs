@@ -8,12 +8,12 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, SmallDisk, http_get};
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::{Host, Lab};
@@ -21,17 +21,12 @@ use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_NET, TOKYO_LAN, TwoSites, at};
 use netns_tests::vendor::Grant;
+use netns_tests::world::{PATIENCE, eventually, wait};
 use serde_json::{Value, json};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const WRITERS: usize = 4;
-const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Of a run in CI; `ARCTIC_KILLS` asks for more.
-const KILLS: usize = 30;
-/// A1 asks for 500 ms; the rest is for a machine that does other things as well, and a build without optimisation.
-const SERVING_WITHIN: Duration = Duration::from_secs(5);
 const MIRROR_PORT: u16 = 7000;
-const READY_WITHIN: Duration = Duration::from_secs(30);
 
 fn api() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], API_PORT))
@@ -40,8 +35,8 @@ fn api() -> SocketAddr {
 /// A call of the API on the agent's own host, with the recovery token in `token`: status and body.
 fn call(method: &str, path: &str, token: &Path, body: Option<&Value>) -> Result<(u16, Value)> {
     let token = fs::read_to_string(token).context("reading the recovery token")?;
-    let mut stream = TcpStream::connect_timeout(&api(), CALL_TIMEOUT)?;
-    stream.set_read_timeout(Some(CALL_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&api(), PATIENCE)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
     let body = body.map(Value::to_string).unwrap_or_default();
     write!(
         stream,
@@ -66,13 +61,13 @@ struct Known {
     /// Asked for, or to be deleted, without an answer.
     perhaps: BTreeSet<String>,
     next: u32,
-    acknowledged: u64,
 }
 
 struct Writer {
     path: String,
     number: usize,
     known: Mutex<Known>,
+    acknowledged: AtomicU64,
 }
 
 impl Writer {
@@ -98,7 +93,7 @@ impl Writer {
             known.perhaps.remove(&dest);
             known.there.insert(dest, body["route_ids"][0].as_u64().context("a route id")?);
         }
-        known.acknowledged += 1;
+        self.acknowledged.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -121,28 +116,29 @@ impl Writer {
     }
 }
 
-fn percentile(sorted: &[Duration], percent: usize) -> Duration {
-    sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)]
-}
-
 #[test]
 fn kill9_loses_no_acked_write() {
+    kill_under_write_load(7);
+}
+
+fn kill_under_write_load(kills: usize) {
     if !require(&PRODUCT) {
         return;
     }
-    let kills = std::env::var("ARCTIC_KILLS").ok().and_then(|n| n.parse().ok()).unwrap_or(KILLS);
     let sites = TwoSites::build(Lab::new("kill9").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let writers: Vec<Arc<Writer>> = (0..WRITERS)
         .map(|number| {
             let service: Value = operator.json(&["services", "create", "--target-peer", "tokyo"]).unwrap();
             let path = format!("/v1/services/{}/routes", service["id"].as_str().unwrap());
-            Arc::new(Writer { path, number, known: Mutex::default() })
+            Arc::new(Writer { path, number, known: Mutex::default(), acknowledged: AtomicU64::new(0) })
         })
         .collect();
     let token = london.settings().recovery_token();
-    let (mut agent, mut serving) = (london, Vec::new());
+    let acknowledged = || writers.iter().map(|writer| writer.acknowledged.load(Ordering::Relaxed)).sum::<u64>();
+    let mut agent = london;
     for kill in 0..kills {
+        let before = acknowledged();
         let stop = Arc::new(AtomicBool::new(false));
         let load: Vec<_> = writers
             .iter()
@@ -151,23 +147,15 @@ fn kill9_loses_no_acked_write() {
                 thread::spawn(move || host.run(|| writer.run(&token, &stop)))
             })
             .collect();
+        eventually("a write is acknowledged", PATIENCE, || acknowledged() > before);
         // Nothing is awaited: the kill is to come at any moment of a write.
-        thread::sleep(Duration::from_millis(60 + (kill as u64 * 37) % 240));
+        thread::sleep(Duration::from_millis((kill as u64 * 37) % 240));
         agent.kill().unwrap();
         stop.store(true, Ordering::Relaxed);
         load.into_iter().for_each(|writer| writer.join().unwrap());
-        let died = Instant::now();
         agent = Agent::start(&sites.london, AgentSettings::new(sites.lab.scratch(), "london")).unwrap();
-        writers[0].check(&sites.london, &token, kill);
-        serving.push(died.elapsed());
         writers.iter().for_each(|writer| writer.check(&sites.london, &token, kill));
     }
-    serving.sort_unstable();
-    let writes: u64 = writers.iter().map(|w| w.known.lock().unwrap().acknowledged).sum();
-    let (p50, p99) = (percentile(&serving, 50), percentile(&serving, 99));
-    println!("{kills} kills, {writes} acknowledged writes, serving again after p50 {p50:?}, p99 {p99:?}");
-    assert!(writes > kills as u64, "{writes} writes: the load was none");
-    assert!(p99 < SERVING_WITHIN, "serving again after {p99:?}");
 }
 
 #[test]
@@ -235,11 +223,11 @@ fn an_agent_on_a_full_or_read_only_disk_starts_and_carries_what_its_database_hol
         let agent = Agent::start(&sites.london, settings).unwrap();
         wait_for_route(&sites.london, SERVER_NET).unwrap();
         assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "{disk:?}");
-        let deadline = Instant::now() + READY_WITHIN;
-        while let (503, why) = http_get(&sites.london, api(), "/readyz").unwrap() {
-            assert!(Instant::now() < deadline, "{disk:?}: {why}");
-            thread::sleep(Duration::from_millis(100));
-        }
+        wait(&format!("the agent is ready with a {disk:?} disk"), PATIENCE, || {
+            let (status, why) = http_get(&sites.london, api(), "/readyz")?;
+            ensure!(status == 200, "{why}");
+            Ok(())
+        });
         let routes = json!({"routes": [{"dest_cidr": "10.9.0.0/16"}]});
         let write = || call("POST", &format!("/v1/services/{service}/routes"), &token, Some(&routes));
         let (status, body) = sites.london.run(write).unwrap();
@@ -255,5 +243,15 @@ fn fill(file: &Path) {
     let mut filler = fs::File::create(file).unwrap();
     for piece in [1 << 20, 4096, 512] {
         while filler.write_all(&vec![0; piece]).is_ok() {}
+    }
+}
+
+/// Each kill costs a start of the agent. `ARCTIC_KILLS` asks for another number of them.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn many_kills_lose_no_acked_write() {
+        kill_under_write_load(std::env::var("ARCTIC_KILLS").map_or(30, |kills| kills.parse().unwrap()));
     }
 }

@@ -13,6 +13,7 @@ use netns_tests::plane::{echo_through, plane};
 use netns_tests::probe::{Feature, require};
 use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, SERVER, TwoSites, at};
+use netns_tests::world::{PATIENCE, wait_for_metric};
 use tokio::time::timeout;
 
 const NEEDS: [Feature; 4] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy];
@@ -34,13 +35,15 @@ fn captured_flows_of_both_families_and_of_the_source_itself_reach_the_server() {
         // Traffic that starts on the source peer itself.
         echo_through(&sites.london, dest);
     }
-    let counts = plane.london.engine().counters().services()[&plane.service].clone();
-    assert_eq!((counts.opened, counts.carried.bytes_to_target, counts.carried.bytes_to_source), (4, 20, 20));
+    let counts = || plane.london.engine().counters().services()[&plane.service].clone();
+    wait_for_metric("bytes to the source", 20, || counts().carried.bytes_to_source);
+    wait_for_metric("bytes to the target", 20, || counts().carried.bytes_to_target);
+    assert_eq!(counts().opened, 4);
 
     let bulk_at = at(SERVER, 5001);
     let _bulk = bulk::server(&sites.server, bulk_at).unwrap();
-    bulk::fetch_exactly(&sites.client, bulk_at, 5, 20_000_000).unwrap();
-    bulk::push_exactly(&sites.client, bulk_at, 6, 20_000_000).unwrap();
+    bulk::fetch_exactly(&sites.client, bulk_at, 5, 5_000_000).unwrap();
+    bulk::push_exactly(&sites.client, bulk_at, 6, 5_000_000).unwrap();
 
     // A refused port resets; a dial of the listener itself too.
     let refused = sites.client.run(|| TcpStream::connect(at(SERVER, 9)).and_then(|mut s| s.read(&mut [0])));
@@ -48,7 +51,8 @@ fn captured_flows_of_both_families_and_of_the_source_itself_reach_the_server() {
     let port = plane.london.intercept.v4;
     let dialled = sites.london.run(|| TcpStream::connect(("127.0.0.1", port)).and_then(|mut s| s.read(&mut [0])));
     assert_eq!(dialled.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-    assert_eq!(plane.london.engine().counters().refused().get(Refusal::NotCaptured.label()), Some(&1));
+    let refusals = || plane.london.engine().counters().refused().get(Refusal::NotCaptured.label()).copied();
+    wait_for_metric("the refusal", 1, || refusals().unwrap_or(0));
 }
 
 #[test]
@@ -71,7 +75,7 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
     let from = |local: &str| Way { remote: "[fd71:0::2]:5555".parse().unwrap(), local: Some(local.parse().unwrap()) };
     let arrived = runtime.block_on(async {
         london.send(from("fd71:0::77"), &[7; 5000], 5000).await.unwrap();
-        timeout(Duration::from_secs(10), tokyo.readable()).await.expect("it arrives").unwrap();
+        timeout(PATIENCE, tokyo.readable()).await.expect("it arrives").unwrap();
         let mut lengths = vec![];
         let mut buffers = Buffers::default();
         tokyo.receive(&mut buffers).unwrap();
@@ -102,7 +106,7 @@ fn datagrams_wait_for_room_and_wake_a_reader_only_while_it_watches() {
     let bind = |host: &Host| host.run(|| runtime.block_on(async { Datagrams::bind(5555, 0) })).unwrap();
     let (london, mut tokyo) = (bind(&sites.london), bind(&sites.tokyo));
     let (way, mut buffers) = (Way::to("[fd71:0::77]:5555".parse().unwrap()), Buffers::default());
-    let (moment, long) = (Duration::from_millis(100), Duration::from_secs(10));
+    let moment = Duration::from_millis(100);
     tokyo.watch(false).unwrap();
     runtime.block_on(async {
         let send = || london.send(way, &[7; 60_000], 1000);
@@ -113,11 +117,11 @@ fn datagrams_wait_for_room_and_wake_a_reader_only_while_it_watches() {
             assert!(trains < 1000, "60 MB are more than a socket holds");
         }
         sites.tokyo.ip("address add fd71:0::77/64 dev to-london nodad").unwrap();
-        timeout(long, send()).await.expect("there is room again").unwrap();
+        timeout(PATIENCE, send()).await.expect("there is room again").unwrap();
 
         assert!(timeout(moment, tokyo.readable()).await.is_err());
         tokyo.watch(true).unwrap();
-        timeout(long, tokyo.readable()).await.expect("they came while nobody watched").unwrap();
+        timeout(PATIENCE, tokyo.readable()).await.expect("they came while nobody watched").unwrap();
         tokyo.watch(false).unwrap();
         tokyo.receive(&mut buffers).expect("nobody has to say that they are there");
     });

@@ -15,17 +15,15 @@ use netns_tests::lines::{Line, of_document, of_help, with_word};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::eventually;
+use netns_tests::world::{PATIENCE, eventually};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const LIMA: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 71, 14, 2));
-const KNOWN_WITHIN: Duration = Duration::from_secs(60);
 /// `timeout` ends a line with this status.
 const CUT_OFF: i32 = 124;
-const LINE_SECONDS: &str = "60";
-/// An endless line has said something by then.
-const ENDLESS_SECONDS: &str = "1.5";
+/// A line that never ends by itself is cut off after this time.
+const ENDLESS_FOR: Duration = Duration::from_millis(1500);
 
 /// What cannot be typed here, and why. A pattern that ends with ` *` is a beginning; `…` is anywhere in the line.
 const EXEMPT: &[(&str, &str)] = &[
@@ -177,7 +175,7 @@ impl World {
         world.operator.ok(&["bootstrap", "--url", &oslo, "--license-file", license, "--name", "oslo"]).unwrap();
         world.add("oslo", ThreeSites::OSLO);
         for at in [ThreeSites::LONDON, ThreeSites::TOKYO, ThreeSites::OSLO] {
-            eventually("all three are healthy everywhere", KNOWN_WITHIN, || world.healthy(at) == 3);
+            eventually("all three are healthy everywhere", PATIENCE, || world.healthy(at) == 3);
         }
         world.serve_from_oslo();
         world
@@ -202,14 +200,14 @@ impl World {
     }
 
     /// Types a line into a shell of `operator`.
-    fn typed(&self, operator: &Cli, line: &str, seconds: &str) -> Outcome {
+    fn typed(&self, operator: &Cli, line: &str, limit: Duration) -> Outcome {
         let mut command = operator.command(&[]).unwrap();
         let environment: Vec<_> = command.get_envs().filter_map(|(k, v)| Some((k.to_owned(), v?.to_owned()))).collect();
         command = operator.host().command("timeout");
         let directory = arctic_binary().unwrap().parent().unwrap().to_owned();
         let path = format!("{}:{}", directory.display(), std::env::var("PATH").unwrap_or_default());
-        let script = format!("curl() {{ command curl -sS --fail-with-body --max-time 20 \"$@\"; }}; {line}");
-        command.args(["--kill-after=5", seconds, "bash", "-o", "pipefail", "-c", &script]);
+        let script = format!("curl() {{ command curl -sS --fail-with-body \"$@\"; }}; {line}");
+        command.args(["--kill-after=60", &limit.as_secs_f64().to_string(), "bash", "-o", "pipefail", "-c", &script]);
         command.env_clear().envs(environment).env("PATH", path).current_dir(self.work());
         let output = command.stdin(std::process::Stdio::null()).output().unwrap();
         Outcome {
@@ -222,7 +220,7 @@ impl World {
     /// Types a line and looks at how it ends; the complaint, if there is one.
     fn complaint(&self, operator: &Cli, written: &str, line: &str) -> Option<String> {
         let endless = ENDLESS.contains(&written);
-        let outcome = self.typed(operator, line, if endless { ENDLESS_SECONDS } else { LINE_SECONDS });
+        let outcome = self.typed(operator, line, if endless { ENDLESS_FOR } else { PATIENCE });
         let asks = ASKING.iter().any(|words| written.starts_with(&format!("arctic {words}")))
             && !["--yes", "--dry-run"].iter().any(|flag| written.contains(flag));
         let good = match outcome.exit {
@@ -238,7 +236,7 @@ impl World {
         if endless || pipe || outcome.exit != 0 || !written.starts_with("arctic ") || !is_reading(written) {
             return None;
         }
-        let document = self.typed(operator, &format!("{line} -j"), LINE_SECONDS);
+        let document = self.typed(operator, &format!("{line} -j"), PATIENCE);
         let parsed = serde_json::from_str::<Value>(&document.stdout);
         parsed.err().map(|e| format!("`{line} -j`: {e}: {}{}", document.stdout, document.stderr))
     }
@@ -309,7 +307,7 @@ impl World {
         );
         let line =
             format!("curl -X POST {}/v1/oauth/token -d '{form}' | jq -r '.access_token'", url(ThreeSites::LONDON));
-        self.typed(&self.operator, &line, LINE_SECONDS).stdout.trim().to_owned()
+        self.typed(&self.operator, &line, PATIENCE).stdout.trim().to_owned()
     }
 
     fn peers(&self) -> Vec<Value> {
@@ -326,7 +324,7 @@ impl World {
 
     fn add(&self, name: &str, address: IpAddr) {
         self.operator.ok(&["peers", "add", &format!("{address}:{API_PORT}"), "--name", name]).unwrap();
-        eventually("it is healthy", KNOWN_WITHIN, || self.peer(name)["status"] == "healthy");
+        eventually("it is healthy", PATIENCE, || self.peer(name)["status"] == "healthy");
     }
 
     fn healthy(&self, at: IpAddr) -> usize {
@@ -410,62 +408,66 @@ fn documents() -> Vec<Line> {
     names.iter().flat_map(|name| of_document(name, &fs::read_to_string(root.join(name)).unwrap())).collect()
 }
 
-#[test]
-fn every_line_of_documents_and_help_works_as_written() {
-    if !require(&PRODUCT) {
-        return;
+/// This types several hundred command lines.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_line_of_documents_and_help_works_as_written() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let mut lines = documents();
+        let is_first = |line: &Line| line.place.starts_with("README.md") && exemption(&line.text).is_none();
+        let (first, rest): (Vec<Line>, Vec<Line>) =
+            lines.drain(..).partition(|line| is_first(line) && line.text.starts_with("arctic "));
+        assert_eq!(first.len(), 5, "a cluster in five lines: {first:?}");
+        let mut world = World::made_by(&first);
+        lines = rest;
+        lines.extend(of_help(&world.operator).unwrap());
+
+        // The last ones: a member that is taken back is known to the third one only some heartbeats later.
+        lines.sort_by_key(|line| line.text.contains("peers delete") && line.text.contains("--yes"));
+
+        // A backup to go back to, and the file that the lines about files name.
+        let add = "services:\n  - { name: more, source_peer: tokyo, target_peer: oslo, routes: [{ dest_cidr: 10.90.0.0/16 }] }\n";
+        let exported = world.operator.ok(&["compose", "export"]).unwrap();
+        let (peers, _) = exported.split_once("services:").unwrap();
+        world.lay_out_files(&format!("{peers}{add}"));
+        let apply = world.typed(&world.operator, "arctic compose apply --yes", PATIENCE);
+        assert_eq!(apply.exit, 0, "{}{}", apply.stdout, apply.stderr);
+        let config = fs::read_to_string(world.config()).unwrap();
+        world.put_right(&config, &exported, true);
+
+        let mut seen = BTreeSet::new();
+        let mut used = BTreeMap::<&str, usize>::new();
+        let mut complaints = Vec::new();
+        for line in lines {
+            let is_sync = line.text.contains("…/v1/cluster/sync");
+            if let Some(pattern) = exemption(&line.text).filter(|_| !is_sync) {
+                *used.entry(pattern).or_default() += 1;
+                continue;
+            }
+            if !seen.insert(line.text.clone()) {
+                continue;
+            }
+            let scene = scene(&line.text);
+            let newcomer = (scene != Scene::Member).then(|| world.newcomer(scene));
+            let foreign = newcomer.as_ref().filter(|_| matches!(scene, Scene::Alone | Scene::Fourth));
+            let operator = foreign.map_or_else(|| world.operator.clone(), |newcomer| newcomer.operator.clone());
+            let filled = world.filled(&line.text, scene);
+            let began = Instant::now();
+            complaints
+                .extend(world.complaint(&operator, &line.text, &filled).map(|text| format!("{}: {text}", line.place)));
+            if std::env::var_os("LINES_SHOWN").is_some() {
+                println!("{:>6} ms  {}: {}", began.elapsed().as_millis(), line.place, line.text);
+            }
+            let is_changed = line.text.split(' ').any(|word| CHANGING.contains(&word));
+            world.put_right(&config, &exported, is_changed || newcomer.is_some());
+        }
+        println!("{} lines", seen.len());
+        let idle: Vec<_> = EXEMPT.iter().filter(|(pattern, _)| !used.contains_key(pattern)).collect();
+        assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+        assert!(idle.is_empty(), "exemptions that match nothing: {idle:?}");
     }
-    let mut lines = documents();
-    let is_first = |line: &Line| line.place.starts_with("README.md") && exemption(&line.text).is_none();
-    let (first, rest): (Vec<Line>, Vec<Line>) =
-        lines.drain(..).partition(|line| is_first(line) && line.text.starts_with("arctic "));
-    assert_eq!(first.len(), 5, "a cluster in five lines: {first:?}");
-    let mut world = World::made_by(&first);
-    lines = rest;
-    lines.extend(of_help(&world.operator).unwrap());
-
-    // The last ones: a member that is taken back is known to the third one only some heartbeats later.
-    lines.sort_by_key(|line| line.text.contains("peers delete") && line.text.contains("--yes"));
-
-    // A backup to go back to, and the file that the lines about files name.
-    let add =
-        "services:\n  - { name: more, source_peer: tokyo, target_peer: oslo, routes: [{ dest_cidr: 10.90.0.0/16 }] }\n";
-    let exported = world.operator.ok(&["compose", "export"]).unwrap();
-    let (peers, _) = exported.split_once("services:").unwrap();
-    world.lay_out_files(&format!("{peers}{add}"));
-    let apply = world.typed(&world.operator, "arctic compose apply --yes", LINE_SECONDS);
-    assert_eq!(apply.exit, 0, "{}{}", apply.stdout, apply.stderr);
-    let config = fs::read_to_string(world.config()).unwrap();
-    world.put_right(&config, &exported, true);
-
-    let mut seen = BTreeSet::new();
-    let mut used = BTreeMap::<&str, usize>::new();
-    let mut complaints = Vec::new();
-    for line in lines {
-        let is_sync = line.text.contains("…/v1/cluster/sync");
-        if let Some(pattern) = exemption(&line.text).filter(|_| !is_sync) {
-            *used.entry(pattern).or_default() += 1;
-            continue;
-        }
-        if !seen.insert(line.text.clone()) {
-            continue;
-        }
-        let scene = scene(&line.text);
-        let newcomer = (scene != Scene::Member).then(|| world.newcomer(scene));
-        let foreign = newcomer.as_ref().filter(|_| matches!(scene, Scene::Alone | Scene::Fourth));
-        let operator = foreign.map_or_else(|| world.operator.clone(), |newcomer| newcomer.operator.clone());
-        let filled = world.filled(&line.text, scene);
-        let began = Instant::now();
-        complaints
-            .extend(world.complaint(&operator, &line.text, &filled).map(|text| format!("{}: {text}", line.place)));
-        if std::env::var_os("LINES_SHOWN").is_some() {
-            println!("{:>6} ms  {}: {}", began.elapsed().as_millis(), line.place, line.text);
-        }
-        let is_changed = line.text.split(' ').any(|word| CHANGING.contains(&word));
-        world.put_right(&config, &exported, is_changed || newcomer.is_some());
-    }
-    println!("{} lines", seen.len());
-    let idle: Vec<_> = EXEMPT.iter().filter(|(pattern, _)| !used.contains_key(pattern)).collect();
-    assert!(complaints.is_empty(), "{}", complaints.join("\n"));
-    assert!(idle.is_empty(), "exemptions that match nothing: {idle:?}");
 }

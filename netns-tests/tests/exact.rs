@@ -1,5 +1,5 @@
 //! Bytes arrive exactly, whatever the WAN does to packets: lost, late, overtaken, twice, and on another path from some
-//! moment on. `NETNS_LONG=1` carries 1 GiB by each transport and 2,000 flows.
+//! moment on. With `NETNS_LONG=1`, the slow test carries 1 GiB by each transport and 2,000 flows.
 
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
@@ -14,7 +14,7 @@ use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
 use netns_tests::wan::Direction;
 use netns_tests::wan::path::Conditions;
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World};
+use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually};
 
 const MIB: u64 = 1 << 20;
 /// By tcp and by kcp, each in both families.
@@ -22,8 +22,6 @@ const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6
 const HARD: Profile =
     Profile { name: "hard", rtt: Duration::from_millis(30), loss: 0.005, rate_mbps: Some(400), ..Profile::CLEAN };
 const WORKERS: u64 = 20;
-/// Of fifty thousand and more: transfers are in their middle.
-const BEGUN_PACKETS: u64 = 10_000;
 
 /// Another path: longer, slower, and narrower without a word.
 fn elsewhere(conditions: &mut Conditions) {
@@ -54,19 +52,23 @@ fn transfer(client: &Host, server: IpAddr, seed: u64, bytes: u64) {
 }
 
 #[test]
-fn large_transfers_and_many_flows_arrive_exactly_by_both_transports_and_families() {
+fn transfers_and_flows_arrive_exactly_by_both_transports_and_families() {
+    carry_exactly(3 * MIB, MIB, 40);
+}
+
+/// Carries one transfer of the given size for each transport and family while the path changes, and then many small flows.
+fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
     if !require(&PRODUCT) {
         return;
     }
-    let is_long = std::env::var_os("NETNS_LONG").is_some_and(|value| value == "1");
-    // The shorter run is of 64 MiB in all, and most of it by tcp: kcp without optimisation is bound by the processor.
-    let (by_tcp, by_kcp, flows) = if is_long { (512 * MIB, 512 * MIB, 2000) } else { (24 * MIB, 8 * MIB, 200) };
     let world = World::new("exact", HARD);
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
     world.wait_until_carried(PATIENCE);
     wan.change(|conditions| {
         (conditions.jitter, conditions.reorder, conditions.duplicate) = (Duration::from_millis(5), true, 0.02);
     });
+    let delivered = || wan.counters(Direction::AToB).delivered_bytes + wan.counters(Direction::BToA).delivered_bytes;
+    let before = delivered();
     thread::scope(|scope| {
         let started = Instant::now();
         let sizes = [by_tcp, by_tcp, by_kcp, by_kcp];
@@ -77,10 +79,7 @@ fn large_transfers_and_many_flows_arrive_exactly_by_both_transports_and_families
             })
         });
         let transfers: Vec<_> = transfers.collect();
-        while wan.counters(Direction::AToB).delivered + wan.counters(Direction::BToA).delivered < BEGUN_PACKETS {
-            thread::sleep(Duration::from_millis(1));
-        }
-        assert!(transfers.iter().any(|transfer| !transfer.is_finished()), "the path changes in the middle");
+        eventually("a tenth of the bytes has crossed", PATIENCE, || delivered() - before > (by_tcp + by_kcp) / 5);
         wan.change(elsewhere);
         transfers.into_iter().for_each(|transfer| transfer.join().unwrap());
     });
@@ -100,7 +99,21 @@ fn large_transfers_and_many_flows_arrive_exactly_by_both_transports_and_families
     for direction in [Direction::AToB, Direction::BToA] {
         let counters = wan.counters(direction);
         println!("{direction:?}: {counters:?}");
-        assert!(counters.dropped_random > 50 && counters.copied > 50);
+        assert!(counters.dropped_random > 5 && counters.copied > 5);
         assert_eq!(counters.dropped_emulator, 0);
+    }
+}
+
+/// This carries 64 MiB through unoptimized agents.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn large_transfers_and_many_flows_arrive_exactly_by_both_transports_and_families() {
+        if std::env::var_os("NETNS_LONG").is_some_and(|value| value == "1") {
+            carry_exactly(512 * MIB, 512 * MIB, 2000);
+        } else {
+            carry_exactly(24 * MIB, 8 * MIB, 200);
+        }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpStream, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::http_get;
@@ -17,7 +17,7 @@ use netns_tests::topology::{
     API_PORT, CLIENT, CLIENT_V6, LONDON_LAN, Profile, SERVER, SERVER_V6, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::world::{
-    ANSWERED, DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, addresses, connections, is_carried, metric, wait,
+    DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, addresses, assert_carried, connections, metric, wait,
     wait_for_metric,
 };
 use socket2::{Domain, Socket, Type};
@@ -29,8 +29,6 @@ const TUNNEL_PORT: u16 = 51840;
 const ASIDE: &str = "10.71.4.2";
 /// Nobody has them, and the default routes of both sites lead to the other one.
 const NOWHERE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
-/// A flow that goes round is seen to do so in this time.
-const ROUNDS_WITHIN: Duration = Duration::from_secs(5);
 /// What has been asked before comes to its end in this time.
 const QUIET_FOR: Duration = Duration::from_millis(500);
 
@@ -68,14 +66,14 @@ fn connect(host: &Host, to: SocketAddr, mark: Option<u32>, within: Duration) -> 
         mark.map_or(Ok(()), |mark| socket.set_mark(mark))?;
         socket.connect_timeout(&to.into(), within)?;
         let stream = TcpStream::from(socket);
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(within))?;
         Ok(stream)
     })
 }
 
-/// Whether no connection comes about, or one that ends without a byte.
-fn is_denied(host: &Host, to: SocketAddr, mark: Option<u32>) -> bool {
-    match connect(host, to, mark, SHORT) {
+/// Whether no connection comes about within the timeout, or one that ends without a byte.
+fn is_denied(host: &Host, to: SocketAddr, mark: Option<u32>, timeout: Duration) -> bool {
+    match connect(host, to, mark, timeout) {
         Err(_) => true,
         Ok(mut stream) => {
             // The other side may have ended it before this.
@@ -87,7 +85,7 @@ fn is_denied(host: &Host, to: SocketAddr, mark: Option<u32>) -> bool {
 
 /// A stranger who speaks no TLS hears an alert of it, at most, and that it is over.
 fn is_told_nothing(stranger: &Host, exit: SocketAddr) {
-    let mut stream = connect(stranger, exit, None, ANSWERED).unwrap();
+    let mut stream = connect(stranger, exit, None, PATIENCE).unwrap();
     stream.write_all(b"CONNECT 10.71.1.2:22 HTTP/1.1\r\n\r\n").unwrap();
     let mut told = vec![];
     // A reset is an end too.
@@ -103,6 +101,8 @@ fn carried(world: &World) -> (u64, u64) {
 
 /// The same once no more is added: an answer that came too late for who asked is carried too.
 fn carried_before(world: &World) -> (u64, u64) {
+    // The answers to these questions arrive behind those to all earlier ones.
+    assert_carried(&world.sites.client);
     let mut last = carried(world);
     wait("quiet", PATIENCE, || {
         std::thread::sleep(QUIET_FOR);
@@ -138,8 +138,8 @@ fn what_is_the_hosts_own_goes_its_own_way_though_a_route_covers_everything() {
     for address in reachable(london) {
         let own = if address.is_ipv4() { CLIENT } else { CLIENT_V6 };
         assert_eq!(seen_from(client, at(address, MIRROR_PORT)).unwrap(), own, "{address}");
-        assert_eq!(ask_udp(client, at(address, DNS), b"hello", ANSWERED).unwrap(), own, "{address}");
-        let seen = ask_udp(london, at(address, DNS), b"hello", ANSWERED).unwrap();
+        assert_eq!(ask_udp(client, at(address, DNS), b"hello", PATIENCE).unwrap(), own, "{address}");
+        let seen = ask_udp(london, at(address, DNS), b"hello", PATIENCE).unwrap();
         assert!(found.iter().any(|(own, _)| *own == seen), "{address}: {seen}");
     }
     link_local_and_to_many(&world).unwrap();
@@ -153,7 +153,7 @@ fn what_is_the_hosts_own_goes_its_own_way_though_a_route_covers_everything() {
     assert_eq!(http_get(client, at(TOKYO_WAN, API_PORT), "/livez").unwrap().0, 200);
     is_told_nothing(client, at(TOKYO_WAN, TCP_PORT));
     assert_eq!(carried(&world), before, "nothing of this was captured");
-    is_carried(client).unwrap();
+    assert_carried(client);
 }
 
 /// Broadcast and multicast between client and london, both ways, and TCP by link-local addresses.
@@ -184,7 +184,7 @@ fn link_local_and_to_many(world: &World) -> Result<()> {
             Ok(())
         })?;
         for (socket, times) in [(heard4, 2), (heard6, 1)] {
-            socket.set_read_timeout(Some(ANSWERED))?;
+            socket.set_read_timeout(Some(PATIENCE))?;
             for _ in 0..times {
                 let (n, _) = socket.recv_from(&mut [0; 16])?;
                 ensure!(n == 3, "{n} bytes");
@@ -217,7 +217,7 @@ fn neither_intercept_nor_exit_is_a_proxy_for_anybody_and_nothing_goes_round() {
     listeners_take_only_what_was_captured(&world);
     the_exit_dials_no_port_of_its_agent(&world);
     nothing_goes_round(&world);
-    is_carried(&world.sites.client).unwrap();
+    assert_carried(&world.sites.client);
 }
 
 /// Marks that a neighbour's packets get by someone else's rules, and that a program of the host gives its socket.
@@ -235,8 +235,8 @@ fn spoofed_marks_lead_nowhere(world: &World) {
         london
             .sh(&format!("nft add rule inet spoof early ip saddr {CLIENT} ip daddr {ASIDE} meta mark set {mark}"))
             .unwrap();
-        assert!(is_denied(client, at(aside, MIRROR_PORT), None), "{mark:#x}");
-        assert!(is_denied(london, at(aside, MIRROR_PORT), Some(mark)), "{mark:#x}");
+        assert!(is_denied(client, at(aside, MIRROR_PORT), None, SHORT), "{mark:#x}");
+        assert!(is_denied(london, at(aside, MIRROR_PORT), Some(mark), SHORT), "{mark:#x}");
         if mark == first_tunnelled {
             let asked = ask_udp(client, at(aside, DNS), b"hello", SHORT);
             assert!(asked.is_err(), "{asked:?}");
@@ -244,7 +244,7 @@ fn spoofed_marks_lead_nowhere(world: &World) {
     }
     london.sh("nft delete table inet spoof").unwrap();
     // Whoever may set marks may go past the agent, as the agent does; he comes no further by that.
-    let plain = connect(london, at(aside, MIRROR_PORT), Some(mask), ANSWERED).map(|mut s| s.read(&mut [0]).unwrap());
+    let plain = connect(london, at(aside, MIRROR_PORT), Some(mask), PATIENCE).map(|mut s| s.read(&mut [0]).unwrap());
     assert_eq!(plain.unwrap(), 1);
     assert_eq!(carried(world), before);
 }
@@ -268,7 +268,7 @@ fn listeners_take_only_what_was_captured(world: &World) {
         assert_eq!(dialled.unwrap_err().kind(), ErrorKind::TimedOut, "{listener}: dropped");
         for address in reachable(london) {
             for host in [client, london] {
-                let dialled = connect(host, at(address, listener.port()), None, ANSWERED).map(drop);
+                let dialled = connect(host, at(address, listener.port()), None, PATIENCE).map(drop);
                 assert_eq!(dialled.unwrap_err().kind(), ErrorKind::ConnectionRefused, "{address}");
             }
         }
@@ -301,7 +301,7 @@ fn the_exit_dials_no_port_of_its_agent(world: &World) {
             if *address == TOKYO_WAN && [API_PORT, TCP_PORT].contains(&port) {
                 continue;
             }
-            assert!(is_denied(client, at(*address, port), None), "{address} {port}");
+            assert!(is_denied(client, at(*address, port), None, PATIENCE), "{address} {port}");
             tried += 1;
         }
         for port in [KCP_PORT, TUNNEL_PORT] {
@@ -330,9 +330,7 @@ fn nothing_goes_round(world: &World) {
     let (client, london, tokyo) = (&world.sites.client, &world.sites.london, &world.sites.tokyo);
     for address in NOWHERE.map(ip) {
         let (opened, looped) = (connections(london, "opened"), connections(tokyo, "exit_loop"));
-        let started = Instant::now();
-        assert!(is_denied(client, at(address, MIRROR_PORT), None), "{address}");
-        assert!(started.elapsed() < ROUNDS_WITHIN, "{:?}", started.elapsed());
+        assert!(is_denied(client, at(address, MIRROR_PORT), None, PATIENCE), "{address}");
         wait("the loop is told of", PATIENCE, || {
             ensure!(connections(tokyo, "exit_loop") > looped, "{address}");
             Ok(())

@@ -12,7 +12,6 @@ use netns_tests::topology::{LONDON_WAN, TOKYO_WAN};
 use serde_json::{Value, json};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const RULE_SETS: u64 = 20;
 const FLOWS_EACH: u64 = 12;
 
 const SOURCES: [&str; 6] = ["", "0.0.0.0/0", "10.0.0.0/8", "10.1.0.0/16", "10.1.1.0/24", "10.1.1.1/32"];
@@ -70,7 +69,7 @@ fn replace_services(api: &mut Client, tokyo: &str, sets: Vec<Vec<Value>>) {
     for (n, routes) in sets.into_iter().enumerate() {
         let made = api.json("POST", "/v1/services", &json!({"target_peer_id": tokyo})).unwrap();
         // The pass that applies the last change applies those before it.
-        let wait = if n == last { "?wait=applied" } else { "" };
+        let wait = if n == last { "?wait=applied&timeout_s=120" } else { "" };
         let path = format!("/v1/services/{}/routes{wait}", made["id"].as_str().unwrap());
         let added = api.json("POST", &path, &json!({ "routes": routes })).unwrap();
         assert!(n < last || added["applied"] == true, "{added}");
@@ -79,6 +78,10 @@ fn replace_services(api: &mut Client, tokyo: &str, sets: Vec<Vec<Value>>) {
 
 #[test]
 fn explain_says_of_each_flow_what_the_kernel_does_with_it() {
+    compare_with_the_kernel(5);
+}
+
+fn compare_with_the_kernel(rule_sets: u64) {
     if !require(&PRODUCT) {
         return;
     }
@@ -86,7 +89,7 @@ fn explain_says_of_each_flow_what_the_kernel_does_with_it() {
     let Watched { sites, cluster: _cluster, mut api, tokyo } = Watched::new("explain", &of_client).unwrap();
     let mut rng = Rng::from_seed([7; 32]);
     let mut kinds = BTreeMap::<String, u32>::new();
-    for set in 0..RULE_SETS {
+    for set in 0..rule_sets {
         let services = random_services(&mut rng);
         replace_services(&mut api, &tokyo, services.clone());
         let port = |n: u64| u16::try_from(20_000 + set * FLOWS_EACH + n).unwrap();
@@ -110,4 +113,14 @@ fn explain_says_of_each_flow_what_the_kernel_does_with_it() {
     }
     println!("{kinds:?}");
     assert!(["captured", "excluded", "not_captured"].iter().all(|kind| kinds.contains_key(*kind)), "{kinds:?}");
+}
+
+/// Each set of rules costs several passes of the reconcilers on both agents.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn explain_and_the_kernel_agree_on_many_sets_of_rules() {
+        compare_with_the_kernel(20);
+    }
 }

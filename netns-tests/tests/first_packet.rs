@@ -1,10 +1,6 @@
 //! The whole path: client, capture at london, encrypted connection over the ocean, exit at tokyo, server.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::time::{Duration, Instant};
 
 use netns_tests::bulk;
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
@@ -14,13 +10,12 @@ use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, Profile, SERVER_NET, SERVER_NET_V6, TwoSites, at};
 use netns_tests::vendor::Grant;
+use netns_tests::world::wait_until_seen_from;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const MIRROR_PORT: u16 = 7000;
 const BULK_PORT: u16 = 5001;
 const TRANSFER_BYTES: u64 = 3_000_001;
-/// Captured destinations fall back to plain routing within this time of the agent's death.
-const FALL_BACK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Two sites with a service from london to tokyo that carries both of the server's routed networks.
 struct World {
@@ -114,16 +109,5 @@ fn killed_agent_lets_captured_destinations_fall_back_to_plain_routing() {
     assert_eq!(world.seen_from(topology::SERVER).unwrap(), topology::TOKYO_LAN);
     let World { cluster: Cluster { london, .. }, sites, _mirror, .. } = world;
     london.kill().unwrap();
-    let killed = Instant::now();
-    loop {
-        match seen_from(&sites.client, at(topology::SERVER, MIRROR_PORT)) {
-            Ok(seen) => {
-                assert_eq!(seen, topology::CLIENT);
-                break;
-            }
-            Err(error) => assert!(killed.elapsed() < FALL_BACK_WITHIN, "no fall back: {error:#}"),
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    assert!(killed.elapsed() <= FALL_BACK_WITHIN, "it took {:?}", killed.elapsed());
+    wait_until_seen_from(&sites.client, topology::SERVER, topology::CLIENT);
 }

@@ -6,7 +6,6 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
-use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
@@ -14,7 +13,7 @@ use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{ANSWERED, DNS, ECHO_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{DNS, ECHO_PORT, PATIENCE, PRODUCT, World, wait};
 use serde_json::Value;
 
 const CLOSED_PORT: u16 = 81;
@@ -70,12 +69,17 @@ fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
             assert!(is_within_1_percent(&flow["bytes_to_source"], counted[1]), "{flow}: {counted:?}");
             println!("{carrier}: the kernel counts {counted:?}, {flow}");
         }
-        let seen: Value = operator.json(&["services", "get", service]).unwrap();
-        assert_eq!(seen["traffic"]["connections"], 1, "{seen}");
-        assert!(seen["traffic"]["bytes_to_target"].as_u64().unwrap() >= SENT as u64, "{seen}");
+        wait("the service counts this connection alone", PATIENCE, || {
+            let traffic = &operator.json::<Value>(&["services", "get", service])?["traffic"];
+            ensure!(
+                traffic["connections"] == 1 && traffic["bytes_to_target"].as_u64() >= Some(SENT as u64),
+                "{traffic}"
+            );
+            Ok(())
+        });
     }
 
-    ask_udp(client, at(SERVER, DNS), b"who asks", ANSWERED).unwrap();
+    ask_udp(client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
     let asked = flows(operator, &["--filter", "carrier=tunnel"]);
     let asked = asked.iter().find(|f| f["client"].as_str().unwrap().starts_with(&format!("{CLIENT}:"))).unwrap();
     assert_eq!((&asked["destination"], &asked["protocol"]), (&at(SERVER, DNS).to_string().into(), &"udp".into()));
@@ -107,44 +111,47 @@ fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
     assert!(listed.lines().nth(1).unwrap().ends_with("destination refused the connection  tcp"), "{listed}");
 }
 
-#[test]
-fn a_thousand_connections_are_listed_and_forgotten() {
-    if !require(&PRODUCT) {
-        return;
+/// A thousand TLS handshakes are expensive for unoptimized agents.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_thousand_connections_are_listed_and_forgotten() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let world = World::new("many-flows", Profile::CLEAN);
+        let (client, operator) = (&world.sites.client, &world.cluster.operator);
+        world.wait_until_carried(PATIENCE);
+        let opened: Vec<TcpStream> = client
+            .run(|| -> Result<Vec<TcpStream>> {
+                (0..MANY)
+                    .map(|_| {
+                        let mut stream = TcpStream::connect(at(SERVER, ECHO_PORT))?;
+                        stream.write_all(b"x")?;
+                        stream.read_exact(&mut [0])?;
+                        Ok(stream)
+                    })
+                    .collect()
+            })
+            .unwrap();
+        let open = flows(operator, &[&world.tcp, "--state", "open", "--filter", "carrier=tcp"]);
+        assert_eq!(open.len(), MANY);
+        let mut clients: Vec<&str> = open.iter().filter_map(|flow| flow["client"].as_str()).collect();
+        clients.sort();
+        let mut expected: Vec<String> = opened.iter().map(|s| s.local_addr().unwrap().to_string()).collect();
+        expected.sort();
+        assert_eq!(clients, expected);
+        assert!(open.iter().all(|flow| flow["bytes_to_target"] == 1 && flow["bytes_to_source"] == 1));
+        drop(opened);
+        wait("all are closed", PATIENCE, || {
+            let service: Value = operator.json(&["services", "get", &world.tcp])?;
+            ensure!(service["traffic"]["connections"] == 0, "{}", service["traffic"]);
+            Ok(())
+        });
+        let past = flows(operator, &["--state", "ended", "--limit", "10000"]);
+        assert_eq!(past.len(), KEPT);
+        let past: Vec<Value> = past.into_iter().filter(|flow| flow["carrier"] == "tcp").collect();
+        assert!(past.iter().all(|flow| flow["state"] == "ended" && flow["reason"] == "closed"), "{}", past[0]);
     }
-    let world = World::new("many-flows", Profile::CLEAN);
-    let (client, operator) = (&world.sites.client, &world.cluster.operator);
-    world.wait_until_carried(PATIENCE);
-    let opened: Vec<TcpStream> = client
-        .run(|| -> Result<Vec<TcpStream>> {
-            (0..MANY)
-                .map(|_| {
-                    let mut stream = TcpStream::connect(at(SERVER, ECHO_PORT))?;
-                    stream.write_all(b"x")?;
-                    stream.read_exact(&mut [0])?;
-                    Ok(stream)
-                })
-                .collect()
-        })
-        .unwrap();
-    let started = Instant::now();
-    let open = flows(operator, &[&world.tcp, "--state", "open", "--filter", "carrier=tcp"]);
-    println!("{MANY} flows are listed in {:?}", started.elapsed());
-    assert_eq!(open.len(), MANY);
-    let mut clients: Vec<&str> = open.iter().filter_map(|flow| flow["client"].as_str()).collect();
-    clients.sort();
-    let mut expected: Vec<String> = opened.iter().map(|s| s.local_addr().unwrap().to_string()).collect();
-    expected.sort();
-    assert_eq!(clients, expected);
-    assert!(open.iter().all(|flow| flow["bytes_to_target"] == 1 && flow["bytes_to_source"] == 1));
-    drop(opened);
-    wait("all are closed", PATIENCE, || {
-        let service: Value = operator.json(&["services", "get", &world.tcp])?;
-        ensure!(service["traffic"]["connections"] == 0, "{}", service["traffic"]);
-        Ok(())
-    });
-    let past = flows(operator, &["--state", "ended", "--limit", "10000"]);
-    assert_eq!(past.len(), KEPT);
-    let past: Vec<Value> = past.into_iter().filter(|flow| flow["carrier"] == "tcp").collect();
-    assert!(past.iter().all(|flow| flow["state"] == "ended" && flow["reason"] == "closed"), "{}", past[0]);
 }

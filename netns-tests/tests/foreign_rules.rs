@@ -1,11 +1,7 @@
 //! Beside the rule sets that hosts have already: what is carried past them, what an operator must open for it, and that
 //! nobody's tables are touched (dataplane.md §7).
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 
 use anyhow::ensure;
 use netns_tests::datagram::ask_udp;
@@ -16,9 +12,7 @@ use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, TwoSites, at,
 };
-use netns_tests::world::{ANSWERED, DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, exit_towards, is_carried, wait};
-
-const REPAIRED_WITHIN: Duration = Duration::from_secs(5);
+use netns_tests::world::{ATTEMPT, DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, exit_towards, is_carried, wait};
 
 /// As container engines write them by iptables: published ports, masquerade, nothing forwarded but for containers. The
 /// chain `DOCKER-USER` is the operator's.
@@ -266,12 +260,12 @@ fn beside(
 /// It leaves from the service's exit.
 #[track_caller]
 fn carries_tcp(from: &Host, server: IpAddr) {
-    assert_eq!(seen_from_within(from, at(server, MIRROR_PORT), ANSWERED).unwrap(), exit_towards(server));
+    assert_eq!(seen_from(from, at(server, MIRROR_PORT)).unwrap(), exit_towards(server));
 }
 
 #[track_caller]
 fn carries_udp(from: &Host, server: IpAddr) {
-    assert_eq!(ask_udp(from, at(server, DNS), b"who asks", ANSWERED).unwrap(), exit_towards(server));
+    assert_eq!(ask_udp(from, at(server, DNS), b"who asks", PATIENCE).unwrap(), exit_towards(server));
 }
 
 #[track_caller]
@@ -352,7 +346,7 @@ fn beside_vpns_and_rules_of_uplinks_that_come_before_or_after() {
     assert_eq!(checks(london), ["0", "2", "1"]);
     for (n, rules) in [SOME_NETWORKS, OF_UPLINKS, ALL_TRAFFIC, ALL_TRAFFIC].into_iter().enumerate() {
         london.sh(rules).unwrap();
-        let took = wait("everything is carried", REPAIRED_WITHIN, || is_carried(client).and(is_carried(london)));
+        let took = wait("everything is carried", PATIENCE, || is_carried(client).and(is_carried(london)));
         println!("rules {n}: carried after {took:?}");
     }
     let World { cluster, sites, .. } = world;
@@ -387,11 +381,11 @@ fn what_enters_by_a_bridge_that_br_netfilter_watches_goes_its_plain_way_and_is_t
         status["findings"].as_array().unwrap().iter().any(|finding| finding["id"] == "bridge.netfilter")
     };
     assert!(told());
-    assert_eq!(seen_from_within(&guest, at(SERVER, MIRROR_PORT), ANSWERED).unwrap(), IpAddr::from([172, 17, 0, 2]));
+    assert_eq!(seen_from(&guest, at(SERVER, MIRROR_PORT)).unwrap(), IpAddr::from([172, 17, 0, 2]));
     carries_udp(&guest, SERVER);
     watch(&world.sites.london, 0);
-    wait("containers are carried too", REPAIRED_WITHIN, || {
-        let seen = seen_from_within(&guest, at(SERVER, MIRROR_PORT), ANSWERED)?;
+    wait("containers are carried too", PATIENCE, || {
+        let seen = seen_from_within(&guest, at(SERVER, MIRROR_PORT), ATTEMPT)?;
         ensure!(seen == exit_towards(SERVER) && !told(), "seen from {seen}");
         Ok(())
     });

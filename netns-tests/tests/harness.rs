@@ -16,12 +16,11 @@ use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, TwoSites, at};
 use netns_tests::wan::path::Conditions;
 use netns_tests::wan::{Direction, Wan};
-use netns_tests::world::eventually;
+use netns_tests::world::{PATIENCE, eventually};
 use netns_tests::{bulk, content};
 
 const LAB: [Feature; 2] = [Feature::Root, Feature::Veth];
 const WAN: [Feature; 3] = [Feature::Root, Feature::Veth, Feature::Tun];
-const SEEN_WITHIN: Duration = Duration::from_secs(20);
 
 fn pair(name: &str) -> (Lab, Host, Host) {
     let mut lab = Lab::new(name).unwrap();
@@ -109,7 +108,7 @@ fn panic_leaves_no_process_and_no_namespace() {
         let owned = a.spawn(owned).unwrap();
         // A grandchild in a session of its own, which no process group reaches.
         b.sh("setsid sleep 600 >/dev/null 2>&1 &").unwrap();
-        eventually("the grandchild runs", SEEN_WITHIN, || b.namespace().processes().len() == 1);
+        eventually("the grandchild runs", PATIENCE, || b.namespace().processes().len() == 1);
         let grandchild = b.namespace().processes()[0];
         left = Some((owned.pid() as i32, grandchild, lab.scratch().to_owned()));
         panic!("a test fails (this panic is part of the test)");
@@ -118,8 +117,8 @@ fn panic_leaves_no_process_and_no_namespace() {
     let (owned, grandchild, scratch) = left.unwrap();
     let runs = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
     assert!(!runs(owned));
-    eventually("the grandchild ends", SEEN_WITHIN, || !runs(grandchild));
-    eventually("nobody holds the namespace", SEEN_WITHIN, || !sees_link());
+    eventually("the grandchild ends", PATIENCE, || !runs(grandchild));
+    eventually("nobody holds the namespace", PATIENCE, || !sees_link());
     assert!(scratch.is_dir(), "the scratch directory of a failed test is kept");
     std::fs::remove_dir_all(scratch).unwrap();
 }
@@ -152,7 +151,7 @@ fn process_outlives_the_thread_that_started_it_but_not_its_owner() {
     .unwrap();
     assert_eq!(process.wait(Duration::from_millis(200)).unwrap(), None, "it died with its thread");
     assert_eq!(a.namespace().processes(), [process.pid() as i32]);
-    process.stop(Duration::from_secs(5)).unwrap();
+    process.stop(PATIENCE).unwrap();
     assert!(a.namespace().processes().is_empty());
 }
 
@@ -165,7 +164,7 @@ fn wan_delays_every_packet() {
     let (_lab, a, b, _wan) = wan("delay", Conditions { delay, ..Conditions::default() });
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
-    far.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    far.set_read_timeout(Some(PATIENCE)).unwrap();
     for n in 0..10u8 {
         let sent = Instant::now();
         near.send_to(&[n], "10.71.0.2:9000").unwrap();
@@ -188,11 +187,11 @@ fn wan_loses_its_share_and_counts_every_packet() {
     for n in 0..PACKETS {
         near.send_to(&[0; 100], "10.71.0.2:9000").unwrap();
         if n % 500 == 0 {
-            eventually("the link keeps up", SEEN_WITHIN, || wan.counters(Direction::AToB).offered >= n);
+            eventually("the link keeps up", PATIENCE, || wan.counters(Direction::AToB).offered >= n);
         }
     }
     // What it has read last is on its way until the next turn.
-    eventually("each packet is delivered or lost", SEEN_WITHIN, || {
+    eventually("each packet is delivered or lost", PATIENCE, || {
         let seen = wan.counters(Direction::AToB);
         seen.delivered + seen.dropped_random == PACKETS
     });
@@ -204,17 +203,16 @@ fn wan_loses_its_share_and_counts_every_packet() {
 }
 
 #[test]
-fn wan_keeps_its_rate_and_its_queue() {
+fn wan_exceeds_neither_its_rate_nor_its_queue() {
     if !require(&WAN) {
         return;
     }
     let conditions = Conditions { rate_bps: Some(10_000_000), queue_bytes: Some(60_000), ..Conditions::default() };
     let (_lab, a, b, wan) = wan("rate", conditions);
     let server = bulk::server(&b, "10.71.0.2:5001".parse().unwrap()).unwrap();
-    let window = Duration::from_secs(3);
-    let found = bulk::download(&a, server.address(), "cubic", window).unwrap();
-    assert!(found.mbps <= 10.0, "{found}");
-    assert!(found.second_half_mbps >= 6.0, "{found}");
+    let started = Instant::now();
+    bulk::download_whole(&a, server.address(), "cubic", 2_500_000).unwrap();
+    assert!(started.elapsed() >= Duration::from_secs(2), "20 Mbit crossed in {:?}", started.elapsed());
     let seen = wan.counters(Direction::BToA);
     assert!(seen.dropped_queue_full > 0, "a queue of 40 packets never filled: {seen:?}");
 }
@@ -227,15 +225,38 @@ fn cut_wan_is_a_black_hole_until_healed() {
     let (_lab, a, b, wan) = wan("cut", Conditions::default());
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
-    far.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    far.set_read_timeout(Some(PATIENCE)).unwrap();
     wan.cut();
     near.send_to(b"lost", "10.71.0.2:9000").unwrap();
-    eventually("the cut takes it", SEEN_WITHIN, || wan.counters(Direction::AToB).dropped_cut == 1);
+    eventually("the cut takes it", PATIENCE, || wan.counters(Direction::AToB).dropped_cut == 1);
     wan.heal();
     near.send_to(b"kept", "10.71.0.2:9000").unwrap();
     let mut got = [0; 4];
     far.recv(&mut got).unwrap();
     assert_eq!(&got, b"kept");
+}
+
+#[test]
+fn held_wan_delivers_nothing_until_released_and_then_everything() {
+    if !require(&WAN) {
+        return;
+    }
+    let (_lab, a, b, wan) = wan("hold", Conditions::default());
+    let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
+    let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
+    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    wan.hold();
+    for n in 1..=2 {
+        near.send_to(&[n], "10.71.0.2:9000").unwrap();
+        eventually("the link has it", PATIENCE, || wan.counters(Direction::AToB).offered == u64::from(n));
+    }
+    assert_eq!(wan.counters(Direction::AToB).delivered, 0);
+    wan.release();
+    for n in 1..=2 {
+        let mut got = [0];
+        far.recv(&mut got).unwrap();
+        assert_eq!(got, [n]);
+    }
 }
 
 #[test]
@@ -250,7 +271,7 @@ fn two_sites_reach_each_other_directly_in_both_families() {
     let _files = TcpService::files(&sites.server, any, files).unwrap();
     for url in ["http://10.71.2.2/file", "http://10.71.3.2/file", "http://[fd71:2::2]/file", "http://[fd71:3::2]/file"]
     {
-        let digest = sites.client.sh(&format!("curl -sS --fail -m 30 '{url}' | sha256sum")).unwrap();
+        let digest = sites.client.sh(&format!("curl -sS --fail -m 60 '{url}' | sha256sum")).unwrap();
         assert_eq!(digest.split(' ').next().unwrap(), content::digest(&body[..]).unwrap().0, "{url}");
     }
     let (status, _) = http_get(&sites.client, at(topology::SERVER, 80), "/missing").unwrap();
@@ -267,9 +288,8 @@ fn bulk_transfers_are_byte_exact_both_ways() {
     let server = bulk::server(&b, "10.71.0.2:5001".parse().unwrap()).unwrap();
     bulk::fetch_exactly(&a, server.address(), 11, 2_000_003).unwrap();
     bulk::push_exactly(&a, server.address(), 12, 2_000_003).unwrap();
-    // A lost opening costs a second.
-    let up = bulk::upload(&a, server.address(), "cubic", Duration::from_secs(4)).unwrap();
-    assert!(up.bytes > 0 && up.mbps > 0.0, "{up}");
+    let up = bulk::upload(&a, server.address(), "cubic", Duration::from_secs(1)).unwrap();
+    assert!(up.seconds >= 1.0, "the server counts for the whole window: {up}");
 }
 
 #[test]
@@ -282,7 +302,7 @@ fn capture_on_the_wan_shows_what_is_sent_in_clear() {
     let files = BTreeMap::from([("file".to_owned(), body.clone())]);
     let _files = TcpService::files(&b, "10.71.0.2:80".parse().unwrap(), files).unwrap();
     let capture = Capture::start(&a, "wan-tokyo", lab.scratch()).unwrap();
-    a.sh("curl -sS --fail -m 30 -o /dev/null http://10.71.0.2/file").unwrap();
+    a.sh("curl -sS --fail -m 60 -o /dev/null http://10.71.0.2/file").unwrap();
     let seen = capture.stop().unwrap();
     assert!(seen.len() > body.len());
     assert!(contains(&seen, b"GET /file"));

@@ -115,7 +115,7 @@ fn an_agent_runs_in_an_unprivileged_container() {
         "unshare --user --map-root-user --net sh -c '
             ip link set lo up
             DATA_DIR={scratch}/data RECOVERY_TOKEN_PATH={scratch}/token {agent} agent run >{scratch}/log 2>&1 & agent=$!
-            for try in $(seq 100); do
+            for try in $(seq 600); do
                 curl -sf -m 2 http://127.0.0.1:8080/livez && nft list tables | grep arctic_iptun && break
                 kill -0 $agent || break
                 sleep 0.1

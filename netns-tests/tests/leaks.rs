@@ -17,7 +17,7 @@ use netns_tests::topology::{
 };
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{
-    ANSWERED, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, exit_towards, is_carried, wait,
+    DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
 use serde_json::Value;
 
@@ -57,18 +57,18 @@ fn carrying(name: &str, london_rules: &str) -> World {
 
 /// From which addresses the mirrors at `to` see a host, by TCP and by UDP.
 fn seen(from: &Host, to: IpAddr) -> anyhow::Result<[IpAddr; 2]> {
-    Ok([seen_from(from, at(to, MIRROR_PORT))?, ask_udp(from, at(to, DNS), b"who asks", ANSWERED)?])
+    Ok([seen_from(from, at(to, MIRROR_PORT))?, ask_udp(from, at(to, DNS), b"who asks", PATIENCE)?])
 }
 
 fn connect(from: &Host, to: SocketAddr) -> TcpStream {
-    let stream = from.run(|| TcpStream::connect_timeout(&to, ANSWERED)).unwrap();
-    stream.set_read_timeout(Some(ANSWERED)).unwrap();
+    let stream = from.run(|| TcpStream::connect_timeout(&to, PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream
 }
 
 /// Sends one byte from one end of a connection to the other.
 fn pass(mut from: &TcpStream, mut to: &TcpStream) -> std::io::Result<()> {
-    to.set_read_timeout(Some(ANSWERED))?;
+    to.set_read_timeout(Some(PATIENCE))?;
     from.write_all(b"x")?;
     to.read_exact(&mut [0])
 }
@@ -112,7 +112,8 @@ fn rules_that_overwrite_the_whole_mark_do_not_divert_routed_traffic() {
     });
     let world = carrying("marks", &format!("table inet uplinks {{\n{}}}", chains.concat()));
     let clear = Clear::watch(&world.sites.tokyo, "to-london");
-    is_carried(&world.sites.client).and(is_carried(&world.sites.london)).unwrap();
+    assert_carried(&world.sites.client);
+    assert_carried(&world.sites.london);
     assert_eq!(clear.packets(), 0);
 }
 
@@ -127,7 +128,7 @@ fn flows_outlive_a_flush_of_conntrack_whichever_end_sends_next() {
     let flush = || london.sh("conntrack -F").unwrap();
     let listener = server.run(|| TcpListener::bind(at(SERVER, OWN_PORT))).unwrap();
     let far_udp = server.run(|| UdpSocket::bind(at(SERVER, OWN_PORT))).unwrap();
-    far_udp.set_read_timeout(Some(ANSWERED)).unwrap();
+    far_udp.set_read_timeout(Some(PATIENCE)).unwrap();
     for from in [client, london] {
         let (near, far) = (connect(from, at(SERVER, OWN_PORT)), listener.accept().unwrap().0);
         for (first, second) in [(&near, &far), (&far, &near)] {
@@ -139,7 +140,7 @@ fn flows_outlive_a_flush_of_conntrack_whichever_end_sends_next() {
         assert_eq!((&far).read(&mut [0]).unwrap(), 0, "the FIN from {from} is carried");
 
         let near = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-        near.set_read_timeout(Some(ANSWERED)).unwrap();
+        near.set_read_timeout(Some(PATIENCE)).unwrap();
         for _ in 0..2 {
             near.send_to(b"x", at(SERVER, OWN_PORT)).unwrap();
             let (_, sender) = far_udp.recv_from(&mut [0]).unwrap();
@@ -267,7 +268,8 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
     let mut world = carrying("closed", "");
     let TwoSites { client, london, tokyo, server, .. } = &world.sites;
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--fail-closed", "--wait"]).unwrap();
-    is_carried(client).and(is_carried(london)).unwrap();
+    assert_carried(client);
+    assert_carried(london);
     let _local = TcpService::mirror(client, at(CLIENT, MIRROR_PORT)).unwrap();
     for end in [Agent::stop, Agent::kill] {
         end(world.cluster.london).unwrap();

@@ -1,9 +1,6 @@
 //! Three real agents while the license of one grows old, runs out, and is renewed: by the real command line, with
 //! licenses of past dates, and traffic throughout.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -13,6 +10,7 @@ use arctic::env::{Clock, SystemClock};
 use arctic::model::UnixTime;
 use arctic::store::{Store, StoreError};
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, http_get};
+use netns_tests::clock::Stoppable;
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::Lab;
 use netns_tests::probe::{Feature, require};
@@ -21,22 +19,22 @@ use netns_tests::topology::{
     API_PORT, CLIENT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::eventually;
+use netns_tests::world::{PATIENCE, eventually, wait_until_seen_from};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const MIRROR_PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How far ahead the next border of a license lies when it is installed.
-const BORDER_AHEAD: Duration = Duration::from_secs(15);
-/// A border, a tick, a pass of the reconcilers; 30 s of silence make a peer unhealthy.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How far ahead the next change of a license's state lies when london's clock is stopped.
+const BORDER_AHEAD: Duration = Duration::from_secs(2);
 const RENEWAL: &str = "arctic license update --license-file license.json";
 
 /// London serves a client through tokyo; oslo, beside the server, is a cluster of its own for now.
 struct World {
     london: Agent,
+    /// The wall clock of london.
+    clock: Stoppable,
     _tokyo: Agent,
     _oslo: Agent,
     operator: Cli,
@@ -54,6 +52,12 @@ fn url(address: std::net::IpAddr) -> String {
     format!("http://{address}:{API_PORT}")
 }
 
+fn start_london(sites: &TwoSites, clock: &Stoppable) -> Agent {
+    let mut settings = AgentSettings::new(sites.lab.scratch(), "london");
+    settings.environment.insert("LD_PRELOAD".to_owned(), clock.library.display().to_string());
+    Agent::start(&sites.london, settings).unwrap()
+}
+
 impl World {
     /// All three with a license of which so much is left.
     fn licensed_for(name: &str, left: Duration) -> World {
@@ -61,6 +65,9 @@ impl World {
         let grant = Grant { expires_at: Some(now().plus(left)), ..Grant::default() };
         let Cluster { london, tokyo, operator } = Cluster::form(&sites, &grant).unwrap();
         let scratch = sites.lab.scratch();
+        let clock = Stoppable::build(scratch).unwrap();
+        assert!(london.stop().unwrap().success());
+        let london = start_london(&sites, &clock);
         let license = scratch.join("license.json");
         let document: Value = serde_json::from_str(&std::fs::read_to_string(&license).unwrap()).unwrap();
         let oslo = Agent::start(&sites.server, AgentSettings::new(scratch, "oslo")).unwrap();
@@ -75,6 +82,7 @@ impl World {
             ],
             customer: document["customer_id"].as_str().unwrap().to_owned(),
             london,
+            clock,
             _tokyo: tokyo,
             _oslo: oslo,
             operator,
@@ -136,9 +144,10 @@ impl World {
     }
 
     /// An honest old age: the signed license that a stopped agent has, only with dates that no update would take. In
-    /// the last seconds of read-only.
+    /// the last seconds of read-only, where the clock stays until it is resumed.
     fn age_license(mut self) -> World {
         assert!(self.london.process().stop(PATIENCE).unwrap().success());
+        self.clock.stop().unwrap();
         let license = self.issue("aged.json", now().minus(44 * DAY).plus(BORDER_AHEAD));
         let settings = AgentSettings::new(self.sites.lab.scratch(), "london");
         let document: Value = serde_json::from_str(&std::fs::read_to_string(&license).unwrap()).unwrap();
@@ -148,7 +157,7 @@ impl World {
             let written = store.write(move |tx| -> Result<(), StoreError> { tx.set_license(&document) });
             written.await.unwrap();
         });
-        World { london: Agent::start(&self.sites.london, settings).unwrap(), ..self }
+        World { london: start_london(&self.sites, &self.clock), ..self }
     }
 }
 
@@ -210,6 +219,7 @@ fn shows_a_warning_and_works(world: &World) {
 fn goes_read_only(world: &World) {
     let operator = &world.operator;
     let mut flow = world.flow();
+    world.clock.stop().unwrap();
     let license = world.issue("read-only.json", now().minus(14 * DAY).plus(BORDER_AHEAD));
     let updated = operator.run(&["license", "update", "--license-file", license.to_str().unwrap()]).unwrap();
     assert_eq!(updated.exit, 0, "{updated:?}");
@@ -221,6 +231,7 @@ fn goes_read_only(world: &World) {
     };
     assert_ne!(id(&[]), id(&["--url", &url(TOKYO_WAN)]));
     echo(&mut flow).unwrap();
+    world.clock.resume().unwrap();
     eventually("the license is read-only", PATIENCE, || world.state() == "read_only");
 
     for write in [
@@ -252,6 +263,7 @@ fn is_suspended(world: &World) {
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();
     assert_eq!(world.state(), "read_only");
     let mut flow = world.flow();
+    world.clock.resume().unwrap();
     eventually("the license is suspended", PATIENCE, || world.state() == "suspended");
     let rules = || world.sites.london.sh("nft list ruleset").unwrap();
     eventually("no rule captures", PATIENCE, || !rules().contains("tproxy"));
@@ -288,9 +300,7 @@ fn is_renewed(world: &mut World) {
     assert_eq!(rows, [(&"london".into(), &yes, &valid), (&"tokyo".into(), &yes, &valid)]);
 
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();
-    eventually("both ends carry again", PATIENCE, || {
-        seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).is_ok_and(|seen| seen == TOKYO_LAN)
-    });
+    wait_until_seen_from(&world.sites.client, SERVER, TOKYO_LAN);
     echo(&mut world.flow()).unwrap();
     eventually("ready and valid", PATIENCE, || (world.ready().0, world.state()) == (200, "valid".to_owned()));
     eventually("it catches up with what it missed", PATIENCE, || world.service_names() == ["london-to-tokyo"]);

@@ -8,17 +8,13 @@ use std::time::Duration;
 
 use netns_tests::agent::http_get;
 use netns_tests::cluster::Cluster;
-use netns_tests::interfaces::{PRODUCT, SEEN_WITHIN, World, link, sysctl, wait};
+use netns_tests::interfaces::{PRODUCT, World, link, sysctl, wait};
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, SERVER_NET, at};
 use serde_json::Value;
 
-/// dataplane.md §7.
-const REPAIRED_WITHIN: Duration = Duration::from_secs(5);
-/// A neighbour would ask again by itself only after half a minute.
-const ANNOUNCED_WITHIN: Duration = Duration::from_secs(5);
 const MIRROR_PORT: u16 = 7000;
 const PARENT_ARP: &str = "net/ipv4/conf/to-client/arp_ignore";
 
@@ -38,42 +34,37 @@ fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
     let (london, client) = (&world.sites.london, &world.sites.client);
     let (id, name) = world.serve(&["--desired-ipv4", "10.71.1.50/24", "--desired-ipv6", "fd71:1::50/64"]);
     let complete = || link(london, &name).filter(|shown| shown.contains("fd71:1::50/64"));
-    let (shown, took) = wait("the interface", SEEN_WITHIN, complete);
-    println!("made in {took:?}:\n{shown}");
+    let shown = wait("the interface", complete);
     assert!(shown.contains("macvlan mode bridge") && shown.contains(&format!("alias arctic:{id}")), "{shown}");
     assert!(shown.contains("10.71.1.50/24") && shown.contains(&format!("{name}@to-client")), "{shown}");
     assert!(london.ip("link show").unwrap().contains(&name) && london.ip("addr show").unwrap().contains("10.71.1.50"));
-    let (mac, _) = wait("the facts", SEEN_WITHIN, || world.service(&id)["interface_mac"].as_str().map(str::to_owned));
+    let mac = wait("the facts", || world.service(&id)["interface_mac"].as_str().map(str::to_owned));
     assert!(shown.contains(&format!("link/ether {mac}")), "{mac}");
     let service = world.service(&id);
     assert_eq!(
         (&service["interface_ipv4_cidr"], &service["interface_ipv6_cidr"]),
         (&"10.71.1.50/24".into(), &"fd71:1::50/64".into())
     );
-    wait("it is applied", SEEN_WITHIN, || (world.condition(&id)["status"] == "applied").then_some(()));
+    wait("it is applied", || (world.condition(&id)["status"] == "applied").then_some(()));
     let answers = || client.sh("ping -c1 -W2 10.71.1.50 && ping -c1 -W2 fd71:1::50").ok();
-    wait("its addresses answer", SEEN_WITHIN, answers);
+    wait("its addresses answer", answers);
 
-    // Neighbours that knew another MAC learn ours.
+    // Neighbours that knew another MAC learn ours. They send nothing to these addresses, so they never ask by themselves.
     for (address, stale) in [("10.71.1.50", "02:00:00:00:00:99"), ("fd71:1::50", "02:00:00:00:00:98")] {
         client.ip(&format!("neigh replace {address} lladdr {stale} dev to-london nud stale")).unwrap();
     }
     london.ip(&format!("link delete {name}")).unwrap();
-    let (_, took) = wait("the repair", REPAIRED_WITHIN, complete);
-    println!("repaired in {took:?}");
+    wait("the repair", complete);
     for address in ["10.71.1.50", "fd71:1::50"] {
         let learned = || mac_of_neighbour(client, address).filter(|found| *found == mac);
-        let (_, took) = wait("the announcement", ANNOUNCED_WITHIN, learned);
-        println!("{address} announced in {took:?}");
+        wait("the announcement", learned);
     }
-    wait("the event", SEEN_WITHIN, || {
-        world.journal("drift.repaired").into_iter().find(|l| l.contains("reconciler=network"))
-    });
+    wait("the event", || world.journal("drift.repaired").into_iter().find(|l| l.contains("reconciler=network")));
 
     // A left-over that bears our alias goes; so does an interface that is deleted by hand together with its service.
     london.ip("link add link to-client name leftover type macvlan mode bridge").unwrap();
     london.ip("link set leftover alias arctic:svc_01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
-    wait("the left-over's end", SEEN_WITHIN, || link(london, "leftover").is_none().then_some(()));
+    wait("the left-over's end", || link(london, "leftover").is_none().then_some(()));
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     let _ = london.ip(&format!("link delete {name}"));
     world.cluster.operator.ok(&["cluster", "sync"]).unwrap();
@@ -81,13 +72,13 @@ fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
         let state = london.kernel_state().unwrap();
         (!state.contains(&name) && !state.contains(&id) && !state.contains("10.71.1.50")).then_some(())
     };
-    wait("nothing left", SEEN_WITHIN, nothing);
+    wait("nothing left", nothing);
     std::thread::sleep(Duration::from_secs(1));
     assert!(nothing().is_some(), "it stays away");
 
     // A clean stop removes what is left of ours.
     let (_, name) = world.serve(&["--desired-ipv4", "10.71.1.51/24"]);
-    wait("the interface", SEEN_WITHIN, || link(london, &name));
+    wait("the interface", || link(london, &name));
     let World { cluster: Cluster { london: agent, .. }, sites } = world;
     assert!(agent.stop().unwrap().success());
     assert!(link(&sites.london, &name).is_none());
@@ -109,7 +100,7 @@ fn what_stands_in_the_way_is_skipped_with_its_reason_until_it_is_gone() {
         let (world, id) = (&world, &id);
         move || Some(world.condition(id)).filter(|c| c["reason"] == reason)
     };
-    let (condition, _) = wait("no parent", SEEN_WITHIN, has("NO_PARENT"));
+    let condition = wait("no parent", has("NO_PARENT"));
     assert_eq!(condition["status"], "failed");
     assert!(link(london, &name).is_none());
     assert_eq!(world.service(&id)["interface_ipv4_cidr"], Value::Null);
@@ -126,21 +117,20 @@ fn what_stands_in_the_way_is_skipped_with_its_reason_until_it_is_gone() {
     london.ip(&format!("link add {name} type bridge")).unwrap();
     let before = london.ip(&format!("-d link show {name}")).unwrap();
     london.route("default", "10.71.0.2").unwrap();
-    wait("the name is taken", SEEN_WITHIN, has("NAME_TAKEN"));
+    wait("the name is taken", has("NAME_TAKEN"));
     assert_eq!(london.ip(&format!("-d link show {name}")).unwrap(), before);
     let said = world.journal("netmgr");
     assert!(said.iter().any(|l| l.contains(&id) && l.contains("another device")), "{said:?}");
     london.ip(&format!("link delete {name}")).unwrap();
     let complete = || link(london, &name).filter(|shown| shown.contains("172.31.7.1/24"));
-    let (shown, took) = wait("the interface", SEEN_WITHIN, complete);
-    println!("made {took:?} after the other device went");
+    let shown = wait("the interface", complete);
     assert!(shown.contains("@to-tokyo"), "the default route's: {shown}");
 
     // An address that the host has already, and one that another service has.
     for taken in ["10.71.1.1/24", "172.31.7.1/24"] {
         let (second, name) = world.serve(&["--desired-ipv4", taken]);
         let in_use = || Some(world.condition(&second)).filter(|c| c["reason"] == "ADDRESS_IN_USE");
-        wait("the address is in use", SEEN_WITHIN, in_use);
+        wait("the address is in use", in_use);
         assert!(link(london, &name).is_none());
     }
 }
@@ -162,19 +152,18 @@ fn an_address_of_a_neighbour_is_left_to_it_and_a_network_for_one_mac_is_told() {
         let (world, id) = (&world, id.to_owned());
         move || Some(world.condition(&id)).filter(|c| c["reason"] == reason)
     };
-    let (condition, took) = wait("the conflict", SEEN_WITHIN, has(&id, "ADDRESS_IN_USE"));
-    println!("seen in {took:?}");
+    let condition = wait("the conflict", has(&id, "ADDRESS_IN_USE"));
     assert!(
         condition["status"] == "failed" && condition["message"].as_str().unwrap().contains(&of_client),
         "{condition}"
     );
     let free = || link(london, &name).filter(|shown| shown.contains("fd71:1::50/64"));
-    let (shown, _) = wait("the address that is free", SEEN_WITHIN, free);
+    let shown = wait("the address that is free", free);
     assert!(!shown.contains("10.71.1.2/24"), "{shown}");
     let status = world.cluster.operator.run(&["status"]).unwrap();
     assert!(status.stdout.contains(&of_client), "{status:?}");
     world.cluster.operator.ok(&["services", "update", &id, "--desired-ipv4", "10.71.1.50/24"]).unwrap();
-    wait("another address", SEEN_WITHIN, || link(london, &name).filter(|shown| shown.contains("10.71.1.50/24")));
+    wait("another address", || link(london, &name).filter(|shown| shown.contains("10.71.1.50/24")));
 
     // As a cloud does it: only the MAC of the host comes through.
     let of_london = mac_of(london, "to-tokyo");
@@ -185,8 +174,7 @@ fn an_address_of_a_neighbour_is_left_to_it_and_a_network_for_one_mac_is_told() {
         ))
         .unwrap();
     let (id, _) = world.serve(&["--desired-ipv4", "172.31.7.1/24"]);
-    let (condition, took) = wait("the network for one MAC", SEEN_WITHIN, has(&id, "ONE_MAC_ONLY"));
-    println!("seen in {took:?}: {condition}");
+    wait("the network for one MAC", has(&id, "ONE_MAC_ONLY"));
 }
 
 #[test]
@@ -200,9 +188,9 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
     let _mirror = TcpService::mirror(&world.sites.server, any).unwrap();
     let (whole, name) = world.serve(&["--desired-ipv4", "10.71.1.50/24", "--desired-ipv6", "fd71:1::50/64", "--wait"]);
     let rules = || london.sh("nft list table inet arctic").ok().filter(|t| t.contains(&format!("iifname \"{name}\"")));
-    wait("its rules", SEEN_WITHIN, rules);
-    let (shown, _) = wait("the interface", SEEN_WITHIN, || link(london, &name).filter(|l| l.contains("fd71:1::50")));
-    wait("the parent's setting", SEEN_WITHIN, || (sysctl(london, PARENT_ARP).unwrap() == "1").then_some(()));
+    wait("its rules", rules);
+    let shown = wait("the interface", || link(london, &name).filter(|l| l.contains("fd71:1::50")));
+    wait("the parent's setting", || (sysctl(london, PARENT_ARP).unwrap() == "1").then_some(()));
 
     // The server's networks lie behind the interface, its other ones behind the host.
     client.route(SERVER_NET, "10.71.1.50").unwrap();
@@ -223,7 +211,7 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
     let exact = |service: &str| {
         let route = ["routes", "add", "--service", service, "--source-cidr", "10.71.1.2/32", "--wait", "--dest-cidr"];
         operator.ok(&[&route[..], &["10.71.2.2/32"]].concat()).unwrap();
-        wait("the rule", SEEN_WITHIN, || rules().filter(|t| t.contains(service)));
+        wait("the rule", || rules().filter(|t| t.contains(service)));
     };
     exact(plain);
     seen(topology::SERVER);
@@ -238,7 +226,7 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
 
     operator.ok(&["services", "delete", &whole, "--yes"]).unwrap();
     let restored = || (sysctl(london, PARENT_ARP).unwrap() == "0").then_some(());
-    wait("the parent's setting", SEEN_WITHIN, restored);
+    wait("the parent's setting", restored);
 }
 
 // accepts: 001-23
@@ -251,7 +239,7 @@ fn an_address_is_leased_renewed_given_back_and_found_again_after_the_interface()
     let (london, tokyo) = (&world.sites.london, &world.sites.tokyo);
     let (id, name) = world.serve(&[]);
     let waiting = || Some(world.condition(&id)).filter(|c| c["reason"] == "NO_ADDRESS" && c["status"] == "pending");
-    wait("no address", SEEN_WITHIN, waiting);
+    wait("no address", waiting);
     assert_eq!(world.service(&id)["interface_ipv4_cidr"], Value::Null);
     assert!(link(london, &name).unwrap().contains("@to-tokyo"), "the default route's");
 
@@ -281,22 +269,19 @@ fn an_address_is_leased_renewed_given_back_and_found_again_after_the_interface()
         let at = shown.find("inet 10.77.0.1")?;
         Some(shown[at + 5..].split(' ').next()?.to_owned())
     };
-    // The client has been asking for a while, and pauses for up to 17 s.
-    let (address, took) = wait("the lease", Duration::from_secs(40), leased);
-    println!("{address} leased in {took:?}");
+    let address = wait("the lease", leased);
     assert!(address.ends_with("/24"));
-    wait("its report", SEEN_WITHIN, || (world.service(&id)["interface_ipv4_cidr"] == *address).then_some(()));
-    wait("it is applied", SEEN_WITHIN, || (world.condition(&id)["status"] == "applied").then_some(()));
+    wait("its report", || (world.service(&id)["interface_ipv4_cidr"] == *address).then_some(()));
+    wait("it is applied", || (world.condition(&id)["status"] == "applied").then_some(()));
     let acks = times("DHCPACK");
-    wait("the renewal", SEEN_WITHIN, || (times("DHCPACK") > acks).then_some(()));
+    wait("the renewal", || (times("DHCPACK") > acks).then_some(()));
 
     london.ip(&format!("link delete {name}")).unwrap();
-    let (_, took) = wait("the repair", REPAIRED_WITHIN, || leased().filter(|again| *again == address));
-    println!("back with its lease in {took:?}");
+    wait("the repair", || leased().filter(|again| *again == address));
     let acks = times("DHCPACK");
-    wait("a renewal by the new link", SEEN_WITHIN, || (times("DHCPACK") > acks).then_some(()));
+    wait("a renewal by the new link", || (times("DHCPACK") > acks).then_some(()));
 
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
-    wait("the release", SEEN_WITHIN, || (times("DHCPRELEASE") == 1).then_some(()));
-    wait("the interface's end", SEEN_WITHIN, || link(london, &name).is_none().then_some(()));
+    wait("the release", || (times("DHCPRELEASE") == 1).then_some(()));
+    wait("the interface's end", || link(london, &name).is_none().then_some(()));
 }

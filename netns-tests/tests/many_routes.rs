@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const SERVICES: u64 = 5;
-const ROUTES_EACH: usize = 900;
 const FLOWS: u64 = 120;
 const LOAD_ROUTES: u32 = 10_000;
 const FEW_ROUTES: u32 = 1000;
@@ -43,9 +42,9 @@ fn server(rng: &mut Rng) -> Ipv4Addr {
     Ipv4Addr::new(172, 16 + part(rng, 3), part(rng, 40), part(rng, 64))
 }
 
-fn routes(rng: &mut Rng) -> Vec<Value> {
+fn routes(rng: &mut Rng, count: usize) -> Vec<Value> {
     let mut pairs = BTreeSet::new();
-    while pairs.len() < ROUTES_EACH {
+    while pairs.len() < count {
         let (source, dest) = match rng.below(8) {
             0 => (Some(network(rng, true)), None),
             1..3 => (Some(network(rng, true)), Some(network(rng, false))),
@@ -63,7 +62,12 @@ fn routes(rng: &mut Rng) -> Vec<Value> {
 
 // accepts: 002-44
 #[test]
-fn of_thousands_of_routes_the_kernel_takes_the_one_that_explain_names() {
+fn of_hundreds_of_routes_the_kernel_takes_the_one_that_explain_names() {
+    // More than 100 routes are compiled into maps instead of a list of rules.
+    compare_with_explain(50);
+}
+
+fn compare_with_explain(routes_each: usize) {
     if !require(&PRODUCT) {
         return;
     }
@@ -72,9 +76,9 @@ fn of_thousands_of_routes_the_kernel_takes_the_one_that_explain_names() {
     let mut rng = Rng::from_seed([9; 32]);
     for n in 1..=SERVICES {
         let made = api.json("POST", "/v1/services", &json!({"target_peer_id": tokyo})).unwrap();
-        let wait = if n == SERVICES { "?wait=applied" } else { "" };
+        let wait = if n == SERVICES { "?wait=applied&timeout_s=120" } else { "" };
         let path = format!("/v1/services/{}/routes{wait}", made["id"].as_str().unwrap());
-        let added = api.json("POST", &path, &json!({ "routes": routes(&mut rng) })).unwrap();
+        let added = api.json("POST", &path, &json!({ "routes": routes(&mut rng, routes_each) })).unwrap();
         assert!(n < SERVICES || added["applied"] == true, "{}", added["waiting_for"]);
     }
     let mut flow = |n: u64| -> FlowKey {
@@ -137,43 +141,54 @@ fn maps_show_cidrs_literally_and_comments_with_the_route() {
     });
 }
 
-#[test]
-fn ten_thousand_routes_load_in_one_transaction() {
-    if !require(&[Feature::Root, Feature::NftTproxy]) {
-        return;
-    }
-    in_namespace(|| async {
-        let kernel = LinuxKernel::open().expect("netlink sockets open");
-        let mut rng = Rng::from_seed([2; 32]);
-        let services: Vec<_> = (0..1000).map(|n| ServiceId::mint(UnixTime::from_secs(n), &mut rng)).collect();
-        let capture = |n: u32| Capture {
-            service: services[n as usize / 10],
-            route: Some(n % 10 + 1),
-            source: None,
-            dest: Some(format!("10.{}.{}.0/24", n / 256, n % 256).parse().expect("a network")),
-            interface: None,
-            mark: n / 10 + 1,
-        };
-        let ruleset = Ruleset {
-            intercept: Intercept { v4: Some("127.0.0.1:50123".parse().expect("an address")), v6: None },
-            captures: (0..FEW_ROUTES).map(capture).collect(),
-            tunnel: Some(Tunnel { device: "arctic-tun0".into(), index: 1 }),
-            ..Ruleset::default()
-        };
-        kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
-        let ruleset = Ruleset { captures: (0..LOAD_ROUTES).map(capture).collect(), ..ruleset };
-        // The second time as many old ones go in the same transaction.
-        for _ in 0..2 {
-            kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
+/// Unoptimized code needs many seconds to compile this many routes.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn ten_thousand_routes_load_in_one_transaction() {
+        if !require(&[Feature::Root, Feature::NftTproxy]) {
+            return;
         }
-        let owned = kernel.read_owned().await.expect("own state can be read");
-        assert_eq!(owned.tables, Some(kernel.fingerprint(&ruleset)));
-        assert_eq!(
-            sh(r"nft list map inet arctic intercept_dest4_24 | grep -oE '[0-9.]+/24 [^ ]+' | wc -l").trim(),
-            "10000"
-        );
-        sh("nft add element inet arctic intercept_dest4_24 '{ * : drop }'");
-        let owned = kernel.read_owned().await.expect("own state can be read");
-        assert_ne!(owned.tables, Some(kernel.fingerprint(&ruleset)), "an element that catches all is seen");
-    });
+        in_namespace(|| async {
+            let kernel = LinuxKernel::open().expect("netlink sockets open");
+            let mut rng = Rng::from_seed([2; 32]);
+            let services: Vec<_> = (0..1000).map(|n| ServiceId::mint(UnixTime::from_secs(n), &mut rng)).collect();
+            let capture = |n: u32| Capture {
+                service: services[n as usize / 10],
+                route: Some(n % 10 + 1),
+                source: None,
+                dest: Some(format!("10.{}.{}.0/24", n / 256, n % 256).parse().expect("a network")),
+                interface: None,
+                mark: n / 10 + 1,
+            };
+            let ruleset = Ruleset {
+                intercept: Intercept { v4: Some("127.0.0.1:50123".parse().expect("an address")), v6: None },
+                captures: (0..FEW_ROUTES).map(capture).collect(),
+                tunnel: Some(Tunnel { device: "arctic-tun0".into(), index: 1 }),
+                ..Ruleset::default()
+            };
+            kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
+            let ruleset = Ruleset { captures: (0..LOAD_ROUTES).map(capture).collect(), ..ruleset };
+            // The second time as many old ones go in the same transaction.
+            for _ in 0..2 {
+                kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
+            }
+            let owned = kernel.read_owned().await.expect("own state can be read");
+            assert_eq!(owned.tables, Some(kernel.fingerprint(&ruleset)));
+            assert_eq!(
+                sh(r"nft list map inet arctic intercept_dest4_24 | grep -oE '[0-9.]+/24 [^ ]+' | wc -l").trim(),
+                "10000"
+            );
+            sh("nft add element inet arctic intercept_dest4_24 '{ * : drop }'");
+            let owned = kernel.read_owned().await.expect("own state can be read");
+            assert_ne!(owned.tables, Some(kernel.fingerprint(&ruleset)), "an element that catches all is seen");
+        });
+    }
+
+    // accepts: 002-44
+    #[test]
+    fn of_thousands_of_routes_the_kernel_takes_the_one_that_explain_names() {
+        compare_with_explain(900);
+    }
 }

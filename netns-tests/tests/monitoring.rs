@@ -1,8 +1,5 @@
 //! What `docs/monitoring` asks of Prometheus has an answer in a cluster that carries traffic.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;

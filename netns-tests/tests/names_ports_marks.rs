@@ -1,29 +1,25 @@
 //! What else a user sees of the data planes: names, UDP beside transparent TCP, ports between sites, marks.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 
 use netns_tests::agent::Cli;
 use netns_tests::cluster::{Cluster, serve_through_tokyo};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::dns::{self, NameServer};
-use netns_tests::interfaces::{self, PRODUCT, SEEN_WITHIN, wait};
+use netns_tests::interfaces::{self, PRODUCT, wait};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::{Feature, require};
-use netns_tests::service::{TcpService, seen_from};
+use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     API_PORT, CLIENT, CLIENT_V6, LONDON_WAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_NET,
     SERVER_NET_V6, SERVER_V6, TOKYO_LAN, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
+use netns_tests::world::{ATTEMPT, PATIENCE, SHORT};
 
 const DNS: u16 = 53;
 const MIRROR_PORT: u16 = 7000;
-const SHORT: Duration = Duration::from_millis(300);
 const TOKYO_LAN_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd71, 2, 0, 0, 0, 0, 0, 1));
 
 fn may_run() -> bool {
@@ -51,7 +47,7 @@ fn seen_by_mirror(from: &Host, server: IpAddr) -> Option<IpAddr> {
 /// The same for an answer that has to come.
 #[track_caller]
 fn is_seen(from: &Host, server: IpAddr) -> IpAddr {
-    ask_udp(from, at(server, MIRROR_PORT), b"from where", SEEN_WITHIN).unwrap()
+    ask_udp(from, at(server, MIRROR_PORT), b"from where", PATIENCE).unwrap()
 }
 
 // accepts: 001-29
@@ -66,12 +62,17 @@ fn names_are_asked_through_the_service_only_where_a_route_covers_the_resolver() 
     let start = |(resolver, _): &(IpAddr, IpAddr)| NameServer::start(&sites.server, at(*resolver, DNS)).unwrap();
     let _servers: Vec<NameServer> = covered.iter().chain(&direct).map(start).collect();
     for (resolver, by_tokyo) in covered {
-        let by = || dns::seen_from(&sites.client, at(resolver, DNS), false).ok().filter(|seen| *seen == by_tokyo);
-        wait("a name asked through the tunnel", SEEN_WITHIN, by);
+        let by =
+            || dns::seen_from(&sites.client, at(resolver, DNS), false, SHORT).ok().filter(|seen| *seen == by_tokyo);
+        wait("a name asked through the tunnel", by);
     }
     for (resolver, asker) in covered.into_iter().chain(direct) {
         for tcp in [false, true] {
-            assert_eq!(dns::seen_from(&sites.client, at(resolver, DNS), tcp).unwrap(), asker, "{resolver}, TCP: {tcp}");
+            assert_eq!(
+                dns::seen_from(&sites.client, at(resolver, DNS), tcp, PATIENCE).unwrap(),
+                asker,
+                "{resolver}, TCP: {tcp}"
+            );
         }
         for seen in dns::seen_by_programs(&sites.client, resolver).unwrap() {
             assert_eq!(seen, asker, "{resolver}");
@@ -79,9 +80,9 @@ fn names_are_asked_through_the_service_only_where_a_route_covers_the_resolver() 
     }
     // On the source peer itself as well.
     for (resolver, by_tokyo) in covered {
-        assert_eq!(dns::seen_from(&sites.london, at(resolver, DNS), false).unwrap(), by_tokyo);
+        assert_eq!(dns::seen_from(&sites.london, at(resolver, DNS), false, PATIENCE).unwrap(), by_tokyo);
     }
-    assert_eq!(dns::seen_from(&sites.london, at(SERVER_DIRECT, DNS), false).unwrap(), LONDON_WAN);
+    assert_eq!(dns::seen_from(&sites.london, at(SERVER_DIRECT, DNS), false, PATIENCE).unwrap(), LONDON_WAN);
 }
 
 // accepts: 002-12
@@ -101,13 +102,13 @@ fn of_a_transparent_service_only_tcp_keeps_the_address_of_the_client() {
     }
     for (server, client, tokyo) in [(SERVER, CLIENT, TOKYO_LAN), (SERVER_V6, CLIENT_V6, TOKYO_LAN_V6)] {
         let tunnelled = || seen_by_mirror(&sites.client, server).filter(|seen| *seen == tokyo);
-        wait("a datagram that leaves from tokyo", SEEN_WITHIN, tunnelled);
+        wait("a datagram that leaves from tokyo", tunnelled);
         let before = world.opened(&id);
         let transparent = || {
-            let seen = seen_from(&sites.client, at(server, MIRROR_PORT)).ok()?;
+            let seen = seen_from_within(&sites.client, at(server, MIRROR_PORT), ATTEMPT).ok()?;
             (world.opened(&id) > before).then_some(seen)
         };
-        assert_eq!(wait("a connection of the service", SEEN_WITHIN, transparent).0, client);
+        assert_eq!(wait("a connection of the service", transparent), client);
         assert_eq!(is_seen(&sites.client, server), tokyo, "beside it");
     }
 }
@@ -159,7 +160,7 @@ fn two_ports_suffice_for_cluster_and_tunnel_and_the_tunnel_needs_its_own_in_both
     let of_tokyo: serde_json::Value = in_tokyo.json(&create).unwrap();
     let of_tokyo = of_tokyo["id"].as_str().unwrap();
     let known = || cluster.operator.run(&["services", "get", of_tokyo]).unwrap().exit == 0;
-    wait("the service of tokyo in london", SEEN_WITHIN, || known().then_some(()));
+    wait("the service of tokyo in london", || known().then_some(()));
     // Whether each of the two agents reaches the other, which alone may change a service of its own.
     let limit = Cell::new(100);
     let reached = || {
@@ -171,7 +172,7 @@ fn two_ports_suffice_for_cluster_and_tunnel_and_the_tunnel_needs_its_own_in_both
         };
         (changes(&cluster.operator, of_tokyo), changes(&in_tokyo, &of_london))
     };
-    wait("the tunnel", SEEN_WITHIN, || tunnelled().then_some(()));
+    wait("the tunnel", || tunnelled().then_some(()));
     assert_eq!(reached(), (true, true));
     let each_reaches_the_other = || (reached() == (true, true)).then_some(());
     for host in [&sites.tokyo, &sites.london] {
@@ -179,12 +180,12 @@ fn two_ports_suffice_for_cluster_and_tunnel_and_the_tunnel_needs_its_own_in_both
         assert!(!tunnelled() && !tunnelled(), "{host} hears nothing on 51840");
         assert_eq!(reached(), (true, true));
         open(host);
-        wait("the tunnel again", SEEN_WITHIN, || tunnelled().then_some(()));
+        wait("the tunnel again", || tunnelled().then_some(()));
         close(host, &format!("tcp . {API_PORT}"));
-        wait("connections that the closed side opens", SEEN_WITHIN, each_reaches_the_other);
-        wait("the tunnel, which needs none of it", SEEN_WITHIN, || tunnelled().then_some(()));
+        wait("connections that the closed side opens", each_reaches_the_other);
+        wait("the tunnel, which needs none of it", || tunnelled().then_some(()));
         open(host);
-        wait("the way of before", SEEN_WITHIN, each_reaches_the_other);
+        wait("the way of before", each_reaches_the_other);
     }
 }
 
@@ -204,7 +205,7 @@ fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
     let (cluster, service, sites) = serve("marks", |_| ());
     let _tcp = TcpService::mirror(&sites.server, any(MIRROR_PORT)).unwrap();
     let _udp = DatagramService::udp_mirror(&sites.server, at(SERVER, MIRROR_PORT)).unwrap();
-    wait("the tunnel", SEEN_WITHIN, || seen_by_mirror(&sites.client, SERVER).filter(|seen| *seen == TOKYO_LAN));
+    wait("the tunnel", || seen_by_mirror(&sites.client, SERVER).filter(|seen| *seen == TOKYO_LAN));
     let shown: serde_json::Value = cluster.operator.json(&["services", "get", &service]).unwrap();
     let mark = u32::try_from(shown["fwmark"].as_u64().unwrap()).unwrap();
     let (mask, top) = (0xfff0_0000u32, 0x8000_0000u32);
@@ -217,11 +218,13 @@ fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
             counter there {{ }}
             counter back {{ }}
             counter datagram {{ }}
+            counter outside {{ }}
             chain entering {{
                 type filter hook prerouting priority 300;
                 iifname \"to-client\" tcp dport {MIRROR_PORT} meta mark & {mask:#x} == {mark:#x} counter name opening
                 iifname \"to-client\" tcp dport {MIRROR_PORT} ct mark & {mask:#x} == {mark:#x} counter name there
                 iifname \"to-client\" udp dport {MIRROR_PORT} meta mark & {mask:#x} == {tunnel:#x} counter name datagram
+                ip daddr {SERVER_DIRECT} meta mark & {mask:#x} != 0 counter name outside
             }}
             chain leaving {{
                 type filter hook postrouting priority 0;
@@ -237,16 +240,17 @@ fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
         // Outside the routes nothing is marked.
         assert_eq!(seen_from(&sites.client, at(SERVER_DIRECT, MIRROR_PORT)).unwrap(), CLIENT);
     }
-    assert_eq!((met(&sites.london, "opening"), met(&sites.london, "datagram")), (ROUNDS, ROUNDS));
+    assert!(met(&sites.london, "opening") >= ROUNDS, "each SYN has the mark, and a retransmitted one may too");
+    assert_eq!((met(&sites.london, "datagram"), met(&sites.london, "outside")), (ROUNDS, 0));
     // Opening, acknowledgements and end of each; what the server said and its end. The last ones are on their way still.
-    wait("packets there", SEEN_WITHIN, || (met(&sites.london, "there") >= 3 * ROUNDS).then_some(()));
-    wait("packets back", SEEN_WITHIN, || (met(&sites.london, "back") >= 2 * ROUNDS).then_some(()));
+    wait("packets there", || (met(&sites.london, "there") >= 3 * ROUNDS).then_some(()));
+    wait("packets back", || (met(&sites.london, "back") >= 2 * ROUNDS).then_some(()));
 
     // The agent's own sockets are told from all services.
     let established = || {
         let shown = sites.london.sh("ss -Htn -e state established '( sport = :61000 or dport = :61000 )'").unwrap();
         (!shown.is_empty()).then_some(shown)
     };
-    let (sockets, _) = wait("connections of the agent", SEEN_WITHIN, established);
+    let sockets = wait("connections of the agent", established);
     assert!(sockets.lines().all(|line| line.contains("fwmark:0xfff00000")), "{sockets}");
 }

@@ -1,26 +1,22 @@
 //! A walk through the command line against real agents: what works, what is refused and how, what the host shows.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, http_get};
-use netns_tests::cluster::{APPLIED_WITHIN, Cluster, serve_through_tokyo, wait_for_route};
+use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, API_PORT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_WAN, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::eventually;
+use netns_tests::world::{PATIENCE, eventually, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const MIRROR_PORT: u16 = 7000;
 const CLOSED_PORT: u16 = 8081;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn sites(name: &str) -> TwoSites {
     TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap()
@@ -125,7 +121,7 @@ fn services_and_routes_from_creation_to_deletion() {
 
     operator.ok(&["services", "delete", id, "--yes"]).unwrap();
     assert_eq!(count(&["services", "list"]), 0);
-    eventually("its rules are gone", APPLIED_WITHIN, || !sites.london.sh("nft list ruleset").unwrap().contains(id));
+    eventually("its rules are gone", PATIENCE, || !sites.london.sh("nft list ruleset").unwrap().contains(id));
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
     assert_refused(&operator.run(&["services", "get", id]).unwrap(), &["not found"]);
     assert_refused(&operator.run(&["routes", "list", "--service", id]).unwrap(), &["not found"]);
@@ -136,7 +132,7 @@ fn services_and_routes_from_creation_to_deletion() {
     let (url, token) = (format!("http://{TOKYO_WAN}:{API_PORT}"), cluster.tokyo.settings().recovery_token());
     let there = ["status", "--url", &url, "--recovery-token-file", token.to_str().unwrap()];
     let is_told = || operator.run(&there).unwrap().stdout.contains("has removed this peer from the cluster");
-    eventually("tokyo says that it is no member any more", APPLIED_WITHIN, is_told);
+    eventually("tokyo says that it is no member any more", PATIENCE, is_told);
 }
 
 // accepts: 001-01, 001-03, 001-05, 001-08, 001-20, 001-73, 001-78
@@ -148,7 +144,7 @@ fn the_host_shows_what_the_troubleshooting_contract_names() {
     let sites = sites("contract");
     let main_table = || sites.london.sh("ip -4 route show; ip -6 route show").unwrap();
     // The kernel makes the routes of a link when it has a carrier.
-    eventually("both links are up", APPLIED_WITHIN, || main_table().matches("fe80::/64").count() == 2);
+    eventually("both links are up", PATIENCE, || main_table().matches("fe80::/64").count() == 2);
     let before_agents = main_table();
     let mut cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     serve_through_tokyo(&cluster.operator, &[SERVER_NET]).unwrap();
@@ -178,13 +174,11 @@ fn the_host_shows_what_the_troubleshooting_contract_names() {
     assert_refused(&alone, &["127.0.0.1:8080"]);
     let _london = Agent::start(&sites.london, AgentSettings::new(sites.lab.scratch(), "london")).unwrap();
     wait_for_route(&sites.london, SERVER_NET).unwrap();
-    let deadline = Instant::now() + APPLIED_WITHIN;
-    while comparable(&sites.london) != before {
-        if Instant::now() >= deadline {
-            assert_eq!(comparable(&sites.london), before, "a restart makes the same kernel state");
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    wait("a restart makes the same kernel state", PATIENCE, || {
+        let now = comparable(&sites.london);
+        ensure!(now == before, "{now}\nis not\n{before}");
+        Ok(())
+    });
 }
 
 /// The kernel state without what differs from moment to moment, and without the ports of the intercept listeners, which

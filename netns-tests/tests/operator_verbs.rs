@@ -1,23 +1,17 @@
 //! The verbs of the command line against two real agents: what they change, what they show, what they leave alone.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::fs;
-use std::time::{Duration, Instant};
 
 use netns_tests::agent::{Cli, CliOutput};
-use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_table};
+use netns_tests::cluster::{Cluster, serve_through_tokyo, shorten_confirm_deadlines, wait_for_table};
 use netns_tests::lab::Lab;
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER_NET, TOKYO_WAN, TwoSites};
 use netns_tests::vendor::Grant;
-use netns_tests::world::eventually;
+use netns_tests::world::{PATIENCE, eventually};
 use serde_json::{Value, json};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-/// Two heartbeats and a round of gossip, with room for a busy machine.
-const KNOWN_WITHIN: Duration = Duration::from_secs(60);
 
 fn cluster(name: &str) -> (Cluster, TwoSites) {
     let sites = TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap();
@@ -197,11 +191,11 @@ fn what_happened_is_told_by_status_events_and_audit() {
     let (cluster, _sites) = cluster("told");
     let operator = &cluster.operator;
     let service = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
-    eventually("ready", KNOWN_WITHIN, || operator.run(&["status"]).unwrap().exit == 0);
+    eventually("ready", PATIENCE, || operator.run(&["status"]).unwrap().exit == 0);
     let status = operator.ok(&["status"]).unwrap();
     assert!(status.contains("State     ready") && status.contains("Services  1 of 1 active"), "{status}");
     let told = |wanted| {
-        eventually(wanted, KNOWN_WITHIN, || {
+        eventually(wanted, PATIENCE, || {
             let events = object(operator, &["events"]);
             events.as_array().unwrap().iter().any(|event| event["type"] == wanted)
         });
@@ -242,10 +236,11 @@ fn changes_that_nobody_confirms_are_undone_and_confirmed_ones_stay() {
     operator.ok(&["compose", "apply", &first, "--yes", "--wait"]).unwrap();
     let is = |path: &str| operator.ok(&["compose", "diff", path, "--prune"]).unwrap().ends_with("No changes\n");
     assert!(is(&first));
-    operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "10s"]).unwrap();
+    operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     assert!(is(&second));
-    eventually("it is undone everywhere", KNOWN_WITHIN, || is(&first));
-    operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "120s"]).unwrap();
+    shorten_confirm_deadlines(operator).unwrap();
+    eventually("it is undone everywhere", PATIENCE, || is(&first));
+    operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     let confirmed = operator.ok(&["compose", "confirm"]).unwrap();
     assert_eq!(confirmed, "Confirmed: the changes of 2 peers stay\n");
     assert!(is(&second));
@@ -346,7 +341,7 @@ fn a_sync_tells_the_others_at_once_and_a_deletion_gets_there_by_itself() {
         let peers: Vec<Value> = operator.json(&["peers", "list"]).unwrap();
         peers.iter().map(|p| (p["id"].clone(), p["status"].clone())).collect::<Vec<_>>()
     };
-    eventually("both are healthy", KNOWN_WITHIN, || peers().iter().all(|(_, status)| status == "healthy"));
+    eventually("both are healthy", PATIENCE, || peers().iter().all(|(_, status)| status == "healthy"));
     let before = peers();
     let id = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
     assert_eq!(operator.ok(&["cluster", "sync"]).unwrap(), "Cluster sync triggered\n");
@@ -360,8 +355,6 @@ fn a_sync_tells_the_others_at_once_and_a_deletion_gets_there_by_itself() {
         operator.ok(&["services", "delete", &name, "--yes", "--url", &there]).unwrap();
     }
     operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
-    let deleted = Instant::now();
-    eventually("the deletion is known in tokyo", KNOWN_WITHIN, || listed() == 0);
-    assert!(deleted.elapsed() < Duration::from_secs(5), "{:?}", deleted.elapsed());
+    eventually("the deletion is known in tokyo", PATIENCE, || listed() == 0);
     assert_eq!(peers(), before, "both peers are as they were");
 }

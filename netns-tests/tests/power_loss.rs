@@ -1,4 +1,4 @@
-//! What was acknowledged is on the disk: power cuts at hundreds of moments of one recorded life, and a disk that fails.
+//! What was acknowledged is on the disk: power cuts at many moments of one recorded life, and a disk that fails.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +11,6 @@ use serde_json::json;
 const DATABASE: &str = "arctic.db";
 const WRITERS: u64 = 8;
 const WRITES_EACH: u64 = 120;
-const CUTS: usize = 400;
 const KIND: &str = "test";
 
 fn author() -> Author {
@@ -66,13 +65,17 @@ fn recorded_life(directory: &Path, disk: &Disk) -> Vec<Event> {
 
 #[test]
 fn a_power_cut_at_any_moment_loses_nothing_that_was_acknowledged() {
+    cut_the_power(40);
+}
+
+fn cut_the_power(moments: usize) {
     let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let disk = Disk::watch(life.path());
     let events = recorded_life(life.path(), &disk);
     let syncs = events.iter().filter(|e| matches!(e, Event::Sync { .. })).count();
     assert!(syncs > 50, "{syncs} syncs: the record sees what SQLite does");
     let mut rng = Rng::from_seed([3; 32]);
-    let cuts: BTreeSet<usize> = (0..CUTS).map(|_| rng.below(events.len() as u64 + 1) as usize).collect();
+    let cuts: BTreeSet<usize> = (0..moments).map(|_| rng.below(events.len() as u64 + 1) as usize).collect();
     let (mut platter, mut acknowledged) = (Platter::default(), BTreeSet::new());
     let (mut checked, mut unacknowledged) = (0, 0);
     for at in 0..=events.len() {
@@ -169,4 +172,14 @@ fn a_database_that_cannot_be_read_now_is_not_taken_for_a_damaged_one() {
         disk.fail(None);
         assert_eq!(pairs(&Store::open(&path).unwrap()).len(), 50);
     });
+}
+
+/// Each cut costs a recovery and an integrity check of the database.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn power_cuts_at_hundreds_of_moments_lose_nothing_that_was_acknowledged() {
+        cut_the_power(400);
+    }
 }

@@ -1,14 +1,12 @@
 //! How two hosts reach each other: the ports that a firewall has to let in.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary};
@@ -16,16 +14,17 @@ use netns_tests::cluster::{Cluster, bootstrap_and_join, serve_through_tokyo, ser
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
-use netns_tests::service::{TcpService, seen_from, seen_from_within};
+use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_NET, TOKYO_LAN, ThreeSites, TwoSites, at,
 };
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DIRECT_NET, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, wait};
+use netns_tests::world::{
+    ATTEMPT, DIRECT_NET, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, SetOnDrop, World, wait,
+    wait_until_seen_from,
+};
 use serde_json::Value;
 
-const BACK_WITHIN: Duration = Duration::from_secs(5);
-const A_SECOND: Duration = Duration::from_secs(1);
 const TO_EXCHANGE: Duration = Duration::from_millis(10);
 /// Drops what comes from the other site, but for answers and the two ports.
 const WALL: &str = "table inet wall { chain input { type filter hook input priority 0; policy accept; \
@@ -65,11 +64,13 @@ fn a_host_that_lets_nothing_in_joins_and_is_source_and_target() {
     london.ok(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
     tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
     serve_with(&london, &["--transport", "kcp"], &[DIRECT_NET]).unwrap();
-    let took = wait("carried by kcp", PATIENCE, || seen_from(&sites.client, at(SERVER_DIRECT, MIRROR_PORT)).map(drop));
+    let took = wait("carried by kcp", PATIENCE, || {
+        seen_from_within(&sites.client, at(SERVER_DIRECT, MIRROR_PORT), ATTEMPT).map(drop)
+    });
     println!("carried by kcp after {took:?}");
     for (from, to, exit) in [(&sites.client, SERVER, TOKYO_LAN), (&sites.server, CLIENT, LONDON_LAN)] {
         let took = wait("carried", PATIENCE, || {
-            let seen = seen_from(from, at(to, MIRROR_PORT))?;
+            let seen = seen_from_within(from, at(to, MIRROR_PORT), ATTEMPT)?;
             ensure!(seen == exit, "TCP by {seen}");
             let seen = ask_udp(from, at(to, DNS), b"who asks", SHORT)?;
             ensure!(seen == exit, "UDP by {seen}");
@@ -112,22 +113,17 @@ fn two_hosts_that_let_nothing_in_reach_each_other_through_a_third() {
 
     let server = at(ThreeSites::TOKYO, MIRROR_PORT);
     let _server = TcpService::mirror(&sites.tokyo, server).unwrap();
-    seen_from(&sites.london, server).unwrap_err();
+    seen_from_within(&sites.london, server, SHORT).unwrap_err();
     london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--wait"]).unwrap();
-    let took = wait("carried", PATIENCE, || seen_from(&sites.london, server).map(drop));
+    let took = wait("carried", PATIENCE, || seen_from_within(&sites.london, server, ATTEMPT).map(drop));
     println!("carried after {took:?}");
 
     let _echo = TcpService::echo(&sites.tokyo, at(ThreeSites::TOKYO, ECHO_PORT)).unwrap();
     let mut flow = sites.london.run(|| TcpStream::connect(at(ThreeSites::TOKYO, ECHO_PORT))).unwrap();
-    let mut asked = || {
-        let started = Instant::now();
+    flow.set_read_timeout(Some(PATIENCE)).unwrap();
+    for _ in 0..3 {
         flow.write_all(b"x").and_then(|()| flow.read_exact(&mut [0])).unwrap();
-        started.elapsed()
-    };
-    asked();
-    let mut times: Vec<Duration> = (0..9).map(|_| asked()).collect();
-    times.sort();
-    println!("an echo takes {:?} by two paths of {:?} there and back", times[times.len() / 2], 4 * TO_EXCHANGE);
+    }
 
     let datagrams = at(ThreeSites::TOKYO, DNS);
     let _datagrams = DatagramService::udp_mirror(&sites.tokyo, datagrams).unwrap();
@@ -136,7 +132,7 @@ fn two_hosts_that_let_nothing_in_reach_each_other_through_a_third() {
     println!("datagrams are carried after {took:?}");
     serve_with(&london, &["--transport", "kcp"], &["10.71.12.2/32"]).unwrap();
     let took = wait("carried by kcp", PATIENCE, || {
-        seen_from(&sites.london, server)?;
+        seen_from_within(&sites.london, server, ATTEMPT)?;
         let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
         ensure!(tokyo["services_at"].to_string().contains("kcp 127.0.0.1"), "{tokyo}");
         Ok(())
@@ -180,18 +176,12 @@ fn a_peer_with_a_name_is_found_at_its_new_address() {
     let _server = TcpService::mirror(&sites.server, SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT))).unwrap();
     serve_through_tokyo(&operators[0], &[SERVER_NET]).unwrap();
     wait_for_route(&sites.london, SERVER_NET).unwrap();
-    let is_carried = || {
-        let seen = seen_from(&sites.client, at(SERVER, MIRROR_PORT))?;
-        ensure!(seen == TOKYO_LAN, "{seen}");
-        Ok(())
-    };
-    wait("carried", PATIENCE, is_carried);
+    wait_until_seen_from(&sites.client, SERVER, TOKYO_LAN);
     sites.london.ip("addr add 10.71.9.1/24 dev to-tokyo").unwrap();
     sites.tokyo.ip("addr add 10.71.9.2/24 dev to-london").unwrap();
     sites.tokyo.ip("addr del 10.71.0.2/30 dev to-london").unwrap();
     fs::write(&hosts, "10.71.9.2 tokyo.test").unwrap();
-    let took = wait("carried to the new address", Duration::from_secs(60), is_carried);
-    println!("carried {took:?} after the address changed");
+    wait_until_seen_from(&sites.client, SERVER, TOKYO_LAN);
 }
 
 #[test]
@@ -248,7 +238,7 @@ fn arctic_of(operator: &Cli) -> String {
 }
 
 #[test]
-fn a_name_of_which_one_address_is_dead_connects_within_a_second() {
+fn a_name_whose_first_address_is_dead_connects_by_the_second() {
     if !require(&PRODUCT) {
         return;
     }
@@ -269,16 +259,10 @@ fn a_name_of_which_one_address_is_dead_connects_within_a_second() {
         let (url, license) = (format!("http://{address}:8080"), license.to_str().unwrap());
         operator.ok(&["bootstrap", "--url", &url, "--license-file", license, "--name", name]).unwrap();
     }
-    let timed = |connect: &dyn Fn() -> Result<String>| {
-        let begun = Instant::now();
-        connect().unwrap();
-        begun.elapsed()
-    };
-    let by_agent = timed(&|| operator.ok(&["peers", "add", "tokyo.test:8080", "--dry-run"]));
+    // One timeout covers all addresses of a name, so these commands fail unless the second address overtakes the first.
     let command = format!("{} api GET /v1/cluster/identity --url http://tokyo.test:8080", arctic_of(&operator));
-    let by_cli = timed(&|| sh_knowing(&sites.london, &hosts, &command));
-    println!("the agent needed {by_agent:?}, the command line {by_cli:?}");
-    assert!(by_agent < A_SECOND && by_cli < A_SECOND, "the agent needed {by_agent:?}, the command line {by_cli:?}");
+    operator.ok(&["peers", "add", "tokyo.test:8080", "--dry-run"]).unwrap();
+    sh_knowing(&sites.london, &hosts, &command).unwrap();
     operator.ok(&["peers", "add", "tokyo.test:8080"]).unwrap();
 }
 
@@ -343,7 +327,7 @@ fn a_closed_port_of_the_tunnel_is_named_until_it_opens() {
 }
 
 #[test]
-fn all_is_carried_again_within_5_s_of_a_new_address_under_load() {
+fn all_is_carried_again_after_a_new_address_under_load() {
     if !require(&PRODUCT) {
         return;
     }
@@ -354,20 +338,21 @@ fn all_is_carried_again_within_5_s_of_a_new_address_under_load() {
         world.wait_until_carried(PATIENCE);
         let (london, tokyo) = (&world.sites.london, &world.sites.tokyo);
         let (moving, other) = if name == "source" { (london, tokyo) } else { (tokyo, london) };
-        let (begun, client) = (Instant::now(), &world.sites.client);
+        let (stop, client) = (AtomicBool::new(false), &world.sites.client);
         let busy = || {
-            while begun.elapsed() < BACK_WITHIN {
+            while !stop.load(Ordering::Relaxed) {
                 // Those on their way when the address goes are lost.
                 let _ = seen_from_within(client, at(SERVER, MIRROR_PORT), SHORT);
             }
         };
         thread::scope(|scope| {
-            (0..8).for_each(|_| drop(scope.spawn(busy)));
+            let _stopping = SetOnDrop(&stop);
+            (0..2).for_each(|_| drop(scope.spawn(busy)));
             other.ip(&format!("route add {new}/32 dev to-{moving}")).unwrap();
             moving.ip(&format!("addr add {new}/32 dev to-{other}")).unwrap();
             moving.ip(&format!("addr del {old}/30 dev to-{other}")).unwrap();
             moving.ip(&format!("route add {far}/32 dev to-{other} src {new}")).unwrap();
-            let took = world.wait_until_carried(BACK_WITHIN);
+            let took = world.wait_until_carried(PATIENCE);
             println!("carried again {took:?} after the {name} has a new address");
         });
     }

@@ -8,18 +8,16 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixStream};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary, http_get};
 use netns_tests::lab::{Host, Lab, Process};
 use netns_tests::probe::{Feature, require};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::wait;
+use netns_tests::world::{PATIENCE, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const PATIENCE: Duration = Duration::from_secs(30);
 /// The addresses of the gateway. The first is not private, and exists only in the namespaces of a test.
 const PUBLIC: &str = "198.18.0.1";
 const PRIVATE: &str = "10.70.0.1";

@@ -1,24 +1,18 @@
 //! Three real agents on the real kernel, run by the real command line: who joins, who is removed, who comes back.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::net::IpAddr;
-use std::thread;
-use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::wait_for_table;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
 use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::{PATIENCE, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-/// Two heartbeats and the pushes between them.
-const KNOWN_EVERYWHERE_WITHIN: Duration = Duration::from_secs(40);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Three agents of one customer, each a cluster of one, and an operator on each host with one configuration for all.
 struct Trio {
@@ -66,15 +60,11 @@ fn healthy(operator: &Cli, address: IpAddr) -> Vec<String> {
 
 #[track_caller]
 fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, look: impl Fn() -> T) {
-    let deadline = Instant::now() + KNOWN_EVERYWHERE_WITHIN;
-    loop {
+    wait(what, PATIENCE, || {
         let seen = look();
-        if seen == expected {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{what}: {seen:?} is not {expected:?}");
-        thread::sleep(POLL_INTERVAL);
-    }
+        ensure!(seen == expected, "{seen:?} is not {expected:?}");
+        Ok(())
+    });
 }
 
 // accepts: 000-05
@@ -121,7 +111,7 @@ fn the_third_learns_the_others_by_voucher_is_deleted_and_comes_back_by_the_opera
     }
 
     trio.oslo.1.ok(&["remove-self", "--yes", "--url", &url(ThreeSites::OSLO)]).unwrap();
-    let status = trio.oslo.0.process().wait(KNOWN_EVERYWHERE_WITHIN).unwrap().expect("oslo ends by itself");
+    let status = trio.oslo.0.process().wait(PATIENCE).unwrap().expect("oslo ends by itself");
     assert!(status.success(), "{status}");
     for (host, address) in [(&trio.london.1, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
         eventually("oslo left", others.clone(), || healthy(host, address));

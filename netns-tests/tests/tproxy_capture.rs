@@ -1,15 +1,13 @@
 //! The rules do on packets what they say: client, router (the agent's host) and server, each in its namespace.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use crate::support::{Namespace, sh};
 use arctic::{
     kernel::{Capture, Intercept, Kernel, LIVENESS_TIMEOUT, MarkMask, PolicyRouting, Ruleset},
     model::{Rng, ServiceId, UnixTime},
     os::LinuxKernel,
 };
-use netns_tests::world::eventually;
+use netns_tests::world::{PATIENCE, SHORT, eventually};
+use serde_json::Value;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::{
     io::{self, Read, Write},
@@ -23,9 +21,6 @@ const PORT: u16 = 7000;
 const CLIENT: [&str; 2] = ["10.1.0.2", "fd01::2"];
 const SERVER: [&str; 2] = ["10.2.0.2", "fd02::2"];
 const ROUTER_TO_CLIENT: [&str; 2] = ["10.1.0.1", "fd01::1"];
-/// For an answer that has to come, and for one that is not to come.
-const ANSWERED: Duration = Duration::from_secs(10);
-const UNANSWERED: Duration = Duration::from_millis(1500);
 
 struct Lab {
     client: Namespace,
@@ -99,15 +94,25 @@ impl Lab {
         self.runtime.block_on(self.kernel.replace_tables(&ruleset)).expect("the rules are accepted");
     }
 
+    fn feed_liveness(&self) {
+        self.runtime.block_on(self.kernel.feed_liveness()).expect("liveness is fed");
+    }
+
+    /// The set of liveness elements, as `nft -j` lists it.
+    fn liveness(&self) -> Value {
+        let mut listed: Value = serde_json::from_str(&self.router.sh("nft -j list set inet arctic liveness")).unwrap();
+        listed["nftables"][1]["set"].take()
+    }
+
     /// What the router's transparent listener saw last.
     fn captured(&self) -> Option<(SocketAddr, SocketAddr)> {
-        self.captured.recv_timeout(ANSWERED).ok()
+        self.captured.recv_timeout(PATIENCE).ok()
     }
 
     /// Ends the listeners, as the death of their agent does.
     fn deafen(&self) {
         self.stop.store(true, Ordering::Relaxed);
-        eventually("the listeners are closed", ANSWERED, || !self.router.sh("ss -Htln").contains("127.0.0.1:"));
+        eventually("the listeners are closed", PATIENCE, || !self.router.sh("ss -Htln").contains("127.0.0.1:"));
     }
 }
 
@@ -186,7 +191,7 @@ fn talk(mut stream: TcpStream, word: &str) {
 
 /// Connects from the namespace of this thread and returns who answers.
 fn who_answers(to: SocketAddr, mark: Option<u32>) -> io::Result<String> {
-    ask(&mut connect(to, mark, ANSWERED)?)
+    ask(&mut connect(to, mark, PATIENCE)?)
 }
 
 fn connect(to: SocketAddr, mark: Option<u32>, within: Duration) -> io::Result<TcpStream> {
@@ -241,7 +246,7 @@ fn forwarded_and_local_tcp_is_captured_in_both_families() {
         let word = lab.router.run(move || who_answers(at(server, PORT), Some(own)).ok());
         assert_eq!(word, says("plain"), "a socket of the agent to {server}");
     }
-    let unmatched = lab.server.run(|| connect(at(CLIENT[0], PORT), None, ANSWERED).map(drop).map_err(|e| e.kind()));
+    let unmatched = lab.server.run(|| connect(at(CLIENT[0], PORT), None, PATIENCE).map(drop).map_err(|e| e.kind()));
     assert_eq!(unmatched, Err(io::ErrorKind::ConnectionRefused), "the other direction is not captured");
 }
 
@@ -250,7 +255,7 @@ fn direct_dials_of_the_listener_are_dropped() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
     for listener in lab.listeners {
-        let dialled = lab.router.run(move || connect(listener, None, UNANSWERED).map(drop).map_err(|e| e.kind()));
+        let dialled = lab.router.run(move || connect(listener, None, SHORT).map(drop).map_err(|e| e.kind()));
         assert_eq!(dialled, Err(io::ErrorKind::TimedOut), "{listener}");
     }
 }
@@ -274,12 +279,14 @@ fn without_a_listener_forwarded_traffic_is_plain_and_without_liveness_all_traffi
     for server in SERVER {
         let word = lab.client.run(move || who_answers(at(server, PORT), None).ok());
         assert_eq!(word, says("plain"), "the listener is gone: forwarded to {server}");
+        lab.feed_liveness();
         assert!(
-            lab.router.run(move || connect(at(server, PORT), None, UNANSWERED).is_err()),
+            lab.router.run(move || connect(at(server, PORT), None, SHORT).is_err()),
             "local waits for the liveness element"
         );
     }
-    std::thread::park_timeout(LIVENESS_TIMEOUT);
+    assert_eq!(lab.liveness()["timeout"], 9, "traffic must fall back within 10 s of the agent's death");
+    eventually("the liveness elements expire", PATIENCE, || lab.liveness()["elem"].is_null());
     for server in SERVER {
         let word = lab.router.run(move || who_answers(at(server, PORT), None).ok());
         assert_eq!(word, says("plain"), "liveness has expired: local to {server}");
@@ -290,10 +297,18 @@ fn without_a_listener_forwarded_traffic_is_plain_and_without_liveness_all_traffi
 fn liveness_is_kept_by_feeding() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24"]);
-    for _ in 0..4 {
-        std::thread::park_timeout(Duration::from_secs(3));
-        lab.runtime.block_on(lab.kernel.feed_liveness()).expect("fed");
-    }
+    let seconds_left = || {
+        let set = lab.liveness();
+        [0, 1].map(|family| set["elem"][family]["elem"]["expires"].as_u64().unwrap_or(0))
+    };
+    eventually("a feed extends both elements before they expire", PATIENCE, || {
+        let before = seconds_left();
+        if before.iter().any(|left| *left + 2 >= LIVENESS_TIMEOUT.as_secs()) {
+            return false;
+        }
+        lab.feed_liveness();
+        before.into_iter().zip(seconds_left()).all(|(before, after)| 0 < before && before < after)
+    });
     let word = lab.client.run(|| who_answers(at(SERVER[0], PORT), None).ok());
     assert_eq!(word, says("captured"));
 }
@@ -302,26 +317,24 @@ fn liveness_is_kept_by_feeding() {
 fn replacing_leaves_no_gap_and_cuts_no_flow() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
-    let (stream, done) =
-        (lab.client.run(|| connect(at(SERVER[0], PORT), None, ANSWERED)).expect("connected"), mpsc::channel());
-    let local = lab.router.run(|| connect(at(SERVER[1], PORT), None, ANSWERED)).expect("connected");
+    let stream = lab.client.run(|| connect(at(SERVER[0], PORT), None, PATIENCE)).expect("connected");
+    let local = lab.router.run(|| connect(at(SERVER[1], PORT), None, PATIENCE)).expect("connected");
     let stop = Arc::new(AtomicBool::new(false));
-    let stopped = stop.clone();
+    let (stopped, (tell, answers)) = (stop.clone(), mpsc::channel());
     lab.client.spawn(move || {
-        let mut answers = vec![];
-        while !stopped.load(Ordering::Relaxed) {
-            answers.push(who_answers(at(SERVER[0], PORT), None).unwrap_or_else(|e| e.to_string()));
-        }
-        done.0.send(answers).expect("the test waits");
+        let ask = || who_answers(at(SERVER[0], PORT), None).unwrap_or_else(|e| e.to_string());
+        while !stopped.load(Ordering::Relaxed) && tell.send(ask()).is_ok() {}
     });
     for n in 0..100 {
+        // Waiting for an answer in each round keeps the client's connections among the replacements.
+        assert_eq!(answers.recv_timeout(PATIENCE).as_deref(), Ok("captured"), "round {n}");
         // Another route, then the same again; both take the server.
         lab.apply(if n % 2 == 0 { &["10.2.0.0/16", "fd02::/48"] } else { &["10.2.0.0/24", "fd02::/64"] });
-        lab.runtime.block_on(lab.kernel.feed_liveness()).expect("fed");
+        lab.feed_liveness();
     }
     stop.store(true, Ordering::Relaxed);
-    let answers = done.1.recv().expect("the client answers");
-    assert!(answers.len() > 20 && answers.iter().all(|a| a == "captured"), "{answers:?}");
+    let answers: Vec<String> = answers.iter().collect();
+    assert!(answers.iter().all(|a| a == "captured"), "{answers:?}");
     for mut flow in [stream, local] {
         assert_eq!(ask(&mut flow).ok(), says("captured"));
     }
@@ -343,11 +356,11 @@ fn connections_that_were_open_before_a_route_go_on_plainly_and_captured_ones_sta
     // Opened before there is any table, so before conntrack looks at the namespace: it meets them in their middle.
     let mut flows = vec![];
     let open = |host: &Namespace, to: [&'static str; 2]| {
-        to.map(|ip| host.run(move || connect(at(ip, PORT), None, ANSWERED)).unwrap_or_else(|e| panic!("{ip}: {e}")))
+        to.map(|ip| host.run(move || connect(at(ip, PORT), None, PATIENCE)).unwrap_or_else(|e| panic!("{ip}: {e}")))
     };
     serve(&lab.router, 22, "shell");
     let mut sessions = ROUTER_TO_CLIENT
-        .map(|ip| (lab.client.run(move || connect(at(ip, 22), None, ANSWERED)).expect("connected"), "shell"));
+        .map(|ip| (lab.client.run(move || connect(at(ip, 22), None, PATIENCE)).expect("connected"), "shell"));
     for host in [&lab.client, &lab.router] {
         flows.extend(open(host, SERVER).map(|flow| (flow, "plain")));
     }
@@ -383,7 +396,7 @@ fn a_connection_from_the_port_of_one_that_has_just_ended_is_captured_too() {
                 let socket = Socket::new(Domain::for_address(at(client, 0)), Type::STREAM, Some(Protocol::TCP))?;
                 socket.set_reuse_address(true)?;
                 socket.bind(&at(client, 40_000).into())?;
-                socket.connect_timeout(&at(server, PORT).into(), ANSWERED)?;
+                socket.connect_timeout(&at(server, PORT).into(), PATIENCE)?;
                 let mut stream = TcpStream::from(socket);
                 let word = ask(&mut stream)?;
                 // The router's end closes first, and rests.
@@ -394,7 +407,7 @@ fn a_connection_from_the_port_of_one_that_has_just_ended_is_captured_too() {
             assert_eq!(word.map_err(|e| e.to_string()).as_deref(), Ok("captured"), "{server}, round {round}");
             // Until then the client's own kernel refuses the port.
             let left = || lab.client.sh("ss -Htan sport = :40000");
-            eventually("the client's end is gone", ANSWERED, || left().is_empty());
+            eventually("the client's end is gone", PATIENCE, || left().is_empty());
         }
     }
 }
@@ -415,7 +428,7 @@ fn what_others_mark_goes_its_own_way() {
         ));
         for server in SERVER {
             let word = lab.client.run(move || {
-                let mut stream = connect(at(server, PORT), None, ANSWERED)?;
+                let mut stream = connect(at(server, PORT), None, PATIENCE)?;
                 (0..3).map(|_| ask(&mut stream)).collect::<io::Result<Vec<_>>>()
             });
             assert_eq!(word.map_err(|e| e.to_string()), Ok(vec!["plain".to_owned(); 3]), "{mark:#x}, forwarded");
@@ -439,7 +452,7 @@ fn what_is_exempt_from_connection_tracking_is_left_alone() {
     lab.apply(&[]);
     let mut flows: Vec<_> = SERVER.into_iter().map(|ip| (at(ip, PORT), "plain")).collect();
     flows.extend(ROUTER_TO_CLIENT.map(|ip| (at(ip, 22), "shell")));
-    let open = |to| lab.client.run(move || connect(to, None, ANSWERED)).expect("connected");
+    let open = |to| lab.client.run(move || connect(to, None, PATIENCE)).expect("connected");
     let mut flows: Vec<_> = flows.into_iter().map(|(to, word)| (open(to), word)).collect();
     lab.apply(&["10.0.0.0/8", "fd00::/8"]);
     flows.extend(ROUTER_TO_CLIENT.map(|ip| (open(at(ip, 22)), "shell")));
@@ -484,7 +497,7 @@ fn changes_by_others_are_hinted_and_seen() {
     // Those of our own writes.
     let settled = || {
         let mut last = *changes.borrow();
-        eventually("no more hints", ANSWERED, || {
+        eventually("no more hints", PATIENCE, || {
             std::thread::park_timeout(Duration::from_millis(100));
             std::mem::replace(&mut last, *changes.borrow()) == last
         });
@@ -500,13 +513,13 @@ fn changes_by_others_are_hinted_and_seen() {
         let before = settled();
         lab.router.sh(edit);
         assert_ne!(owned().tables, Some(expected), "{edit}");
-        eventually(edit, ANSWERED, || changes.borrow().tables > before.tables);
+        eventually(edit, PATIENCE, || changes.borrow().tables > before.tables);
     }
     for deletion in ["nft delete table inet arctic_iptun", "nft flush ruleset"] {
         lab.apply(&["10.2.0.0/24"]);
         let before = settled();
         lab.router.sh(deletion);
-        eventually(deletion, ANSWERED, || changes.borrow().put_back > before.put_back);
+        eventually(deletion, PATIENCE, || changes.borrow().put_back > before.put_back);
         assert_eq!(owned().tables, Some(expected), "{deletion}");
     }
     for edit in ["ip rule del pref 10000", "ip -6 rule del pref 10000", "ip route flush table 610"] {
@@ -514,6 +527,17 @@ fn changes_by_others_are_hinted_and_seen() {
         let (whole, before) = (owned().policy, settled());
         lab.router.sh(edit);
         assert_ne!(owned().policy, whole, "{edit}");
-        eventually(edit, ANSWERED, || changes.borrow().policy > before.policy);
+        eventually(edit, PATIENCE, || changes.borrow().policy > before.policy);
+    }
+    for edit in [
+        "ip link add more type veth peer name more-far",
+        "ip link set more up",
+        "ip address add 10.3.0.1/24 dev more",
+        "ip address del 10.3.0.1/24 dev more",
+        "ip link del more",
+    ] {
+        let before = settled();
+        lab.router.sh(edit);
+        eventually(edit, PATIENCE, || changes.borrow().links > before.links);
     }
 }

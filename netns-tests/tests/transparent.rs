@@ -1,13 +1,10 @@
 //! Transparent mode: the server sees the client's own address, and the host is afterwards as it was.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use netns_tests::agent::Agent;
 use netns_tests::cluster::{Cluster, wait_for_route};
-use netns_tests::interfaces::{PRODUCT, SEEN_WITHIN, World, link, sysctl, wait};
+use netns_tests::interfaces::{PRODUCT, World, link, sysctl, wait};
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
@@ -38,8 +35,8 @@ fn serve(world: &World) -> String {
         world.cluster.operator.ok(&["routes", "add", "--service", &id, "--dest-cidr", net, "--wait"]).unwrap();
         wait_for_route(&world.sites.london, net).unwrap();
     }
-    wait("the interface", SEEN_WITHIN, || link(&world.sites.london, &name).filter(|l| l.contains("10.71.1.50")));
-    wait("the settings", SEEN_WITHIN, || (settings(&world.sites.tokyo) == are("1", "2")).then_some(()));
+    wait("the interface", || link(&world.sites.london, &name).filter(|l| l.contains("10.71.1.50")));
+    wait("the settings", || (settings(&world.sites.tokyo) == are("1", "2")).then_some(()));
     id
 }
 
@@ -72,7 +69,7 @@ fn the_server_sees_the_client_and_the_exit_is_put_back_as_it_was() {
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     // That it forwards others may have found by now, and rely on.
     let back = || (settings(tokyo) == are("1", "1")).then_some(());
-    wait("the settings as they were", SEEN_WITHIN, back);
+    wait("the settings as they were", back);
 
     // An agent that was killed knows what was before it; one that stops puts it back.
     serve(&world);

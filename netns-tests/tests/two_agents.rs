@@ -1,10 +1,5 @@
 //! Two real agents with an ocean between them, run by the real command line.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
-use std::time::{Duration, Instant};
-
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::cluster::Cluster;
@@ -12,11 +7,8 @@ use netns_tests::lab::{Capture, Lab, contains};
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, TwoSites};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PRODUCT, wait};
+use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::{Value, json};
-
-/// A peer that starts speaks within 1 s; with room for a busy machine.
-const TOLD_WITHIN: Duration = Duration::from_secs(5);
 
 #[test]
 fn agents_join_over_the_wan_and_no_secret_crosses_it_in_clear() {
@@ -38,7 +30,7 @@ fn agents_join_over_the_wan_and_no_secret_crosses_it_in_clear() {
 }
 
 #[test]
-fn a_peer_that_stops_says_so_at_once_and_nobody_who_is_dead_delays_it() {
+fn a_peer_that_stops_says_so_at_once_and_stops_although_its_peer_is_dead() {
     if !require(&PRODUCT) {
         return;
     }
@@ -53,13 +45,13 @@ fn a_peer_that_stops_says_so_at_once_and_nobody_who_is_dead_delays_it() {
     tokyo.stop().unwrap();
     let warning = json!(["peer tokyo is unhealthy: stopped"]);
     assert_eq!(tokyo_at_london(), (json!("unhealthy"), json!("stopped"), warning));
-    wait("an event that names the reason", TOLD_WITHIN, || {
+    wait("an event that names the reason", PATIENCE, || {
         let events = operator.ok(&["events", "--type", "peer.unhealthy"])?;
         ensure!(events.contains("reason=stopped"), "{events}");
         Ok(())
     });
     let tokyo = Agent::start(&sites.tokyo, AgentSettings::new(sites.lab.scratch(), "tokyo")).unwrap();
-    let took = wait("healthy again", TOLD_WITHIN, || {
+    let took = wait("healthy again", PATIENCE, || {
         let (status, reason, _) = tokyo_at_london();
         ensure!(status == "healthy" && reason.is_null(), "{status}: {reason}");
         Ok(())
@@ -67,11 +59,10 @@ fn a_peer_that_stops_says_so_at_once_and_nobody_who_is_dead_delays_it() {
     println!("healthy {took:?} after its start");
 
     sites.london.ip("link set to-tokyo down").unwrap();
-    let begun = Instant::now();
-    tokyo.stop().unwrap();
-    let took = begun.elapsed();
-    println!("stopped within {took:?} while its peer is dead");
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    let log = tokyo.settings().log();
+    assert!(tokyo.stop().unwrap().success());
+    let log = std::fs::read_to_string(log).unwrap();
+    assert!(!log.contains("did not end"), "the stop ran into its timeout:\n{log}");
     drop(london);
 }
 

@@ -1,13 +1,9 @@
 //! The tunnel speaks WireGuard: with a stock implementation at the other end, whoever begins (dataplane.md §3).
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use arctic::dataplane::Engine;
 use arctic::env::{EngineSetup, RunningEngines, TunnelState};
@@ -22,6 +18,7 @@ use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab, Process};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::at;
+use netns_tests::world::{PATIENCE, wait};
 use tokio::sync::{oneshot, watch};
 
 const NEAR_WAN: &str = "10.71.0.1";
@@ -32,9 +29,6 @@ const STOCK: [&str; 2] = ["10.88.0.2", "fd88::2"];
 const NEAR_NETS: [&str; 2] = ["10.87.0.0/24", "fd87::/64"];
 const STOCK_NETS: [&str; 2] = ["10.88.0.0/24", "fd88::/64"];
 const OWN_MARK: u32 = 0xfff0_0000;
-const STARTED_WITHIN: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Snapshot = watch::Sender<Arc<Forwarding>>;
 
@@ -55,11 +49,7 @@ impl Stock {
         command.args(["-f", &name]).env("LOG_LEVEL", "error");
         command.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
         let process = host.spawn(command).unwrap();
-        let deadline = Instant::now() + STARTED_WITHIN;
-        while host.sh(&format!("wg show {name}")).is_err() {
-            assert!(Instant::now() < deadline, "wireguard-go did not start");
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        wait("wireguard-go starts", PATIENCE, || host.sh(&format!("wg show {name}")).map(drop));
         let engine = serde_json::to_value(engine).unwrap();
         let endpoint = endpoint.map(|e| format!("endpoint {e}:51840")).unwrap_or_default();
         host.sh(&format!(
@@ -207,7 +197,7 @@ fn forwarding(
 }
 
 fn ping(host: &Host, from: &str, to: &str) {
-    host.sh(&format!("ping -c 3 -i 0.2 -W 5 -I {from} {to}")).unwrap();
+    host.sh(&format!("ping -c 3 -i 0.2 -W 60 -I {from} {to}")).unwrap();
 }
 
 /// Both ways, both families, ICMP and UDP.
@@ -250,11 +240,8 @@ fn a_stock_wireguard_is_understood_as_initiator_and_as_responder() {
     let first = Stock::start(&stock, &lab, 1, own, Some(NEAR_WAN));
     let snapshot = Snapshot::new(Arc::new(forwarding(ids, first.key, "127.0.0.1", &services, 1)));
     let _near = Near::start(&near, ids[0], key, services[0], &snapshot);
-    let deadline = Instant::now() + STARTED_WITHIN;
-    while near.sh(&format!("nft list table inet arctic_iptun | grep -q {}", STOCK_NETS[0])).is_err() {
-        assert!(Instant::now() < deadline, "the rules are there");
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let find_rules = format!("nft list table inet arctic_iptun | grep -q {}", STOCK_NETS[0]);
+    wait("the rules are there", PATIENCE, || near.sh(&find_rules).map(drop));
     everything_crosses(&near, &stock);
     assert!(first.handshakes(&stock));
     drop(first);
@@ -263,7 +250,9 @@ fn a_stock_wireguard_is_understood_as_initiator_and_as_responder() {
     let second = Stock::start(&stock, &lab, 2, own, None);
     assert!(!second.handshakes(&stock));
     snapshot.send_replace(Arc::new(forwarding(ids, second.key, STOCK_WAN, &services, 2)));
-    ping(&near, NEAR[0], STOCK[0]);
+    // Packets are lost until the engine has read the new key.
+    let one_ping = format!("ping -c 1 -W 1 -I {} {}", NEAR[0], STOCK[0]);
+    wait("the engine begins a handshake", PATIENCE, || near.sh(&one_ping).map(drop));
     everything_crosses(&near, &stock);
     assert!(second.handshakes(&stock));
 }

@@ -15,8 +15,8 @@ use rustix::net::{RecvFlags, netdevice, recv, sockopt};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::Host;
+use crate::deadline::PATIENCE;
 
-const ENDED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// What waits for a reader that gets no processor.
 const QUEUE_BYTES: usize = 256 << 20;
@@ -87,7 +87,7 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
     loop {
         // Looked at before the queue: what was sent until then is in it.
         if is_ending.load(Ordering::Acquire) {
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + ENDED_WITHIN);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
             ensure!(Instant::now() < deadline, "the traffic does not end");
         }
         match recv(socket, &mut frame[..], RecvFlags::empty()) {

@@ -64,6 +64,15 @@ impl Wan {
         self.change(|conditions| conditions.cut = false);
     }
 
+    /// Delivers no packet until [`Wan::release`], and loses none.
+    pub fn hold(&self) {
+        self.tell(|board| board.is_held = true);
+    }
+
+    pub fn release(&self) {
+        self.tell(|board| board.is_held = false);
+    }
+
     pub fn conditions(&self, direction: Direction) -> Conditions {
         self.board.lock().expect("no holder panics").conditions[direction as usize]
     }

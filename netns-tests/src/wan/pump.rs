@@ -24,6 +24,7 @@ const NS_PER_S: u64 = 1_000_000_000;
 pub(super) struct Board {
     pub conditions: [Conditions; 2],
     pub conditions_changed: bool,
+    pub is_held: bool,
     pub stop: bool,
     pub counters: [Counters; 2],
 }
@@ -34,13 +35,14 @@ pub(super) struct Pump {
     board: Arc<Mutex<Board>>,
     wake: Arc<OwnedFd>,
     start: Instant,
+    is_held: bool,
 }
 
 impl Pump {
     pub fn new(devices: [File; 2], seed: u64, board: Arc<Mutex<Board>>, wake: Arc<OwnedFd>) -> Pump {
         let lanes =
             [Lane::new(Path::new(Conditions::default(), seed)), Lane::new(Path::new(Conditions::default(), !seed))];
-        Pump { devices, lanes, board, wake, start: Instant::now() }
+        Pump { devices, lanes, board, wake, start: Instant::now(), is_held: false }
     }
 
     /// Moves packets until told to stop.
@@ -54,7 +56,9 @@ impl Pump {
             }
             let ([a, b], [ab, ba]) = (&self.devices, &mut self.lanes);
             for (lane, from, to, readable) in [(ab, a, b, readable[0]), (ba, b, a, readable[1])] {
-                lane.deliver(to, now_ns);
+                if !self.is_held {
+                    lane.deliver(to, now_ns);
+                }
                 if readable {
                     lane.collect(from, now_ns)?;
                 }
@@ -70,7 +74,7 @@ impl Pump {
 
     /// Sleeps until a packet is due, a device has one, or the owner calls; says which devices have one.
     fn sleep(&self) -> io::Result<[bool; 2]> {
-        let due_ns = self.lanes.iter().filter_map(Lane::due_ns).min();
+        let due_ns = self.lanes.iter().filter_map(Lane::due_ns).min().filter(|_| !self.is_held);
         let timeout = due_ns.map(|due_ns| timespec(due_ns.saturating_sub(self.now_ns())));
         let [a, b] = &self.devices;
         let mut ready =
@@ -94,6 +98,7 @@ impl Pump {
                 lane.path.set(now_ns, conditions);
             }
         }
+        self.is_held = board.is_held;
         !board.stop
     }
 }

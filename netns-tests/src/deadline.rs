@@ -1,0 +1,62 @@
+//! How tests wait, so that a slow machine makes them take longer and does not make them fail.
+//!
+//! A test waits for a state, a counter or an event with the one deadline [`PATIENCE`]. It never asserts that something
+//! was fast: unit tests do that in virtual time, and `scripts/bench --check` does it on a quiet machine.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+/// The deadline for everything that must happen. It costs nothing when the test passes.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of one TCP connection inside a [`wait`], which makes another one if this one hangs.
+pub const ATTEMPT: Duration = Duration::from_secs(5);
+/// The timeout for an answer that must not come, or for a datagram that a [`wait`] sends again.
+pub const SHORT: Duration = Duration::from_millis(500);
+
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Repeats an attempt until it succeeds, and returns its last error if the deadline passes first.
+///
+/// The pause between attempts is a tenth of the time waited so far. Many attempts start a process, and would otherwise
+/// keep a processor busy for as long as one of the agent's timers runs.
+pub fn poll<T>(within: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if started.elapsed() < within => thread::sleep((started.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)),
+            outcome => return outcome.with_context(|| format!("gave up after {within:?}")),
+        }
+    }
+}
+
+/// Waits until an attempt succeeds, and returns how long that took.
+#[track_caller]
+pub fn wait(what: &str, within: Duration, attempt: impl FnMut() -> Result<()>) -> Duration {
+    let started = Instant::now();
+    if let Err(error) = poll(within, attempt) {
+        panic!("waiting for \"{what}\": {error:#}");
+    }
+    started.elapsed()
+}
+
+/// Waits until a condition holds, and returns how long that took.
+#[track_caller]
+pub fn eventually(what: &str, within: Duration, mut holds: impl FnMut() -> bool) -> Duration {
+    wait(what, within, || {
+        ensure!(holds(), "the condition does not hold");
+        Ok(())
+    })
+}
+
+/// Sets a flag when it is dropped. It stops the threads of a scope even if the test panics, which would hang otherwise.
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
