@@ -1,5 +1,6 @@
 //! Answers and errors as HTTP (api.md §1).
 
+use super::responses::{Applied, ErrorBody, ErrorView, key};
 use crate::node::{PeerAnswer, SWITCHED_PROTOCOL};
 use arctic_core::model::{Code, Refused, RequestId};
 use axum::{body::Body, response::Response};
@@ -99,7 +100,7 @@ impl ApiAnswer {
     /// An error of another agent under the id of our own answer.
     pub(super) fn under(mut self, request_id: RequestId) -> Self {
         if let Ok(Value::Object(mut error)) = serde_json::from_slice(&self.body)
-            && error.insert("request_id".into(), json!(request_id)).is_some()
+            && error.insert(key!(ErrorBody.request_id).into(), json!(request_id)).is_some()
         {
             self.body = Value::Object(error).to_string().into();
         }
@@ -112,7 +113,7 @@ impl ApiAnswer {
     /// The code of an error that came from another agent.
     pub(super) fn refused_code(&self) -> Option<String> {
         let body = || serde_json::from_slice::<Value>(&self.body).ok();
-        let code = |v: Value| v["code"].as_str().map(str::to_owned);
+        let code = |v: Value| v[key!(ErrorBody.code)].as_str().map(str::to_owned);
         self.is_error().then(|| body().and_then(code).unwrap_or_else(|| self.status.as_str().to_owned()))
     }
     pub(super) fn object(&self) -> Option<&str> {
@@ -125,7 +126,7 @@ impl ApiAnswer {
     /// Adds fields to the object; where there was none, and nothing went wrong, there still is none.
     pub(super) fn with_fields(mut self, fields: Value) -> Self {
         let nothing = self.status == StatusCode::NO_CONTENT;
-        if self.is_error() || (nothing && fields["applied"] == true) {
+        if self.is_error() || (nothing && fields[key!(Applied.applied)] == true) {
             return self;
         }
         let object = if nothing { Ok(json!({})) } else { serde_json::from_slice(&self.body) };
@@ -155,24 +156,14 @@ impl ApiAnswer {
     }
 }
 
-#[derive(Serialize)]
-struct ErrorBody<'a> {
-    error: String,
-    code: Code,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    hint: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    details: Option<&'a Value>,
-    request_id: RequestId,
-}
-
-fn error_body(refused: &Refused, request_id: RequestId) -> ErrorBody<'_> {
-    ErrorBody {
+fn error_body(refused: &Refused, request_id: RequestId) -> ErrorView {
+    ErrorView {
         error: plain(&refused.text),
         code: refused.code,
+        error_description: None,
         hint: refused.hint.as_deref().map(plain),
-        details: refused.details.as_ref(),
-        request_id,
+        details: refused.details.clone(),
+        request_id: Some(request_id),
     }
 }
 

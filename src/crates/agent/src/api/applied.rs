@@ -3,12 +3,13 @@
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     request::Request,
+    responses::{AppliedView, UnappliedView, sorted},
 };
 use arctic_core::{
     model::{PeerId, PeerStatus, ServiceId},
     wire::applied::{AppliedReply, AppliedRequest, Unapplied},
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 
 /// What a write has left, for whoever waits until it is applied.
@@ -43,7 +44,7 @@ pub(super) async fn settled(r: &Request, answer: ApiAnswer, left: Left) -> ApiRe
             (peer, name, reply)
         });
     }
-    let mut waiting_for: Vec<Value> = Vec::new();
+    let mut waiting_for = Vec::new();
     for (peer, name, reply) in asked.join_all().await {
         waiting_for.extend(shown(peer, &name, reply));
     }
@@ -60,21 +61,19 @@ pub(super) async fn settled_here(r: &Request, answer: ApiAnswer) -> ApiResult {
     Ok(answer.with_fields(outcome(shown(own_id, &name, reply).collect())))
 }
 
-fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = Value> {
-    reply.waiting_for.into_iter().map(move |Unapplied { reconciler, status, reason, message }| {
-        json!({
-            "peer_id": peer,
-            "peer_name": name,
-            "reconciler": reconciler,
-            "status": status,
-            "reason": reason,
-            "message": message,
-        })
+fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = UnappliedView> {
+    reply.waiting_for.into_iter().map(move |Unapplied { reconciler, status, reason, message }| UnappliedView {
+        peer_id: peer,
+        peer_name: name.to_owned(),
+        reconciler,
+        status,
+        reason,
+        message,
     })
 }
 
-fn outcome(waiting_for: Vec<Value>) -> Value {
-    json!({"applied": waiting_for.is_empty(), "waiting_for": waiting_for})
+fn outcome(waiting_for: Vec<UnappliedView>) -> Value {
+    sorted(&AppliedView { applied: waiting_for.is_empty(), waiting_for })
 }
 
 /// `POST /v1/gossip/applied`.

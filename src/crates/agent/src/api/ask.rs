@@ -6,10 +6,10 @@ use super::{
     fields::Fields,
     peers,
     request::Request,
+    responses::{ConnectionTestView, ExplanationView, PingView, PlaneView, sorted},
 };
 use crate::reconcile::FirstPacket;
 use arctic_core::{model::Endpoint, wire::ip::TCP};
-use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 
 const COUNT_DEFAULT: u32 = 5;
@@ -21,14 +21,26 @@ pub(super) async fn ping(r: Request) -> ApiResult {
     let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
     let count = count.ok_or_else(|| invalid(format!("parameter `count` is not a number from 1 to {COUNT_MAX}")))?;
     let _place = r.caller.client_id().map(|client| r.api.proxied.enter(client)).transpose()?;
-    let planes = r.node().ping(peer.peer_id, count).await;
-    ApiAnswer::ok(&json!({ "peer_id": peer.peer_id, "peer_name": peer.display_name(), "planes": planes }))
+    let planes = r.node().ping(peer.peer_id, count).await.map(|plane| PlaneView {
+        plane: plane.plane,
+        status: plane.status,
+        asked: plane.asked,
+        answered: plane.answered,
+        loss: plane.loss,
+        rtt_min_ms: plane.rtt_min_ms,
+        rtt_avg_ms: plane.rtt_avg_ms,
+        rtt_p99_ms: plane.rtt_p99_ms,
+        endpoint: plane.endpoint,
+        mtu: plane.mtu,
+        reason: plane.reason,
+    });
+    ApiAnswer::ok(&sorted(&PingView { peer_id: peer.peer_id, peer_name: peer.display_name(), planes: planes.into() }))
 }
 
 /// The target by its name.
-fn with_name(message: &str, route: &Value) -> String {
-    match (route["target_peer_id"].as_str(), route["target_peer_name"].as_str()) {
-        (Some(id), Some(name)) => message.replace(id, name),
+fn with_name(message: &str, route: &ExplanationView) -> String {
+    match (route.target_peer_id, &route.target_peer_name) {
+        (Some(id), Some(name)) => message.replace(&id.to_string(), name),
         _ => message.to_owned(),
     }
 }
@@ -62,36 +74,35 @@ pub(super) async fn test(r: Request) -> ApiResult {
     let flow = FirstPacket { source, dest: ip, protocol: TCP, dest_port: Some(dest.port()), interface: None };
     let route = explain::explanation(&r, &flow).await?;
     let (client, dest) = (SocketAddr::new(source, 0), SocketAddr::new(ip, dest.port()));
-    let dialled = if route["result"] == "captured" { r.node().dial_as_client(client, dest).await } else { None };
+    let dialled = if route.result == "captured" { r.node().dial_as_client(client, dest).await } else { None };
     // The agent dials from inside the host, so the dial has not passed the firewall that a client's packets meet.
-    let blocked = match route["service_id"].as_str().and_then(|id| id.parse().ok()).filter(|_| dialled.is_some()) {
+    let blocked = match route.service_id.filter(|_| dialled.is_some()) {
         Some(service) => r.node().firewall_against(service, source, dest).await,
         None => None,
     };
     let (result, by, reason, message) = match (&dialled, blocked) {
         (_, Some(finding)) => ("refused", Some("firewall"), Some("host_firewall"), finding.cause),
-        (None, None) => ("not_carried", Some("route"), None, route["message"].as_str().unwrap_or_default().to_owned()),
+        (None, None) => ("not_carried", Some("route"), None, route.message.clone()),
         (Some(dialled), None) => match &dialled.refused {
             None => ("open", None, None, "the server answers".to_owned()),
             Some(refused) => ("refused", Some(refused.by), Some(refused.reason), with_name(&refused.message, &route)),
         },
     };
     let ms = |time: std::time::Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
-    let peer_ms = route["target_peer_id"].as_str().and_then(|id| r.node().peer_health(id.parse().ok()?).rtt_ms);
-    let answer = |key: &str| if dialled.is_some() { route[key].clone() } else { Value::Null };
-    ApiAnswer::ok(&json!({
-        "source": source,
-        "dest": dest,
-        "result": result,
-        "refused_by": by,
-        "reason": reason,
-        "message": message,
-        "service_id": answer("service_id"),
-        "service_name": answer("service_name"),
-        "target_peer_id": answer("target_peer_id"),
-        "target_peer_name": answer("target_peer_name"),
-        "transport": answer("transport"),
-        "took_ms": dialled.as_ref().map(|dialled| ms(dialled.took)),
-        "peer_rtt_ms": peer_ms.filter(|_| dialled.is_some()),
+    let used = dialled.is_some().then_some(&route);
+    ApiAnswer::ok(&sorted(&ConnectionTestView {
+        source,
+        dest,
+        result,
+        refused_by: by,
+        reason,
+        message,
+        service_id: used.and_then(|route| route.service_id),
+        service_name: used.and_then(|route| route.service_name.clone()),
+        target_peer_id: used.and_then(|route| route.target_peer_id),
+        target_peer_name: used.and_then(|route| route.target_peer_name.clone()),
+        transport: used.and_then(|route| route.transport),
+        took_ms: dialled.as_ref().map(|dialled| ms(dialled.took)),
+        peer_rtt_ms: used.and_then(|route| r.node().peer_health(route.target_peer_id?).rtt_ms),
     }))
 }

@@ -6,13 +6,13 @@ use super::{
     caller::Caller,
     endpoint::Endpoint,
     request::Request,
+    responses::{AuditEntryView, AuditListView, sorted},
 };
 use crate::{
     node::{AuditEntry, Node},
     store::StoreError,
 };
 use arctic_core::model::{Refused, RequestId};
-use serde_json::json;
 use std::net::IpAddr;
 
 const SHOWN_DEFAULT: usize = 1000;
@@ -94,6 +94,20 @@ fn clip_path(path: &str) -> String {
 pub(super) async fn list(r: Request) -> ApiResult {
     let limit = r.query.limit(SHOWN_DEFAULT)?;
     let kept = r.node().audit_list().after(0);
-    let newest: Vec<&AuditEntry> = kept.iter().rev().take(limit).map(|kept| &kept.entry).collect();
-    ApiAnswer::ok(&json!({ "entries": newest }))
+    let entries = kept.iter().rev().take(limit).map(|kept| shown(&kept.entry)).collect();
+    ApiAnswer::ok(&sorted(&AuditListView { entries }))
+}
+
+fn shown(entry: &AuditEntry) -> AuditEntryView {
+    AuditEntryView {
+        time: entry.time,
+        actor: entry.actor.clone(),
+        actor_name: entry.actor_name.clone(),
+        source: entry.source.clone(),
+        verb: entry.verb.clone(),
+        object: entry.object.clone(),
+        object_name: entry.object_name.clone(),
+        result: entry.result.clone(),
+        request_id: entry.request_id,
+    }
 }

@@ -6,6 +6,7 @@ use super::{
     fields::Fields,
     request::Request,
     requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
+    responses::{BootstrappedView, sorted},
 };
 use crate::node::BootstrapRequest;
 use arctic_core::model::{ApiAccess, Code, Endpoint, Invitation, Refused};
@@ -25,29 +26,29 @@ pub(super) async fn bootstrap(r: Request) -> ApiResult {
     }
     if r.dry_run {
         let license = r.node().check_bootstrap(&request)?;
-        return ApiAnswer::ok(&json!({
-            "peer_id": null,
-            "peer_public_key": null,
-            "client_id": null,
-            "client_secret": null,
-            "cluster_id": null,
-            "license_id": license.license_id(),
-            "expires_at": license.expires_at(),
-            "max_nodes": license.max_nodes(),
-            "max_services": license.max_services(),
+        return ApiAnswer::ok(&sorted(&BootstrappedView {
+            peer_id: None,
+            peer_public_key: None,
+            client_id: None,
+            client_secret: None,
+            cluster_id: None,
+            license_id: license.license_id(),
+            expires_at: license.expires_at(),
+            max_nodes: license.max_nodes(),
+            max_services: license.max_services(),
         }));
     }
     let made = r.node().bootstrap(request).await?;
-    let body = json!({
-        "peer_id": made.peer_id,
-        "peer_public_key": made.peer_public_key,
-        "client_id": made.client_id,
-        "client_secret": made.client_secret.reveal(),
-        "cluster_id": made.cluster_id,
-        "license_id": made.license_id,
-        "expires_at": made.expires_at,
-        "max_nodes": made.max_nodes,
-        "max_services": made.max_services,
+    let body = sorted(&BootstrappedView {
+        peer_id: Some(made.peer_id),
+        peer_public_key: Some(made.peer_public_key),
+        client_id: Some(made.client_id),
+        client_secret: Some(made.client_secret.reveal().to_owned()),
+        cluster_id: Some(made.cluster_id),
+        license_id: made.license_id,
+        expires_at: made.expires_at,
+        max_nodes: made.max_nodes,
+        max_services: made.max_services,
     });
     Ok(ApiAnswer::created(&body)?.uncached())
 }

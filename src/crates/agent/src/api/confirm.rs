@@ -4,6 +4,10 @@ use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     fields::Fields,
     request::Request,
+    responses::{
+        Confirmed, ConfirmedView, FromJson, NewPendingChangeView, PendingChange, PendingChangeView, PendingList,
+        PendingListView, received, sorted,
+    },
     transaction,
 };
 use crate::node::{CONFIRM_MAX, CONFIRM_MIN, PeerCall};
@@ -13,7 +17,6 @@ use arctic_core::{
     wire::request::OnBehalf,
 };
 use hyper::Method;
-use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -21,32 +24,32 @@ const PATH: &str = "/v1/cluster/pending-confirm";
 const SERVICES_MAX: usize = 1000;
 const ID_MAX_BYTES: usize = 64;
 
-fn shown(owner: PeerId, pending: &PendingConfirm) -> Value {
-    json!({
-        "id": pending.id,
-        "peer_id": owner,
-        "client_id": pending.client_id,
-        "services": pending.kept.iter().map(|kept| &kept.named).collect::<Vec<_>>(),
-        "created_at": pending.created_at,
-        "deadline": pending.deadline,
-    })
+fn shown(owner: PeerId, pending: &PendingConfirm) -> PendingChangeView {
+    PendingChangeView {
+        id: pending.id.clone(),
+        peer_id: owner,
+        client_id: pending.client_id,
+        services: pending.kept.iter().map(|kept| kept.named.clone()).collect(),
+        created_at: pending.created_at,
+        deadline: pending.deadline,
+    }
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let (pending, unreached) = everywhere(&r).await?;
-    ApiAnswer::ok(&json!({"pending": pending, "unreached": unreached}))
+    ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
 }
 
 /// What is pending here and, unless the caller asks for this agent alone, at the other peers; and those that gave no
 /// answer.
-async fn everywhere(r: &Request) -> Result<(Vec<Value>, Vec<PeerId>), Refused> {
+async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
-    let mut pending: Vec<Value> = here.iter().map(|here| shown(own_id, here)).collect();
+    let mut pending: Vec<PendingChange> = here.iter().map(|here| received(&shown(own_id, here))).collect();
     let mut unreached = Vec::new();
     if !is_local(r)? {
-        let (answers, silent) = ask_others(r, Method::GET, "").await?;
-        pending.extend(answers.iter().filter_map(|answer| answer["pending"].as_array()).flatten().cloned());
+        let (answers, silent) = ask_others::<PendingList>(r, Method::GET, "").await?;
+        pending.extend(answers.into_iter().flat_map(|answer| answer.pending));
         unreached = silent;
     }
     Ok((pending, unreached))
@@ -58,7 +61,7 @@ fn is_local(r: &Request) -> Result<bool, Refused> {
 }
 
 /// The same of every other trusted peer; those that gave no answer. With `local`, so that it goes no further.
-async fn ask_others(r: &Request, method: Method, more: &str) -> Result<(Vec<Value>, Vec<PeerId>), Refused> {
+async fn ask_others<T: FromJson>(r: &Request, method: Method, more: &str) -> Result<(Vec<T>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let others = peers.into_iter().map(|p| p.peer_id).filter(|id| *id != own_id);
@@ -73,7 +76,7 @@ async fn ask_others(r: &Request, method: Method, more: &str) -> Result<(Vec<Valu
     let (mut answers, mut silent) = (Vec::new(), Vec::new());
     for (peer, answer) in calls.join_all().await {
         let good = answer.ok().filter(|answer| answer.status == 200);
-        match good.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
+        match good.and_then(|answer| T::read(&serde_json::from_slice(&answer.body).ok()?).ok()) {
             Some(body) => answers.push(body),
             None => silent.push(peer),
         }
@@ -113,7 +116,7 @@ pub(super) async fn begin(r: Request) -> ApiResult {
         tx.check_caught_up()?;
         let kept = membership::keep_services(tx, &author, &services)?;
         let mut pending = match tx.pending_confirm()? {
-            Some(other) if other.id != id => return Err(already_pending(&shown(own_id, &other))),
+            Some(other) if other.id != id => return Err(already_pending(&received(&shown(own_id, &other)))),
             Some(same) => same,
             None => PendingConfirm { id, client_id, created_at: now, deadline, kept: Vec::new() },
         };
@@ -123,14 +126,13 @@ pub(super) async fn begin(r: Request) -> ApiResult {
         Ok(pending)
     });
     let pending = pending.await?;
-    Ok(ApiAnswer::created(&json!({ "pending": shown(own_id, &pending) }))?.about(&pending.id))
+    Ok(ApiAnswer::created(&sorted(&NewPendingChangeView { pending: shown(own_id, &pending) }))?.about(&pending.id))
 }
 
-fn already_pending(other: &Value) -> Refused {
-    let (id, peer) = (other["id"].as_str().unwrap_or(""), other["peer_id"].as_str().unwrap_or(""));
-    let text = format!("another change waits for its confirmation: {id} at {peer}");
+fn already_pending(other: &PendingChange) -> Refused {
+    let text = format!("another change waits for its confirmation: {} at {}", other.id, other.peer_id);
     Refused::new(Code::Conflict, text)
-        .with_details(other.clone())
+        .with_details(other.json.clone())
         .with_hint("confirm it (arctic compose confirm), or wait until it is undone")
 }
 
@@ -150,13 +152,14 @@ pub(super) async fn confirm(r: Request) -> ApiResult {
         }
         Ok(pending)
     });
-    let mut confirmed: Vec<Value> = here.await?.iter().map(|pending| shown(own_id, pending)).collect();
+    let mut confirmed: Vec<PendingChange> =
+        here.await?.iter().map(|pending| received(&shown(own_id, pending))).collect();
     let mut unreached = Vec::new();
     if !is_local(&r)? {
         let dry = if r.dry_run { "&dry_run=true" } else { "" };
-        let (answers, silent) = ask_others(&r, Method::DELETE, &format!("{more}{dry}")).await?;
-        confirmed.extend(answers.iter().filter_map(|answer| answer["confirmed"].as_array()).flatten().cloned());
+        let (answers, silent) = ask_others::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
+        confirmed.extend(answers.into_iter().flat_map(|answer| answer.confirmed));
         unreached = silent;
     }
-    ApiAnswer::ok(&json!({"confirmed": confirmed, "unreached": unreached}))
+    ApiAnswer::ok(&sorted(&ConfirmedView { confirmed, unreached }))
 }

@@ -6,16 +6,18 @@ use super::{
     forward,
     request::Request,
     requests::{CredentialRequest, Settable},
-    schema::view,
+    responses::{
+        CredentialListView, CredentialView, NewCredentialView, RotatedCredentialView, SharedCredentialView, sorted,
+    },
     transaction,
 };
 use crate::store::{Author, Tx, View};
 use arctic_cluster::membership::{self, Credential, NewCredential, ROTATION_OVERLAP};
 use arctic_core::{
-    model::{ClientId, Code, Finding, LicenseId, PeerId, Refused, ScopeSet, Secret, UnixTime},
+    model::{ClientId, Code, Finding, PeerId, Refused, ScopeSet, Secret, UnixTime},
     wire::record::{CredentialBody, kind},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{collections::BTreeMap, net::IpAddr};
 
 /// Live credentials that one peer issues.
@@ -63,37 +65,18 @@ impl OldSecrets {
     }
 }
 
-view! {
-    pub struct CredentialView<'a> {
-        /// Unique id, the user name of its client
-        client_id: ClientId,
-        /// What it permits
-        scopes: &'a ScopeSet,
-        /// What it is for
-        description: &'a str,
-        /// Peer that made it
-        issuer_peer_id: PeerId,
-        /// License under which it was made
-        license_id: LicenseId,
-        /// When it was made
-        created_at: UnixTime,
-        /// When the called agent saw it last, since its start
-        last_used_at: Option<UnixTime>,
-    }
-}
-
 pub(super) async fn list(r: Request) -> ApiResult {
     let credentials = r.node().store().read(|v| v.credentials())?;
     let uses = super::lock(&r.api.used);
-    let views: Vec<CredentialView<'_>> = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
-    ApiAnswer::ok(&json!({ "credentials": views }))
+    let credentials = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
+    ApiAnswer::ok(&sorted(&CredentialListView { credentials }))
 }
 
-fn view<'a>(issuer_peer_id: PeerId, body: &'a CredentialBody, uses: &LastUses) -> CredentialView<'a> {
+fn view(issuer_peer_id: PeerId, body: &CredentialBody, uses: &LastUses) -> CredentialView {
     CredentialView {
         client_id: body.client_id,
-        scopes: &body.scopes,
-        description: &body.description,
+        scopes: body.scopes.clone(),
+        description: body.description.clone(),
         issuer_peer_id,
         license_id: body.license_id,
         created_at: body.created_at,
@@ -122,10 +105,10 @@ pub(super) async fn create(r: Request) -> ApiResult {
         Ok(secret)
     });
     let secret = secret.await?;
-    let body = json!({
-        "client_id": (!r.dry_run).then_some(client_id),
-        "client_secret": (!r.dry_run).then(|| secret.reveal()),
-        "scopes": scopes,
+    let body = sorted(&NewCredentialView {
+        client_id: (!r.dry_run).then_some(client_id),
+        client_secret: (!r.dry_run).then(|| secret.reveal().to_owned()),
+        scopes,
     });
     Ok(ApiAnswer::created(&body)?.uncached().about(client_id))
 }
@@ -159,7 +142,7 @@ pub(super) async fn revoke(r: Request) -> ApiResult {
 
 pub(super) async fn shared(r: Request) -> ApiResult {
     let shared = r.node().store().read(find_shared)?;
-    ApiAnswer::ok(&shown(&shared))
+    ApiAnswer::ok(&sorted(&shown(&shared)))
 }
 
 fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
@@ -170,15 +153,15 @@ fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
     membership::shared_credential(view)?.ok_or_else(none)
 }
 
-fn shown(shared: &Credential) -> Value {
+fn shown(shared: &Credential) -> SharedCredentialView {
     let body = &shared.body;
     let by = body.rotated_at.map(|_| body.rotated_by.map_or("recovery".to_owned(), |id| id.to_string()));
-    json!({
-        "client_id": body.client_id,
-        "version": shared.version,
-        "rotated_by": by,
-        "rotated_at": body.rotated_at,
-    })
+    SharedCredentialView {
+        client_id: body.client_id,
+        version: shared.version,
+        rotated_by: by,
+        rotated_at: body.rotated_at,
+    }
 }
 
 pub(super) async fn rotate(r: Request) -> ApiResult {
@@ -192,10 +175,15 @@ pub(super) async fn rotate(r: Request) -> ApiResult {
     let (secret, by) = (Secret::mint(&mut r.api.fork_rng()), r.caller.client_id());
     let (rotated, secret) =
         transaction::write(&r, move |tx| Ok((rotate_own(tx, &author, &held, &secret, by, now)?, secret))).await?;
-    let mut body = shown(&rotated);
-    body["client_secret"] = json!((!r.dry_run).then(|| secret.reveal()));
-    body["old_valid_until"] = json!(now.plus(ROTATION_OVERLAP));
-    let id = rotated.body.client_id;
+    let SharedCredentialView { client_id: id, version, rotated_by, rotated_at } = shown(&rotated);
+    let body = sorted(&RotatedCredentialView {
+        client_id: id,
+        client_secret: (!r.dry_run).then(|| secret.reveal().to_owned()),
+        version,
+        rotated_by,
+        rotated_at,
+        old_valid_until: now.plus(ROTATION_OVERLAP),
+    });
     let answer = ApiAnswer::ok(&body)?.uncached().about(id);
     forward::name_written(&r, answer, kind::CREDENTIAL, &id.to_string())
 }

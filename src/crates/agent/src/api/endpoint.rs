@@ -48,6 +48,19 @@ pub(super) enum Content {
     Text(&'static [&'static str]),
 }
 
+/// Whether a client may send a request to another agent of the cluster when the intended one does not answer. That is
+/// safe only if the request means the same at every agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failover {
+    /// The request would change whichever host receives it.
+    Never,
+    Always,
+    /// Only if the body names the source peer. Otherwise the service would begin at the agent that receives it.
+    WithSourcePeer,
+    /// Unless the parameter `local` restricts the request to the agent that receives it.
+    UnlessLocal,
+}
+
 /// One line of the table, without its handler.
 #[derive(Clone)]
 pub(super) struct Endpoint {
@@ -80,6 +93,8 @@ pub(super) struct Endpoint {
     pub(super) only_asks: bool,
     /// What it changes has a version that `If-Match` can name.
     pub(super) is_versioned: bool,
+    /// `Always` for a GET and `Never` for any other method, unless the row says otherwise.
+    pub(super) failover: Failover,
 }
 
 impl Endpoint {
@@ -89,6 +104,7 @@ impl Endpoint {
         let is_message = matches!(group, Gossip | HandshakeKnownPeer | HandshakeNewPeer);
         Self {
             ends_with_caller: method == Method::GET,
+            failover: if method == Method::GET { Failover::Always } else { Failover::Never },
             method,
             path,
             group,

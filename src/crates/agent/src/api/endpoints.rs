@@ -6,7 +6,9 @@ use super::{
     endpoint::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
         Content::{Json, Nothing, Text},
-        Endpoint, GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, PATIENT_DEADLINE, WAITING_DEADLINE,
+        Endpoint,
+        Failover::{Always, UnlessLocal, WithSourcePeer},
+        GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, PATIENT_DEADLINE, WAITING_DEADLINE,
     },
     events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi,
     peers::{self, approval},
@@ -113,7 +115,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("Checks")];
             POST "/v1/cluster/sync", Read, Scoped(Admin), cluster::sync;
                 syncCluster "A round of gossip with every peer now; wakes the reconcilers." [200 Json("Synced")]
-                body_max_bytes: JOINING_BODY_MAX_BYTES, deadline: PATIENT_DEADLINE, ends_with_caller: true;
+                body_max_bytes: JOINING_BODY_MAX_BYTES, deadline: PATIENT_DEADLINE, ends_with_caller: true,
+                failover: Always;
             POST "/v1/cluster/init", Administer, Scoped(Admin), cluster::init;
                 initCluster "Names the cluster; with force makes a new one of this agent alone."
                 [200 Json("ClusterInit")] query: DRY, request: Some("InitCluster");
@@ -136,7 +139,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 "Keeps the state of services of this agent, to be restored unless what follows is confirmed in time."
                 [201 Json("Pending")] query: DRY, request: Some("BeginConfirm"), codes: &[IdentityConflict];
             DELETE "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::confirm;
-                confirm "Confirms: nothing is undone." [200 Json("Confirmed")] query: &["dry_run", "local", "id"];
+                confirm "Confirms: nothing is undone." [200 Json("Confirmed")] query: &["dry_run", "local", "id"],
+                failover: UnlessLocal;
             GET "/v1/events", Read, Scoped(PeersRead), events::listen;
                 listenToEvents "What happens, as server-sent events." [200 Text(&["text/event-stream"])]
                 streams: true, query: &["type", "since"];
@@ -150,7 +154,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/oauth/token", Token, Login, oauth::token;
                 getToken "An access token for client credentials (RFC 6749 §4.4)." [200 Json("Token")]
                 rate: Some(RateClass::Token), request: Some("TokenRequest"), body_max_bytes: JOINING_BODY_MAX_BYTES,
-                codes: &[ApiAccessInternal];
+                codes: &[ApiAccessInternal], failover: Always;
             GET "/.well-known/openid-configuration", Published, Public, oauth::configuration;
                 getOpenidConfiguration "Where tokens are made and how they are checked."
                 [200 Json("OpenidConfiguration")];
@@ -166,13 +170,13 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 query: DRY, request: Some("CreateCredential");
             DELETE "/v1/credentials/{cid}", Administer, ScopedOrForwarded(CredentialsWrite), credentials::revoke;
                 revokeCredential "Revokes a credential; its tokens die at once." [200 Json("Deleted")]
-                query: DRY, codes: &[CannotRevokeCurrent];
+                query: DRY, codes: &[CannotRevokeCurrent], failover: Always;
             GET "/v1/cluster/credentials", Read, Scoped(Admin), credentials::shared;
                 getSharedCredential "The credential that the members share." [200 Json("SharedCredential")];
             POST "/v1/cluster/credentials/rotate", Administer, ScopedOrForwarded(CredentialsWrite), credentials::rotate;
                 rotateSharedCredential
                 "A new secret for the shared credential; the old one stays valid for 24 h."
-                [200 Json("RotatedCredential")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
+                [200 Json("RotatedCredential")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, failover: Always;
         }
         "between peers" {
             POST "/v1/handshake/init", HandshakeKnownPeer, Public, gossip::handshake_init;
@@ -238,7 +242,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 removeSelf "The called agent leaves its cluster and stops." [200 Json("Departure")] query: DRY;
             DELETE "/v1/peers/{id}", Administer, Scoped(PeersWrite), peers::delete;
                 deletePeer "Removes a peer with its services, and sets the admission mode to approval."
-                [204 Nothing] query: DRY;
+                [204 Nothing] query: DRY, failover: Always;
             GET "/v1/admission", Read, Scoped(PeersRead), approval::get_mode;
                 getAdmission "The admission mode of the cluster, and the members that cannot enforce it."
                 [200 Json("Admission")];
@@ -261,16 +265,17 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/services", CreateOrUpdate, ScopedOrForwarded(ServicesWrite), services::create;
                 createService "Makes a service from one peer to another." [201 Json("Service")]
                 query: WAIT, request: Some("CreateService"),
-                codes: &[InvalidCidr, InvalidTransport, AlreadyExists, ServiceLimitExceeded, LicenseFeatureDisabled];
+                codes: &[InvalidCidr, InvalidTransport, AlreadyExists, ServiceLimitExceeded, LicenseFeatureDisabled],
+                failover: WithSourcePeer;
             GET "/v1/services/{sid}", Read, Scoped(ServicesRead), services::get;
                 getService "One service with its routes." [200 Json("Service")];
             PUT "/v1/services/{sid}", CreateOrUpdate, ScopedOrForwarded(ServicesWrite), services::update;
                 updateService "Changes a service; what is left out stays." [200 Json("Service")]
                 is_versioned: true, query: WAIT, request: Some("UpdateService"),
-                codes: &[InvalidCidr, InvalidTransport, AlreadyExists, LicenseFeatureDisabled];
+                codes: &[InvalidCidr, InvalidTransport, AlreadyExists, LicenseFeatureDisabled], failover: Always;
             DELETE "/v1/services/{sid}", Administer, ScopedOrForwarded(ServicesWrite), services::delete;
                 deleteService "Deletes a service with its routes, rules and interface."
-                [200 Json("Applied"), 204 Nothing] is_versioned: true, query: WAIT;
+                [200 Json("Applied"), 204 Nothing] is_versioned: true, query: WAIT, failover: Always;
             GET "/v1/flows", Read, Scoped(ServicesRead), flows::list;
                 listFlows
                 "Who uses services by way of the called agent, and who was refused; the last change comes first."
@@ -283,15 +288,18 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 listRoutes "The routes of a service in evaluation order." [200 Json("RouteList")];
             POST "/v1/services/{sid}/routes", CreateOrUpdate, ScopedOrForwarded(ServicesWrite), routes::add;
                 addRoutes "Adds routes to a service, all or none." [201 Json("AddedRoutes")]
-                query: WAIT, request: Some("AddRoutes"), codes: &[InvalidCidr, AlreadyExists];
+                query: WAIT, request: Some("AddRoutes"), codes: &[InvalidCidr, AlreadyExists], failover: Always;
             PUT "/v1/services/{sid}/routes/{rid}", CreateOrUpdate, ScopedOrForwarded(ServicesWrite), routes::update;
                 updateRoute "Changes a route; what is left out stays, null clears a CIDR." [200 Json("Route")]
-                is_versioned: true, query: WAIT, request: Some("UpdateRoute"), codes: &[InvalidCidr, AlreadyExists];
+                is_versioned: true, query: WAIT, request: Some("UpdateRoute"), codes: &[InvalidCidr, AlreadyExists],
+                failover: Always;
             DELETE "/v1/services/{sid}/routes/{rid}", Administer, ScopedOrForwarded(ServicesWrite), routes::delete;
-                deleteRoute "Deletes a route." [200 Json("Applied"), 204 Nothing] is_versioned: true, query: WAIT;
+                deleteRoute "Deletes a route." [200 Json("Applied"), 204 Nothing] is_versioned: true, query: WAIT,
+                failover: Always;
             POST "/v1/routes/explain", Read, Scoped(ServicesRead), explain::explain_route;
                 explainRoute "Which service of the called agent takes a packet, and why no other route does."
-                [200 Json("Explanation")] only_asks: true, ends_with_caller: true, request: Some("Packet");
+                [200 Json("Explanation")] only_asks: true, ends_with_caller: true, request: Some("Packet"),
+                failover: Always;
             // It makes the target dial in the caller's name.
             POST "/v1/test", Read, Scoped(Admin), ask::test;
                 testConnection "Opens a connection as a client would, and says who refused it." [200 Json("Tested")]

@@ -5,13 +5,14 @@ use super::{
     bypass::bypass_warnings,
     fields::Fields,
     request::Request,
+    responses::{CandidateView, ExplanationView, sorted},
 };
 use crate::reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain};
 use arctic_core::{
     model::{Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
 /// Candidates in one answer; those that match come before those that do not.
@@ -20,11 +21,11 @@ const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
 
 pub(super) async fn explain_route(r: Request) -> ApiResult {
-    ApiAnswer::ok(&explanation(&r, &read(&r.body)?).await?)
+    ApiAnswer::ok(&sorted(&explanation(&r, &read(&r.body)?).await?))
 }
 
 /// What the called agent does with a packet, and why.
-pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Value, Refused> {
+pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<ExplanationView, Refused> {
     let own_id = r.identity()?.peer_id;
     let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
     let mut services: Vec<Service> = services.iter().filter(|s| s.body.source_peer_id == own_id).cloned().collect();
@@ -56,21 +57,21 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Value
         CaptureVerdict::NotCaptured(why) => ("not_captured", why.clone(), None, None),
     };
     let limit = winner.map(|(_, s)| s.body.limit_towards(target.is_none_or(|t| t.qos_enabled)));
-    Ok(json!({
-        "result": result,
-        "message": message,
-        "plane": plane,
-        "service_id": winner.map(|(_, s)| s.id),
-        "service_name": winner.map(|(_, s)| &s.body.name),
-        "route_id": winner.and_then(|(route, _)| route.route),
-        "target_peer_id": winner.map(|(route, _)| route.target),
-        "target_peer_name": target.map(|t| t.display_name()),
-        "transport": winner.map(|(_, s)| s.body.transport_type),
-        "mark": mark,
-        "limit_mbps": limit,
-        "candidates": chosen(&explanation.candidates).map(|c| shown(c, &names)).collect::<Vec<_>>(),
-        "candidates_total": explanation.candidates.len(),
-    }))
+    Ok(ExplanationView {
+        result,
+        message,
+        plane,
+        service_id: winner.map(|(_, s)| s.id),
+        service_name: winner.map(|(_, s)| s.body.name.clone()),
+        route_id: winner.and_then(|(route, _)| route.route),
+        target_peer_id: winner.map(|(route, _)| route.target),
+        target_peer_name: target.map(|t| t.display_name()),
+        transport: winner.map(|(_, s)| s.body.transport_type),
+        mark,
+        limit_mbps: limit,
+        candidates: chosen(&explanation.candidates).map(|c| shown(c, &names)).collect(),
+        candidates_total: explanation.candidates.len(),
+    })
 }
 
 fn plane_name(plane: Plane) -> &'static str {
@@ -124,21 +125,21 @@ fn chosen(all: &[Candidate]) -> impl Iterator<Item = &Candidate> {
     matching.chain(all.iter().filter(move |c| !matches(c))).take(CANDIDATES_MAX)
 }
 
-fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> Value {
+fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> CandidateView {
     let Candidate { route, reason } = candidate;
     let (code, message) = reason_text(reason, services);
-    json!({
-        "service_id": route.service,
-        "service_name": services.get(&route.service).map(|s| &s.body.name),
-        "route_id": route.route,
-        "source_cidr": route.source,
-        "dest_cidr": route.dest,
-        "priority": route.priority,
-        "interface": route.interface,
-        "outcome": if *reason == Reason::Wins { "wins" } else { "loses" },
-        "reason": code,
-        "message": message,
-    })
+    CandidateView {
+        service_id: route.service,
+        service_name: services.get(&route.service).map(|s| s.body.name.clone()),
+        route_id: route.route,
+        source_cidr: route.source,
+        dest_cidr: route.dest,
+        priority: route.priority,
+        interface: route.interface.clone(),
+        outcome: if *reason == Reason::Wins { "wins" } else { "loses" },
+        reason: code,
+        message,
+    }
 }
 
 fn reason_text(reason: &Reason, services: &BTreeMap<ServiceId, &Service>) -> (&'static str, String) {
@@ -168,6 +169,7 @@ fn name_of(route: &CompiledRoute, services: &BTreeMap<ServiceId, &Service>) -> S
 mod tests {
     use super::*;
     use arctic_core::model::Code;
+    use serde_json::json;
 
     #[test]
     fn a_packet_is_described_by_addresses_and_protocol() {

@@ -5,39 +5,14 @@ use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     explain::PROTOCOLS,
     request::Request,
-    schema::{Schema, refer, view},
+    responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView},
 };
 use crate::store::StoreError;
-use arctic_core::model::{FlowCarrier, FlowState, PeerId, ServiceId, UnixTime};
+use arctic_core::model::{FlowState, PeerId, ServiceId};
 use arctic_host::env::{Carried, Flow, FlowFilter, ServiceTraffic};
-use serde::Serialize;
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SHOWN_DEFAULT: usize = 1000;
-
-view! {
-    /// Payload and connections of a service.
-    #[derive(Default)]
-    pub struct TrafficView {
-        /// Bytes to the target since the agent was started
-        bytes_to_target: u64,
-        /// Bytes to the source
-        bytes_to_source: u64,
-        /// Bits a second to the target, over the last seconds
-        bps_to_target: u64,
-        /// Bits a second to the source
-        bps_to_source: u64,
-        /// Connections that are open
-        connections: u64,
-        /// Connections that were opened since the agent was started
-        connections_total: u64,
-        /// Connections that were refused
-        refused_total: u64,
-        /// Lost datagrams that were repaired where they arrive, if that is here
-        repaired_total: u64,
-    }
-}
 
 impl TrafficView {
     pub(super) fn of(traffic: &ServiceTraffic) -> Self {
@@ -55,26 +30,6 @@ impl TrafficView {
     }
 }
 
-impl Schema for TrafficView {
-    fn schema() -> Value {
-        refer("Traffic")
-    }
-}
-
-view! {
-    /// As little of a service as tells its traffic, for who asks each second.
-    pub struct ServiceTrafficView<'a> {
-        /// Its id
-        id: ServiceId,
-        /// Its name
-        name: &'a str,
-        /// Limit in Mbit/s, 0 is unlimited
-        bandwidth_limit_mbps: u32,
-        /// What the called agent saw of it
-        traffic: TrafficView,
-    }
-}
-
 /// Of the services that begin or end here.
 pub(super) async fn traffic(r: Request) -> ApiResult {
     let (own_id, traffic) = (r.identity()?.peer_id, r.node().traffic());
@@ -84,59 +39,12 @@ pub(super) async fn traffic(r: Request) -> ApiResult {
         .filter(|service| service.body.has_end(own_id))
         .map(|service| ServiceTrafficView {
             id: service.id,
-            name: &service.body.name,
+            name: service.body.name.clone(),
             bandwidth_limit_mbps: service.body.bandwidth_limit_mbps,
             traffic: traffic.get(&service.id).map(TrafficView::of).unwrap_or_default(),
         })
         .collect();
-    ApiAnswer::ok(&BTreeMap::from([("services", shown)]))
-}
-
-view! {
-    pub struct FlowView {
-        /// Tells it from others
-        id: String,
-        /// Service that carries it
-        service_id: ServiceId,
-        /// Its name
-        service_name: Option<String>,
-        /// Who opened it, as ADDRESS:PORT
-        client: String,
-        /// Where it leads, as ADDRESS:PORT; port 0 where its protocol has none
-        destination: String,
-        /// tcp, udp, icmp, icmpv6, or a number
-        protocol: String,
-        /// What carries it to the target peer: tcp, kcp, or the IP tunnel
-        carrier: FlowCarrier,
-        /// Peer where it leaves
-        target_peer_id: PeerId,
-        /// Its name
-        target_peer_name: Option<String>,
-        /// open, ended, or refused
-        state: FlowState,
-        /// Bytes of the client
-        bytes_to_target: u64,
-        /// Bytes of the destination
-        bytes_to_source: u64,
-        /// Bits a second of the client, over the last seconds
-        bps_to_target: u64,
-        /// Bits a second of the destination
-        bps_to_source: u64,
-        /// Round trip between the two peers, in ms
-        rtt_ms: Option<f64>,
-        /// When it was opened or refused
-        started_at: UnixTime,
-        /// When it ended
-        ended_at: Option<UnixTime>,
-        /// How it ended, or why it was refused
-        reason: Option<String>,
-    }
-}
-
-#[derive(Serialize)]
-struct FlowList {
-    flows: Vec<FlowView>,
-    open: usize,
+    ApiAnswer::ok(&TrafficListView { services: shown })
 }
 
 pub(super) async fn list(r: Request) -> ApiResult {
@@ -184,7 +92,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();
-    ApiAnswer::ok(&FlowList { flows, open: found.open })
+    ApiAnswer::ok(&FlowListView { flows, open: found.open })
 }
 
 fn protocol(number: u8) -> String {

@@ -3,43 +3,27 @@
 use super::{
     answer::{ApiAnswer, ApiResult},
     request::Request,
+    responses::{LivenessView, ReadinessCheckView, ReadinessView},
 };
 use crate::{node::Node, reconcile::ReconcilerStatus};
 use arctic_cluster::{license::State, membership::IDENTITY_CONFLICT_HINT};
-use arctic_core::model::{Refused, UnixTime};
+use arctic_core::model::Refused;
 use hyper::StatusCode;
-use serde::Serialize;
 
 /// What the check of a reconciler says between the start of the agent and its first pass.
 pub const NO_PASS_YET: &str = "no pass has succeeded yet";
-
-/// The order of the fields is part of the contract.
-#[derive(Serialize)]
-struct Health {
-    status: &'static str,
-    timestamp: UnixTime,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    checks: Option<Vec<Check>>,
-}
-
-#[derive(Serialize)]
-struct Check {
-    name: &'static str,
-    status: &'static str,
-    message: String,
-}
 
 fn word(is_well: bool) -> &'static str {
     if is_well { "ok" } else { "fail" }
 }
 
-fn health_answer(r: &Request, is_well: bool, checks: Option<Vec<Check>>) -> ApiResult {
-    let status = if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    ApiAnswer::json(status, &Health { status: word(is_well), timestamp: r.now(), checks })
+fn http_status(is_well: bool) -> StatusCode {
+    if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 pub(super) async fn live(r: Request) -> ApiResult {
-    health_answer(&r, database(r.node()).is_ok(), None)
+    let is_well = database(r.node()).is_ok();
+    ApiAnswer::json(http_status(is_well), &LivenessView { status: word(is_well), timestamp: r.now() })
 }
 
 pub(super) async fn ready(r: Request) -> ApiResult {
@@ -58,9 +42,10 @@ pub(super) async fn ready(r: Request) -> ApiResult {
     let is_well = results.iter().all(|(_, result)| result.is_ok());
     let checks = results.into_iter().map(|(name, result)| {
         let status = word(result.is_ok());
-        Check { name, status, message: result.unwrap_or_else(|e| e) }
+        ReadinessCheckView { name, status, message: result.unwrap_or_else(|e| e) }
     });
-    health_answer(&r, is_well, Some(checks.collect()))
+    let readiness = ReadinessView { status: word(is_well), timestamp: r.now(), checks: checks.collect() };
+    ApiAnswer::json(http_status(is_well), &readiness)
 }
 
 fn database(node: &Node) -> Result<String, String> {

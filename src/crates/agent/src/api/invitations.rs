@@ -4,16 +4,18 @@ use super::{
     answer::{ApiAnswer, ApiResult},
     bootstrap::called_at,
     request::Request,
+    responses::{NewInvitationView, sorted},
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub(super) async fn create(r: Request) -> ApiResult {
     if r.dry_run {
-        return ApiAnswer::created(&json!({ "invitation": null, "expires_at": null }));
+        return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None }));
     }
     let made = r.node().invite(called_at(&r)).await?;
-    let text = made.invitation.reveal();
-    Ok(ApiAnswer::created(&json!({ "invitation": *text, "expires_at": made.expires_at }))?.uncached())
+    let view =
+        NewInvitationView { invitation: Some(made.invitation.reveal().to_string()), expires_at: Some(made.expires_at) };
+    Ok(ApiAnswer::created(&sorted(&view))?.uncached())
 }
 
 /// Of a host that is no peer yet: the invitation is its proof.

@@ -5,11 +5,11 @@ use super::{
     bootstrap::license_of,
     fields::Fields,
     request::Request,
+    responses::{LicenseStateView, UsageView, sorted},
 };
 use arctic_cluster::license::Entitlement;
 use arctic_core::model::{Refused, Scope, ScopeSet};
-use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub(super) async fn get(r: Request) -> ApiResult {
     shown(&r, &*r.entitlement()?)
@@ -39,57 +39,33 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     warnings.extend(over_limit("services", services, e.document.max_services()));
     let mut license = e.document.as_value().clone();
     hide_signature(&r.caller.scopes(), &mut license);
-    let answer = ApiAnswer::ok(&json!({
-        "license": license,
-        "state": e.state,
-        "state_since": e.state_since,
-        "effective_time": e.effective_time,
-        "expires_at": e.document.expires_at(),
-        "grace_ends_at": e.grace_ends_at(),
-        "read_only_ends_at": e.read_only_ends_at(),
-        "days_left": e.days_left(),
-        "clock_suspect": e.clock_suspect,
-        "nodes": {"used": nodes, "max": e.document.max_nodes()},
-        "services": {"used": services, "max": e.document.max_services()},
-        "features": e.document.features(),
-        "warnings": warnings,
+    let answer = ApiAnswer::ok(&sorted(&LicenseStateView {
+        license,
+        state: e.state,
+        state_since: e.state_since,
+        effective_time: e.effective_time,
+        expires_at: e.document.expires_at(),
+        grace_ends_at: e.grace_ends_at(),
+        read_only_ends_at: e.read_only_ends_at(),
+        days_left: e.days_left(),
+        clock_suspect: e.clock_suspect,
+        nodes: UsageView { used: nodes, max: e.document.max_nodes() },
+        services: UsageView { used: services, max: e.document.max_services() },
+        features: e.document.features().names().map(str::to_owned).collect(),
+        warnings,
     }))?;
     Ok(answer.uncached())
 }
 
 /// With its signature, the document lets a host join the cluster (cluster.md §13).
-fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
+pub(super) fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
     if let Some(fields) = license.as_object_mut().filter(|_| !scopes.grants(Scope::Admin)) {
         fields.remove("signature");
     }
-}
-
-/// What a caller with `scopes` may see of the answer that another peer gave to `GET /v1/license`. An older release
-/// shows the signature to every client.
-pub(super) fn filter_proxied(scopes: &ScopeSet, body: Bytes) -> Bytes {
-    let Ok(mut answer) = serde_json::from_slice::<Value>(&body) else { return body };
-    let Some(license) = answer.get_mut("license") else { return body };
-    hide_signature(scopes, license);
-    answer.to_string().into()
 }
 
 /// Limits may have been lowered by an update.
 fn over_limit(noun: &str, used: usize, max: u32) -> Option<String> {
     (used > max as usize)
         .then(|| format!("{used} {noun} exist and the license allows {max}: they stay, no more can be added"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_signature_in_the_answer_of_an_older_peer_reaches_only_the_admin_scope() {
-        let answer = json!({"license": {"license_id": "lic_1", "signature": "c2ln"}, "state": "valid"});
-        let seen = |scopes: &str| -> Value {
-            serde_json::from_slice(&filter_proxied(&scopes.parse().unwrap(), answer.to_string().into())).unwrap()
-        };
-        assert_eq!(seen("admin"), answer);
-        assert_eq!(seen("peers.write"), json!({"license": {"license_id": "lic_1"}, "state": "valid"}));
-    }
 }

@@ -5,6 +5,7 @@ use super::{
     fields::Fields,
     forward,
     request::{HEADER_LOCK, Request, missing_scope},
+    responses::{ClearedLockView, ClusterLockView, LockStateView, sorted},
 };
 use crate::node::{LockOptions, LockView};
 use arctic_core::{
@@ -16,7 +17,7 @@ use arctic_core::{
     },
 };
 use hyper::HeaderMap;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::time::Duration;
 
 /// The token that a request carries, if any.
@@ -27,19 +28,26 @@ pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
 }
 
 /// The lock for an answer; the token only for its holder.
-pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> Value {
-    let mut shown = view.holding();
-    shown["ttl_s"] = json!(view.lease.ttl_s);
-    shown["expires_at"] = json!(view.expires_at);
-    if let Some(token) = token {
-        shown["token"] = json!(token.reveal());
+pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> ClusterLockView {
+    ClusterLockView {
+        holder_peer: view.lease.holder_peer,
+        holder_name: Some(view.holder_name.clone()),
+        client_id: view.lease.client_id,
+        purpose: view.lease.purpose.clone(),
+        acquired_at: view.lease.acquired_at,
+        ttl_s: view.lease.ttl_s,
+        expires_at: view.expires_at,
+        token: token.map(|token| Some(token.reveal().to_owned())),
     }
-    shown
+}
+
+fn held(lock: ClusterLockView) -> Value {
+    sorted(&LockStateView { lock: Some(lock) })
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let lock = r.node().lock_view()?.map(|view| shown(&view, None));
-    ApiAnswer::ok(&json!({ "lock": lock }))
+    ApiAnswer::ok(&sorted(&LockStateView { lock }))
 }
 
 pub(super) async fn take(r: Request) -> ApiResult {
@@ -61,28 +69,28 @@ pub(super) async fn take(r: Request) -> ApiResult {
         ttl_s: ttl_s.unwrap_or(TTL_DEFAULT_S),
     };
     if r.dry_run {
-        return ApiAnswer::created(&json!({ "lock": would_be(&r, &options)? }));
+        return ApiAnswer::created(&held(would_be(&r, &options)?));
     }
     let (view, token) = r.node().take_lock(options).await?;
-    Ok(ApiAnswer::created(&json!({ "lock": shown(&view, Some(&token)) }))?.uncached())
+    Ok(ApiAnswer::created(&held(shown(&view, Some(&token))))?.uncached())
 }
 
 /// The lock as this agent would hold it, if nobody else does.
-fn would_be(r: &Request, options: &LockOptions) -> Result<Value, Refused> {
+fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refused> {
     r.node().check_lock(None)?;
     let own_id = r.identity()?.peer_id;
     let own = r.node().store().read(|v| v.peer(own_id))?;
     let now = r.now();
-    Ok(json!({
-        "holder_peer": own_id,
-        "holder_name": own.map(|row| row.display_name()),
-        "client_id": options.client_id,
-        "purpose": options.purpose,
-        "acquired_at": now,
-        "ttl_s": options.ttl_s,
-        "expires_at": now.plus(Duration::from_secs(options.ttl_s.into())),
-        "token": null,
-    }))
+    Ok(ClusterLockView {
+        holder_peer: own_id,
+        holder_name: own.map(|row| row.display_name()),
+        client_id: options.client_id,
+        purpose: options.purpose.clone(),
+        acquired_at: now,
+        ttl_s: options.ttl_s,
+        expires_at: now.plus(Duration::from_secs(options.ttl_s.into())),
+        token: Some(None),
+    })
 }
 
 /// By the agent that took the lock: its record is renewed.
@@ -92,13 +100,13 @@ async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     if r.dry_run
         && let Some(view) = &standing
     {
-        return ApiAnswer::ok(&json!({ "lock": shown(view, None) }));
+        return ApiAnswer::ok(&held(shown(view, None)));
     }
     if let Some(holder) = standing.map(|view| view.lease.holder_peer).filter(|holder| *holder != own_id) {
         return forward::to_owner(r, holder).await;
     }
     let view = r.node().renew_lock(token, ttl_s).await?;
-    let answer = ApiAnswer::ok(&json!({ "lock": shown(&view, Some(token)) }))?.uncached();
+    let answer = ApiAnswer::ok(&held(shown(&view, Some(token))))?.uncached();
     forward::name_written(r, answer, kind::LOCK, LEASE_ID)
 }
 
@@ -107,13 +115,13 @@ pub(super) async fn clear(r: Request) -> ApiResult {
     if force && !r.caller.scopes().grants(Scope::Admin) {
         return Err(missing_scope(Scope::Admin));
     }
-    let Some(view) = r.node().lock_view()? else { return ApiAnswer::ok(&json!({ "cleared": null })) };
+    let Some(view) = r.node().lock_view()? else { return ApiAnswer::ok(&ClearedLockView { cleared: None }) };
     let own_id = r.identity()?.peer_id;
     if !force {
         if !is_holder(&r, &view)? {
             let text = format!("the cluster lock is held by {} for `{}`", view.holder_name, view.lease.purpose);
             return Err(Refused::new(Code::ClusterLocked, text)
-                .with_details(shown(&view, None))
+                .with_details(sorted(&shown(&view, None)))
                 .with_hint("only its holder releases it; to end it anyway: arctic cluster lock clear --force"));
         }
         if view.lease.holder_peer != own_id {
@@ -127,7 +135,7 @@ pub(super) async fn clear(r: Request) -> ApiResult {
         }
         r.node().clear_lock(&view).await?;
     }
-    let answer = ApiAnswer::ok(&json!({ "cleared": shown(&view, None) }))?;
+    let answer = ApiAnswer::ok(&sorted(&ClearedLockView { cleared: Some(shown(&view, None)) }))?;
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
 }
 

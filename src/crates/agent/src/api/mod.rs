@@ -9,7 +9,9 @@
 //! | `caller`, `token`, `signed` | who asks, and the proofs |
 //! | `rate`, `slots` | the share of each source address: requests in a time, connections and bodies at once |
 //! | `query`, `fields`, `answer` | input and output forms |
-//! | `requests`, `schema` | the fields that may be set, the fields that are answered: each once |
+//! | `requests`, `responses`, `schema` | the fields of requests; the types of responses, which the CLI shares; their JSON schemas |
+//! | `failover` | which requests a client may send to another agent than the intended one |
+//! | `compat` | what is needed only for peers that run a released version |
 //! | `forward`, `proxy` | requests that go on to another peer: to the owner of the object, to the one the operator named |
 //! | `applied` | `?wait=applied`: answers held back until both ends have applied a change |
 //! | `audit`, `events`, `logs`, `metrics` | what was asked, what happened, what was logged, how much |
@@ -27,12 +29,14 @@ mod bootstrap;
 mod bypass;
 mod caller;
 mod cluster;
+mod compat;
 mod confirm;
 mod credentials;
 mod endpoint;
 mod endpoints;
 mod events;
 mod explain;
+mod failover;
 mod fields;
 mod flows;
 mod forward;
@@ -53,6 +57,7 @@ mod query;
 mod rate;
 mod request;
 mod requests;
+pub mod responses;
 mod routes;
 mod schema;
 mod server;
@@ -66,11 +71,9 @@ mod ui;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use credentials::CredentialView;
-pub use flows::{FlowView, ServiceTrafficView, TrafficView};
+pub use failover::may_fail_over;
 pub use health::NO_PASS_YET;
-pub use peers::PeerView;
-pub use services::{RouteView, ServiceView};
+pub use responses::{CredentialView, FlowView, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView};
 
 use crate::node::{Node, RecoveryToken};
 use arctic_core::model::{Mono, RequestId, Rng, lock};

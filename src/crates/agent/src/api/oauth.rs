@@ -4,6 +4,7 @@ use super::{
     answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
     query::Query,
     request::Request,
+    responses::{ErrorBody, TokenView, key, sorted},
     token::{self, TOKEN_LIFETIME},
 };
 use arctic_core::{
@@ -43,8 +44,8 @@ pub(super) async fn token(r: Request) -> ApiResult {
         Err(Denied(_, refused)) if refused.code.http_status() >= 500 => return Err(refused),
         Err(Denied(word, refused)) => {
             let mut body = error_object(&refused, request_id)?;
-            let text = body.insert("error".into(), json!(word)).unwrap_or_default();
-            body.insert("error_description".into(), json!(described(text.as_str().unwrap_or_default())));
+            let text = body.insert(key!(ErrorBody.error).into(), json!(word)).unwrap_or_default();
+            body.insert(key!(ErrorBody.error_description).into(), json!(described(text.as_str().unwrap_or_default())));
             let status = StatusCode::from_u16(refused.code.http_status()).map_err(Refused::internal)?;
             let answer = ApiAnswer::json(status, &body)?;
             match status {
@@ -82,13 +83,13 @@ fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
     let (identity, cluster) = (r.identity()?, r.cluster()?);
     let mut rng = r.api.fork_rng();
     let token = token::issue(&identity, cluster.cluster_id, credential.client_id, &scopes, r.now(), &mut rng)?;
-    let body = json!({
-        "access_token": token,
-        "token_type": "Bearer",
-        "expires_in": TOKEN_LIFETIME.as_secs(),
-        "scope": scopes.to_string(),
-    });
-    Ok(ApiAnswer::ok(&body)?)
+    let body = TokenView {
+        access_token: token,
+        token_type: "Bearer",
+        expires_in: TOKEN_LIFETIME.as_secs(),
+        scope: scopes.to_string(),
+    };
+    Ok(ApiAnswer::ok(&sorted(&body))?)
 }
 
 fn missing(field: &str) -> Refused {

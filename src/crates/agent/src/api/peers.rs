@@ -8,7 +8,7 @@ use super::{
     fields::Fields,
     request::Request,
     requests::{PeerRequest, Settable},
-    schema::view,
+    responses::{PeerListView, PeerView, sorted},
     transaction,
 };
 use crate::{
@@ -16,56 +16,8 @@ use crate::{
     store::PeerRow,
 };
 use arctic_cluster::membership::Detour;
-use arctic_core::model::{
-    ApiAccess, Endpoint, LicenseId, PeerId, PeerSettings, PeerStatus, PublicKey, Refused, Scope, UnixTime,
-};
+use arctic_core::model::{Endpoint, PeerId, PeerSettings, PeerStatus, Refused, Scope, UnixTime};
 use serde_json::json;
-
-view! {
-    pub struct PeerView {
-        /// Unique id; its name or a beginning will do as an argument
-        id: PeerId,
-        /// Name that the called agent gives the peer; other members may use another
-        name: String,
-        /// Name that the peer gives itself
-        self_name: Option<String>,
-        /// Whether it is the peer of the called agent
-        is_local: bool,
-        /// discovered, handshaking, healthy, unhealthy or unreachable
-        status: PeerStatus,
-        /// Why it is not healthy, where that is known
-        reason: Option<String>,
-        /// The first of its endpoints
-        address: Option<Endpoint>,
-        /// Addresses of its API, in the order they are tried
-        endpoints: Vec<Endpoint>,
-        /// How the called agent calls it: endpoint, reverse (by connections that the peer keeps open) or relay with a name
-        reached_by: Option<String>,
-        /// Where it has taken connections of services from the called agent: transport, address and port
-        services_at: Vec<String>,
-        /// Time of its last heartbeat
-        last_seen: Option<UnixTime>,
-        /// Round trip of heartbeats in milliseconds
-        rtt_ms: Option<f64>,
-        /// Version of its agent
-        version: Option<String>,
-        /// Whether traffic to this peer is shaped, as the called agent does it
-        qos_enabled: bool,
-        /// Who may call it: public or internal; decided on its own host
-        api_access: Option<ApiAccess>,
-        /// Id of its license
-        license_id: Option<LicenseId>,
-        /// State of its license
-        license_state: Option<String>,
-        /// Ed25519 key of the peer, base64
-        public_key: PublicKey,
-        /// When it became known
-        created_at: UnixTime,
-        ;
-        /// What the operator should know of a peer that was just added
-        warnings: Vec<String>,
-    }
-}
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let is_local = r.query.flag("is_local")?;
@@ -77,7 +29,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
             && status.is_none_or(|s| s == r.node().peer_health(p.peer_id).status)
     };
     let peers: Vec<PeerView> = rows.iter().filter(wanted).map(|p| view(&r, p)).collect::<Result<_, _>>()?;
-    ApiAnswer::ok(&json!({ "peers": peers }))
+    ApiAnswer::ok(&sorted(&PeerListView { peers }))
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {

@@ -6,16 +6,13 @@ use super::{
     gossip::{malformed, switch},
     peers,
     request::Request,
+    responses::{MeasurementView, PerfView, sorted},
 };
 use crate::node::{Measured, PathPerf, PerfOptions};
-use arctic_core::{
-    model::Transport,
-    wire::{
-        handshake::decode,
-        perf::{MBPS_MAX, Perf, SECONDS_MAX},
-    },
+use arctic_core::wire::{
+    handshake::decode,
+    perf::{MBPS_MAX, Perf, SECONDS_MAX},
 };
-use serde_json::json;
 
 const SECONDS_DEFAULT: u32 = 3;
 const MBPS_DEFAULT: u32 = 250;
@@ -39,17 +36,22 @@ pub(super) async fn measure(r: Request) -> ApiResult {
     };
     let path = r.node().perf(peer.peer_id, options).await?;
     let (verdict, message) = judge(&path, options.max_mbps).unzip();
-    ApiAnswer::ok(&json!({
-        "peer_id": peer.peer_id,
-        "peer_name": peer.display_name(),
-        "from_here": options.reverse,
-        "seconds": options.seconds,
-        "max_mbps": options.max_mbps,
-        "rtt_idle_ms": path.rtt_idle_ms,
-        "ways": path.ways,
-        "verdict": verdict.filter(|_| options.compare),
-        "message": message.filter(|_| options.compare),
+    ApiAnswer::ok(&sorted(&PerfView {
+        peer_id: peer.peer_id,
+        peer_name: peer.display_name(),
+        from_here: options.reverse,
+        seconds: options.seconds,
+        max_mbps: options.max_mbps,
+        rtt_idle_ms: path.rtt_idle_ms,
+        ways: path.ways.into_iter().map(shown).collect(),
+        verdict: verdict.filter(|_| options.compare),
+        message: message.filter(|_| options.compare),
     }))
+}
+
+fn shown(measured: Measured) -> MeasurementView {
+    let Measured { way, status, congestion, mbps, segments, retransmits, rtt_loaded_ms, reason } = measured;
+    MeasurementView { way, status, congestion, mbps, segments, retransmits, rtt_loaded_ms, reason }
 }
 
 /// `POST /v1/gossip/perf`.
@@ -99,11 +101,6 @@ fn judge(path: &PathPerf, max_mbps: u32) -> Option<(&'static str, String)> {
         text.push_str(&format!(" With {} on both hosts a direct one would be as fast.", name(other)));
     }
     Some(("faster", text))
-}
-
-/// What `way` may be.
-pub(super) fn ways() -> [&'static str; 3] {
-    ["direct", Transport::Tcp.text(), Transport::Kcp.text()]
 }
 
 #[cfg(test)]

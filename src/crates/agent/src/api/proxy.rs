@@ -3,7 +3,7 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid, not_found},
-    forward,
+    compat, forward,
     request::{HEADER_TARGET_PEER, HEADER_VIA, Request},
 };
 use crate::node::MAYBE_DONE_HINT;
@@ -80,7 +80,7 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     })??;
     let answer = match r.endpoint.id {
         "getLicense" => {
-            crate::node::PeerAnswer { body: super::license::filter_proxied(&client.scopes, answer.body), ..answer }
+            crate::node::PeerAnswer { body: compat::filter_proxied_license(&client.scopes, answer.body), ..answer }
         }
         _ => answer,
     };

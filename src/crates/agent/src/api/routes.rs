@@ -6,7 +6,8 @@ use super::{
     fields::Fields,
     request::Request,
     requests::Settable,
-    services::{RouteView, check_version, find, finish, if_match, in_order, to_source},
+    responses::{AddedRoutesView, RouteListView, RouteView, sorted},
+    services::{check_version, find, finish, if_match, in_order, to_source},
     transaction,
 };
 use arctic_core::{
@@ -17,7 +18,6 @@ use arctic_core::{
     routing::covers_among_others,
 };
 use ipnet::IpNet;
-use serde_json::json;
 use std::collections::BTreeSet;
 
 /// A route as asked for: every rule checked that needs no store.
@@ -66,7 +66,7 @@ fn read_change(body: &[u8]) -> Result<RouteSettings, Refused> {
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let service = find(&r)?;
-    ApiAnswer::ok(&json!({ "routes": in_order(&service) }))
+    ApiAnswer::ok(&sorted(&RouteListView { routes: in_order(&service) }))
 }
 
 pub(super) async fn add(r: Request) -> ApiResult {
@@ -85,10 +85,8 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let (service, ids) = added.await?;
     let new = service.body.routes.iter().filter(|route| ids.contains(&route.id)).cloned().collect();
     warnings.extend(bypass_warnings(&r, &ServiceBody { routes: new, ..service.body.clone() }, None)?);
-    let mut added = json!({"count": ids.len(), "route_ids": ids});
-    if !warnings.is_empty() {
-        added["warnings"] = json!(warnings);
-    }
+    let warnings = (!warnings.is_empty()).then_some(warnings);
+    let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
     finish(&r, ApiAnswer::created(&added)?, &service).await
 }
 

@@ -1,14 +1,19 @@
-//! What values are in the OpenAPI document (JSON Schema 2020-12), and answers whose fields are described once: for the
-//! document, for the tables of the CLI and for `arctic explain`.
+//! How types appear in the OpenAPI document, as JSON Schema 2020-12.
 
-use crate::reconcile::{Condition, ConditionStatus, Reconciler};
 use arctic_cluster::license::State;
-use arctic_core::model::{
-    ApiAccess, ClientId, Endpoint, FlowCarrier, FlowState, LicenseId, PeerId, PeerStatus, PublicKey, Scope, ScopeSet,
-    ServiceId, ServiceState, Transport, UnixTime,
+use arctic_core::{
+    model::{
+        ApiAccess, ClientId, ClusterId, Code, Endpoint, FlowCarrier, FlowState, LicenseId, PeerId, PeerStatus,
+        PublicKey, RequestId, Scope, ScopeSet, ServiceId, ServiceState, Transport, UnixTime,
+    },
+    wire::record::AdmissionMode,
 };
 use ipnet::IpNet;
 use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 pub trait Schema {
     fn schema() -> Value;
@@ -33,14 +38,22 @@ schemas! {
     u64 = count(),
     usize = count(),
     f64 = json!({"type": "number"}),
+    i64 = json!({"type": "integer"}),
+    Value = json!({"type": "object"}),
+    IpAddr = text(),
     IpNet = text(),
+    SocketAddr = text(),
     Endpoint = text(),
     PublicKey = text(),
     UnixTime = at(),
     ClientId = id(),
+    ClusterId = id(),
     LicenseId = id(),
     PeerId = id(),
     ServiceId = id(),
+    RequestId = text(),
+    AdmissionMode = one_of(AdmissionMode::ALL.map(AdmissionMode::text)),
+    Code = one_of(Code::ALL.iter().map(|code| code.text())),
     ApiAccess = one_of(ApiAccess::ALL.map(ApiAccess::text)),
     PeerStatus = one_of(PeerStatus::ALL.map(PeerStatus::text)),
     ServiceState = one_of(ServiceState::ALL.map(ServiceState::text)),
@@ -49,11 +62,6 @@ schemas! {
     State = one_of(State::ALL.map(State::text)),
     Transport = one_of(Transport::ALL.map(Transport::text)),
     ScopeSet = list(json!({"type": "string", "enum": Scope::ALL})),
-    Condition = answer(fields! {
-        reconciler: one_of(Reconciler::ALL.map(Reconciler::text)),
-        status: one_of(ConditionStatus::ALL.map(ConditionStatus::text)),
-        reason: text(), message: text(), observed_version: count(), at: at(),
-    }),
 }
 
 impl<T: Schema + ?Sized> Schema for &T {
@@ -66,9 +74,9 @@ impl<T: Schema> Schema for Option<T> {
         nullable(T::schema())
     }
 }
-impl<T: Schema> Schema for [T] {
+impl<T: Schema> Schema for BTreeMap<String, T> {
     fn schema() -> Value {
-        list(T::schema())
+        json!({"type": "object", "additionalProperties": T::schema()})
     }
 }
 impl<T: Schema> Schema for Vec<T> {
@@ -107,6 +115,9 @@ pub(super) fn nullable(schema: Value) -> Value {
 pub(super) fn one_of(words: impl IntoIterator<Item = &'static str>) -> Value {
     json!({"type": "string", "enum": words.into_iter().collect::<Vec<_>>()})
 }
+pub(super) fn constant(value: impl Into<Value>) -> Value {
+    json!({ "const": value.into() })
+}
 pub(super) fn refer(schema: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{schema}") })
 }
@@ -124,36 +135,3 @@ pub(super) fn and_maybe<const N: usize>(mut schema: Value, fields: [(&str, Value
     }
     schema
 }
-
-/// An object that is answered. The fields behind `;` are not always there.
-macro_rules! view {
-    ($(#[$meta:meta])* pub struct $name:ident $(<$life:lifetime>)? {
-        $(#[doc = $about:literal] $field:ident: $type:ty,)*
-        $(; $(#[doc = $more_about:literal] $more:ident: $more_type:ty,)*)?
-    }) => {
-        $(#[$meta])*
-        #[derive(serde::Serialize)]
-        pub struct $name $(<$life>)? {
-            $(pub(in crate::api) $field: $type,)*
-            $($(#[serde(skip_serializing_if = "Option::is_none")] pub(in crate::api) $more: Option<$more_type>,)*)?
-        }
-
-        impl $(<$life>)? $name $(<$life>)? {
-            /// Fields that are always there, in reading order.
-            pub const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
-            /// What each field means.
-            pub const ABOUT: &'static [(&'static str, &'static str)] = &[
-                $((stringify!($field), $about),)*
-                $($((stringify!($more), $more_about),)*)?
-            ];
-
-            pub(in crate::api) fn object() -> serde_json::Value {
-                use $crate::api::schema::{Schema, and_maybe, answer, fields};
-                let always = answer(fields! { $($field: <$type as Schema>::schema()),* });
-                and_maybe(always, fields! { $($($more: <$more_type as Schema>::schema()),*)? })
-            }
-        }
-    };
-}
-
-pub(super) use view;

@@ -3,8 +3,10 @@
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, not_found},
+        compat,
         fields::Fields,
         request::Request,
+        responses::{AdmissionView, WaitingHostListView, WaitingHostView, sorted},
         transaction,
     },
     store::StoreError,
@@ -17,7 +19,7 @@ use arctic_core::{
     model::{PeerId, Refused},
     wire::record::{AdmissionBody, AdmissionMode},
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub(in crate::api) async fn get_mode(r: Request) -> ApiResult {
     ApiAnswer::ok(&shown(&r, r.node().store().read(|v| State::read(v))?)?)
@@ -65,23 +67,12 @@ impl State {
         }
     }
 
-    fn older_members(&self) -> impl Iterator<Item = &PeerRow> {
-        self.members.iter().filter(|peer| peer.body.as_ref().is_some_and(|body| !body.enforces_admission))
-    }
-
     fn warnings(&self, waiting: usize) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.mode() == AdmissionMode::License {
             return warnings;
         }
-        let older: Vec<String> = self.older_members().map(PeerRow::display_name).collect();
-        if !older.is_empty() {
-            warnings.push(format!(
-                "approval is not enforced by members that run an older release: {}. Any host with the license can \
-                 still join the cluster through them. Upgrade them.",
-                older.join(", ")
-            ));
-        }
+        warnings.extend(compat::admission_warning(&self.members));
         if waiting > 0 {
             let hosts = if waiting == 1 { "1 host is".to_owned() } else { format!("{waiting} hosts are") };
             warnings.push(format!("{hosts} waiting for approval at this agent; see `arctic peers pending`"));
@@ -92,14 +83,14 @@ impl State {
 
 fn shown(r: &Request, state: State) -> Result<Value, Refused> {
     let waiting = count_waiting(r)?;
-    Ok(json!({
-        "mode": state.mode(),
-        "reason": state.reason(),
-        "changed_by": state.change.as_ref().map(|change| change.by),
-        "changed_at": state.change.as_ref().map(|change| change.body.changed_at),
-        "waiting": waiting,
-        "not_enforced_by": state.older_members().map(|peer| peer.peer_id).collect::<Vec<_>>(),
-        "warnings": state.warnings(waiting),
+    Ok(sorted(&AdmissionView {
+        mode: state.mode(),
+        reason: state.reason(),
+        changed_by: state.change.as_ref().map(|change| change.by),
+        changed_at: state.change.as_ref().map(|change| change.body.changed_at),
+        waiting,
+        not_enforced_by: compat::without_admission(&state.members).map(|peer| peer.peer_id).collect(),
+        warnings: state.warnings(waiting),
     }))
 }
 
@@ -113,16 +104,16 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         (false, true) => host_view(&r, host, "rejected"),
         (false, false) => host_view(&r, host, "waiting"),
     };
-    let hosts: Vec<Value> = r.node().waiting_hosts()?.into_iter().map(shown).collect();
-    ApiAnswer::ok(&json!({ "hosts": hosts }))
+    let hosts = r.node().waiting_hosts()?.into_iter().map(shown).collect();
+    ApiAnswer::ok(&sorted(&WaitingHostListView { hosts }))
 }
 
 pub(in crate::api) async fn approve(r: Request) -> ApiResult {
     let host = find(&r)?;
     if r.dry_run {
-        return ApiAnswer::ok(&host_view(&r, host, "approved"));
+        return ApiAnswer::ok(&sorted(&host_view(&r, host, "approved")));
     }
-    ApiAnswer::ok(&match r.node().approve_host(&host).await? {
+    let view = match r.node().approve_host(&host).await? {
         Ok(()) => host_view(&r, host, "joined"),
         Err(refused) => {
             let warning = format!(
@@ -130,11 +121,10 @@ pub(in crate::api) async fn approve(r: Request) -> ApiResult {
                  within 24 hours.",
                 refused.text
             );
-            let mut view = host_view(&r, host, "approved");
-            view["warnings"] = json!([warning]);
-            view
+            WaitingHostView { warnings: Some(vec![warning]), ..host_view(&r, host, "approved") }
         }
-    })
+    };
+    ApiAnswer::ok(&sorted(&view))
 }
 
 pub(in crate::api) async fn reject(r: Request) -> ApiResult {
@@ -142,7 +132,7 @@ pub(in crate::api) async fn reject(r: Request) -> ApiResult {
     if !r.dry_run {
         r.node().reject_host(&host).await?;
     }
-    ApiAnswer::ok(&host_view(&r, host, "rejected"))
+    ApiAnswer::ok(&sorted(&host_view(&r, host, "rejected")))
 }
 
 fn find(r: &Request) -> Result<WaitingHost, Refused> {
@@ -154,15 +144,16 @@ fn find(r: &Request) -> Result<WaitingHost, Refused> {
     })
 }
 
-fn host_view(r: &Request, host: WaitingHost, status: &str) -> Value {
+fn host_view(r: &Request, host: WaitingHost, status: &'static str) -> WaitingHostView {
     let age = r.node().env().clock.mono().saturating_since(host.last_call);
-    json!({
-        "id": host.peer_id,
-        "name": host.name,
-        "status": status,
-        "source": host.source.to_canonical().to_string(),
-        "endpoints": host.endpoints,
-        "public_key": host.public_key,
-        "last_call": r.now().minus(age),
-    })
+    WaitingHostView {
+        id: host.peer_id,
+        name: host.name,
+        status,
+        source: host.source.to_canonical(),
+        endpoints: host.endpoints,
+        public_key: host.public_key,
+        last_call: r.now().minus(age),
+        warnings: None,
+    }
 }

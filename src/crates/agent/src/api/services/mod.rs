@@ -9,6 +9,7 @@ use super::{
     applied::{Left, settled},
     forward,
     request::{PREFER, Request},
+    responses::{NoticesView, ServiceListView, sorted},
     transaction,
 };
 use crate::store::{PeerRow, Tx, View};
@@ -26,8 +27,6 @@ use names::{default_name, mint_id};
 pub(super) use request::ServiceRequest;
 use request::{asked_anew, changed, read_change};
 use serde_json::Value;
-use std::collections::BTreeMap;
-pub use view::{RouteView, ServiceView};
 pub(super) use view::{Surroundings, in_order};
 
 pub(super) async fn list(r: Request) -> ApiResult {
@@ -48,8 +47,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     let whole = wants_whole(&r);
     Surroundings::with(&r, |surroundings| {
         let show = |s| if whole { surroundings.show_whole(s) } else { surroundings.show_in_list(s) };
-        let services: Vec<ServiceView<'_>> = services.iter().filter(wanted).map(show).collect();
-        ApiAnswer::ok(&BTreeMap::from([("services", services)]))
+        ApiAnswer::ok(&ServiceListView { services: services.iter().filter(wanted).map(show).collect() })
     })
 }
 
@@ -72,9 +70,7 @@ fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
 
 /// A service with its routes.
 fn whole(r: &Request, service: &Service) -> Result<Value, Refused> {
-    Surroundings::with(r, |surroundings| {
-        serde_json::to_value(surroundings.show_whole(service)).map_err(Refused::internal)
-    })
+    Surroundings::with(r, |surroundings| Ok(sorted(&surroundings.show_whole(service))))
 }
 
 pub(super) async fn create(r: Request) -> ApiResult {
@@ -110,7 +106,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
     let made = made.await?;
     let mut answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
     if !notices.is_empty() {
-        answer = answer.with_fields(serde_json::json!({ "notices": notices }));
+        answer = answer.with_fields(sorted(&NoticesView { notices }));
     }
     finish(&r, answer, &made).await
 }

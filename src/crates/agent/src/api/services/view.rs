@@ -1,9 +1,8 @@
 //! A service as it is answered.
 
 use super::super::{
-    flows::TrafficView,
     request::Request,
-    schema::{Schema, refer, view},
+    responses::{ConditionView, RouteView, ServiceView, TrafficView},
 };
 use crate::{
     node::Node,
@@ -11,12 +10,10 @@ use crate::{
 };
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
-    model::{PeerId, Refused, Route, RouteId, Service, ServiceId, ServiceState, Transport, UnixTime, interface_name},
+    model::{PeerId, Refused, Route, RouteId, Service, ServiceState, Transport, interface_name},
     routing::{CompiledRoute, sort_routes},
 };
 use arctic_host::env::{Choice, Traffic};
-use ipnet::IpNet;
-use serde_json::Value;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Routes of a service, most preferred first (dataplane.md §6).
@@ -52,12 +49,12 @@ impl Surroundings<'_> {
     }
 
     /// With the number of its routes.
-    pub(super) fn show_in_list<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
+    pub(super) fn show_in_list(&self, service: &Service) -> ServiceView {
         ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
     }
 
     /// With its routes.
-    pub(super) fn show_whole<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
+    pub(super) fn show_whole(&self, service: &Service) -> ServiceView {
         ServiceView { routes: Some(in_order(service)), ..self.show(service) }
     }
 
@@ -85,7 +82,7 @@ impl Surroundings<'_> {
         self.node.choice_for(self.status.targets.get(id).copied().unwrap_or(body.target_peer_id))
     }
 
-    fn show<'a>(&'a self, service: &'a Service) -> ServiceView<'a> {
+    fn show(&self, service: &Service) -> ServiceView {
         let choice = self.choice(service);
         let Self { names, entitlement, status, own_id, traffic, .. } = self;
         let body = &service.body;
@@ -100,12 +97,12 @@ impl Surroundings<'_> {
         let has_several = !body.fallback_peer_ids.is_empty();
         ServiceView {
             id: service.id,
-            name: &body.name,
+            name: body.name.clone(),
             source_peer_id: body.source_peer_id,
-            source_peer_name: names.get(&body.source_peer_id),
+            source_peer_name: names.get(&body.source_peer_id).cloned(),
             target_peer_id: body.target_peer_id,
-            target_peer_name: names.get(&body.target_peer_id),
-            fallback_peer_ids: &body.fallback_peer_ids,
+            target_peer_name: names.get(&body.target_peer_id).cloned(),
+            fallback_peer_ids: body.fallback_peer_ids.clone(),
             state: if active { ServiceState::Active } else { ServiceState::Inactive },
             transport_type: body.transport_type,
             effective_transport: choice.as_ref().map_or(body.transport_type, |choice| choice.transport),
@@ -120,102 +117,18 @@ impl Surroundings<'_> {
             interface_ipv4_cidr: interface.and_then(|i| i.ipv4),
             interface_ipv6_cidr: interface.and_then(|i| i.ipv6),
             fwmark: status.fwmarks.get(&service.id).copied(),
-            conditions,
+            conditions: conditions.iter().map(ConditionView::of).collect(),
             traffic,
             version: service.version,
             created_at: body.created_at,
             updated_at: body.updated_at,
-            fallback_peer_names: has_several.then(|| body.fallback_peer_ids.iter().map(|id| names.get(id)).collect()),
+            fallback_peer_names: has_several
+                .then(|| body.fallback_peer_ids.iter().map(|id| names.get(id).cloned()).collect()),
             current_target_peer_id: status.targets.get(&service.id).copied().filter(|_| has_several),
             transport_reason: choice.map(|choice| choice.reason),
             route_count: None,
             routes: None,
         }
-    }
-}
-
-view! {
-    pub struct ServiceView<'a> {
-        /// Unique id; its first 15 characters name its interface
-        id: ServiceId,
-        /// Unique name, 1 to 63 of A-Z a-z 0-9 . _ -
-        name: &'a str,
-        /// Peer where the traffic enters; it owns the service
-        source_peer_id: PeerId,
-        /// Its name
-        source_peer_name: Option<&'a String>,
-        /// Peer where the traffic leaves
-        target_peer_id: PeerId,
-        /// Its name
-        target_peer_name: Option<&'a String>,
-        /// Peers that take its place while it does not answer, most preferred first
-        fallback_peer_ids: &'a [PeerId],
-        /// active: it carries what its routes take; inactive: a condition says why not
-        state: ServiceState,
-        /// What carries TCP flows: tcp; kcp, over UDP, for long paths and those with loss; or auto, whichever serves the path
-        transport_type: Transport,
-        /// What carries new ones now, as far as the called agent knows; but for auto it differs only with a failed condition
-        effective_transport: Transport,
-        /// Limit in Mbit/s, 0 is unlimited
-        bandwidth_limit_mbps: u32,
-        /// Whether it has an interface of its own (MACVLAN)
-        requires_interface: bool,
-        /// Whether the destination sees the client's own address; TCP only
-        fully_transparent: bool,
-        /// Whether its traffic is dropped, instead of using plain routing, while it is inactive or the agent is gone
-        fail_closed: bool,
-        /// IPv4 address of that interface with its prefix
-        desired_ipv4_cidr: Option<IpNet>,
-        /// IPv6 address of that interface with its prefix
-        desired_ipv6_cidr: Option<IpNet>,
-        /// Its interface
-        interface_name: Option<String>,
-        /// Hardware address of its interface
-        interface_mac: Option<String>,
-        /// IPv4 address that its interface has
-        interface_ipv4_cidr: Option<IpNet>,
-        /// IPv6 address that its interface has
-        interface_ipv6_cidr: Option<IpNet>,
-        /// Mark that its packets carry inside of the host
-        fwmark: Option<u32>,
-        /// Counts its changes; If-Match refuses a change of another version
-        version: u64,
-        /// When it was created
-        created_at: UnixTime,
-        /// When it was last changed
-        updated_at: UnixTime,
-        /// What each reconciler made of it: applied, pending or failed, and why
-        conditions: &'a [Condition],
-        /// What the called agent saw of it; none where that agent is no end of it
-        traffic: Option<TrafficView>,
-        ;
-        /// Their names
-        fallback_peer_names: Vec<Option<&'a String>>,
-        /// The target that new traffic goes to now, as the source knows it
-        current_target_peer_id: PeerId,
-        /// Why auto chose it
-        transport_reason: String,
-        /// How many routes it has
-        route_count: usize,
-        /// Its routes, most preferred first
-        routes: Vec<RouteView>,
-    }
-}
-
-view! {
-    pub struct RouteView {
-        /// Number in its service, never used again
-        id: RouteId,
-        /// 0 to 65535; among equally specific routes the higher value wins
-        priority: u16,
-        /// Traffic from this network; none means any source
-        source_cidr: Option<IpNet>,
-        /// Traffic to this network; none means any destination
-        dest_cidr: Option<IpNet>,
-        /// Version of the service when it was last changed
-        version: u64,
-        /// When it was added
-        created_at: UnixTime,
     }
 }
 
@@ -226,8 +139,9 @@ impl RouteView {
     }
 }
 
-impl Schema for RouteView {
-    fn schema() -> Value {
-        refer("Route")
+impl ConditionView {
+    fn of(condition: &Condition) -> Self {
+        let Condition { reconciler, status, reason, message, observed_version, at } = condition.clone();
+        Self { reconciler, status, reason, message, observed_version, at }
     }
 }

@@ -1,0 +1,56 @@
+//! What the API does only because a peer may run a released version: the first release, 963e031, or the second, 867fc11.
+
+use super::{
+    license::hide_signature,
+    responses::{LicenseState, key},
+};
+use arctic_cluster::membership::PeerRow;
+use arctic_core::model::ScopeSet;
+use bytes::Bytes;
+use serde_json::Value;
+
+/// Removes what a caller with `scopes` may not see from another peer's response to `GET /v1/license`.
+///
+/// Needed for 963e031 and 867fc11, which show the signature of the license to every client.
+pub(super) fn filter_proxied_license(scopes: &ScopeSet, body: Bytes) -> Bytes {
+    let Ok(mut answer) = serde_json::from_slice::<Value>(&body) else { return body };
+    let Some(license) = answer.get_mut(key!(LicenseState.license)) else { return body };
+    hide_signature(scopes, license);
+    answer.to_string().into()
+}
+
+/// The members that let in every host with the license, whatever the admission mode is.
+///
+/// Needed for 963e031 and 867fc11, which have no admission mode.
+pub(super) fn without_admission(members: &[PeerRow]) -> impl Iterator<Item = &PeerRow> {
+    members.iter().filter(|peer| peer.body.as_ref().is_some_and(|body| !body.enforces_admission))
+}
+
+/// A warning that names the members of [`without_admission`], if there are any.
+pub(super) fn admission_warning(members: &[PeerRow]) -> Option<String> {
+    let names: Vec<String> = without_admission(members).map(PeerRow::display_name).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "approval is not enforced by members that run an older release: {}. Any host with the license can still \
+             join the cluster through them. Upgrade them.",
+            names.join(", ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_signature_in_the_answer_of_an_older_peer_reaches_only_the_admin_scope() {
+        let answer = json!({"license": {"license_id": "lic_1", "signature": "c2ln"}, "state": "valid"});
+        let seen = |scopes: &str| -> Value {
+            serde_json::from_slice(&filter_proxied_license(&scopes.parse().unwrap(), answer.to_string().into()))
+                .unwrap()
+        };
+        assert_eq!(seen("admin"), answer);
+        assert_eq!(seen("peers.write"), json!({"license": {"license_id": "lic_1"}, "state": "valid"}));
+    }
+}

@@ -1,0 +1,136 @@
+//! The results of `doctor`, `ping`, `perf`, `routes explain` and `test`.
+
+use super::{received, view};
+use crate::api::schema::{nullable, one_of};
+use arctic_core::{
+    model::{self, PeerId, RouteId, ServiceId, Transport, Verdict},
+    routing::Mismatch,
+};
+use ipnet::IpNet;
+use std::net::{IpAddr, SocketAddr};
+
+view! {
+    pub struct CheckView => Check {
+        id: &'static str,
+        status: Verdict = one_of(["fail", "warn", "skip", "pass"]),
+        summary: &'static str,
+        cause: Option<String>,
+        fix: Option<String>,
+    }
+
+    /// The worst result comes first.
+    pub struct CheckListView => CheckList {
+        checks: Vec<CheckView>,
+    }
+
+    pub struct PingView => Ping {
+        peer_id: PeerId,
+        peer_name: String,
+        planes: Vec<PlaneView>,
+    }
+
+    /// The result of the probes over one transport.
+    pub struct PlaneView => Plane {
+        plane: &'static str = one_of(["api", "tcp", "kcp", "tunnel"]),
+        status: &'static str = one_of(["ok", "silent", "off"]),
+        asked: u32,
+        answered: u32,
+        /// Packet loss in percent
+        loss: Option<f64>,
+        rtt_min_ms: Option<f64>,
+        rtt_avg_ms: Option<f64>,
+        rtt_p99_ms: Option<f64>,
+        endpoint: Option<String>,
+        mtu: Option<u32>,
+        reason: Option<String>,
+    }
+
+    pub struct PerfView => Perf {
+        peer_id: PeerId,
+        peer_name: String,
+        from_here: bool,
+        seconds: u32,
+        max_mbps: u32,
+        rtt_idle_ms: Option<f64>,
+        ways: Vec<MeasurementView>,
+        verdict: Option<&'static str> = nullable(one_of(["faster", "same", "slower"])),
+        message: Option<String>,
+    }
+
+    /// The throughput of a direct connection, or of one transport.
+    pub struct MeasurementView => Measurement {
+        way: &'static str = one_of(["direct", Transport::Tcp.text(), Transport::Kcp.text()]),
+        status: &'static str = one_of(["ok", "failed"]),
+        congestion: Option<String>,
+        mbps: Option<f64>,
+        segments: Option<u32>,
+        retransmits: Option<u32>,
+        rtt_loaded_ms: Option<f64>,
+        reason: Option<String>,
+    }
+
+    /// What the called agent does with a packet, and why.
+    pub struct ExplanationView => Explanation {
+        result: &'static str = one_of(["captured", "excluded", "not_captured"]),
+        message: String,
+        plane: Option<&'static str> = nullable(one_of(["tproxy", "iptun"])),
+        service_id: Option<ServiceId>,
+        service_name: Option<String>,
+        route_id: Option<RouteId>,
+        target_peer_id: Option<PeerId>,
+        target_peer_name: Option<String>,
+        transport: Option<Transport>,
+        mark: Option<u32>,
+        limit_mbps: Option<u32>,
+        candidates: Vec<CandidateView>,
+        candidates_total: usize,
+    }
+
+    /// A route that was compared with the packet.
+    pub struct CandidateView => Candidate {
+        service_id: ServiceId,
+        service_name: Option<String>,
+        route_id: Option<RouteId>,
+        source_cidr: Option<IpNet>,
+        dest_cidr: Option<IpNet>,
+        priority: u16,
+        interface: Option<String>,
+        outcome: &'static str = one_of(["wins", "loses"]),
+        reason: &'static str = one_of(candidate_reasons()),
+        message: String,
+    }
+
+    pub struct ConnectionTestView => ConnectionTest {
+        source: IpAddr,
+        dest: SocketAddr,
+        result: &'static str = one_of(["open", "refused", "not_carried"]),
+        refused_by: Option<&'static str> = nullable(one_of(["route", "firewall", "agent", "path", "target", "server"])),
+        reason: Option<&'static str>,
+        message: String,
+        service_id: Option<ServiceId>,
+        service_name: Option<String>,
+        target_peer_id: Option<PeerId>,
+        target_peer_name: Option<String>,
+        transport: Option<Transport>,
+        took_ms: Option<f64>,
+        peer_rtt_ms: Option<f64>,
+    }
+}
+
+fn candidate_reasons() -> impl Iterator<Item = &'static str> {
+    let reasons = ["WINS", "LESS_PREFERRED"].into_iter().chain(Mismatch::ALL.map(Mismatch::label));
+    reasons.chain(["EXCLUDED", "NOT_CARRIED", "INACTIVE"])
+}
+
+impl From<model::Check> for CheckView {
+    fn from(model::Check { id, status, summary, cause, fix }: model::Check) -> Self {
+        Self { id, status, summary, cause, fix }
+    }
+}
+
+/// Lets the CLI list the checks that it runs itself together with those of an agent.
+impl From<model::Check> for Check {
+    fn from(check: model::Check) -> Self {
+        received(&CheckView::from(check))
+    }
+}

@@ -1,0 +1,182 @@
+//! Reads responses from JSON. The rules are described in the parent module.
+
+use crate::reconcile::{ConditionStatus, Reconciler};
+use arctic_cluster::license::State;
+use arctic_core::{
+    model::{
+        ApiAccess, ClientId, ClusterId, Code, Endpoint, FlowCarrier, FlowState, LicenseId, PeerId, PeerStatus,
+        PublicKey, RequestId, ScopeSet, ServiceId, ServiceState, Transport, UnixTime, Verdict,
+    },
+    wire::record::AdmissionMode,
+};
+use ipnet::IpNet;
+use serde_json::{Map, Value};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, SocketAddr},
+};
+
+/// A response holds a value of the wrong JSON type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Malformed {
+    /// The place of the value, such as `.services[1].name`. It is empty for the body itself.
+    path: String,
+    expected: &'static str,
+}
+
+impl Malformed {
+    fn expected(expected: &'static str) -> Self {
+        Self { path: String::new(), expected }
+    }
+
+    fn inside(self, step: fmt::Arguments<'_>) -> Self {
+        Self { path: format!("{step}{}", self.path), ..self }
+    }
+}
+
+impl fmt::Display for Malformed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.path.trim_start_matches('.') {
+            "" => write!(f, "the body is not {}", self.expected),
+            path => write!(f, "field `{path}` is not {}", self.expected),
+        }
+    }
+}
+
+impl std::error::Error for Malformed {}
+
+/// A response, or the value of one of its fields.
+pub trait FromJson: Default {
+    /// Reads a value that is not null.
+    fn from_json(json: &Value) -> Result<Self, Malformed>;
+
+    /// Reads any value. Null gives the default.
+    fn read(json: &Value) -> Result<Self, Malformed> {
+        if json.is_null() { Ok(Self::default()) } else { Self::from_json(json) }
+    }
+}
+
+/// An object that keeps the JSON from which it was read.
+pub trait Response: FromJson {
+    fn json(&self) -> &Value;
+    fn json_mut(&mut self) -> &mut Value;
+
+    /// Whether the agent sent a value for this key, for the few fields whose default would mislead.
+    fn has(&self, key: &str) -> bool {
+        !self.json()[key].is_null()
+    }
+}
+
+/// A type that a view can hold.
+pub trait Field {
+    /// The type that the response has in its place.
+    type Read: FromJson;
+}
+
+/// The JSON key of a field's identifier, which differs only for a raw identifier such as `r#type`.
+pub const fn json_key(identifier: &'static str) -> &'static str {
+    match identifier.as_bytes() {
+        [b'r', b'#', ..] => identifier.split_at(2).1,
+        _ => identifier,
+    }
+}
+
+pub(super) fn object(json: &Value) -> Result<&Map<String, Value>, Malformed> {
+    json.as_object().ok_or(Malformed::expected("an object"))
+}
+
+pub(super) fn field<T: FromJson>(object: &Map<String, Value>, identifier: &'static str) -> Result<T, Malformed> {
+    let key = json_key(identifier);
+    T::read(object.get(key).unwrap_or(&Value::Null)).map_err(|e| e.inside(format_args!(".{key}")))
+}
+
+/// Types that are sent and read as themselves.
+macro_rules! primitives {
+    ($($($type:ty),+: $expected:literal = $read:expr;)*) => {$($(
+        impl FromJson for $type {
+            fn from_json(json: &Value) -> Result<Self, Malformed> {
+                let read: fn(&Value) -> Option<Self> = $read;
+                read(json).ok_or(Malformed::expected($expected))
+            }
+        }
+        impl Field for $type {
+            type Read = Self;
+        }
+    )+)*};
+}
+
+primitives! {
+    bool: "true or false" = Value::as_bool;
+    String: "a string" = |json| json.as_str().map(str::to_owned);
+    f64: "a number" = Value::as_f64;
+    u16, u32, u64, usize, i64: "a whole number in the allowed range" = |json| json.as_number()?.as_i128()?.try_into().ok();
+}
+
+/// Types that are read as strings, so that the words and the ids of another release are accepted.
+macro_rules! strings {
+    ($($type:ty),* $(,)?) => { $(impl Field for $type { type Read = String; })* };
+}
+
+strings! {
+    &'static str, IpAddr, IpNet, SocketAddr, Endpoint, PublicKey, UnixTime,
+    ClientId, ClusterId, LicenseId, PeerId, RequestId, ServiceId,
+    AdmissionMode, ApiAccess, Code, ConditionStatus, FlowCarrier, FlowState, PeerStatus, Reconciler, ServiceState, State,
+    Transport, Verdict,
+}
+
+impl Field for ScopeSet {
+    type Read = Vec<String>;
+}
+
+impl Field for Value {
+    type Read = Self;
+}
+impl FromJson for Value {
+    fn from_json(json: &Value) -> Result<Self, Malformed> {
+        Ok(json.clone())
+    }
+}
+impl Response for Value {
+    fn json(&self) -> &Value {
+        self
+    }
+    fn json_mut(&mut self) -> &mut Value {
+        self
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    type Read = Option<T::Read>;
+}
+impl<T: FromJson> FromJson for Option<T> {
+    fn from_json(json: &Value) -> Result<Self, Malformed> {
+        T::from_json(json).map(Some)
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    type Read = Vec<T::Read>;
+}
+impl<T: FromJson> FromJson for Vec<T> {
+    fn from_json(json: &Value) -> Result<Self, Malformed> {
+        let mut items = Vec::new();
+        for (index, item) in json.as_array().ok_or(Malformed::expected("a list"))?.iter().enumerate() {
+            items.push(T::read(item).map_err(|e| e.inside(format_args!("[{index}]")))?);
+        }
+        Ok(items)
+    }
+}
+
+impl<T: Field> Field for BTreeMap<String, T> {
+    type Read = BTreeMap<String, T::Read>;
+}
+impl<T: FromJson> FromJson for BTreeMap<String, T> {
+    fn from_json(json: &Value) -> Result<Self, Malformed> {
+        let mut items = BTreeMap::new();
+        for (key, item) in object(json)? {
+            items.insert(key.clone(), T::read(item).map_err(|e| e.inside(format_args!(".{key}")))?);
+        }
+        Ok(items)
+    }
+}
