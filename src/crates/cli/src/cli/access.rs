@@ -8,11 +8,13 @@ use super::{
     config::{ClusterEntry, Config, PeerEntry, peer_entry},
     errors::{CliError, Exit},
     exchange::is_of_this_host,
+    names::Named,
     output,
     prompt::{confirm, must_ask},
-    session::{CliSession, given, list_of, secret_in},
+    session::{CliSession, given, secret_in},
     this_host,
 };
+use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
 use arctic_core::model::{PeerId, Secret};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
@@ -46,11 +48,28 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
 /// A credential that the config file holds now.
 pub struct Login {
     pub cluster_id: String,
-    client_id: Value,
-    peer_id: Value,
+    client_id: String,
+    peer_id: String,
     /// Name and id of the peer that was called.
     agent: String,
     path: PathBuf,
+}
+
+/// A credential together with its secret.
+pub struct IssuedCredential {
+    client_id: String,
+    client_secret: String,
+}
+
+impl IssuedCredential {
+    /// Takes the two fields of a response. They are absent only in a dry run, which stores nothing.
+    pub fn new(client_id: Option<String>, client_secret: Option<String>) -> Self {
+        Self { client_id: client_id.unwrap_or_default(), client_secret: client_secret.unwrap_or_default() }
+    }
+
+    pub fn auth(&self) -> Auth {
+        Auth::Credential { client_id: self.client_id.clone(), client_secret: Secret::from_input(&self.client_secret) }
+    }
 }
 
 /// Where the operator gave no proof, root on the agent's host has one.
@@ -62,25 +81,29 @@ pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
 }
 
 /// Stores the credential in `known`, or else that of the session. A session with another proof asks for a new credential.
-pub async fn keep_login(globals: &Globals, session: &CliSession, known: Option<&Value>) -> Result<Login, CliError> {
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
-    let cluster_id = output::plain(&identity["cluster_id"]);
+pub async fn keep_login(
+    globals: &Globals,
+    session: &CliSession,
+    known: Option<IssuedCredential>,
+) -> Result<Login, CliError> {
+    let identity = session.identity().await?;
+    let cluster_id = identity.cluster_id;
     if cluster_id.is_empty() {
         let error = CliError::new(Exit::General, "NOT_BOOTSTRAPPED", "this agent is not bootstrapped");
         return Err(error.with_hint("arctic up --name NAME"));
     }
-    let license = session.call(ApiCall::get("/v1/license")).await?;
+    let license: LicenseState = session.call(ApiCall::get("/v1/license")).await?;
     let mut peers = match session.peers().await {
         // Not every credential may list them, and no suspended agent does: the called one is enough.
-        Err(e) if cannot_look(&e) => vec![json!({ "id": identity["peer_id"], "is_local": true })],
+        Err(e) if cannot_look(&e) => vec![Peer { id: identity.peer_id.clone(), is_local: true, ..Peer::default() }],
         peers => peers?,
     };
     // The called agent is known to answer here.
-    peers.sort_by_key(|p| p["is_local"] != true);
+    peers.sort_by_key(|p| !p.is_local);
     let made = match (known, &session.client.auth) {
-        (Some(known), _) => known.clone(),
+        (Some(known), _) => known,
         (None, Auth::Credential { client_id, client_secret }) => {
-            json!({ "client_id": client_id, "client_secret": client_secret.reveal() })
+            IssuedCredential { client_id: client_id.clone(), client_secret: client_secret.reveal().to_owned() }
         }
         _ => {
             let made = issue(session, None).await?;
@@ -90,17 +113,16 @@ pub async fn keep_login(globals: &Globals, session: &CliSession, known: Option<&
     };
     let entry = ClusterEntry {
         cluster_id: cluster_id.clone(),
-        customer_id: output::plain(&license["license"]["customer_id"]),
-        client_id: output::plain(&made["client_id"]),
-        client_secret: output::plain(&made["client_secret"]),
+        customer_id: output::plain(&license.license["customer_id"]),
+        client_id: made.client_id.clone(),
+        client_secret: made.client_secret.clone(),
         peers: peers.iter().map(|peer| listed(session, peer)).collect(),
         ..ClusterEntry::default()
     };
     let path = super::config::path_or_default(globals.config.as_ref())?;
-    Config::update(&path, |config| config.log_in(entry))
-        .map_err(|e| e.with_fact("made", output::plain(&made["client_id"])))?;
-    let agent = peers.first().map(output::title).unwrap_or_default();
-    Ok(Login { cluster_id, client_id: made["client_id"].clone(), peer_id: identity["peer_id"].clone(), agent, path })
+    Config::update(&path, |config| config.log_in(entry)).map_err(|e| e.with_fact("made", made.client_id.clone()))?;
+    let agent = peers.first().map(Peer::title).unwrap_or_default();
+    Ok(Login { cluster_id, client_id: made.client_id, peer_id: identity.peer_id, agent, path })
 }
 
 /// Root on the host of the agent needs no file name.
@@ -130,12 +152,12 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
         return session.print_result(&text, json!({ "client_id": null, "ended": null }));
     }
     store(&session, &made, &session.own_peer().await?)?;
-    let [client_id, secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
-    session.client.auth = Auth::Credential { client_id: client_id.clone(), client_secret: Secret::from_input(&secret) };
+    session.client.auth = made.auth();
+    let client_id = made.client_id;
     session.client.prove().await?;
     // Whoever issued the old one hears of the new one first.
     tell_all(&session, None).await;
-    let ended = session.call_as_newcomer(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
+    let ended = session.call_as_newcomer::<Value>(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
     ended.map_err(|e| e.with_fact("stored", &client_id).with_hint(format!("arctic credentials revoke {old}")))?;
     tell_all(&session, None).await;
     let text = format!("Credential {old} ended; {client_id} is in the config file");
@@ -145,36 +167,36 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
 /// What a peer takes from clients of the API when it goes.
 pub struct Ending {
     issuer: String,
-    credentials: Vec<Value>,
+    credentials: Vec<Credential>,
 }
 
 impl Ending {
     pub async fn with(session: &CliSession, issuer: &str) -> Result<Ending, CliError> {
-        let all = match session.call(ApiCall::get("/v1/credentials")).await {
+        let all = match session.call::<CredentialList>(ApiCall::get("/v1/credentials")).await {
             Err(e) if cannot_look(&e) => {
                 session.log.warn(&format!("credentials that end with the peer cannot be listed: {}", e.text));
                 Vec::new()
             }
-            answer => list_of(answer?, "credentials"),
+            answer => answer?.credentials,
         };
-        let credentials = all.into_iter().filter(|c| c["issuer_peer_id"] == issuer).collect();
+        let credentials = all.into_iter().filter(|c| c.issuer_peer_id == issuer).collect();
         Ok(Ending { issuer: issuer.to_owned(), credentials })
     }
 
     /// For the confirmation.
     pub fn words(&self, session: &CliSession) -> Vec<String> {
         let own = own_client(session);
-        let words = |c: &Value| {
-            let [id, scopes, what] = ["client_id", "scopes", "description"].map(|key| output::plain(&c[key]));
+        let words = |c: &Credential| {
+            let (id, scopes, what) = (&c.client_id, c.scopes.join(" "), c.description.clone());
             let about = [scopes, what].into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(", ");
-            let note = if own.as_ref() == Some(&id) { ": yours, another one is stored first" } else { "" };
+            let note = if own.as_ref() == Some(id) { ": yours, another one is stored first" } else { "" };
             format!("credential {id} ({about}){note}")
         };
         self.credentials.iter().map(words).collect()
     }
 
     fn has(&self, client_id: Option<String>) -> bool {
-        client_id.is_some_and(|id| self.credentials.iter().any(|c| c["client_id"] == id.as_str()))
+        client_id.is_some_and(|id| self.credentials.iter().any(|c| c.client_id == id))
     }
 
     /// Where the caller's own credential ends, one of a peer that stays takes its place in the config file, or nothing is
@@ -201,21 +223,17 @@ impl Ending {
 
     async fn replace_own(&self, session: &CliSession) -> Result<(), CliError> {
         let mut staying = session.peers().await?;
-        staying.retain(|p| p["id"] != self.issuer.as_str());
+        staying.retain(|p| p.id != self.issuer);
         // An agent that has just started has not heard of anyone yet.
-        let healthy = |p: &Value| p["status"] == "healthy";
-        let place = |p: &Value| {
+        let healthy = |p: &Peer| p.status == "healthy";
+        let place = |p: &Peer| {
             let mut listed = session.entry().into_iter().flat_map(ClusterEntry::peers_in_order);
-            (
-                p["is_local"] != true,
-                !healthy(p),
-                listed.position(|entry| p["id"] == entry.peer_id.as_str()).unwrap_or(usize::MAX),
-            )
+            (!p.is_local, !healthy(p), listed.position(|entry| p.id == entry.peer_id).unwrap_or(usize::MAX))
         };
         staying.sort_by_key(place);
         let mut outcome = Ok(());
         for peer in staying.iter().take(PEERS_TRIED_MAX) {
-            let at = output::plain(&peer["id"]).parse::<PeerId>().ok().filter(|_| peer["is_local"] != true);
+            let at = peer.id.parse::<PeerId>().ok().filter(|_| !peer.is_local);
             outcome = issue(session, at).await.and_then(|made| store(session, &made, peer));
             if outcome.is_ok() {
                 tell_all(session, at).await;
@@ -239,11 +257,14 @@ fn locked_out(reason: &str) -> CliError {
 
 /// The credential for an agent that becomes a cluster of its own, and so drops what others issued: the stored one where it
 /// is its own, else a new one. None without a config entry.
-pub async fn for_new_cluster(session: &CliSession, own: &Value) -> Result<Option<Value>, CliError> {
+pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
-    let staying = Ending::with(session, &output::plain(&own["id"])).await?;
+    let staying = Ending::with(session, &own.id).await?;
     if staying.has(own_client(session)) {
-        return Ok(Some(json!({ "client_id": entry.client_id, "client_secret": entry.client_secret })));
+        return Ok(Some(IssuedCredential {
+            client_id: entry.client_id.clone(),
+            client_secret: entry.client_secret.clone(),
+        }));
     }
     issue(session, None).await.map(Some)
 }
@@ -252,15 +273,15 @@ pub async fn for_new_cluster(session: &CliSession, own: &Value) -> Result<Option
 pub fn move_to_new_cluster(
     session: &CliSession,
     cluster_id: &str,
-    credential: &Value,
-    own: &Value,
+    credential: &IssuedCredential,
+    own: &Peer,
 ) -> Result<(), CliError> {
     let Some(path) = &session.config_path else { return Ok(()) };
     let entry = ClusterEntry {
         cluster_id: cluster_id.to_owned(),
         customer_id: session.entry().map(|c| c.customer_id.clone()).unwrap_or_default(),
-        client_id: output::plain(&credential["client_id"]),
-        client_secret: output::plain(&credential["client_secret"]),
+        client_id: credential.client_id.clone(),
+        client_secret: credential.client_secret.clone(),
         peers: vec![listed(session, own)],
         ..ClusterEntry::default()
     };
@@ -268,24 +289,25 @@ pub fn move_to_new_cluster(
 }
 
 /// A credential with the scopes of the caller, issued by this peer or the called one.
-async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<Value, CliError> {
+async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredential, CliError> {
     let user = std::env::var("USER").map_or(String::new(), |user| format!(" of {user}"));
     let body = json!({ "description": format!("arctic{user}") });
     let call = || at.into_iter().fold(ApiCall::post("/v1/credentials", &body), ApiCall::at);
-    match session.write(call()).await {
+    let made: NewCredential = match session.write(call()).await {
         Err(e) if e.code == "UNAUTHORIZED" && at.is_some() => {
             tell_all(session, None).await;
             session.call_as_newcomer(|| session.writing.call(call())).await
         }
         made => made,
-    }
+    }?;
+    Ok(IssuedCredential::new(made.client_id, made.client_secret))
 }
 
 /// Puts a new credential in the place of the stored one, and lists who issued it.
-fn store(session: &CliSession, made: &Value, issuer: &Value) -> Result<(), CliError> {
+fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result<(), CliError> {
     let place = session.config_path.as_ref().zip(session.cluster.as_ref());
     let (path, cluster) = place.ok_or_else(|| CliError::config("there is no config file to keep a credential in"))?;
-    let [client_id, client_secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
+    let (client_id, client_secret) = (made.client_id.clone(), made.client_secret.clone());
     let peer = listed(session, issuer);
     Config::update_cluster(path, cluster, |entry| {
         (entry.client_id, entry.client_secret) = (client_id, client_secret);
@@ -294,19 +316,17 @@ fn store(session: &CliSession, made: &Value, issuer: &Value) -> Result<(), CliEr
 }
 
 /// A peer as the config file lists it: the called agent at the address that works from here.
-pub fn listed(session: &CliSession, peer: &Value) -> PeerEntry {
-    let (id, name) = (output::plain(&peer["id"]), output::plain(&peer["name"]));
-    let is_called = peer["is_local"] == true && session.client.target.is_none();
+pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
+    let is_called = peer.is_local && session.client.target.is_none();
     if let Some(agent) = session.client.agent().filter(|_| is_called) {
-        return peer_entry(&id, &name, slice::from_ref(agent));
+        return peer_entry(&peer.id, &peer.name, slice::from_ref(agent));
     }
-    let endpoints = peer["endpoints"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    peer_entry(&id, &name, &endpoints.filter_map(|e| e.parse().ok()).collect::<Vec<_>>())
+    peer_entry(&peer.id, &peer.name, &peer.endpoints.iter().filter_map(|e| e.parse().ok()).collect::<Vec<_>>())
 }
 
 /// So that every member knows what is new, and no credential that ended; their next heartbeats tell them anyway.
 pub async fn tell_all(session: &CliSession, at: Option<PeerId>) {
-    if let Err(e) = session.call(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
+    if let Err(e) = session.call::<Value>(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
         session.log.debug(&format!("no sync: {}", e.text));
     }
 }

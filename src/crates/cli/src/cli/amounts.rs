@@ -1,6 +1,6 @@
 //! Bytes and rates for people.
 
-use serde_json::Value;
+use arctic_agent::api::responses::{Flow, Traffic};
 
 pub fn bytes_text(bytes: u64) -> String {
     scaled(bytes, "B")
@@ -22,25 +22,29 @@ fn scaled(amount: u64, unit: &str) -> String {
     format!("{value:.decimals$}{prefix}{unit}")
 }
 
-/// What goes both ways: `bytes`, or the rate, `bps`.
-pub fn both_ways(object: &Value, what: &str) -> u64 {
-    ["target", "source"].iter().filter_map(|end| object[format!("{what}_to_{end}")].as_u64()).sum()
+/// The bytes of a flow in both directions.
+pub fn flow_bytes(flow: &Flow) -> u64 {
+    flow.bytes_to_target.saturating_add(flow.bytes_to_source)
 }
 
-/// The traffic of a service in one line; none where its agent is no end of it.
-pub fn traffic_text(traffic: &Value) -> Option<String> {
-    let number = |key: &str| traffic[key].as_u64();
-    let way = |bytes: &str, bps: &str| Some(format!("{} at {}", bytes_text(number(bytes)?), rate_text(number(bps)?)));
-    let repaired = number("repaired_total").filter(|n| *n > 0).map(|n| format!("; {n} lost datagrams repaired"));
-    Some(format!(
+/// The rate of a flow in both directions, in bits per second.
+pub fn flow_rate(flow: &Flow) -> u64 {
+    flow.bps_to_target.saturating_add(flow.bps_to_source)
+}
+
+/// The traffic of a service in one line.
+pub fn traffic_text(traffic: &Traffic) -> String {
+    let way = |bytes, bps| format!("{} at {}", bytes_text(bytes), rate_text(bps));
+    let repaired = Some(traffic.repaired_total).filter(|n| *n > 0).map(|n| format!("; {n} lost datagrams repaired"));
+    format!(
         "{} to the target, {} back; connections: {} open, {} in all, {} refused{}",
-        way("bytes_to_target", "bps_to_target")?,
-        way("bytes_to_source", "bps_to_source")?,
-        number("connections")?,
-        number("connections_total")?,
-        number("refused_total")?,
+        way(traffic.bytes_to_target, traffic.bps_to_target),
+        way(traffic.bytes_to_source, traffic.bps_to_source),
+        traffic.connections,
+        traffic.connections_total,
+        traffic.refused_total,
         repaired.unwrap_or_default(),
-    ))
+    )
 }
 
 #[cfg(test)]

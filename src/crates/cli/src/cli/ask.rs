@@ -3,12 +3,13 @@
 use super::{
     args::{Globals, PerfArgs, PingArgs, TestArgs},
     client::ApiCall,
+    compat::explain_missing_endpoint,
     errors::{CliError, Exit},
-    output::{self, Column, Noun, View, cell_plain},
-    session::{CliSession, list_of},
-    values::agent_url,
+    output::{self, Column, Noun, View, cell_plain, or_else, or_empty},
+    session::CliSession,
 };
-use serde_json::{Value, json};
+use arctic_agent::api::responses::{ConnectionTest, Measurement, Perf, Ping, Plane, PlaneView, key};
+use serde_json::json;
 use std::time::Duration;
 
 /// The agent asks for 20 s at most.
@@ -18,49 +19,35 @@ const PERF_PATIENCE: Duration = Duration::from_secs(65);
 /// A server that is silent costs 10 s, a target 20.
 const TEST_PATIENCE: Duration = Duration::from_secs(30);
 
-const PLANE: Noun = Noun {
-    keys: &[
-        "plane",
-        "status",
-        "asked",
-        "answered",
-        "loss",
-        "rtt_min_ms",
-        "rtt_avg_ms",
-        "rtt_p99_ms",
-        "endpoint",
-        "mtu",
-        "reason",
-    ],
+const PLANE: Noun<Plane> = Noun {
+    keys: PlaneView::KEYS,
     columns: &[
-        Column::new("PLANE", "plane", cell_plain),
-        Column::new("MIN", "rtt_min_ms", cell_ms),
-        Column::new("AVG", "rtt_avg_ms", cell_ms),
-        Column::new("P99", "rtt_p99_ms", cell_ms),
-        Column::new("LOSS", "loss", cell_percent),
-        Column::new("MTU", "mtu", cell_plain),
-        Column::new("ENDPOINT", "endpoint", cell_endpoint),
-        Column::wide("ASKED", "asked", cell_plain),
-        Column::wide("ANSWERED", "answered", cell_plain),
+        Column::new("PLANE", key!(Plane.plane), cell_plain),
+        Column::new("MIN", key!(Plane.rtt_min_ms), |plane, _, _| ms(plane.rtt_min_ms)),
+        Column::new("AVG", key!(Plane.rtt_avg_ms), |plane, _, _| ms(plane.rtt_avg_ms)),
+        Column::new("P99", key!(Plane.rtt_p99_ms), |plane, _, _| ms(plane.rtt_p99_ms)),
+        Column::new("LOSS", key!(Plane.loss), cell_loss),
+        Column::new("MTU", key!(Plane.mtu), cell_plain),
+        Column::new("ENDPOINT", key!(Plane.endpoint), cell_endpoint),
+        Column::wide("ASKED", key!(Plane.asked), cell_plain),
+        Column::wide("ANSWERED", key!(Plane.answered), cell_plain),
     ],
 };
 
-fn cell_ms(plane: &Value, key: &'static str, _: &View) -> String {
-    ms(&plane[key])
+fn ms(time: Option<f64>) -> String {
+    time.map_or_else(|| "none".to_owned(), |ms| format!("{ms:.1} ms"))
 }
 
-fn ms(time: &Value) -> String {
-    time.as_f64().map_or_else(|| "none".to_owned(), |ms| format!("{ms:.1} ms"))
-}
-
-fn cell_percent(plane: &Value, key: &'static str, _: &View) -> String {
-    plane[key].as_f64().map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
+fn cell_loss(plane: &Plane, _: &'static str, _: &View) -> String {
+    plane.loss.map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
 }
 
 /// Where it answers, or why it does not.
-fn cell_endpoint(plane: &Value, key: &'static str, _: &View) -> String {
-    let [endpoint, reason, status] = [key, "reason", "status"].map(|key| output::plain(&plane[key]));
-    if reason.is_empty() { endpoint } else { format!("{status}: {reason}") }
+fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
+    match or_empty(&plane.reason) {
+        "" => or_empty(&plane.endpoint).to_owned(),
+        reason => format!("{}: {reason}", plane.status),
+    }
 }
 
 /// Exit 0 where every way answers that there is, 6 where some do, 4 where none does.
@@ -68,10 +55,9 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let call = ApiCall::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
-    let answer = session.call(call.patience(PING_PATIENCE)).await.map_err(|e| too_old(&session, e))?;
-    let name = output::plain(&answer["peer_name"]);
-    let planes = list_of(answer, "planes");
-    let count = |status: &str| planes.iter().filter(|plane| plane["status"] == status).count();
+    let Ping { peer_name: name, planes, .. } =
+        session.call(call.patience(PING_PATIENCE)).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let count = |status: &str| planes.iter().filter(|plane| plane.status == status).count();
     let (well, silent) = (count("ok"), count("silent"));
     session.print_list(&PLANE, planes, "")?;
     match (well, silent) {
@@ -91,31 +77,28 @@ pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;
     let body = json!({ "compare": compare, "reverse": reverse, "seconds": seconds, "max_mbps": max_mbps });
     let call = ApiCall::post(format!("/v1/peers/{peer}/perf"), &body).patience(PERF_PATIENCE);
-    let answer = session.call(call).await.map_err(|e| too_old(&session, e))?;
-    session.print_result(&rates(&answer), answer.clone())?;
-    let ways = answer["ways"].as_array().map_or(&[][..], Vec::as_slice);
-    if ways.iter().any(|way| way["status"] == "ok") {
+    let answer: Perf = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    session.print_result(&rates(&answer), answer.json.clone())?;
+    if answer.ways.iter().any(|way| way.status == "ok") {
         return Ok(());
     }
-    let text = format!("{} is reached by no way", output::plain(&answer["peer_name"]));
+    let text = format!("{} is reached by no way", answer.peer_name);
     Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
 }
 
 /// A way a line, and what follows from them.
-fn rates(answer: &Value) -> String {
-    let row = |way: &Value| {
-        let text = |key: &str| output::plain(&way[key]);
-        let rate = way["mbps"].as_f64().map_or_else(|| text("reason"), |mbps| format!("{mbps:.1} Mbit/s"));
-        let again = way["retransmits"].as_u64().zip(way["segments"].as_u64().filter(|all| *all > 0));
-        let again = again.map(|(again, all)| format!("{:.1} %", again as f64 * 100.0 / all as f64));
-        let or_none = |text: String| if text.is_empty() { "none".to_owned() } else { text };
-        let path = if way["way"] == "direct" { "direct".to_owned() } else { format!("arctic {}", text("way")) };
-        let [idle, loaded] = [&answer["rtt_idle_ms"], &way["rtt_loaded_ms"]].map(ms);
-        vec![path, or_none(text("congestion")), or_none(again.unwrap_or_default()), idle, loaded, rate]
+fn rates(answer: &Perf) -> String {
+    let row = |way: &Measurement| {
+        let rate = way.mbps.map_or_else(|| or_empty(&way.reason).to_owned(), |mbps| format!("{mbps:.1} Mbit/s"));
+        let again = way.retransmits.zip(way.segments.filter(|all| *all > 0));
+        let again = again.map(|(again, all)| format!("{:.1} %", f64::from(again) * 100.0 / f64::from(all)));
+        let path = if way.way == "direct" { "direct".to_owned() } else { format!("arctic {}", way.way) };
+        let [idle, loaded] = [answer.rtt_idle_ms, way.rtt_loaded_ms].map(ms);
+        vec![path, or_else(&way.congestion, "none"), or_else(&again, "none"), idle, loaded, rate]
     };
-    let rows: Vec<_> = answer["ways"].as_array().into_iter().flatten().map(row).collect();
+    let rows: Vec<_> = answer.ways.iter().map(row).collect();
     let table = output::lines(&["PATH", "CONGESTION", "SENT AGAIN", "IDLE", "LOADED", "RATE"], &rows);
-    match answer["message"].as_str() {
+    match &answer.message {
         Some(message) => format!("{table}\n{message}\n"),
         None => table,
     }
@@ -126,28 +109,24 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let body = json!({ "dest": args.dest, "src": args.src });
     let call = ApiCall::post("/v1/test", &body).patience(TEST_PATIENCE);
-    let answer = session.call(call).await.map_err(|e| too_old(&session, e))?;
-    session.print_result(&story(&answer), answer.clone())?;
-    let text = |key: &str| output::plain(&answer[key]);
+    let answer: ConnectionTest = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    session.print_result(&story(&answer), answer.json.clone())?;
+    let ConnectionTest { source, dest, message, .. } = &answer;
+    let target = or_empty(&answer.target_peer_name);
     let error = |exit, text: String| CliError::new(exit, "NOT_OPENED", text);
-    Err(match (answer["result"].as_str(), answer["refused_by"].as_str()) {
-        (Some("open"), _) => return Ok(()),
-        (Some("not_carried"), _) => {
-            let hint = format!("arctic routes explain --src {} --dst {}", text("source"), host_of(&text("dest")));
-            error(Exit::General, format!("no service carries it: {}", text("message"))).with_hint(hint)
+    Err(match (answer.result.as_str(), answer.refused_by.as_deref()) {
+        ("open", _) => return Ok(()),
+        ("not_carried", _) => {
+            let hint = format!("arctic routes explain --src {source} --dst {}", host_of(dest));
+            error(Exit::General, format!("no service carries it: {message}")).with_hint(hint)
         }
         (_, Some("firewall")) => {
-            let text = format!(
-                "the firewall of the agent's host drops connections from {} to {}",
-                text("source"),
-                text("dest")
-            );
-            error(Exit::General, text)
+            error(Exit::General, format!("the firewall of the agent's host drops connections from {source} to {dest}"))
                 .with_hint("allow them in the chain named above; `arctic doctor` checks the whole route")
         }
-        (_, Some("path")) => error(Exit::Unreachable, format!("{} cannot be reached", text("target_peer_name"))),
-        (_, Some("server")) => error(Exit::General, format!("the server at {} refused it", text("dest"))),
-        (_, Some("target")) => error(Exit::General, format!("{} refused it", text("target_peer_name"))),
+        (_, Some("path")) => error(Exit::Unreachable, format!("{target} cannot be reached")),
+        (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused it")),
+        (_, Some("target")) => error(Exit::General, format!("{target} refused it")),
         _ => error(Exit::General, "the called agent refused it".to_owned()),
     })
 }
@@ -157,47 +136,33 @@ fn host_of(address: &str) -> &str {
 }
 
 /// The stations of the connection, each with its time as far as that is known.
-fn story(answer: &Value) -> String {
-    let text = |key: &str| output::plain(&answer[key]);
-    let ms = |time: f64| format!("{time:.1} ms");
-    let row =
-        |label: &str, what: String, time: Option<f64>| vec![label.to_owned(), what, time.map(ms).unwrap_or_default()];
-    let mut rows = vec![row("Client", text("source"), None)];
-    if !answer["service_id"].is_null() {
-        let service = format!("{} ({})", text("service_name"), text("transport"));
-        rows.push(row("Service", service, None));
-        let peer_ms = answer["peer_rtt_ms"].as_f64();
-        rows.push(row("Target", text("target_peer_name"), peer_ms));
-        let beyond = answer["took_ms"].as_f64().zip(peer_ms).map(|(took, peer)| (took - peer).max(0.0));
-        rows.push(row("Server", text("dest"), beyond));
-    }
-    rows.push(row("Result", text("message"), answer["took_ms"].as_f64()));
-    output::lines(&[], &rows)
-}
-
-/// A released agent knows no such question.
-pub fn too_old(session: &CliSession, error: CliError) -> CliError {
-    if error.code != "NOT_FOUND" || !error.text.starts_with("no endpoint") {
-        return error;
-    }
-    let agent = match session.client.target {
-        Some(peer) => format!("of {peer}"),
-        None => format!("at {}", session.client.agent().map(agent_url).unwrap_or_default()),
+fn story(answer: &ConnectionTest) -> String {
+    let row = |label: &str, what: &str, time: Option<f64>| {
+        vec![label.to_owned(), what.to_owned(), time.map(|time| format!("{time:.1} ms")).unwrap_or_default()]
     };
-    CliError::new(Exit::General, "NOT_FOUND", format!("the agent {agent} is too old to be asked this"))
-        .with_hint("arctic agent upgrade --from ./arctic, on its host")
+    let mut rows = vec![row("Client", &answer.source, None)];
+    if answer.service_id.is_some() {
+        let service = format!("{} ({})", or_empty(&answer.service_name), or_empty(&answer.transport));
+        rows.push(row("Service", &service, None));
+        rows.push(row("Target", or_empty(&answer.target_peer_name), answer.peer_rtt_ms));
+        let beyond = answer.took_ms.zip(answer.peer_rtt_ms).map(|(took, peer)| (took - peer).max(0.0));
+        rows.push(row("Server", &answer.dest, beyond));
+    }
+    rows.push(row("Result", &answer.message, answer.took_ms));
+    output::lines(&[], &rows)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn what_was_measured_stands_below_each_other() {
         let answer = json!({"source":"10.71.1.10","dest":"10.71.2.10:443","result":"refused","refused_by":"server",
             "message":"destination refused the connection (peer_1)","service_id":"svc_1","service_name":"lon-tyo","transport":"tcp",
             "target_peer_name":"tokyo","took_ms":163.5,"peer_rtt_ms":150.0});
-        let lines: Vec<String> = story(&answer).lines().map(str::to_owned).collect();
+        let lines: Vec<String> = story(&ConnectionTest::read(&answer).unwrap()).lines().map(str::to_owned).collect();
         assert_eq!(
             lines[1..4],
             [
@@ -210,7 +175,7 @@ mod tests {
             {"way":"direct","status":"ok","congestion":"cubic","mbps":12.34,"segments":1000,"retransmits":5,"rtt_loaded_ms":151.0,"reason":null},
             {"way":"kcp","status":"failed","congestion":null,"mbps":null,"segments":null,"retransmits":null,"rtt_loaded_ms":null,"reason":"no answer"}]});
         assert_eq!(
-            rates(&answer).lines().collect::<Vec<_>>(),
+            rates(&Perf::read(&answer).unwrap()).lines().collect::<Vec<_>>(),
             [
                 "PATH        CONGESTION  SENT AGAIN  IDLE      LOADED    RATE",
                 "direct      cubic       0.5 %       150.0 ms  151.0 ms  12.3 Mbit/s",

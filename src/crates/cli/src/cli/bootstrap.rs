@@ -12,6 +12,7 @@ use super::{
     session::{CliSession, agent_address, given, print, secret_in},
     this_host,
 };
+use arctic_agent::api::responses::{Bootstrapped, ErrorBody, key};
 use arctic_core::model::{Endpoint, check_peer_name, shell_word};
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
@@ -47,9 +48,11 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
 
 /// Sends a bootstrap request. If the agent of this host asks for its recovery token and the operator gave none, the
 /// request is repeated with the token from its file.
-pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Value, CliError> {
+pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Bootstrapped, CliError> {
     let needs_token = |e: &CliError| {
-        e.answer.as_ref().is_some_and(|a| matches!(a["details"]["needs"].as_str(), Some("recovery_token")))
+        e.answer
+            .as_ref()
+            .is_some_and(|a| matches!(a[key!(ErrorBody.details)]["needs"].as_str(), Some("recovery_token")))
     };
     let refused = match client.json(call().with_recovery_token(token)).await {
         Err(e) if needs_token(&e) => e,
@@ -118,19 +121,19 @@ fn with_exact_text(error: CliError) -> CliError {
 }
 
 const LABELS: [(&str, &str); 8] = [
-    ("Peer ID", "peer_id"),
-    ("Cluster ID", "cluster_id"),
-    ("Client ID", "client_id"),
-    ("Client Secret", "client_secret"),
-    ("License ID", "license_id"),
-    ("Expires", "expires_at"),
-    ("Max Nodes", "max_nodes"),
-    ("Max Services", "max_services"),
+    ("Peer ID", key!(Bootstrapped.peer_id)),
+    ("Cluster ID", key!(Bootstrapped.cluster_id)),
+    ("Client ID", key!(Bootstrapped.client_id)),
+    ("Client Secret", key!(Bootstrapped.client_secret)),
+    ("License ID", key!(Bootstrapped.license_id)),
+    ("Expires", key!(Bootstrapped.expires_at)),
+    ("Max Nodes", key!(Bootstrapped.max_nodes)),
+    ("Max Services", key!(Bootstrapped.max_services)),
 ];
 
-fn show(session: &CliSession, answer: &Value) -> Result<(), CliError> {
-    let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&answer[key])));
-    session.print_result(&output::labelled(rows), answer.clone())?;
+fn show(session: &CliSession, answer: &Bootstrapped) -> Result<(), CliError> {
+    let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&answer.json[key])));
+    session.print_result(&output::labelled(rows), answer.json.clone())?;
     if !session.view.is_structured() {
         session.log.hint("The client secret is shown this once.");
     }
@@ -142,7 +145,7 @@ fn save(
     agent: &Endpoint,
     args: &BootstrapArgs,
     license: &RawValue,
-    answer: &Value,
+    answer: &Bootstrapped,
 ) -> Result<(), CliError> {
     let Some(path) = &session.config_path else { return Ok(()) };
     let entry = entry_of(agent, given(&args.name).unwrap_or_default(), license, answer);
@@ -166,15 +169,15 @@ fn save(
     Ok(())
 }
 
-pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, answer: &Value) -> ClusterEntry {
-    let text = |key: &str| output::plain(&answer[key]);
+pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, answer: &Bootstrapped) -> ClusterEntry {
+    let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let document: Value = serde_json::from_str(license.get()).unwrap_or_default();
     ClusterEntry {
-        cluster_id: text("cluster_id"),
+        cluster_id: text(&answer.cluster_id),
         customer_id: output::plain(&document["customer_id"]),
-        client_id: text("client_id"),
-        client_secret: text("client_secret"),
-        peers: vec![peer_entry(&text("peer_id"), name, std::slice::from_ref(agent))],
+        client_id: text(&answer.client_id),
+        client_secret: text(&answer.client_secret),
+        peers: vec![peer_entry(&text(&answer.peer_id), name, std::slice::from_ref(agent))],
         ..ClusterEntry::default()
     }
 }

@@ -7,6 +7,7 @@ use super::{
     files, output,
     session::{self, CliSession},
 };
+use arctic_agent::api::responses::{Peer, Service};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
@@ -129,15 +130,13 @@ async fn refresh(globals: &Globals) -> Result<(), CliError> {
 async fn of_cluster(globals: &Globals, key: &str, now: &str) -> Result<CachedCluster, CliError> {
     let asked = Globals { cluster: Some(key.to_owned()), url: None, peer: None, ..globals.clone() };
     let session = CliSession::open(&asked).await?;
-    let peer = |p: &Value| {
-        let [id, name] = ["id", "name"].map(|key| output::plain(&p[key]));
-        let url = p["address"].as_str().map(|a| format!("http://{a}")).unwrap_or_default();
-        json!({"id": id, "name": name, "url": url, "is_local": p["is_local"] == true, "cached_at": now})
+    let peer = |p: &Peer| {
+        let url = p.address.as_ref().map(|a| format!("http://{a}")).unwrap_or_default();
+        json!({"id": p.id, "name": p.name, "url": url, "is_local": p.is_local, "cached_at": now})
     };
-    let service = |s: &Value| {
-        let [id, name, source, target] =
-            ["id", "name", "source_peer_id", "target_peer_id"].map(|key| output::plain(&s[key]));
-        json!({"id": id, "name": name, "source_peer_id": source, "target_peer_id": target, "cached_at": now})
+    let service = |s: &Service| {
+        let (source, target) = (&s.source_peer_id, &s.target_peer_id);
+        json!({"id": s.id, "name": s.name, "source_peer_id": source, "target_peer_id": target, "cached_at": now})
     };
     let peers = session.peers().await?.iter().map(peer).collect();
     Ok(CachedCluster { peers, services: session.services().await?.iter().map(service).collect() })

@@ -1,12 +1,15 @@
 //! The HTTP client of the CLI: which agent answers, with which credential (cli.md §5, api.md §2).
 
 use super::{
-    anywhere::means_the_same_anywhere,
     errors::{CliError, Exit},
     exchange::{Ask, ExchangeError, HttpResponse, exchange, trace_answer, trace_ask},
     log::Log,
     tokens::TokenCache,
     values::agent_url,
+};
+use arctic_agent::api::{
+    may_fail_over,
+    responses::{FromJson, Token},
 };
 use arctic_core::model::{Endpoint, PeerId, Secret, VERSION};
 use arctic_host::env::{Clock, SystemClock};
@@ -85,6 +88,10 @@ impl ApiCall {
     }
     pub fn delete(path: impl Into<String>) -> Self {
         Self::new(Method::DELETE, path, None)
+    }
+    /// Asks who the agent is, which needs no credential.
+    pub fn identity() -> Self {
+        Self::get("/v1/cluster/identity").public()
     }
     /// Every member hears at once of what is new.
     pub fn sync() -> Self {
@@ -224,14 +231,19 @@ impl Client {
 
     /// How many of the agents may answer, from the first. A recovery token is the secret of one host.
     fn candidates(&self, call: &ApiCall) -> usize {
-        let is_free = || !call.here && means_the_same_anywhere(&call.method, &call.path, call.body.as_deref());
+        let is_free = || !call.here && may_fail_over(&call.method, &call.path, call.body.as_deref());
         let may_go_on = self.target_of(call).is_some() || is_free();
         if may_go_on && !matches!(self.auth, Auth::Recovery(_)) { self.agents.len() } else { self.meant }
     }
 
-    /// The JSON of a successful answer; null for an empty one.
-    pub async fn json(&self, call: ApiCall) -> Result<Value, CliError> {
-        let answer = self.send(&call).await?;
+    /// Makes a call and reads its successful response. An empty body reads as the default of `T`.
+    pub async fn json<T: FromJson>(&self, call: ApiCall) -> Result<T, CliError> {
+        let body = self.body_of(&call).await?;
+        read(&format!("{} {}", call.method, call.path), &body)
+    }
+
+    async fn body_of(&self, call: &ApiCall) -> Result<Value, CliError> {
+        let answer = self.send(call).await?;
         if !answer.is_success() {
             return Err(self.refusal(&answer));
         }
@@ -309,15 +321,15 @@ impl Client {
         if !answer.is_success() {
             return Err(self.refusal(&answer).with_fact("credential", client_id.as_str()));
         }
-        let parsed: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        let Some(token) = parsed["access_token"].as_str() else {
+        let Token { access_token, expires_in, .. } =
+            read(&format!("POST {}", ask.path), &serde_json::from_slice(&answer.body).unwrap_or_default())?;
+        if access_token.is_empty() {
             return Err(CliError::new(Exit::General, "INTERNAL", "the token answer has no access_token"));
-        };
-        // RFC 6749 only recommends it; without it a token is good for this command alone.
-        let lifetime = Duration::from_secs(parsed["expires_in"].as_u64().unwrap_or(0));
-        self.tokens.put(client_id, token, lifetime, self.clock.unix().as_ms());
-        *self.fresh_token.borrow_mut() = Some(token.to_owned());
-        Ok(token.to_owned())
+        }
+        // RFC 6749 only recommends a lifetime; without it a token is good for this command alone.
+        self.tokens.put(client_id, &access_token, Duration::from_secs(expires_in), self.clock.unix().as_ms());
+        *self.fresh_token.borrow_mut() = Some(access_token.clone());
+        Ok(access_token)
     }
 
     /// Whether the credential itself is accepted, not only a token that it got earlier.
@@ -458,6 +470,12 @@ impl Client {
     }
 }
 
+/// Reads a response body. `request` names the request in the error.
+pub fn read<T: FromJson>(request: &str, body: &Value) -> Result<T, CliError> {
+    T::read(body)
+        .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("the answer to {request} is malformed: {e}")))
+}
+
 pub fn stand_in_words(meant: &Endpoint, other: &Endpoint) -> String {
     format!("agent at {meant} does not answer: {other} does in its place")
 }
@@ -498,6 +516,18 @@ pub fn percent_encoded(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::PeerList;
+
+    #[test]
+    fn a_malformed_response_is_an_error_that_names_the_request_and_the_field() {
+        let body = serde_json::json!({"peers": [{"is_local": "yes"}]});
+        let error = read::<PeerList>("GET /v1/peers", &body).err().unwrap();
+        assert_eq!(error.exit, Exit::General);
+        assert_eq!(
+            error.text,
+            "the answer to GET /v1/peers is malformed: field `peers[0].is_local` is not true or false"
+        );
+    }
 
     #[test]
     fn form_values_are_escaped() {

@@ -12,8 +12,9 @@ use super::{
     values::agent_url,
 };
 use crate::compose::text_scalar;
+use arctic_agent::api::responses::Identity;
 use arctic_core::model::{Endpoint, PeerId, looks_like_id, shell_word};
-use serde_json::{Value, json};
+use serde_json::json;
 
 const MASK: &str = "***";
 
@@ -194,8 +195,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let endpoints: Vec<Endpoint> = urls.iter().map(|url| agent_address(url)).collect::<Result<_, _>>()?;
     let asked = Globals { url: Some(agent_url(&endpoints[0])), cluster: None, peer: None, ..globals.clone() };
     let session = CliSession::open(&asked).await?;
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
-    let (peer_id, cluster_id) = (output::plain(&identity["peer_id"]), output::plain(&identity["cluster_id"]));
+    let Identity { peer_id, cluster_id, .. } = session.call(ApiCall::identity()).await?;
     if cluster_id != config.clusters[&key].cluster_id {
         let error = CliError::new(Exit::General, "CONFLICT", "that agent belongs to another cluster");
         let error = error.with_fact("expected", &config.clusters[&key].cluster_id).with_fact("it says", cluster_id);
@@ -211,8 +211,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
 
 /// The id of a listed peer that is named by id, bare ULID, or name.
 fn listed_peer(cluster: &ClusterEntry, wanted: &str) -> Result<String, CliError> {
-    let objects: Vec<Value> = cluster.peers.iter().map(|p| json!({ "id": p.peer_id, "name": p.name })).collect();
-    super::names::pick("peer", PeerId::PREFIX, wanted, &objects)
+    super::names::pick("peer", PeerId::PREFIX, wanted, &cluster.peers)
 }
 
 fn delete_peer(globals: &Globals, wanted: &str) -> Result<(), CliError> {

@@ -9,22 +9,25 @@ use super::{
     names,
     output::{self, Column, Noun, cell_plain, cell_time, named},
     prompt::{confirm, must_ask},
-    session::{CliSession, list_of},
+    session::CliSession,
 };
-use arctic_agent::api::CredentialView;
+use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, NewCredential, RotatedCredential, key};
 use arctic_core::model::ClientId;
 use serde_json::{Map, Value, json};
 
-const CREDENTIAL: Noun = Noun {
+/// The key under which the table finds the name of the issuer. The CLI adds it.
+const ISSUER_NAME: &str = "issuer";
+
+const CREDENTIAL: Noun<Credential> = Noun {
     keys: CredentialView::KEYS,
     columns: &[
-        Column::new("CLIENT-ID", "client_id", cell_plain),
-        Column::new("SCOPES", "scopes", cell_plain),
-        Column::new("DESCRIPTION", "description", cell_plain),
+        Column::new("CLIENT-ID", key!(Credential.client_id), cell_plain),
+        Column::new("SCOPES", key!(Credential.scopes), cell_plain),
+        Column::new("DESCRIPTION", key!(Credential.description), cell_plain),
         // By name where the called agent knows the peer.
-        Column::new("ISSUER", "issuer_peer_id", |item, key, _| named(item, "issuer", key)),
-        Column::new("CREATED", "created_at", cell_time),
-        Column::new("LAST-USED", "last_used_at", cell_time),
+        Column::new("ISSUER", key!(Credential.issuer_peer_id), |item, key, _| named(&item.json, ISSUER_NAME, key)),
+        Column::new("CREATED", key!(Credential.created_at), cell_time),
+        Column::new("LAST-USED", key!(Credential.last_used_at), cell_time),
     ],
 };
 
@@ -40,9 +43,9 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
     }
 }
 
-async fn all(session: &CliSession) -> Result<Vec<Value>, CliError> {
-    let mut list = list_of(session.call(ApiCall::get("/v1/credentials")).await?, "credentials");
-    list.sort_by_cached_key(|c| output::plain(&c["client_id"]));
+async fn all(session: &CliSession) -> Result<Vec<Credential>, CliError> {
+    let CredentialList { credentials: mut list, .. } = session.call(ApiCall::get("/v1/credentials")).await?;
+    list.sort_by(|a, b| a.client_id.cmp(&b.client_id));
     Ok(list)
 }
 
@@ -51,8 +54,8 @@ async fn list(session: &CliSession) -> Result<(), CliError> {
     if !session.view.is_structured() {
         let peers = session.peers().await?;
         for credential in &mut found {
-            let issuer = peers.iter().find(|peer| peer["id"] == credential["issuer_peer_id"]);
-            credential["issuer"] = issuer.map(|peer| peer["name"].clone()).unwrap_or_default();
+            let issuer = peers.iter().find(|peer| peer.id == credential.issuer_peer_id);
+            credential.json[ISSUER_NAME] = json!(issuer.map(|peer| &peer.name));
         }
     }
     session.print_list(&CREDENTIAL, found, "No credentials. Make one with: arctic credentials create")
@@ -66,7 +69,15 @@ async fn create(session: &CliSession, scopes: &[String], description: Option<&st
     }
     body.extend(description.map(|d| ("description".to_owned(), json!(d))));
     let made = session.write(ApiCall::post("/v1/credentials", &Value::Object(body))).await?;
-    show_secret(session, made, &[("Client ID", "client_id"), ("Client Secret", "client_secret"), ("Scopes", "scopes")])
+    show_secret(
+        session,
+        made,
+        &[
+            ("Client ID", key!(NewCredential.client_id)),
+            ("Client Secret", key!(NewCredential.client_secret)),
+            ("Scopes", key!(NewCredential.scopes)),
+        ],
+    )
 }
 
 fn show_secret(session: &CliSession, answer: Value, labels: &[(&str, &str)]) -> Result<(), CliError> {
@@ -82,20 +93,16 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let id = match names::as_id::<ClientId>(argument) {
         Some(id) => id,
-        None => {
-            let mut known = all(&session).await?;
-            known.iter_mut().for_each(|c| c["id"] = c["client_id"].clone());
-            names::pick("credential", ClientId::PREFIX, argument, &known)?
-        }
+        None => names::pick("credential", ClientId::PREFIX, argument, &all(&session).await?)?,
     };
     if asks {
         let known = all(&session).await?;
-        let found = known.iter().find(|c| c["client_id"] == id.as_str());
-        let scopes = found.map(|c| output::plain(&c["scopes"])).unwrap_or_default();
+        let found = known.iter().find(|c| c.client_id == id);
+        let scopes = found.map(|c| c.scopes.join(" ")).unwrap_or_default();
         let goes = [format!("credential {id} ({scopes})"), "all its tokens, at once".to_owned()];
         confirm(&format!("Revoke credential {id}?"), &goes)?;
     }
-    let answer =
+    let answer: Value =
         session.write(ApiCall::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
             "CANNOT_REVOKE_CURRENT" => e.with_hint("arctic credentials replace stores another one first"),
             _ => e,
@@ -111,16 +118,16 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
         return Err(CliError::config("--update-config needs a config file with this cluster"));
     }
     let call = ApiCall::post_empty("/v1/cluster/credentials/rotate");
-    let answer = session.write(call).await?;
+    let answer: RotatedCredential = session.write(call).await?;
     let labels = [
-        ("Client ID", "client_id"),
-        ("Client Secret", "client_secret"),
-        ("Version", "version"),
-        ("Old secret valid until", "old_valid_until"),
+        ("Client ID", key!(RotatedCredential.client_id)),
+        ("Client Secret", key!(RotatedCredential.client_secret)),
+        ("Version", key!(RotatedCredential.version)),
+        ("Old secret valid until", key!(RotatedCredential.old_valid_until)),
     ];
-    show_secret(&session, answer.clone(), &labels)?;
+    show_secret(&session, answer.json, &labels)?;
     if let (true, false, Some((path, cluster))) = (update_config, session.writing.dry_run, place) {
-        let [id, secret] = ["client_id", "client_secret"].map(|key| output::plain(&answer[key]));
+        let (id, secret) = (answer.client_id, answer.client_secret.unwrap_or_default());
         let mut before = id.clone();
         Config::update_cluster(&path, &cluster, |entry| {
             before = std::mem::replace(&mut entry.client_id, id.clone());

@@ -4,25 +4,25 @@ use super::{
     args::Globals,
     check,
     client::ApiCall,
+    compat,
     errors::{CliError, Exit},
     exchange::is_of_this_host,
     install::command_to_start,
-    output::{self, Column, Noun, cell_plain},
-    session::{CliSession, list_of, print},
-    values::agent_url,
+    output::{self, Column, Noun, cell_plain, or_else, or_empty},
+    session::{CliSession, print},
 };
+use arctic_agent::api::responses::{Check, CheckList, CheckView, Identity, key};
 use arctic_cluster::license::RENEWAL_COMMAND;
-use arctic_core::model::{Check, Finding};
-use serde_json::{Value, json};
+use arctic_core::model::{self, Finding};
 
-const CHECK: Noun = Noun {
-    keys: &["id", "status", "summary", "cause", "fix"],
+const CHECK: Noun<Check> = Noun {
+    keys: CheckView::KEYS,
     columns: &[
-        Column::new("STATUS", "status", |check, key, _| output::plain(&check[key]).to_uppercase()),
-        Column::new("ID", "id", cell_plain),
+        Column::new("STATUS", key!(Check.status), |check, _, _| check.status.to_uppercase()),
+        Column::new("ID", key!(Check.id), cell_plain),
         // Why a check does not hold, or what holds.
-        Column::new("TEXT", "cause", |check, key, _| output::named(check, key, "summary")),
-        Column::wide("FIX", "fix", cell_plain),
+        Column::new("TEXT", key!(Check.cause), |check, _, _| or_else(&check.cause, &check.summary)),
+        Column::wide("FIX", key!(Check.fix), cell_plain),
     ],
 };
 
@@ -31,7 +31,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let (checks, has_agent) = look(&session, globals).await?;
-    let failed = checks.iter().filter(|check| check["status"] == "fail").count();
+    let failed = checks.iter().filter(|check| check.status == "fail").count();
     let total = checks.len();
     if session.view.is_structured()
         || !session.view.columns.is_empty()
@@ -49,9 +49,10 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// What there is to say, and whether an agent answers.
-async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Value>, bool), CliError> {
-    let one = |id, cause: &str, fix: &str| vec![json!(Check::from(Finding::new(id, cause, fix)))];
-    let identity = match session.client.json(ApiCall::get("/v1/cluster/identity").public().here()).await {
+async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
+    let only = |finding: Finding| vec![Check::from(model::Check::from(finding))];
+    let one = |id, cause: &str, fix: &str| only(Finding::new(id, cause, fix));
+    let identity: Identity = match session.client.json(ApiCall::identity().here()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let agent = session.client.agent();
@@ -72,42 +73,37 @@ async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Value>, bo
                 command_to_start()
             );
             let mut checks = one("agent.answers", &e.text, &advice);
-            checks.extend(check::host_checks(&globals.trust_roots).await.iter().map(|check| json!(check)));
-            checks.sort_by_key(|check| check["status"] != "fail");
+            checks.extend(check::host_checks(&globals.trust_roots).await.into_iter().map(Check::from));
+            checks.sort_by_key(|check| check.status != "fail");
             return Ok((checks, false));
         }
         Err(e) => return Err(e),
     };
-    if identity["cluster_id"].as_str().is_none_or(str::is_empty) {
+    if identity.cluster_id.is_empty() {
         let mut checks = one("agent.member", "the agent belongs to no cluster yet", "arctic up --name NAME");
         if let Some(agent) = session.client.agent()
             && is_of_this_host(agent).await
         {
-            checks.extend(check::settings_checks().iter().map(|check| json!(check)));
+            checks.extend(check::settings_checks().into_iter().map(Check::from));
         }
         return Ok((checks, true));
     }
     match session.client.json(ApiCall::get("/v1/doctor").here()).await {
-        Ok(answer) => Ok((list_of(answer, "checks"), true)),
+        Ok(CheckList { checks, .. }) => Ok((checks, true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
-        Err(e) if e.code == "NOT_FOUND" => {
-            let agent = session.client.agent().map(agent_url).unwrap_or_default();
-            let cause =
-                format!("the agent at {agent} is too old to examine itself ({})", output::plain(&identity["version"]));
-            Ok((one("agent.version", &cause, "arctic agent upgrade --from ./arctic"), true))
-        }
+        Err(e) if e.code == "NOT_FOUND" => Ok((only(compat::missing_doctor(session, &identity)), true)),
         Err(e) => Err(e),
     }
 }
 
 /// What does not hold, each with its fix or what to check, and how many checks pass.
-fn screen(checks: &[Value]) -> String {
-    let (well, wrong): (Vec<&Value>, Vec<&Value>) = checks.iter().partition(|check| check["status"] == "pass");
-    let width = wrong.iter().map(|check| output::plain(&check["id"]).chars().count()).max().unwrap_or(0);
+fn screen(checks: &[Check]) -> String {
+    let (well, wrong): (Vec<&Check>, Vec<&Check>) = checks.iter().partition(|check| check.status == "pass");
+    let width = wrong.iter().map(|check| check.id.chars().count()).max().unwrap_or(0);
     let mut out = String::new();
     for check in &wrong {
         let [status, id, cause, fix] =
-            ["status", "id", "cause", "fix"].map(|key| output::visible(&output::plain(&check[key])));
+            [check.status.as_str(), &check.id, or_empty(&check.cause), or_empty(&check.fix)].map(output::visible);
         out.push_str(&format!("{}  {id:width$}  {cause}\n", status.to_uppercase()));
         if !fix.is_empty() {
             out.push_str(&format!("      {}\n", Finding::labelled(&fix)));
@@ -129,7 +125,7 @@ mod tests {
             Finding::new("path.api", "peer tokyo is unhealthy", "Check that tokyo is up."),
             Finding::new("kernel.cc", "the kernel has no BBR", "modprobe tcp_bbr"),
         ];
-        let checks: Vec<Value> = examined(found.map(Check::from).into()).iter().map(|check| json!(check)).collect();
+        let checks: Vec<Check> = examined(found.map(model::Check::from).into()).into_iter().map(Check::from).collect();
         let screen = screen(&checks);
         let lines: Vec<&str> = screen.lines().collect();
         let expected = [

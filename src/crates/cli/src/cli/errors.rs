@@ -1,5 +1,6 @@
 //! What can go wrong for the operator: exit codes and the error style of cli.md §2.
 
+use arctic_agent::api::responses::{ErrorBody, FromJson, Response, key};
 use arctic_core::model::nearest;
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -95,28 +96,29 @@ impl CliError {
     pub fn with_text(mut self, text: &str) -> Self {
         text.clone_into(&mut self.text);
         if let Some(answer) = self.answer.as_mut().and_then(|a| a.as_object_mut()) {
-            answer.insert("error".to_owned(), Value::from(text));
+            answer.insert(key!(ErrorBody.error).to_owned(), Value::from(text));
         }
         self
     }
 
     /// The error of an HTTP answer. A body that is not an error object is named by its status.
     pub fn from_answer(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
-        let mut object = match serde_json::from_slice::<Value>(body) {
-            Ok(Value::Object(o)) if o.get("error").is_some_and(Value::is_string) => o,
+        let mut body = match serde_json::from_slice(body).map(|json| ErrorBody::read(&json)) {
+            Ok(Ok(body)) if body.has(key!(ErrorBody.error)) => body,
             _ => return Self::from_bare_status(status, request_id),
         };
-        // Of OAuth 2.0: there `error` is a word for programs.
-        if let Some(text) = object.remove("error_description") {
-            object.insert("error".to_owned(), text);
+        // In an OAuth 2.0 error, `error` is a fixed word for programs and the description is the message.
+        if let (Some(description), Some(object)) = (body.error_description.take(), body.json.as_object_mut()) {
+            object.remove(key!(ErrorBody.error_description));
+            object.insert(key!(ErrorBody.error).to_owned(), json!(description));
+            body.error = description;
         }
-        let text_of = |key: &str| object.get(key).and_then(Value::as_str).map(one_line);
-        let code = text_of("code").unwrap_or_else(|| code_of_status(status).to_owned());
-        let mut error = Self::new(Exit::of_code(&code), &code, text_of("error").unwrap_or_default());
-        error.hint = text_of("hint").map(String::into_boxed_str);
-        error.request_id = text_of("request_id").or_else(|| request_id.map(one_line)).map(String::into_boxed_str);
-        error.facts = facts_of(object.get("details"));
-        error.answer = Some(Box::new(Value::Object(object)));
+        let code = if body.code.is_empty() { code_of_status(status).to_owned() } else { one_line(&body.code) };
+        let mut error = Self::new(Exit::of_code(&code), &code, one_line(&body.error));
+        error.hint = body.hint.map(|hint| one_line(&hint).into());
+        error.request_id = body.request_id.as_deref().or(request_id).map(|id| one_line(id).into());
+        error.facts = facts_of(body.details.as_ref());
+        error.answer = Some(Box::new(body.json));
         error
     }
 
@@ -151,15 +153,15 @@ impl CliError {
         if let Some(answer) = &self.answer {
             return Value::clone(answer);
         }
-        let mut object = json!({ "error": self.text, "code": self.code });
+        let mut object = json!({ key!(ErrorBody.error): self.text, key!(ErrorBody.code): self.code });
         if let Some(hint) = &self.hint {
-            object["hint"] = json!(hint);
+            object[key!(ErrorBody.hint)] = json!(hint);
         }
         if !self.facts.is_empty() {
-            object["details"] = self.facts.iter().cloned().collect();
+            object[key!(ErrorBody.details)] = self.facts.iter().cloned().collect();
         }
         if let Some(id) = &self.request_id {
-            object["request_id"] = json!(id);
+            object[key!(ErrorBody.request_id)] = json!(id);
         }
         object
     }

@@ -4,42 +4,42 @@ use super::{
     args::{AuditCommand, EventsArgs, Globals},
     client::ApiCall,
     errors::CliError,
-    output::{self, Column, Noun, View, cell_plain, cell_time, named},
-    session::{CliSession, list_of},
+    output::{self, Column, Noun, View, cell_plain, cell_time, named, or_else},
+    session::CliSession,
     subscription::Subscription,
 };
-use serde_json::Value;
+use arctic_agent::api::responses::{AuditEntry, AuditEntryView, AuditList, Event, EventView, key};
 
-const AUDIT: Noun = Noun {
-    keys: &["time", "actor", "actor_name", "source", "verb", "object", "object_name", "result", "request_id"],
+const AUDIT: Noun<AuditEntry> = Noun {
+    keys: AuditEntryView::KEYS,
     columns: &[
-        Column::new("TIME", "time", cell_time),
-        Column::new("ACTOR", "actor", |entry, key, _| named(entry, "actor_name", key)),
-        Column::new("SOURCE", "source", cell_plain),
-        Column::new("VERB", "verb", cell_plain),
-        Column::new("OBJECT", "object", |entry, key, _| named(entry, "object_name", key)),
-        Column::new("RESULT", "result", cell_plain),
-        Column::wide("REQUEST", "request_id", cell_plain),
+        Column::new("TIME", key!(AuditEntry.time), cell_time),
+        Column::new("ACTOR", key!(AuditEntry.actor), |entry, _, _| or_else(&entry.actor_name, &entry.actor)),
+        Column::new("SOURCE", key!(AuditEntry.source), cell_plain),
+        Column::new("VERB", key!(AuditEntry.verb), cell_plain),
+        Column::new("OBJECT", key!(AuditEntry.object), |entry, _, _| or_else(&entry.object_name, &entry.object)),
+        Column::new("RESULT", key!(AuditEntry.result), cell_plain),
+        Column::wide("REQUEST", key!(AuditEntry.request_id), cell_plain),
     ],
 };
 
-const EVENT: Noun = Noun {
-    keys: &["id", "at", "type"],
+const EVENT: Noun<Event> = Noun {
+    keys: EventView::KEYS,
     columns: &[
-        Column::new("AT", "at", cell_time),
-        Column::new("TYPE", "type", cell_plain),
+        Column::new("AT", key!(Event.at), cell_time),
+        Column::new("TYPE", key!(Event.r#type), cell_plain),
         Column::new("ABOUT", "about", cell_about),
-        Column::wide("ID", "id", cell_plain),
+        Column::wide("ID", key!(Event.id), cell_plain),
     ],
 };
 
 /// What is not in a column of its own. An id is left out where its name stands beside it.
-fn cell_about(event: &Value, _: &'static str, _: &View) -> String {
-    let has = |name: &str| !output::plain(&event[name]).is_empty();
+fn cell_about(event: &Event, _: &'static str, _: &View) -> String {
+    let has = |name: &str| !output::plain(&event.json[name]).is_empty();
     let mut words = Vec::new();
-    for (key, value) in event.as_object().into_iter().flatten() {
+    for (key, value) in event.json.as_object().into_iter().flatten() {
         let is_named = match key.as_str() {
-            "id" | "at" | "type" => true,
+            key if EventView::KEYS.contains(&key) => true,
             "peer_id" | "service_id" => has("name"),
             "client_id" => has("description"),
             key => key.strip_suffix("_id").is_some_and(|of| has(&format!("{of}_name"))),
@@ -61,15 +61,21 @@ pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliE
     let AuditCommand::List { limit } = command;
     let session = CliSession::open(globals).await?;
     let call = ApiCall::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
-    let entries = list_of(session.call(call).await?, "entries");
+    let AuditList { entries, .. } = session.call(call).await?;
     session.print_list(&AUDIT, entries, "No changes are kept.")
 }
 
 pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let kind = args.kind.iter().map(|kind| ("type", kind.clone())).collect();
-    let events =
-        Subscription { path: "/v1/events", query: kind, what: "events", noun: &EVENT, at: "at", since: args.since };
+    let events = Subscription {
+        path: "/v1/events",
+        query: kind,
+        what: "events",
+        noun: &EVENT,
+        at: key!(Event.at),
+        since: args.since,
+    };
     match args.follow {
         true => events.follow(&session).await,
         false => session.print_list(&EVENT, events.kept(&session).await?, "No events are kept."),
@@ -80,7 +86,8 @@ pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError
 mod tests {
     use super::*;
     use crate::cli::args::Format;
-    use serde_json::json;
+    use arctic_agent::api::responses::FromJson;
+    use serde_json::{Value, json};
 
     #[test]
     fn objects_and_people_are_called_by_their_names() {
@@ -93,7 +100,7 @@ mod tests {
             ages_from_ms: None,
             width: None,
         };
-        let about = |event: Value| cell_about(&event, "about", &view);
+        let about = |event: Value| cell_about(&Event::read(&event).unwrap(), "about", &view);
         let service = json!({"id": "ab-1", "at": "", "type": "service.created", "service_id": "svc_1", "name": "video",
             "source_peer_id": "peer_1", "source_peer_name": "london", "target_peer_id": "peer_2",
             "target_peer_name": null, "version": 3});
@@ -113,6 +120,7 @@ mod tests {
         let lock = json!({"lock": {"purpose": "compose apply", "holder_peer": "peer_1", "holder_name": "london"}});
         assert_eq!(about(lock), "lock=compose apply by london");
         let entry = json!({"actor": "cli_1", "actor_name": null, "object": "/v1/peers/peer_2", "object_name": "tokyo"});
+        let entry = AuditEntry::read(&entry).unwrap();
         let shown = [1, 4].map(|n| (AUDIT.columns[n].cell)(&entry, AUDIT.columns[n].key, &view));
         assert_eq!(shown, ["cli_1", "tokyo"]);
     }

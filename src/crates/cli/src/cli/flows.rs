@@ -1,14 +1,14 @@
 //! `arctic flows` (api.md §5): who uses which service, and who was refused.
 
 use super::{
-    amounts::{both_ways, bytes_text, rate_text},
+    amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
     args::{FlowsArgs, Format, Globals},
     client::ApiCall,
     errors::CliError,
-    output::{self, Column, Noun, View, cell_plain, cell_time},
-    session::{CliSession, list_of, print},
+    output::{self, Column, Noun, View, cell_plain, cell_time, or_else, or_empty},
+    session::{CliSession, print},
 };
-use arctic_agent::api::FlowView;
+use arctic_agent::api::responses::{Flow, FlowList, FlowView, Service, key};
 use serde_json::Value;
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -17,42 +17,41 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FOLLOWED_MAX: u32 = 1000;
 const ELSEWHERE: &str = "An agent knows the flows of services that begin or end there: --peer asks another one";
 
-const FLOW: Noun = Noun {
+const FLOW: Noun<Flow> = Noun {
     keys: FlowView::KEYS,
     columns: &[
-        Column::new("CLIENT", "client", |flow, key, _| address_of(flow, key)),
-        Column::new("DESTINATION", "destination", |flow, key, _| address_of(flow, key)),
-        Column::new("SERVICE", "service_name", |flow, _, _| service_of(flow)),
-        Column::new("BYTES", "bytes", |flow, _, _| bytes_text(both_ways(flow, "bytes"))),
-        Column::new("RATE", "rate", |flow, _, _| rate_text(both_ways(flow, "bps"))),
+        Column::new("CLIENT", key!(Flow.client), |flow, _, _| address_of(flow, &flow.client)),
+        Column::new("DESTINATION", key!(Flow.destination), |flow, _, _| address_of(flow, &flow.destination)),
+        Column::new("SERVICE", key!(Flow.service_name), |flow, _, _| service_of(flow)),
+        Column::new("BYTES", "bytes", |flow, _, _| bytes_text(flow_bytes(flow))),
+        Column::new("RATE", "rate", |flow, _, _| rate_text(flow_rate(flow))),
         // How it ended, or why it was refused, says that it did.
-        Column::new("STATE", "state", |flow, key, _| output::named(flow, "reason", key)),
-        Column::new("PROTOCOL", "protocol", cell_plain),
-        Column::wide("CARRIER", "carrier", cell_plain),
-        Column::wide("TARGET", "target_peer_name", cell_plain),
-        Column::wide("RTT", "rtt_ms", cell_rtt),
-        Column::wide("STARTED", "started_at", cell_time),
+        Column::new("STATE", key!(Flow.state), |flow, _, _| or_else(&flow.reason, &flow.state)),
+        Column::new("PROTOCOL", key!(Flow.protocol), cell_plain),
+        Column::wide("CARRIER", key!(Flow.carrier), cell_plain),
+        Column::wide("TARGET", key!(Flow.target_peer_name), cell_plain),
+        Column::wide("RTT", key!(Flow.rtt_ms), cell_rtt),
+        Column::wide("STARTED", key!(Flow.started_at), cell_time),
     ],
 };
 
 /// The client or the destination of a flow. Where a protocol has no ports, the API gives 0 or the id of a ping, which is
 /// not shown.
-pub fn address_of(flow: &Value, key: &str) -> String {
-    let text = output::plain(&flow[key]);
-    let is_icmp = output::plain(&flow["protocol"]).starts_with("icmp");
+pub fn address_of(flow: &Flow, text: &str) -> String {
+    let is_icmp = flow.protocol.starts_with("icmp");
     match text.parse::<SocketAddr>() {
         Ok(address) if is_icmp || address.port() == 0 => address.ip().to_string(),
-        _ => text,
+        _ => text.to_owned(),
     }
 }
 
 /// By its id once it is gone.
-fn service_of(flow: &Value) -> String {
-    output::named(flow, "service_name", "service_id")
+fn service_of(flow: &Flow) -> String {
+    or_else(&flow.service_name, &flow.service_id)
 }
 
-fn cell_rtt(flow: &Value, key: &'static str, _: &View) -> String {
-    flow[key].as_f64().map_or_else(|| "unknown".to_owned(), |ms| format!("{ms}ms"))
+fn cell_rtt(flow: &Flow, _: &'static str, _: &View) -> String {
+    flow.rtt_ms.map_or_else(|| "unknown".to_owned(), |ms| format!("{ms}ms"))
 }
 
 pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
@@ -73,10 +72,8 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
     if args.follow {
         return follow(&mut session, || asked(FOLLOWED_MAX)).await;
     }
-    let answer = session.call(asked(args.limit)).await?;
-    let open = answer["open"].as_u64().unwrap_or(0);
-    let flows = list_of(answer, "flows");
-    let shown = flows.iter().filter(|flow| flow["state"] == "open").count() as u64;
+    let FlowList { flows, open, .. } = session.call(asked(args.limit)).await?;
+    let shown = flows.iter().filter(|flow| flow.state == "open").count();
     session.print_list(&FLOW, flows, &format!("No flows. {ELSEWHERE}"))?;
     if shown > 0 && shown < open && !session.view.is_structured() {
         session.log.hint(&format!("{shown} of {open} open flows: --limit shows more"));
@@ -86,11 +83,11 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
 
 /// Only the ends of a service see its flows.
 async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> {
-    let service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
-    // An agent of an earlier version has no such field.
-    if service.get("traffic").is_some_and(Value::is_null) {
-        let [source, target] = ["source_peer_name", "target_peer_name"].map(|key| output::plain(&service[key]));
-        let name = output::plain(&service["name"]);
+    let service: Service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
+    // Only an explicit null means that the agent is no end of the service. A missing field says nothing.
+    if service.json.get(key!(Service.traffic)).is_some_and(Value::is_null) {
+        let (name, source, target) =
+            (&service.name, or_empty(&service.source_peer_name), or_empty(&service.target_peer_name));
         session.log.hint(&format!("This agent is no end of {name}, which leads from {source} to {target}. Ask there:"));
         session.log.hint(&format!("  arctic flows {name} --peer {source}"));
     }
@@ -101,13 +98,13 @@ async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> 
 async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<(), CliError> {
     let mut known: Option<BTreeSet<String>> = None;
     loop {
-        let flows = list_of(session.call(call()).await?, "flows");
+        let FlowList { flows, .. } = session.call(call()).await?;
         // Another agent would know others.
         session.client.settle();
-        let change = |flow: &Value| format!("{} {}", output::plain(&flow["id"]), output::plain(&flow["state"]));
+        let change = |flow: &Flow| format!("{} {}", flow.id, flow.state);
         let now: BTreeSet<String> = flows.iter().map(change).collect();
         if let Some(known) = known.replace(now) {
-            let news: Vec<&Value> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
+            let news: Vec<&Flow> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
             if news.len() == FOLLOWED_MAX as usize {
                 session.log.warn("more flows came and went within a second than are shown");
             }
@@ -122,24 +119,23 @@ async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<
     }
 }
 
-fn news_line(flow: &Value) -> String {
-    let word = |key: &str| output::visible(&output::plain(&flow[key]));
+fn news_line(flow: &Flow) -> String {
+    let [state, protocol, reason] =
+        [flow.state.as_str(), flow.protocol.as_str(), or_empty(&flow.reason)].map(output::visible);
     let service = output::visible(&service_of(flow));
-    let [client, destination] = ["client", "destination"].map(|key| output::visible(&address_of(flow, key)));
-    let ways = match word("protocol").as_str() {
+    let [client, destination] = [&flow.client, &flow.destination].map(|text| output::visible(&address_of(flow, text)));
+    let ways = match protocol.as_str() {
         "" | "tcp" => format!("{client} -> {destination}"),
         protocol => format!("{client} -> {destination} ({protocol})"),
     };
-    let rest = match flow["state"].as_str() {
-        Some("ended") => format!("{}, {}", word("reason"), bytes_text(both_ways(flow, "bytes"))),
-        _ => word("reason"),
-    };
-    format!("{:7}  {ways:43}  {service}  {rest}", word("state")).trim_end().to_owned() + "\n"
+    let rest = if state == "ended" { format!("{reason}, {}", bytes_text(flow_bytes(flow))) } else { reason };
+    format!("{state:7}  {ways:43}  {service}  {rest}").trim_end().to_owned() + "\n"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
     use serde_json::json;
 
     #[test]
@@ -164,6 +160,7 @@ mod tests {
             ages_from_ms: None,
             width: None,
         };
+        let [flow, ended, ping] = [flow, ended, ping].map(|json| Flow::read(&json).unwrap());
         let list = output::render_list(&FLOW, vec![flow.clone(), ended.clone(), ping.clone()], &view).unwrap();
         insta::assert_snapshot!([list, news_line(&flow), news_line(&ended), news_line(&ping)].concat());
     }

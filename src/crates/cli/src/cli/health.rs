@@ -2,12 +2,14 @@
 
 use super::{
     args::Globals,
-    client::ApiCall,
+    client::{ApiCall, read},
     errors::{CliError, Exit},
-    output,
+    names::sort_by_name,
+    output::{self, or_empty},
     session::{self, CliSession},
     values::agent_url,
 };
+use arctic_agent::api::responses::{ErrorBody, Liveness, Peer, Readiness, ReadinessCheck, key};
 use arctic_core::model::VERSION;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -22,12 +24,15 @@ pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
     let answer =
         session.client.send(&ApiCall::get(path).public().here()).await.map_err(|e| session.explain_guess(e))?;
     let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    if !body.is_object() || body["error"].is_string() {
+    if !body.is_object() || body[key!(ErrorBody.error)].is_string() {
         return Err(CliError::from_answer(answer.status, &answer.body, answer.header("x-request-id")));
     }
-    let failing = body["checks"].as_array().into_iter().flatten().filter(|check| check["status"] == "fail");
-    let failing: Vec<String> = failing.map(|check| output::plain(&check["name"])).collect();
-    session.print_result(&health_text(&body), body)?;
+    let (status, checks) = match readyz {
+        true => read("GET /readyz", &body).map(|ready: Readiness| (ready.status, ready.checks))?,
+        false => (read::<Liveness>("GET /livez", &body)?.status, Vec::new()),
+    };
+    let failing: Vec<&str> = checks.iter().filter(|c| c.status == "fail").map(|c| c.name.as_str()).collect();
+    session.print_result(&health_text(&status, &checks), body)?;
     if answer.is_success() {
         return Ok(());
     }
@@ -39,14 +44,10 @@ pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
     Err(error)
 }
 
-fn health_text(body: &Value) -> String {
-    let mut out = format!("{}\n", output::plain(&body["status"]));
-    let checks: Vec<Vec<String>> = body["checks"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|c| ["name", "status", "message"].map(|k| output::plain(&c[k])).to_vec())
-        .collect();
+fn health_text(status: &str, checks: &[ReadinessCheck]) -> String {
+    let mut out = format!("{status}\n");
+    let checks: Vec<Vec<String>> =
+        checks.iter().map(|c| vec![c.name.clone(), c.status.clone(), c.message.clone()]).collect();
     if !checks.is_empty() {
         out.push_str(&output::lines(&["CHECK", "STATUS", "MESSAGE"], &checks));
     }
@@ -64,12 +65,14 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
             }
             let mut text = format!("CLI    {VERSION}\nAgent  {agent} ({url})");
             for peer in &peers {
-                let (name, version) = (output::plain(&peer["name"]), output::plain(&peer["version"]));
+                let (name, version) = (&peer.name, or_empty(&peer.version));
                 if version != agent && !version.is_empty() {
                     log.warn(&format!("peer {name} is {version}, the agent is {agent}"));
                 }
                 text = format!("{text}\nPeer   {version} ({name})");
             }
+            let peers: Value =
+                peers.iter().map(|p| json!({ "id": p.id, "name": p.name, "version": p.version })).collect();
             (text, json!({ "cli": VERSION, "agent": agent, "url": url, "peers": peers }))
         }
         Err(e) => {
@@ -92,23 +95,21 @@ struct Versions {
     agent: String,
     url: String,
     /// The other members, if there is a credential to ask with.
-    peers: Vec<Value>,
+    peers: Vec<Peer>,
 }
 
 async fn agent_version(globals: &Globals) -> Result<Versions, CliError> {
     let session = CliSession::open(globals).await?;
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
+    let identity = session.identity().await?;
     let url = session.client.agent().map(agent_url).unwrap_or_default();
-    let known = match session.peers().await {
+    let mut peers = match session.peers().await {
         Ok(peers) => peers,
         Err(e) => {
             session.log.debug(&format!("versions of peers are not known: {}", e.text));
             Vec::new()
         }
     };
-    let others = known.iter().filter(|p| p["is_local"] != true);
-    let mut peers: Vec<Value> =
-        others.map(|p| json!({ "id": p["id"], "name": p["name"], "version": p["version"] })).collect();
-    super::names::sort_by_name(&mut peers);
-    Ok(Versions { agent: output::plain(&identity["version"]), url, peers })
+    peers.retain(|p| !p.is_local);
+    sort_by_name(&mut peers);
+    Ok(Versions { agent: identity.version, url, peers })
 }

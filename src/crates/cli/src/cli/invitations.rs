@@ -1,8 +1,8 @@
 //! `arctic peers invite` (cli.md §6): the line that makes the next host a member.
 
-use super::{args::Globals, client::ApiCall, errors::CliError, output, session::CliSession};
+use super::{args::Globals, client::ApiCall, compat, errors::CliError, output::or_empty, session::CliSession};
+use arctic_agent::api::responses::NewInvitation;
 use arctic_core::model::Invitation;
-use serde_json::Value;
 use std::ffi::OsString;
 
 pub const NEXT_HOST: &str = "On the next host, while its agent runs:";
@@ -12,28 +12,25 @@ pub async fn invite(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let made = make(&session).await?;
     session.log.hint(NEXT_HOST);
-    session.print_result(&line_of(&made), made.clone())?;
+    session.print_result(&line_of(&made), made.json.clone())?;
     session.log.hint(&good_for(&made));
     Ok(())
 }
 
-pub async fn make(session: &CliSession) -> Result<Value, CliError> {
-    session
-        .write(ApiCall::post_empty("/v1/invitations"))
-        .await
-        .map_err(|e| if e.code == "NOT_FOUND" { too_old(e) } else { e })
+pub async fn make(session: &CliSession) -> Result<NewInvitation, CliError> {
+    session.write(ApiCall::post_empty("/v1/invitations")).await.map_err(compat::explain_failed_invite)
 }
 
 /// It works as it is pasted, because without `--name` a host joins under its host name.
-pub fn line_of(made: &Value) -> String {
-    format!("arctic up --join {}", output::plain(&made["invitation"]))
+pub fn line_of(made: &NewInvitation) -> String {
+    format!("arctic up --join {}", or_empty(&made.invitation))
 }
 
-pub fn good_for(made: &Value) -> String {
+pub fn good_for(made: &NewInvitation) -> String {
     format!(
         "The line is good for one host until {}. That host joins under its host name unless you add --name. \
          For another line: arctic peers invite",
-        output::plain(&made["expires_at"])
+        or_empty(&made.expires_at)
     )
 }
 
@@ -55,10 +52,4 @@ pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
     args.drain(flag + 1..flag + count);
     args[flag] = joined.into();
     args
-}
-
-pub fn too_old(error: CliError) -> CliError {
-    error
-        .with_text("this agent is of an older version, which knows no invitations")
-        .with_hint("upgrade it, or use the long way: arctic bootstrap, then arctic peers add at a member")
 }

@@ -10,6 +10,7 @@ use super::{
     output::{self, Column, Noun, cell_plain},
     session::{CliSession, given},
 };
+use arctic_agent::api::responses::{Identity, LicenseState, Peer, Usage};
 use serde_json::{Value, json, value::RawValue};
 
 const DOCUMENT: Noun = Noun {
@@ -51,8 +52,8 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
     if matches!(command, LicenseCommand::Status) {
         session.client.without_license_warning();
     }
-    match (command, session.call(ApiCall::get("/v1/license")).await) {
-        (LicenseCommand::Show, answer) => session.print_one(&DOCUMENT, answer?["license"].take()),
+    match (command, session.call::<LicenseState>(ApiCall::get("/v1/license")).await) {
+        (LicenseCommand::Show, answer) => session.print_one(&DOCUMENT, answer?.license),
         (_, Ok(answer)) => status(&session, answer),
         (_, Err(e)) if e.code == "UNAUTHORIZED" && given(&globals.url).is_some() => public_status(&session).await,
         (_, Err(e)) => Err(e),
@@ -71,29 +72,28 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
     if args.all {
         return update_others(&mut session, &license, answer).await;
     }
-    session.log.warnings_of(&answer);
-    let [id, state, expires_at] = [&answer["license"]["license_id"], &answer["state"], &answer["expires_at"]];
-    let [id, state, expires_at] = [id, state, expires_at].map(output::plain);
+    session.log.warn_all(&answer.warnings);
+    let (id, LicenseState { state, expires_at, .. }) = (output::plain(&answer.license["license_id"]), &answer);
     let verb = if session.writing.dry_run { "would be installed" } else { "installed" };
-    session.print_result(&format!("License {id} {verb}: {state}, expires {expires_at}"), answer)
+    session.print_result(&format!("License {id} {verb}: {state}, expires {expires_at}"), answer.json)
 }
 
 /// Byte by byte: the signature covers what was signed.
-async fn put(session: &CliSession, license: &RawValue) -> Result<Value, CliError> {
+async fn put(session: &CliSession, license: &RawValue) -> Result<LicenseState, CliError> {
     session.write(ApiCall::put("/v1/license", &license.get())).await
 }
 
 /// The called agent has the license; its peers get it through it.
-async fn update_others(session: &mut CliSession, license: &RawValue, local: Value) -> Result<(), CliError> {
+async fn update_others(session: &mut CliSession, license: &RawValue, local: LicenseState) -> Result<(), CliError> {
     let mut peers = session.peers().await.map_err(|e| e.with_fact("license", "updated on the called agent only"))?;
     // Who is not trusted yet has no record here, and so no name of its own.
-    peers.retain(|p| !p["self_name"].is_null());
+    peers.retain(|p| p.self_name.is_some());
     sort_by_name(&mut peers);
     let (mut rows, mut failures) = (Vec::with_capacity(peers.len()), Vec::new());
     for peer in &peers {
-        let result = if peer["is_local"] == true { Ok(local.clone()) } else { put_on(session, peer, license).await };
+        let result = if peer.is_local { Ok(local.clone()) } else { put_on(session, peer, license).await };
         rows.push(row_of(peer, &result));
-        failures.extend(result.err().map(|e| (output::plain(&peer["name"]), e)));
+        failures.extend(result.err().map(|e| (peer.name.clone(), e)));
     }
     session.client.target = None;
     let updated = rows.len() - failures.len();
@@ -109,19 +109,19 @@ async fn update_others(session: &mut CliSession, license: &RawValue, local: Valu
     }
 }
 
-async fn put_on(session: &mut CliSession, peer: &Value, license: &RawValue) -> Result<Value, CliError> {
-    let id = output::plain(&peer["id"]);
-    session.client.target = Some(id.parse().map_err(|e: arctic_core::model::IdError| CliError::usage(e.to_string()))?);
+async fn put_on(session: &mut CliSession, peer: &Peer, license: &RawValue) -> Result<LicenseState, CliError> {
+    session.client.target =
+        Some(peer.id.parse().map_err(|e: arctic_core::model::IdError| CliError::usage(e.to_string()))?);
     put(session, license).await
 }
 
-fn row_of(peer: &Value, result: &Result<Value, CliError>) -> Value {
-    let mut row = json!({ "id": peer["id"], "name": peer["name"], "updated": result.is_ok() });
+fn row_of(peer: &Peer, result: &Result<LicenseState, CliError>) -> Value {
+    let mut row = json!({ "id": peer.id, "name": peer.name, "updated": result.is_ok() });
     match result {
         Ok(answer) => {
-            row["license_id"] = answer["license"]["license_id"].clone();
-            row["state"] = answer["state"].clone();
-            row["expires_at"] = answer["expires_at"].clone();
+            row["license_id"] = answer.license["license_id"].clone();
+            row["state"] = json!(answer.state);
+            row["expires_at"] = json!(answer.expires_at);
         }
         Err(e) => {
             row["error"] = json!(e.text);
@@ -131,35 +131,35 @@ fn row_of(peer: &Value, result: &Result<Value, CliError>) -> Value {
     row
 }
 
-fn status(session: &CliSession, answer: Value) -> Result<(), CliError> {
-    session.log.warnings_of(&answer);
-    session.print_result(&status_text(&answer), answer)
+fn status(session: &CliSession, answer: LicenseState) -> Result<(), CliError> {
+    session.log.warn_all(&answer.warnings);
+    session.print_result(&status_text(&answer), answer.json)
 }
 
-fn status_text(answer: &Value) -> String {
-    let license = &answer["license"];
-    let used = |key: &str| format!("{} of {}", output::plain(&answer[key]["used"]), output::plain(&answer[key]["max"]));
-    let clock = if answer["clock_suspect"] == true { "in doubt: it jumped ahead" } else { "trusted" };
+fn status_text(answer: &LicenseState) -> String {
+    let license = &answer.license;
+    let used = |usage: &Usage| format!("{} of {}", usage.used, usage.max);
+    let clock = if answer.clock_suspect { "in doubt: it jumped ahead" } else { "trusted" };
     output::labelled([
         ("License ID", output::plain(&license["license_id"])),
         ("Customer ID", output::plain(&license["customer_id"])),
-        ("State", output::plain(&answer["state"])),
-        ("Since", output::plain(&answer["state_since"])),
-        ("Expires", output::plain(&answer["expires_at"])),
-        ("Days left", output::plain(&answer["days_left"])),
-        ("Nodes", used("nodes")),
-        ("Services", used("services")),
-        ("Features", output::plain(&answer["features"])),
+        ("State", answer.state.clone()),
+        ("Since", answer.state_since.clone()),
+        ("Expires", answer.expires_at.clone()),
+        ("Days left", answer.days_left.to_string()),
+        ("Nodes", used(&answer.nodes)),
+        ("Services", used(&answer.services)),
+        ("Features", answer.features.join(" ")),
         ("Clock", clock.to_owned()),
     ])
 }
 
 /// What an agent tells anyone (cli.md §5): enough to see that two licenses differ.
 async fn public_status(session: &CliSession) -> Result<(), CliError> {
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
+    let Identity { license_id, cluster_id, .. } = session.identity().await?;
     session.log.warn("no credential for this agent: its license state is unknown");
-    let (license, cluster) = (&identity["license_id"], &identity["cluster_id"]);
-    let rows = [("License ID", license), ("Cluster ID", cluster), ("State", &json!("unknown"))];
-    let text = output::labelled(rows.map(|(label, value)| (label, output::plain(value))));
-    session.print_result(&text, json!({ "license_id": license, "cluster_id": cluster, "state": "unknown" }))
+    let object = json!({ "license_id": license_id, "cluster_id": cluster_id, "state": "unknown" });
+    let text =
+        output::labelled([("License ID", license_id), ("Cluster ID", cluster_id), ("State", "unknown".to_owned())]);
+    session.print_result(&text, object)
 }

@@ -3,9 +3,7 @@
 use super::{
     args::{ColorWhen, Globals},
     errors::one_line,
-    output::plain,
 };
-use serde_json::Value;
 use std::io::{self, IsTerminal, Write};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,10 +36,8 @@ impl Log {
         write_line(&format!("Warning: {}", one_line(text)));
     }
     /// What the answer of an agent warns of.
-    pub fn warnings_of(&self, answer: &Value) {
-        for warning in answer["warnings"].as_array().into_iter().flatten() {
-            self.warn(&plain(warning));
-        }
+    pub fn warn_all<'a>(&self, warnings: impl IntoIterator<Item = &'a String>) {
+        warnings.into_iter().for_each(|warning| self.warn(warning));
     }
     /// What may help next; silent with `-q`.
     pub fn hint(&self, text: &str) {

@@ -2,7 +2,7 @@
 
 use super::{
     args::{Globals, LogsArgs},
-    ask::too_old,
+    compat::explain_missing_endpoint,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain},
     session::CliSession,
@@ -37,9 +37,9 @@ pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
     let lines =
         Subscription { path: "/v1/logs", query: level, what: "log lines", noun: &LINE, at: "ts", since: args.since };
     if args.follow {
-        return lines.follow(&session).await.map_err(|e| too_old(&session, e));
+        return lines.follow(&session).await.map_err(|e| explain_missing_endpoint(&session, e));
     }
-    let kept = lines.kept(&session).await.map_err(|e| too_old(&session, e))?;
+    let kept = lines.kept(&session).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     session.print_list(&LINE, kept, "No lines are kept.")?;
     if !session.view.is_structured() {
         session

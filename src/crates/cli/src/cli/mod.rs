@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `args`, `values` | the command line; values of its flags |
 //! | `session` | one run: config, credential, agents and view from flags, environment and config |
-//! | `client`, `anywhere`, `exchange`, `tokens` | which agent answers and with which token; which requests another one may answer; one HTTP exchange and its trace; the token cache |
+//! | `client`, `exchange`, `tokens` | which agent answers and with which token; one HTTP exchange and its trace; the token cache |
 //! | `config`, `files` | the config file; private files written atomically |
 //! | `output`, `errors`, `log`, `prompt` | stdout; failures and exit codes; the rest of stderr; confirmations |
 //! | `names`, `route_choice` | what an argument names |
@@ -17,14 +17,15 @@
 //! | `bootstrap`, `peers`, `services`, `routes`, `credentials`, `cluster`, `license`, `license_create`, `install`, `service_user`, `check`, `backup`, `health`, `status`, `doctor`, `ask`, `flows`, `top`, `events`, `config_command` | one file for each noun |
 //! | `compose` | the cluster file against live agents |
 //! | `cache`, `completion`, `typed`, `help_topics`, `manual`, `fields` | what helps at the keyboard, without any agent but for `cache refresh` |
+//! | `compat` | what is needed only for agents that run a released version |
 //! | `raw_api` | `arctic api`: any request |
 //!
-//! Objects stay JSON values from the answer to stdout: fields that this version does not know are shown too.
+//! Commands read responses as the types of `api::responses`. Each of those keeps its JSON, which is what `--json` and the
+//! other structured formats print, so fields that this version does not know are shown too.
 //! Data goes to stdout, everything else to stderr. `agent run` is not run here: `bin` starts the daemon.
 
 mod access;
 mod amounts;
-mod anywhere;
 mod args;
 mod ask;
 mod backup;
@@ -33,6 +34,7 @@ mod cache;
 mod check;
 mod client;
 mod cluster;
+mod compat;
 mod completion;
 mod compose;
 mod config;

@@ -1,12 +1,73 @@
 //! What an argument names: an id, a bare ULID, an unambiguous id prefix, or a name (cli.md). And objects by their names.
 
 use super::{
+    config::PeerEntry,
     errors::{CliError, Exit},
-    output::plain,
+    output::{or_empty, visible},
 };
+use arctic_agent::api::responses::{Credential, Peer, Service, WaitingHost};
 use arctic_core::model::{NameError, same_name};
-use serde_json::Value;
 use std::{fmt::Display, str::FromStr};
+
+/// An object that an argument can name.
+pub trait Named {
+    fn id(&self) -> &str;
+    /// Empty if the object has no name.
+    fn name(&self) -> &str;
+
+    /// The object in a sentence: `tokyo (peer_…)`, or the id alone.
+    fn title(&self) -> String {
+        match self.name() {
+            "" => self.id().to_owned(),
+            name => format!("{} ({})", visible(name), self.id()),
+        }
+    }
+}
+
+impl Named for Peer {
+    fn id(&self) -> &str {
+        &self.id
+    }
+    fn name(&self) -> &str {
+        &self.name
+    }
+}
+
+impl Named for Service {
+    fn id(&self) -> &str {
+        &self.id
+    }
+    fn name(&self) -> &str {
+        &self.name
+    }
+}
+
+impl Named for WaitingHost {
+    fn id(&self) -> &str {
+        &self.id
+    }
+    fn name(&self) -> &str {
+        or_empty(&self.name)
+    }
+}
+
+impl Named for Credential {
+    fn id(&self) -> &str {
+        &self.client_id
+    }
+    fn name(&self) -> &str {
+        ""
+    }
+}
+
+impl Named for PeerEntry {
+    fn id(&self) -> &str {
+        &self.peer_id
+    }
+    fn name(&self) -> &str {
+        &self.name
+    }
+}
 
 /// An argument that is a whole id needs no look-up.
 pub fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
@@ -14,25 +75,21 @@ pub fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
 }
 
 /// The id of the one object among `objects` that `argument` names. `kind` begins the error: `target peer not found`.
-pub fn pick(kind: &str, prefix: &str, argument: &str, objects: &[Value]) -> Result<String, CliError> {
-    let id_of = |o: &Value| o["id"].as_str().unwrap_or_default().to_owned();
-    let name_of = |o: &Value| o["name"].as_str().unwrap_or_default().to_owned();
-    let is_named = |o: &&Value| !argument.is_empty() && same_name(&name_of(o), argument);
-    let mut found: Vec<&Value> = objects.iter().filter(is_named).collect();
+pub fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -> Result<String, CliError> {
+    let mut found: Vec<&T> = objects.iter().filter(|o| !argument.is_empty() && same_name(o.name(), argument)).collect();
     if found.is_empty() {
-        found = objects.iter().filter(|o| is_id_prefix(argument, prefix, &id_of(o))).collect();
+        found = objects.iter().filter(|o| is_id_prefix(argument, prefix, o.id())).collect();
     }
     match found.as_slice() {
-        [one] => Ok(id_of(one)),
+        [one] => Ok(one.id().to_owned()),
         [] => {
-            let names: Vec<String> = objects.iter().map(name_of).collect();
             let error = CliError::not_found(format!("{kind} not found")).with_fact("asked for", argument);
-            Err(error.with_near(argument, names.iter().map(String::as_str)))
+            Err(error.with_near(argument, objects.iter().map(T::name)))
         }
         many => {
             let mut error = CliError::new(Exit::Usage, "AMBIGUOUS", format!("{kind} `{argument}` is ambiguous"));
             for o in many {
-                error = error.with_fact(&id_of(o), name_of(o));
+                error = error.with_fact(o.id(), o.name());
             }
             Err(error.with_hint("give the whole id"))
         }
@@ -53,28 +110,28 @@ pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Resul
 }
 
 /// The stable order of lists: name, then id (cli.md §2).
-pub fn sort_by_name(objects: &mut [Value]) {
-    objects.sort_by_cached_key(|o| (plain(&o["name"]), plain(&o["id"])));
+pub fn sort_by_name(objects: &mut [impl Named]) {
+    objects.sort_by(|a, b| (a.name(), a.id()).cmp(&(b.name(), b.id())));
 }
 
 /// A service in one line, for confirmations.
-pub fn service_line(service: &Value) -> String {
-    let count = service["route_count"].as_u64().or(service["routes"].as_array().map(|r| r.len() as u64)).unwrap_or(0);
+pub fn service_line(service: &Service) -> String {
+    let count = service.route_count.or(service.routes.as_ref().map(Vec::len)).unwrap_or(0);
     let routes = if count == 1 { "1 route".to_owned() } else { format!("{count} routes") };
-    format!("service {} ({}) with {routes}", plain(&service["name"]), plain(&service["id"]))
+    format!("service {} ({}) with {routes}", service.name, service.id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use arctic_core::model::PeerId;
-    use serde_json::json;
 
-    fn peers() -> Vec<Value> {
+    fn peers() -> Vec<Peer> {
+        let peer = |id: &str, name: &str| Peer { id: id.to_owned(), name: name.to_owned(), ..Peer::default() };
         vec![
-            json!({"id":"peer_01AAAAAAAAAAAAAAAAAAAAAAAA","name":"london"}),
-            json!({"id":"peer_01AABBBBBBBBBBBBBBBBBBBBBB","name":"Tokyo"}),
-            json!({"id":"peer_01CCCCCCCCCCCCCCCCCCCCCCCC","name":"tokyo"}),
+            peer("peer_01AAAAAAAAAAAAAAAAAAAAAAAA", "london"),
+            peer("peer_01AABBBBBBBBBBBBBBBBBBBBBB", "Tokyo"),
+            peer("peer_01CCCCCCCCCCCCCCCCCCCCCCCC", "tokyo"),
         ]
     }
 

@@ -4,6 +4,7 @@ use super::{
     args::Format,
     errors::{CliError, Exit},
 };
+use arctic_agent::api::responses::Response;
 use arctic_core::model::same_name;
 use comfy_table::{Table, presets};
 use serde::Serialize;
@@ -14,33 +15,40 @@ use std::{cmp::Ordering, collections::BTreeSet};
 const SHORT_ID: usize = 12;
 
 /// The text of one cell: from the whole object, the column's key and the operator's choices.
-pub type Cell = fn(&Value, &'static str, &View) -> String;
+pub type Cell<T> = fn(&T, &'static str, &View) -> String;
 
 /// How a column is made from an API object.
-#[derive(Clone, Copy)]
-pub struct Column {
+pub struct Column<T = Value> {
     pub heading: &'static str,
     /// The API key, which `--columns`, `--sort-by` and `--filter` also accept.
     pub key: &'static str,
     /// Only with `-o wide` or when asked for by `--columns`.
     pub wide: bool,
-    pub cell: Cell,
+    pub cell: Cell<T>,
 }
 
-impl Column {
-    pub const fn new(heading: &'static str, key: &'static str, cell: Cell) -> Self {
+impl<T> Clone for Column<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for Column<T> {}
+
+impl<T> Column<T> {
+    pub const fn new(heading: &'static str, key: &'static str, cell: Cell<T>) -> Self {
         Self { heading, key, wide: false, cell }
     }
-    pub const fn wide(heading: &'static str, key: &'static str, cell: Cell) -> Self {
+    pub const fn wide(heading: &'static str, key: &'static str, cell: Cell<T>) -> Self {
         Self { heading, key, wide: true, cell }
     }
 }
 
-/// A kind of object as the CLI shows it.
-pub struct Noun {
+/// A kind of object as the CLI shows it. `T` is a response of the API, or plain JSON for the CLI's own objects.
+pub struct Noun<T: 'static = Value> {
     /// The keys of api.md in reading order; one that an answer lacks is shown as null.
     pub keys: &'static [&'static str],
-    pub columns: &'static [Column],
+    pub columns: &'static [Column<T>],
 }
 
 /// Any object, shown with the keys it has.
@@ -68,36 +76,39 @@ impl View {
 }
 
 /// A list in the chosen format, with its trailing newline.
-pub fn render_list(noun: &Noun, mut items: Vec<Value>, view: &View) -> Result<String, CliError> {
-    items.iter_mut().for_each(|item| fill_absent(item, noun.keys));
+pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) -> Result<String, CliError> {
+    items.iter_mut().for_each(|item| fill_absent(item.json_mut(), noun.keys));
     let columns = choose_columns(noun, view)?;
     for (key, wanted) in &view.filter {
         let column = find_column(noun, key)?;
-        let shown = |item: &Value| (column.cell)(item, column.key, view);
-        items.retain(|item| same_name(&shown(item), wanted) || plain(&item[column.key]) == *wanted);
+        let shown = |item: &T| (column.cell)(item, column.key, view);
+        items.retain(|item| same_name(&shown(item), wanted) || plain(&item.json()[column.key]) == *wanted);
     }
     if let Some(key) = &view.sort_by {
         let column = find_column(noun, key)?;
-        items.sort_by(|a, b| compare(&a[column.key], &b[column.key]));
+        items.sort_by(|a, b| compare(&a.json()[column.key], &b.json()[column.key]));
     }
+    let objects = |items: Vec<T>| Value::Array(items.into_iter().map(|mut item| item.json_mut().take()).collect());
     match view.format {
         Format::Table | Format::Wide | Format::Dot | Format::Mermaid => Ok(table(&columns, &items, view)),
         Format::Csv => Ok(csv(&columns, &items, view)),
-        Format::Json => Ok(pretty(&Value::Array(items))),
-        Format::Jsonl => Ok(items.iter().map(|item| format!("{item}\n")).collect()),
-        Format::Yaml => yaml(&Value::Array(items)),
-        Format::Name => Ok(items.iter().map(|item| format!("{}\n", visible(&named(item, "name", "id")))).collect()),
+        Format::Json => Ok(pretty(&objects(items))),
+        Format::Jsonl => Ok(items.iter().map(|item| format!("{}\n", item.json())).collect()),
+        Format::Yaml => yaml(&objects(items)),
+        Format::Name => {
+            Ok(items.iter().map(|item| format!("{}\n", visible(&named(item.json(), "name", "id")))).collect())
+        }
     }
 }
 
 /// One object in the chosen format: as a table one line for each key.
-pub fn render_one(noun: &Noun, mut item: Value, view: &View) -> Result<String, CliError> {
-    fill_absent(&mut item, noun.keys);
+pub fn render_one<T: Response>(noun: &Noun<T>, mut item: T, view: &View) -> Result<String, CliError> {
+    fill_absent(item.json_mut(), noun.keys);
     match view.format {
-        Format::Table | Format::Wide | Format::Dot | Format::Mermaid => Ok(record(noun.keys, &item)),
-        Format::Json => Ok(pretty(&item)),
-        Format::Yaml => yaml(&item),
-        Format::Csv if noun.columns.is_empty() => Ok(csv_of_record(noun.keys, &item, view)),
+        Format::Table | Format::Wide | Format::Dot | Format::Mermaid => Ok(record(noun.keys, item.json())),
+        Format::Json => Ok(pretty(item.json())),
+        Format::Yaml => yaml(item.json()),
+        Format::Csv if noun.columns.is_empty() => Ok(csv_of_record(noun.keys, item.json(), view)),
         Format::Jsonl | Format::Name | Format::Csv => render_list(noun, vec![item], view),
     }
 }
@@ -124,9 +135,9 @@ pub fn labelled<L: Into<String>>(rows: impl IntoIterator<Item = (L, String)>) ->
     lines(&[], &rows.into_iter().map(|(label, value)| vec![label.into(), value]).collect::<Vec<_>>())
 }
 
-fn table(columns: &[Column], items: &[Value], view: &View) -> String {
+fn table<T>(columns: &[Column<T>], items: &[T], view: &View) -> String {
     let headings: Vec<&str> = if view.headers { columns.iter().map(|c| c.heading).collect() } else { Vec::new() };
-    let row = |item: &Value| columns.iter().map(|c| (c.cell)(item, c.key, view)).collect();
+    let row = |item: &T| columns.iter().map(|c| (c.cell)(item, c.key, view)).collect();
     let mut rows: Vec<Vec<String>> = items.iter().map(row).collect();
     let text = lines(&headings, &rows);
     if view.width.is_none_or(|width| text.lines().all(|line| line.chars().count() <= width)) {
@@ -153,13 +164,13 @@ fn is_id(text: &str) -> bool {
     text.split_once('_').is_some_and(|(_, rest)| ulid(rest))
 }
 
-fn csv(columns: &[Column], items: &[Value], view: &View) -> String {
+fn csv<T: Response>(columns: &[Column<T>], items: &[T], view: &View) -> String {
     let mut out = String::new();
     if view.headers {
         out.push_str(&csv_line(columns.iter().map(|c| c.key.to_owned())));
     }
     for item in items {
-        let field = |c: &Column| item.get(c.key).map_or_else(|| (c.cell)(item, c.key, view), plain);
+        let field = |c: &Column<T>| item.json().get(c.key).map_or_else(|| (c.cell)(item, c.key, view), plain);
         out.push_str(&csv_line(columns.iter().map(field)));
     }
     out
@@ -237,7 +248,7 @@ fn fill_absent(item: &mut Value, keys: &[&str]) {
     }
 }
 
-fn choose_columns(noun: &Noun, view: &View) -> Result<Vec<Column>, CliError> {
+fn choose_columns<T: Response>(noun: &Noun<T>, view: &View) -> Result<Vec<Column<T>>, CliError> {
     if view.columns.is_empty() {
         let wide = view.format == Format::Wide;
         return Ok(noun.columns.iter().filter(|c| wide || !c.wide).copied().collect());
@@ -246,7 +257,7 @@ fn choose_columns(noun: &Noun, view: &View) -> Result<Vec<Column>, CliError> {
 }
 
 /// A column by its heading or key, or any other key of the object.
-fn find_column(noun: &Noun, wanted: &str) -> Result<Column, CliError> {
+fn find_column<T: Response>(noun: &Noun<T>, wanted: &str) -> Result<Column<T>, CliError> {
     let wanted = wanted.trim();
     let heading = noun.columns.iter().find(|c| c.heading.eq_ignore_ascii_case(wanted) || c.key == wanted);
     let key = || noun.keys.iter().find(|k| **k == wanted).map(|key| Column::new(key, key, cell_plain));
@@ -293,12 +304,14 @@ pub fn named(of: &Value, name: &str, id: &str) -> String {
     Some(plain(&of[name])).filter(|name| !name.is_empty()).unwrap_or_else(|| plain(&of[id]))
 }
 
-/// An object in a sentence: `tokyo (peer_…)`, or the id alone.
-pub fn title(object: &Value) -> String {
-    match (plain(&object["name"]), plain(&object["id"])) {
-        (name, id) if name.is_empty() => id,
-        (name, id) => format!("{} ({id})", visible(&name)),
-    }
+/// The text of a field that may be absent.
+pub fn or_empty(text: &Option<String>) -> &str {
+    text.as_deref().unwrap_or_default()
+}
+
+/// `text`, or `fallback` if that is absent or empty.
+pub fn or_else(text: &Option<String>, fallback: &str) -> String {
+    text.as_deref().filter(|text| !text.is_empty()).unwrap_or(fallback).to_owned()
 }
 
 /// A value for people: absent ones have a word.
@@ -326,13 +339,13 @@ pub fn visible(text: &str) -> String {
         .collect()
 }
 
-pub fn cell_plain(item: &Value, key: &'static str, _: &View) -> String {
-    words(&item[key])
+pub fn cell_plain<T: Response>(item: &T, key: &'static str, _: &View) -> String {
+    words(&item.json()[key])
 }
 
 /// A time: its age on a terminal, else the date as the API gives it.
-pub fn cell_time(item: &Value, key: &'static str, view: &View) -> String {
-    let Some(text) = item[key].as_str() else { return "never".to_owned() };
+pub fn cell_time<T: Response>(item: &T, key: &'static str, view: &View) -> String {
+    let Some(text) = item.json()[key].as_str() else { return "never".to_owned() };
     let age = view
         .ages_from_ms
         .zip(arctic_core::model::UnixTime::parse_rfc3339(text).ok())
@@ -364,6 +377,7 @@ pub fn deleted_if(id: impl Serialize, deleted: bool) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     const NOUN: Noun = Noun {
         keys: &["id", "name", "n", "seen"],
@@ -403,11 +417,11 @@ mod tests {
             { "id": "svc_1", "name": "video", "source_peer_name": "london", "target_peer_name": "tokyo", "state": "active",
               "transport_type": "tcp", "route_count": 2, "bandwidth_limit_mbps": 100 },
         ]);
-        let tables = [(&PEER, peers), (&SERVICE, services)].map(|(noun, items)| {
-            let items = || items.as_array().cloned().unwrap();
-            let shown = |format| render_list(noun, items(), &view(format)).unwrap();
+        fn tables<T: Response>(noun: &Noun<T>, items: &Value) -> String {
+            let shown = |format| render_list(noun, Vec::<T>::read(items).unwrap(), &view(format)).unwrap();
             format!("{}\n{}", shown(Format::Table), shown(Format::Wide))
-        });
+        }
+        let tables = [tables(&PEER, &peers), tables(&SERVICE, &services)];
         insta::assert_snapshot!(tables.join("\n"));
     }
 

@@ -9,12 +9,12 @@ use super::{
     config::{Config, SharedCredential},
     errors::CliError,
     invitations,
-    names::{check_name, service_line, sort_by_name},
-    output::{self, Column, Noun, View, cell_plain, cell_time},
+    names::{Named, check_name, service_line, sort_by_name},
+    output::{Column, Noun, View, cell_plain, cell_time},
     prompt::{confirm, must_ask},
     session::CliSession,
 };
-use arctic_agent::api::PeerView;
+use arctic_agent::api::responses::{Peer, PeerView, Response, Service, key};
 use arctic_core::model::{Endpoint, PeerSettings, check_peer_name};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -22,41 +22,37 @@ use std::time::Duration;
 /// `peers add` lasts until the handshake succeeded or failed for the third time (api.md §2: 60 s).
 pub const ADD_PATIENCE: Duration = Duration::from_secs(65);
 
-pub const PEER: Noun = Noun {
+pub const PEER: Noun<Peer> = Noun {
     keys: PeerView::KEYS,
     columns: &[
-        Column::new("ID", "id", cell_plain),
-        Column::new("NAME", "name", cell_plain),
-        Column::new("ADDRESS", "address", cell_plain),
-        Column::new("STATUS", "status", cell_plain),
-        Column::new("RTT", "rtt_ms", cell_rtt),
-        Column::new("VERSION", "version", cell_plain),
-        Column::new("LAST-SEEN", "last_seen", cell_last_seen),
-        Column::wide("REACHED-BY", "reached_by", cell_plain),
-        Column::wide("LOCAL", "is_local", cell_plain),
-        Column::wide("ENDPOINTS", "endpoints", cell_plain),
-        Column::wide("SERVICES-AT", "services_at", cell_plain),
-        Column::wide("LICENSE", "license_state", cell_plain),
-        Column::wide("API-ACCESS", "api_access", cell_plain),
+        Column::new("ID", key!(Peer.id), cell_plain),
+        Column::new("NAME", key!(Peer.name), cell_plain),
+        Column::new("ADDRESS", key!(Peer.address), cell_plain),
+        Column::new("STATUS", key!(Peer.status), cell_plain),
+        Column::new("RTT", key!(Peer.rtt_ms), cell_rtt),
+        Column::new("VERSION", key!(Peer.version), cell_plain),
+        Column::new("LAST-SEEN", key!(Peer.last_seen), cell_last_seen),
+        Column::wide("REACHED-BY", key!(Peer.reached_by), cell_plain),
+        Column::wide("LOCAL", key!(Peer.is_local), cell_plain),
+        Column::wide("ENDPOINTS", key!(Peer.endpoints), cell_plain),
+        Column::wide("SERVICES-AT", key!(Peer.services_at), cell_plain),
+        Column::wide("LICENSE", key!(Peer.license_state), cell_plain),
+        Column::wide("API-ACCESS", key!(Peer.api_access), cell_plain),
     ],
 };
 
-fn is_local(peer: &Value) -> bool {
-    peer["is_local"] == true
-}
-
 /// And by what way, where it is not one of its endpoints.
-fn cell_rtt(peer: &Value, key: &'static str, _: &View) -> String {
-    let way = peer["reached_by"].as_str().filter(|way| *way != "endpoint");
-    match peer[key].as_f64() {
-        _ if is_local(peer) => "local".to_owned(),
+fn cell_rtt(peer: &Peer, _: &'static str, _: &View) -> String {
+    let way = peer.reached_by.as_deref().filter(|way| *way != "endpoint");
+    match peer.rtt_ms {
+        _ if peer.is_local => "local".to_owned(),
         Some(ms) => format!("{ms:.1}ms{}", way.map(|way| format!(" by {way}")).unwrap_or_default()),
         None => "unknown".to_owned(),
     }
 }
 
-fn cell_last_seen(peer: &Value, key: &'static str, view: &View) -> String {
-    if is_local(peer) { "now".to_owned() } else { cell_time(peer, key, view) }
+fn cell_last_seen(peer: &Peer, key: &'static str, view: &View) -> String {
+    if peer.is_local { "now".to_owned() } else { cell_time(peer, key, view) }
 }
 
 pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliError> {
@@ -76,9 +72,9 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
 
 async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError> {
     let mut peers = session.peers().await?;
-    peers.retain(|p| !(args.remote && is_local(p) || args.local && !is_local(p)));
+    peers.retain(|p| !(args.remote && p.is_local || args.local && !p.is_local));
     if let Some(status) = &args.status {
-        peers.retain(|p| p["status"] == status.as_str());
+        peers.retain(|p| p.status == status.as_str());
     }
     sort_by_name(&mut peers);
     session.print_list(&PEER, peers, "No peers. Add one with: arctic peers add HOST:8080")
@@ -99,15 +95,14 @@ async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
 }
 
 /// Makes another agent and the called one peers, and brings the config file in line.
-pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Value, CliError> {
+pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Peer, CliError> {
     let call = ApiCall::post("/v1/peers", body).patience(ADD_PATIENCE);
-    let peer = session.write(call).await?;
-    session.log.warnings_of(&peer);
+    let peer: Peer = session.write(call).await?;
+    session.log.warn_all(peer.warnings.iter().flatten());
     if session.writing.dry_run {
         return Ok(peer);
     }
-    let peer_id = peer["id"].as_str().unwrap_or_default();
-    let listed = match fold_newcomer(session, peer_id).await {
+    let listed = match fold_newcomer(session, &peer.id).await {
         Ok(key) => list_in_config(session, key.as_ref().or(session.cluster.as_ref()), &peer),
         Err(e) => Err(e),
     };
@@ -132,7 +127,7 @@ pub(super) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
 }
 
 /// A peer that was not bootstrapped from here is called too, when others do not answer.
-fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Value) -> Result<(), CliError> {
+fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Peer) -> Result<(), CliError> {
     let (Some(cluster), Some(path)) = (cluster, &session.config_path) else { return Ok(()) };
     let peer = listed(session, peer);
     Config::update_cluster(path, cluster, |entry| entry.list_peer(peer))
@@ -143,19 +138,19 @@ fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Value) 
 /// Returns the key of the entry that the caller's has become, if that changed.
 pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
     let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
-    let surviving = identity["cluster_id"].as_str().filter(|id| !id.is_empty()).unwrap_or(caller);
+    let identity = session.identity().await?;
+    let surviving = if identity.cluster_id.is_empty() { caller } else { &identity.cluster_id };
     let newcomer = session.config.newcomer(caller, peer_id);
     if newcomer.is_none() && surviving == caller {
         return Ok(None);
     }
     if newcomer.is_none() && session.config.clusters.contains_key(surviving) {
         // The called agent itself is the newcomer, of a cluster that is listed.
-        let own = output::plain(&identity["peer_id"]);
-        Config::update(path, |config| config.fold_newcomer(surviving, &own, surviving, SharedCredential::Callers))?;
+        let own = &identity.peer_id;
+        Config::update(path, |config| config.fold_newcomer(surviving, own, surviving, SharedCredential::Callers))?;
         return Ok(Some(surviving.to_owned()));
     }
-    let credential = match newcomer.filter(|n| n.cluster_id == surviving) {
+    let credential = match newcomer.filter(|n| n.cluster_id == *surviving) {
         // The winner's credential is the shared one, but it must have reached the called agent to be of use.
         Some(n) if session.client.accepts(&n.client_id, &n.client_secret).await => SharedCredential::Newcomers,
         _ => SharedCredential::Callers,
@@ -175,14 +170,14 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
     }
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_here("peer", &args.argument.peer).await?;
-    let peer = session.write(ApiCall::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
+    let peer: Peer = session.write(ApiCall::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
     if let (Some(name), false) = (&args.name, session.writing.dry_run)
         && let Err(e) = rename_in_config(&session, &id, name)
     {
         session.log.warn(&format!("the peer was renamed, but the config file was not: {}", e.text));
     }
     session.print_one(&PEER, peer.clone())?;
-    session.writing.check(&peer)
+    session.writing.check(&peer.json)
 }
 
 /// A new name is also written to the local config (cli.md §3).
@@ -198,22 +193,24 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_here("peer", peer).await?;
-    let gone = session.doomed("/v1/peers", &id).await?;
+    let gone = session.find::<Peer>(format!("/v1/peers/{id}")).await?;
     // This is read first, because the credential of this session may end with the peer.
     let admission = approval::read_mode(&session).await;
     // The agent itself refuses to delete its own peer, and one that it does not know.
-    if gone["is_local"] == false {
+    if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
         let ending = Ending::with(&session, &id).await?;
         if asks {
             let mut goes = what_goes(&session.services().await?, &id);
             goes.extend(ending.words(&session));
-            confirm(&format!("Delete peer {}?", output::title(&gone)), &goes)?;
+            confirm(&format!("Delete peer {}?", gone.title()), &goes)?;
         }
         ending.keep_access(&session).await?;
     }
-    let answer = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
+    let answer: Value = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
     forget_in_config(&session, &id);
-    session.tell_name(&gone);
+    if let Some(gone) = &gone {
+        session.tell_name(gone);
+    }
     session.print_deleted("Peer", &id, &answer)?;
     approval::tell_mode_after_delete(&session, &id, admission);
     Ok(())
@@ -235,7 +232,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.refuse_unnamed_agent(globals, "remove-self").await?;
     let leaving = session.own_peer().await?;
-    let (id, title) = (output::plain(&leaving["id"]), output::title(&leaving));
+    let (id, title) = (leaving.id.clone(), leaving.title());
     let ending = Ending::with(&session, &id).await?;
     if asks {
         let database = "the database of the agent: license, credentials, peers; peer.key stays";
@@ -260,21 +257,22 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// The services from a peer, and those that lead to no other, with their routes.
-fn what_goes(services: &[Value], peer_id: &str) -> Vec<String> {
-    let has_other = |s: &Value| s["fallback_peer_ids"].as_array().is_some_and(|others| !others.is_empty());
-    let leads_there = |s: &Value| s["target_peer_id"] == peer_id && !has_other(s);
-    let involved = services.iter().filter(|s| s["source_peer_id"] == peer_id || leads_there(s));
+fn what_goes(services: &[Service], peer_id: &str) -> Vec<String> {
+    let leads_there = |s: &Service| s.target_peer_id == peer_id && s.fallback_peer_ids.is_empty();
+    let involved = services.iter().filter(|s| s.source_peer_id == peer_id || leads_there(s));
     involved.map(service_line).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn only_services_that_involve_the_peer_go_with_it() {
         let service = |id: &str, source: &str, target: &str| json!({"id":id,"name":id,"source_peer_id":source,"target_peer_id":target,"route_count":2});
         let all = [service("a", "p1", "p2"), service("b", "p2", "p3"), service("c", "p3", "p1")];
+        let all = all.map(|json| Service::read(&json).unwrap());
         let goes = what_goes(&all, "p1");
         assert_eq!(goes, ["service a (a) with 2 routes", "service c (c) with 2 routes"]);
     }

@@ -3,13 +3,12 @@
 use super::{
     args::RoutesDeleteArgs,
     errors::{CliError, Exit},
-    output::plain,
     session::CliSession,
-    values::network,
+    values::{network, parsed},
 };
+use arctic_agent::api::responses::Service;
 use arctic_core::model::{RouteId, parse_route_cidr, shell_word};
 use ipnet::IpNet;
-use serde_json::Value;
 
 /// The most routes that an error lists.
 const LISTED_MAX: usize = 5;
@@ -45,21 +44,26 @@ impl<'a> RouteChoice<'a> {
             Self::ByNetworks { source, dest, service, via } => (source, dest, service, via),
         };
         // Other hosts may route the same network, and their routes are deleted only when their service is named.
-        let mut required = match service {
-            Some(service) => vec![("id", session.service_id(service).await?)],
-            None => vec![("source_peer_id", plain(&session.own_peer().await?["id"]))],
+        let (service_id, source_peer) = match service {
+            Some(service) => (Some(session.service_id(service).await?), None),
+            None => (None, Some(session.own_peer().await?.id)),
         };
-        if let Some(peer) = via {
-            required.push(("target_peer_id", session.peer_id_here("peer", peer).await?));
-        }
+        let target_peer = match via {
+            Some(peer) => Some(session.peer_id_here("peer", peer).await?),
+            None => None,
+        };
+        let fits = |required: &Option<String>, id: &String| required.as_ref().is_none_or(|required| required == id);
         let services = session.services_with_routes().await?;
         let all: Vec<Candidate<'_>> = services.iter().flat_map(Candidate::all_of).collect();
         let is_meant = |c: &&Candidate<'_>| {
-            (c.source, c.dest) == (source, dest) && required.iter().all(|(key, id)| c.service[*key] == id.as_str())
+            (c.source, c.dest) == (source, dest)
+                && fits(&service_id, &c.service.id)
+                && fits(&source_peer, &c.service.source_peer_id)
+                && fits(&target_peer, &c.service.target_peer_id)
         };
         let wanted = networks_text(source, dest);
         match all.iter().filter(is_meant).collect::<Vec<_>>().as_slice() {
-            [one] => Ok((plain(&one.service["id"]), one.id)),
+            [one] => Ok((one.service.id.clone(), one.id)),
             [] => {
                 let error = CliError::not_found("route not found").with_fact("asked for", wanted);
                 let is_similar =
@@ -75,25 +79,26 @@ impl<'a> RouteChoice<'a> {
 }
 
 struct Candidate<'a> {
-    service: &'a Value,
+    service: &'a Service,
     id: RouteId,
     source: Option<IpNet>,
     dest: Option<IpNet>,
 }
 
 impl<'a> Candidate<'a> {
-    fn all_of(service: &'a Value) -> impl Iterator<Item = Self> {
-        service["routes"].as_array().into_iter().flatten().filter_map(move |route| {
-            let cidr = |key: &str| route[key].as_str().and_then(|text| text.parse().ok());
-            let id = RouteId::try_from(route["id"].as_u64()?).ok()?;
-            Some(Self { service, id, source: cidr("source_cidr"), dest: cidr("dest_cidr") })
+    fn all_of(service: &'a Service) -> impl Iterator<Item = Self> {
+        service.routes.iter().flatten().map(move |route| Self {
+            service,
+            id: route.id,
+            source: parsed(&route.source_cidr),
+            dest: parsed(&route.dest_cidr),
         })
     }
 }
 
 fn with_candidates(mut error: CliError, label: &str, candidates: &[&Candidate<'_>]) -> CliError {
     for Candidate { service, id, source, dest } in candidates.iter().take(LISTED_MAX) {
-        let name = plain(&service["name"]);
+        let name = &service.name;
         error = error.with_fact(label, format!("--service {name} --route {id} ({})", networks_text(*source, *dest)));
     }
     match candidates {

@@ -4,38 +4,38 @@ use super::{
     args::{Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
     client::ApiCall,
     errors::CliError,
-    output::{self, Column, Noun, View, cell_plain},
+    names::Named,
+    output::{self, Column, Noun, cell_plain, or_else},
     prompt::{confirm, must_ask},
     route_choice::RouteChoice,
-    session::{CliSession, list_of},
-    values::{cleared_or, network},
+    session::CliSession,
+    values::{cleared_or, network, parsed},
     via::{self, Carrier},
 };
-use arctic_agent::api::RouteView;
+use arctic_agent::api::responses::{AddedRoutes, Candidate, Explanation, Route, RouteList, RouteView, Service, key};
 use arctic_core::{
-    model::{PeerId, RouteId, RouteSettings, ServiceId, parse_route_cidr, shell_word},
+    model::{RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
 };
-use ipnet::IpNet;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// The keys that the CLI adds to a route when it lists the routes of all services.
+const SERVICE_ID: &str = "service_id";
+const SERVICE_NAME: &str = "service_name";
+
 /// The first four are those of a route alone.
-const COLUMNS: [Column; 6] = [
-    Column::new("ID", "id", cell_plain),
-    Column::new("PRIORITY", "priority", cell_plain),
-    Column::new("SOURCE-CIDR", "source_cidr", cell_cidr),
-    Column::new("DEST-CIDR", "dest_cidr", cell_cidr),
-    Column::new("SERVICE", "service_name", cell_plain),
-    Column::wide("SERVICE-ID", "service_id", cell_plain),
+const COLUMNS: [Column<Route>; 6] = [
+    Column::new("ID", key!(Route.id), cell_plain),
+    Column::new("PRIORITY", key!(Route.priority), cell_plain),
+    Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
+    Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| or_else(&route.dest_cidr, "any")),
+    Column::new("SERVICE", SERVICE_NAME, cell_plain),
+    Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
 ];
 /// A route beside those of other services.
-const ROUTE_OF_SERVICE: Noun = Noun { keys: RouteView::KEYS, columns: &COLUMNS };
-const ROUTE: Noun = Noun { keys: RouteView::KEYS, columns: COLUMNS.split_at(4).0 };
-
-fn cell_cidr(route: &Value, key: &'static str, _: &View) -> String {
-    route[key].as_str().filter(|c| !c.is_empty()).unwrap_or("any").to_owned()
-}
+const ROUTE_OF_SERVICE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: &COLUMNS };
+const ROUTE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: COLUMNS.split_at(4).0 };
 
 const HINT: &str = "No routes. Add one with: arctic routes add --service SERVICE --dest-cidr CIDR";
 
@@ -51,11 +51,8 @@ pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliEr
 }
 
 /// The agent gives the routes of a service in evaluation order.
-async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Value>, CliError> {
-    session
-        .call(ApiCall::get(format!("/v1/services/{service_id}/routes")))
-        .await
-        .map(|answer| list_of(answer, "routes"))
+async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Route>, CliError> {
+    Ok(session.call::<RouteList>(ApiCall::get(format!("/v1/services/{service_id}/routes"))).await?.routes)
 }
 
 async fn list(session: &CliSession, service: &str) -> Result<(), CliError> {
@@ -65,10 +62,10 @@ async fn list(session: &CliSession, service: &str) -> Result<(), CliError> {
 
 async fn list_all(session: &CliSession) -> Result<(), CliError> {
     let mut all = Vec::new();
-    for service in session.services_with_routes().await? {
-        for mut route in service["routes"].as_array().cloned().unwrap_or_default() {
-            route["service_id"] = service["id"].clone();
-            route["service_name"] = service["name"].clone();
+    for mut service in session.services_with_routes().await? {
+        for mut route in service.routes.take().unwrap_or_default() {
+            route.json[SERVICE_ID] = json!(service.id);
+            route.json[SERVICE_NAME] = json!(service.name);
             let rank = compile(&service, &route);
             all.push((rank, route));
         }
@@ -76,22 +73,20 @@ async fn list_all(session: &CliSession) -> Result<(), CliError> {
     session.print_list(&ROUTE_OF_SERVICE, in_evaluation_order(all), HINT)
 }
 
-fn compile(service: &Value, route: &Value) -> Option<CompiledRoute> {
-    let cidr = |key: &str| route[key].as_str().and_then(|c| c.parse::<IpNet>().ok());
-    let interface = service["interface_name"].as_str().filter(|_| service["requires_interface"] == true);
+fn compile(service: &Service, route: &Route) -> Option<CompiledRoute> {
     Some(CompiledRoute {
-        service: service["id"].as_str()?.parse::<ServiceId>().ok()?,
-        target: service["target_peer_id"].as_str()?.parse::<PeerId>().ok()?,
-        route: Some(RouteId::try_from(route["id"].as_u64()?).ok()?),
-        interface: interface.map(str::to_owned),
-        source: cidr("source_cidr"),
-        dest: cidr("dest_cidr"),
-        priority: u16::try_from(route["priority"].as_u64()?).ok()?,
+        service: service.id.parse().ok()?,
+        target: service.target_peer_id.parse().ok()?,
+        route: Some(route.id),
+        interface: service.interface_name.clone().filter(|_| service.requires_interface),
+        source: parsed(&route.source_cidr),
+        dest: parsed(&route.dest_cidr),
+        priority: route.priority,
     })
 }
 
 /// Routes that this version cannot read come last, in the order they came.
-fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Value)>) -> Vec<Value> {
+fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Route)>) -> Vec<Route> {
     let mut order: Vec<CompiledRoute> = routes.iter().filter_map(|(rank, _)| rank.clone()).collect();
     sort_routes(&mut order);
     let places: BTreeMap<_, usize> = order.iter().enumerate().map(|(place, r)| ((r.service, r.route), place)).collect();
@@ -117,11 +112,13 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     let route = new_route(args)?;
     via::check(&route)?;
     let session = CliSession::open(globals).await?;
-    let Carrier { service, is_new, transport } = via::carrier(&session, peer).await?;
-    let [id, name] = ["id", "name"].map(|key| output::plain(&service[key]));
+    let Carrier { id, name, is_new, transport } = via::carrier(&session, peer).await?;
     if id.is_empty() {
         let text = format!("Service {name} would be created, with the route");
-        return session.print_result(&text, json!({ "route_ids": [], "count": 1, "service_name": name }));
+        return session.print_result(
+            &text,
+            json!({ key!(AddedRoutes.route_ids): [], key!(AddedRoutes.count): 1, SERVICE_NAME: name }),
+        );
     }
     if is_new {
         session.log.hint(&format!("Service {name} created."));
@@ -148,15 +145,15 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
 async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, priority: u16) -> Result<(), CliError> {
     let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
-    let answer = session.write(call).await.map_err(failed)?;
-    session.log.warnings_of(&answer);
-    let route_id = output::plain(&answer["route_ids"][0]);
+    let answer: AddedRoutes = session.write(call).await.map_err(failed)?;
+    session.log.warn_all(answer.warnings.iter().flatten());
+    let route_id = answer.route_ids.first().map(u32::to_string).unwrap_or_default();
     let text = match session.writing.dry_run {
         true => format!("Route would be added: Priority={priority}"),
         false => format!("Route added successfully: ID={route_id}, Priority={priority}"),
     };
-    session.print_result(&text, answer.clone())?;
-    session.writing.check(&answer)
+    session.print_result(&text, answer.json.clone())?;
+    session.writing.check(&answer.json)
 }
 
 pub(super) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
@@ -185,14 +182,22 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
     let call = ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
-    let answer = session.write(call).await?;
+    let answer: Route = session.write(call).await?;
     session.print_one(&ROUTE, answer.clone())?;
-    session.writing.check(&answer)
+    session.writing.check(&answer.json)
 }
 
 /// Candidates of `routes explain`.
-const CANDIDATE: [&str; 8] =
-    ["outcome", "service_name", "route_id", "source_cidr", "dest_cidr", "priority", "interface", "message"];
+const CANDIDATE: [&str; 8] = [
+    key!(Candidate.outcome),
+    key!(Candidate.service_name),
+    key!(Candidate.route_id),
+    key!(Candidate.source_cidr),
+    key!(Candidate.dest_cidr),
+    key!(Candidate.priority),
+    key!(Candidate.interface),
+    key!(Candidate.message),
+];
 
 async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), CliError> {
     let src = args.src.ok_or_else(|| CliError::missing("--src"))?;
@@ -205,28 +210,30 @@ async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), C
     if let Some(iface) = &args.iface {
         body["iface"] = json!(iface);
     }
-    let answer = session.call(ApiCall::post("/v1/routes/explain", &body)).await?;
-    session.print_result(&explain_text(&answer), answer)
+    let answer: Explanation = session.call(ApiCall::post("/v1/routes/explain", &body)).await?;
+    session.print_result(&explain_text(&answer), answer.json)
 }
 
-fn explain_text(answer: &Value) -> String {
+fn explain_text(answer: &Explanation) -> String {
     let labels = [
-        ("Result", "result"),
-        ("Why", "message"),
-        ("Service", "service_name"),
-        ("Route", "route_id"),
-        ("Target", "target_peer_name"),
-        ("Plane", "plane"),
-        ("Transport", "transport"),
-        ("Mark", "mark"),
-        ("Limit Mbit/s", "limit_mbps"),
+        ("Result", key!(Explanation.result)),
+        ("Why", key!(Explanation.message)),
+        ("Service", key!(Explanation.service_name)),
+        ("Route", key!(Explanation.route_id)),
+        ("Target", key!(Explanation.target_peer_name)),
+        ("Plane", key!(Explanation.plane)),
+        ("Transport", key!(Explanation.transport)),
+        ("Mark", key!(Explanation.mark)),
+        ("Limit Mbit/s", key!(Explanation.limit_mbps)),
     ];
-    let given = labels.iter().filter(|(_, key)| !answer[*key].is_null());
-    let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&answer[*key]))));
-    let row = |c: &Value| {
-        CANDIDATE.map(|key| Some(output::plain(&c[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned())).to_vec()
+    let given = labels.iter().filter(|(_, key)| !answer.json[*key].is_null());
+    let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&answer.json[*key]))));
+    let row = |c: &Candidate| {
+        CANDIDATE
+            .map(|key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned()))
+            .to_vec()
     };
-    let candidates: Vec<Vec<String>> = answer["candidates"].as_array().into_iter().flatten().map(row).collect();
+    let candidates: Vec<Vec<String>> = answer.candidates.iter().map(row).collect();
     if !candidates.is_empty() {
         let headings = ["OUTCOME", "SERVICE", "ROUTE", "SOURCE-CIDR", "DEST-CIDR", "PRIORITY", "INTERFACE", "WHY"];
         out.push_str(&format!("\n{}", output::lines(&headings, &candidates)));
@@ -239,41 +246,43 @@ async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliErr
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
     let (id, route) = choice.find(&session).await?;
-    let service = session.doomed("/v1/services", &id).await?;
+    let service = session.doomed_service(&id).await?;
     if asks {
         let routes = routes_of(&session, &id).await?;
-        let what = routes.iter().find(|r| r["id"] == route).map_or_else(|| format!("route {route}"), description);
-        confirm(&format!("Delete {what} of service {}?", output::title(&service)), &[])?;
+        let what = routes.iter().find(|r| r.id == route).map_or_else(|| format!("route {route}"), description);
+        confirm(&format!("Delete {what} of service {}?", service.title()), &[])?;
     }
-    let answer = session.write(ApiCall::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
+    let answer: Value = session.write(ApiCall::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
     session.tell_name(&service);
     session.print_deleted("Route", route, &answer)
 }
 
-fn description(route: &Value) -> String {
-    let cidr = |key: &str| route[key].as_str().unwrap_or("any");
-    format!("route {} ({} to {})", route["id"], cidr("source_cidr"), cidr("dest_cidr"))
+fn description(route: &Route) -> String {
+    format!("route {} ({} to {})", route.id, or_else(&route.source_cidr, "any"), or_else(&route.dest_cidr, "any"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     // accepts: 002-32, 002-33, 002-34
     #[test]
     fn all_routes_are_listed_in_evaluation_order() {
         let service = json!({"id":"svc_01AAAAAAAAAAAAAAAAAAAAAAAA","target_peer_id":"peer_01AAAAAAAAAAAAAAAAAAAAAAAA"});
+        let service = Service::read(&service).unwrap();
         let route = |id: u32, priority: u16, source: &str, dest: &str| {
             let route = json!({"id":id,"priority":priority,"source_cidr":source,"dest_cidr":dest});
+            let route = Route::read(&route).unwrap();
             (compile(&service, &route), route)
         };
         let all = vec![
-            (None, json!({"id":"odd"})),
+            (None, Route { id: 9, ..Route::default() }),
             route(3, 100, "10.0.0.0/8", "192.168.0.0/16"),
             route(2, 100, "10.0.0.0/8", "192.168.100.0/24"),
             route(1, 200, "10.1.0.0/16", "192.168.100.0/24"),
         ];
-        let ids: Vec<Value> = in_evaluation_order(all).iter().map(|r| r["id"].clone()).collect();
-        assert_eq!(ids, [json!(1), json!(2), json!(3), json!("odd")]);
+        let ids: Vec<u32> = in_evaluation_order(all).iter().map(|r| r.id).collect();
+        assert_eq!(ids, [1, 2, 3, 9]);
     }
 }

@@ -4,9 +4,10 @@
 use super::{
     args::Globals,
     client::ApiCall,
+    compat,
     errors::{CliError, Exit},
     session::{CliSession, agent_address},
-    systemd::{SERVICE, failed, started, systemctl},
+    systemd::{SERVICE, failed, property, started, systemctl},
 };
 use crate::daemon::preflight;
 use arctic_agent::node::{
@@ -60,10 +61,7 @@ impl Running {
             return started(systemctl(&["start", SERVICE]));
         }
         let reloaded = systemctl(&["reload", SERVICE]);
-        // One of an earlier release does not know how to take over.
-        let is_unknown =
-            || property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)));
-        if reloaded.is_err() && is_unknown() {
+        if reloaded.is_err() && compat::reload_is_unknown() {
             self.retires = None;
             return started(systemctl(&["restart", SERVICE]));
         }
@@ -92,11 +90,6 @@ async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> 
 fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
     let text = format!("the new agent cannot start, so the running one continues: {}", with_causes(reason));
     CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
-}
-
-fn property(name: &str) -> Option<String> {
-    let said = Command::new("systemctl").args(["show", "-P", name, SERVICE]).output().ok()?;
-    Some(String::from_utf8_lossy(&said.stdout).trim().to_owned())
 }
 
 /// Those that run through the agent of this host; none where it does not tell, as with API_ACCESS=internal.

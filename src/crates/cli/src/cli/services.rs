@@ -9,69 +9,70 @@ use super::{
     client::ApiCall,
     errors::{CliError, Exit},
     names::{check_name, service_line, sort_by_name},
-    output::{self, Column, Noun, View, cell_plain, named},
+    output::{self, Column, Noun, View, cell_plain, or_else},
     prompt::{confirm, must_ask},
     session::{CliSession, print},
     values::cleared_or,
 };
-use arctic_agent::api::ServiceView;
+use arctic_agent::api::responses::{Service, ServiceView, key};
 use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
 use serde_json::{Value, json};
 
-pub const SERVICE: Noun = Noun {
+pub const SERVICE: Noun<Service> = Noun {
     keys: ServiceView::KEYS,
     columns: &[
-        Column::new("ID", "id", cell_plain),
-        Column::new("NAME", "name", cell_plain),
-        Column::new("SOURCE", "source_peer_name", |service, name, _| named(service, name, "source_peer_id")),
-        Column::new("TARGET", "target_peer_name", cell_target),
-        Column::new("TRANSPORT", "transport_type", cell_plain),
+        Column::new("ID", key!(Service.id), cell_plain),
+        Column::new("NAME", key!(Service.name), cell_plain),
+        Column::new("SOURCE", key!(Service.source_peer_name), |s, _, _| {
+            or_else(&s.source_peer_name, &s.source_peer_id)
+        }),
+        Column::new("TARGET", key!(Service.target_peer_name), cell_target),
+        Column::new("TRANSPORT", key!(Service.transport_type), cell_plain),
         Column::new("FLAGS", "flags", cell_flags),
-        Column::new("STATE", "state", cell_plain),
-        Column::wide("ROUTES", "route_count", cell_plain),
-        Column::wide("LIMIT", "bandwidth_limit_mbps", cell_limit),
-        Column::wide("INTERFACE", "interface_name", cell_plain),
-        Column::wide("SOURCE-ID", "source_peer_id", cell_plain),
-        Column::wide("TARGET-ID", "target_peer_id", cell_plain),
+        Column::new("STATE", key!(Service.state), cell_plain),
+        Column::wide("ROUTES", key!(Service.route_count), cell_plain),
+        Column::wide("LIMIT", key!(Service.bandwidth_limit_mbps), cell_limit),
+        Column::wide("INTERFACE", key!(Service.interface_name), cell_plain),
+        Column::wide("SOURCE-ID", key!(Service.source_peer_id), cell_plain),
+        Column::wide("TARGET-ID", key!(Service.target_peer_id), cell_plain),
     ],
 };
 
 const LEGEND: &str = "Flags: I own interface, T fully transparent, Q bandwidth limit, C fail-closed";
 
 /// All targets; of several the one in use has a star.
-fn cell_target(service: &Value, name: &'static str, _: &View) -> String {
-    let first = named(service, name, "target_peer_id");
-    let Some(fallbacks) = service["fallback_peer_ids"].as_array().filter(|ids| !ids.is_empty()) else { return first };
-    let name_of = |(i, id)| match service["fallback_peer_names"][i].as_str() {
-        Some(name) => name.to_owned(),
-        None => output::plain(id),
-    };
-    let names = std::iter::once(first).chain(fallbacks.iter().enumerate().map(name_of));
-    let ids = std::iter::once(&service["target_peer_id"]).chain(fallbacks);
-    let star = |id: &Value| if *id == service["current_target_peer_id"] { "*" } else { "" };
-    names.zip(ids).map(|(name, id)| name + star(id)).collect::<Vec<_>>().join(", ")
+fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
+    let star = |id: &String| if service.current_target_peer_id.as_ref() == Some(id) { "*" } else { "" };
+    let mut text = or_else(&service.target_peer_name, &service.target_peer_id);
+    if !service.fallback_peer_ids.is_empty() {
+        text += star(&service.target_peer_id);
+    }
+    for (i, id) in service.fallback_peer_ids.iter().enumerate() {
+        let name = service.fallback_peer_names.as_ref().and_then(|names| names.get(i)?.as_ref());
+        text += &format!(", {}{}", name.unwrap_or(id), star(id));
+    }
+    text
 }
 
-fn flags(service: &Value) -> String {
-    let limited = service["bandwidth_limit_mbps"].as_u64().unwrap_or(0) > 0;
+fn flags(service: &Service) -> String {
     let all = [
-        (service["requires_interface"] == true, 'I'),
-        (service["fully_transparent"] == true, 'T'),
-        (limited, 'Q'),
-        (service["fail_closed"] == true, 'C'),
+        (service.requires_interface, 'I'),
+        (service.fully_transparent, 'T'),
+        (service.bandwidth_limit_mbps > 0, 'Q'),
+        (service.fail_closed, 'C'),
     ];
     all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
 }
 
-fn cell_flags(service: &Value, _: &'static str, _: &View) -> String {
+fn cell_flags(service: &Service, _: &'static str, _: &View) -> String {
     let flags = flags(service);
     if flags.is_empty() { "none".to_owned() } else { flags }
 }
 
-fn cell_limit(service: &Value, key: &'static str, _: &View) -> String {
-    match service[key].as_u64() {
-        None | Some(0) => "unlimited".to_owned(),
-        Some(mbps) => format!("{mbps}Mbit"),
+fn cell_limit(service: &Service, _: &'static str, _: &View) -> String {
+    match service.bandwidth_limit_mbps {
+        0 => "unlimited".to_owned(),
+        mbps => format!("{mbps}Mbit"),
     }
 }
 
@@ -88,18 +89,20 @@ pub async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), Cli
 async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliError> {
     let mut services = session.services().await?;
     // Filtered here, not by the query: scripts delete what this list names.
-    for (peer, key) in [(&args.source_peer, "source_peer_id"), (&args.target_peer, "target_peer_id")] {
-        if let Some(peer) = peer {
-            let id = session.peer_id("peer", peer).await?;
-            services.retain(|s| s[key] == id.as_str());
-        }
+    if let Some(peer) = &args.source_peer {
+        let id = session.peer_id("peer", peer).await?;
+        services.retain(|s| s.source_peer_id == id);
+    }
+    if let Some(peer) = &args.target_peer {
+        let id = session.peer_id("peer", peer).await?;
+        services.retain(|s| s.target_peer_id == id);
     }
     if let Some(wanted) = args.requires_interface.given() {
-        services.retain(|s| (s["requires_interface"] == true) == wanted);
+        services.retain(|s| s.requires_interface == wanted);
     }
     sort_by_name(&mut services);
     let legend = services.iter().any(|s| !flags(s).is_empty()) && !session.view.is_structured();
-    let has_star = services.iter().any(|s| s["current_target_peer_id"].is_string()) && !session.view.is_structured();
+    let has_star = services.iter().any(|s| s.current_target_peer_id.is_some()) && !session.view.is_structured();
     session.print_list(
         &SERVICE,
         services,
@@ -119,9 +122,10 @@ async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
     print_service(session, session.call(ApiCall::get(format!("/v1/services/{id}"))).await?)
 }
 
-fn print_service(session: &CliSession, mut service: Value) -> Result<(), CliError> {
-    if let Some(traffic) = service.get_mut("traffic").filter(|_| !session.view.is_structured()) {
-        *traffic = json!(traffic_text(traffic).unwrap_or_else(|| "only its source and its target know it".to_owned()));
+fn print_service(session: &CliSession, mut service: Service) -> Result<(), CliError> {
+    if let Some(shown) = service.json.get_mut(key!(Service.traffic)).filter(|_| !session.view.is_structured()) {
+        let unknown = || "only its source and its target know it".to_owned();
+        *shown = json!(service.traffic.as_ref().map_or_else(unknown, traffic_text));
     }
     session.print_one(&SERVICE, service)
 }
@@ -139,19 +143,18 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
         let source = session.peer_id_here("source peer", source).await?;
         body["source_peer_id"] = json!(source);
     }
-    let service = session.write(ApiCall::post("/v1/services", &body).applied()).await?;
-    let id = output::plain(&service["id"]);
+    let service: Service = session.write(ApiCall::post("/v1/services", &body).applied()).await?;
+    let Service { id, name, .. } = &service;
     if session.view.is_structured() {
         session.print_one(&SERVICE, service.clone())?;
-        return session.writing.check(&service);
+        return session.writing.check(&service.json);
     }
     print(&format!("{id}\n"));
-    let name = output::plain(&service["name"]);
     if !session.writing.dry_run {
         session.log.hint(&format!("Service {name} created. It carries nothing until it has routes:"));
         session.log.hint(&format!("  arctic routes add --service {id} --dest-cidr CIDR"));
     }
-    session.writing.check(&service)
+    session.writing.check(&service.json)
 }
 
 async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliError> {
@@ -165,9 +168,9 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
     let mut body = json!(settings);
     add_fallbacks(&session, &args.fields, &mut body).await?;
     let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
-    let service = session.write(call).await?;
+    let service: Service = session.write(call).await?;
     print_service(&session, service.clone())?;
-    session.writing.check(&service)
+    session.writing.check(&service.json)
 }
 
 /// `--or ""` alone means none.
@@ -211,13 +214,13 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     }
     let (mut done, mut failures, mut waiting) = (Vec::new(), Vec::new(), Ok(()));
     for service in &doomed {
-        let id = output::plain(&service["id"]);
-        match session.write(ApiCall::delete(format!("/v1/services/{id}")).applied()).await {
+        let id = &service.id;
+        match session.write::<Value>(ApiCall::delete(format!("/v1/services/{id}")).applied()).await {
             Ok(answer) => {
                 waiting = waiting.and(session.writing.check(&answer));
                 session.tell_name(service);
                 match (session.view.is_structured(), session.writing.dry_run) {
-                    (true, dry_run) => done.push(output::deleted_if(&id, !dry_run)),
+                    (true, dry_run) => done.push(output::deleted_if(id, !dry_run)),
                     (false, true) => print(&format!("Service {id} would be deleted\n")),
                     (false, false) => print(&format!("Service {id} deleted\n")),
                 }
@@ -232,21 +235,21 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     waiting
 }
 
-async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<Value>, CliError> {
+async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<Service>, CliError> {
     if let (true, Some(peer)) = (args.all, &args.target_peer) {
         let peer = session.peer_id_here("target peer", peer).await?;
         let mut services = session.services().await?;
-        services.retain(|s| s["target_peer_id"] == peer.as_str());
+        services.retain(|s| s.target_peer_id == peer);
         if services.is_empty() {
             session.log.hint("No services to that peer: nothing to do.");
         }
         return Ok(services);
     }
-    let mut services: Vec<Value> = Vec::new();
+    let mut services: Vec<Service> = Vec::new();
     for service in &args.services {
         let id = session.service_id(service).await?;
-        if !services.iter().any(|s| s["id"] == id.as_str()) {
-            services.push(session.doomed("/v1/services", &id).await?);
+        if !services.iter().any(|s| s.id == id) {
+            services.push(session.doomed_service(&id).await?);
         }
     }
     Ok(services)
@@ -273,12 +276,13 @@ fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), Cli
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn flags_name_interface_transparency_and_limit() {
         let service = json!({"requires_interface":true,"fully_transparent":true,"bandwidth_limit_mbps":5});
-        assert_eq!(flags(&service), "ITQ");
-        assert_eq!(flags(&json!({"bandwidth_limit_mbps":0})), "");
+        assert_eq!(flags(&Service::read(&service).unwrap()), "ITQ");
+        assert_eq!(flags(&Service::default()), "");
     }
 
     #[test]

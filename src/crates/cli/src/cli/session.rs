@@ -4,19 +4,25 @@ mod joining;
 
 use super::{
     args::{Format, Globals},
-    client::{ApiCall, Auth, Client},
+    client::{ApiCall, Auth, Client, read},
+    compat,
     config::{self, ClusterEntry, Config, Preferences},
     errors::{CliError, Exit},
     exchange::is_of_this_host,
     files,
     log::Log,
-    names,
+    names::{self, Named},
     output::{self, Noun, View},
-    together::together,
     tokens::TokenCache,
     values::{agent_url, parse_typed_agent_url},
 };
-use arctic_core::model::{Endpoint, PeerId, Secret, ServiceId, same_name};
+use arctic_agent::api::responses::{
+    Applied, FromJson, Identity, Notices, Peer, PeerList, Response, Service, ServiceList, key,
+};
+use arctic_core::{
+    model::{Endpoint, PeerId, Secret, ServiceId, same_name},
+    wire::applied::WAIT_MAX_S,
+};
 use arctic_host::env::{Clock, SystemClock};
 use clap::ValueEnum;
 use serde::Serialize;
@@ -34,9 +40,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// What an installed agent leaves on its host (operations.md §5).
 const AGENT_HOST_MARKS: [&str; 3] = ["/etc/arctic", "/opt/tillered", "/etc/systemd/system/arctic.service"];
 
-/// Reads of many objects.
-const CALLS_AT_ONCE: usize = 16;
-
 /// How writes are made: `--dry-run`, `--wait`.
 #[derive(Clone, Copy, Default)]
 pub struct Writing {
@@ -45,8 +48,6 @@ pub struct Writing {
     pub wait: Option<Duration>,
 }
 
-/// Longest wait that an agent grants (api.md §2).
-const WAIT_MAX_S: u64 = 120;
 /// The answer may come this much after the wait.
 const WAIT_MARGIN: Duration = Duration::from_secs(10);
 
@@ -74,15 +75,17 @@ impl Writing {
 
     /// Exit 7 where the answer to a write says that it is not applied everywhere yet.
     pub fn check(self, answer: &Value) -> Result<(), CliError> {
-        let Some(wait) = self.wait.filter(|_| answer["applied"] == false) else { return Ok(()) };
+        let Some(wait) = self.wait else { return Ok(()) };
+        let outcome: Applied = read("the write", answer)?;
+        if outcome.applied || !outcome.has(key!(Applied.applied)) {
+            return Ok(());
+        }
         let text = format!("not applied within {} s; it will be when the cause is gone", wait.as_secs());
         let mut error = CliError::new(Exit::NotApplied, "NOT_APPLIED", text);
-        for open in answer["waiting_for"].as_array().into_iter().flatten() {
-            let word = |key: &str| output::plain(&open[key]);
-            let peer = output::named(open, "peer_name", "peer_id");
-            let what = [word("reconciler"), word("status"), word("reason"), word("message")];
-            error =
-                error.with_fact(&peer, what.iter().filter(|w| !w.is_empty()).cloned().collect::<Vec<_>>().join(" "));
+        for open in outcome.waiting_for {
+            let peer = if open.peer_name.is_empty() { open.peer_id } else { open.peer_name };
+            let what = [open.reconciler.unwrap_or_default(), open.status, open.reason, open.message];
+            error = error.with_fact(&peer, what.into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(" "));
         }
         Err(error.with_hint("arctic services get SERVICE shows its conditions"))
     }
@@ -196,12 +199,12 @@ impl CliSession {
     }
 
     /// Calls the API. A failure to reach the agent that was only a guess says what is really missing.
-    pub async fn call(&self, call: ApiCall) -> Result<Value, CliError> {
+    pub async fn call<T: FromJson>(&self, call: ApiCall) -> Result<T, CliError> {
         self.client.json(call).await.map_err(|e| self.explain_guess(e))
     }
 
     /// Calls another member as one that may have joined a moment ago: until then that one does not know the credential.
-    pub async fn call_as_newcomer(&self, call: impl Fn() -> ApiCall) -> Result<Value, CliError> {
+    pub async fn call_as_newcomer<T: FromJson>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
@@ -216,20 +219,19 @@ impl CliSession {
     }
 
     /// A write as the operator wants it made.
-    pub async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
-        let answer = self.call(self.writing.call(call)).await?;
+    pub async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
+        let answer: T = self.call(self.writing.call(call)).await?;
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
         }
-        self.show_notices(&answer);
+        self.show_notices(answer.json())?;
         Ok(answer)
     }
 
     /// Shows what else a write changes on a host, such as IP forwarding.
-    pub fn show_notices(&self, answer: &Value) {
-        for notice in answer["notices"].as_array().into_iter().flatten() {
-            self.log.warn(&output::plain(notice));
-        }
+    pub fn show_notices(&self, answer: &Value) -> Result<(), CliError> {
+        self.log.warn_all(&read::<Notices>("the write", answer)?.notices);
+        Ok(())
     }
 
     pub fn explain_guess(&self, error: CliError) -> CliError {
@@ -240,24 +242,21 @@ impl CliSession {
         error
     }
 
-    pub async fn peers(&self) -> Result<Vec<Value>, CliError> {
-        self.call(ApiCall::get("/v1/peers")).await.map(|answer| list_of(answer, "peers"))
+    pub async fn identity(&self) -> Result<Identity, CliError> {
+        self.call(ApiCall::identity()).await
     }
 
-    pub async fn services(&self) -> Result<Vec<Value>, CliError> {
-        self.call(ApiCall::get("/v1/services")).await.map(|answer| list_of(answer, "services"))
+    pub async fn peers(&self) -> Result<Vec<Peer>, CliError> {
+        Ok(self.call::<PeerList>(ApiCall::get("/v1/peers")).await?.peers)
     }
 
-    /// Services with their routes: in one answer, or from a released agent, whose list leaves them out, one by one.
-    pub async fn services_with_routes(&self) -> Result<Vec<Value>, CliError> {
-        let listed = list_of(self.call(ApiCall::get("/v1/services").whole()).await?, "services");
-        let whole = listed.into_iter().map(async |service| match service["routes"].is_array() {
-            true => Ok(service),
-            false => self.call(ApiCall::get(format!("/v1/services/{}", output::plain(&service["id"])))).await,
-        });
-        let whole = together(whole, CALLS_AT_ONCE).await.into_iter();
-        // Deleted since the list was made.
-        whole.filter(|service| !service.as_ref().is_err_and(|e| e.code == "NOT_FOUND")).collect()
+    pub async fn services(&self) -> Result<Vec<Service>, CliError> {
+        Ok(self.call::<ServiceList>(ApiCall::get("/v1/services")).await?.services)
+    }
+
+    pub async fn services_with_routes(&self) -> Result<Vec<Service>, CliError> {
+        let listed: ServiceList = self.call(ApiCall::get("/v1/services").whole()).await?;
+        compat::fetch_missing_routes(self, listed.services).await
     }
 
     /// The id of the peer that `argument` names; `kind` begins the error text.
@@ -277,24 +276,29 @@ impl CliSession {
         }
     }
 
-    /// An object that will be deleted, for what is said about it; its id alone where it is gone, as the deletion will say.
-    pub async fn doomed(&self, list: &str, id: &str) -> Result<Value, CliError> {
-        match self.call(ApiCall::get(format!("{list}/{id}"))).await {
-            Err(e) if e.code == "NOT_FOUND" => Ok(json!({ "id": id })),
-            other => other,
+    /// Reads an object, or returns `None` if it does not exist.
+    pub async fn find<T: FromJson>(&self, path: String) -> Result<Option<T>, CliError> {
+        match self.call(ApiCall::get(path)).await {
+            Err(e) if e.code == "NOT_FOUND" => Ok(None),
+            other => other.map(Some),
         }
     }
 
+    /// A service that is about to be deleted. If it is gone, only its id is set, and the deletion reports the error.
+    pub async fn doomed_service(&self, id: &str) -> Result<Service, CliError> {
+        let found = self.find(format!("/v1/services/{id}")).await?;
+        Ok(found.unwrap_or_else(|| Service { id: id.to_owned(), ..Service::default() }))
+    }
+
     /// Id and name of the peer whose agent is meant. One that is suspended does not tell its name: then that of the config.
-    pub async fn own_peer(&self) -> Result<Value, CliError> {
-        let identity = self.call(ApiCall::get("/v1/cluster/identity").public().here()).await?;
-        let id = output::plain(&identity["peer_id"]);
+    pub async fn own_peer(&self) -> Result<Peer, CliError> {
+        let Identity { peer_id: id, .. } = self.call(ApiCall::identity().here()).await?;
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
-        let name = match self.call(ApiCall::get(format!("/v1/peers/{id}")).here()).await {
-            Ok(peer) => peer["name"].clone(),
-            Err(_) => json!(listed.map(|p| &p.name)),
+        let name = match self.call::<Peer>(ApiCall::get(format!("/v1/peers/{id}")).here()).await {
+            Ok(peer) => peer.name,
+            Err(_) => listed.map(|p| p.name.clone()).unwrap_or_default(),
         };
-        Ok(json!({ "id": id, "name": name, "is_local": true }))
+        Ok(Peer { id, name, is_local: true, ..Peer::default() })
     }
 
     /// For what ends the membership of an agent: it is named, that of this host, or the only one that is listed.
@@ -327,27 +331,27 @@ impl CliSession {
         id.parse::<PeerId>().map_err(|e| CliError::usage(e.to_string()))
     }
 
-    pub fn print_list(&self, noun: &Noun, items: Vec<Value>, hint_if_empty: &str) -> Result<(), CliError> {
+    pub fn print_list<T: Response>(&self, noun: &Noun<T>, items: Vec<T>, hint_if_empty: &str) -> Result<(), CliError> {
         print_list(&self.view, self.log, noun, items, hint_if_empty)
     }
 
     /// Prints one more of a list without an end: on a line of its own, also where one document was asked for.
-    pub fn print_next(&self, noun: &Noun, item: Value) -> Result<(), CliError> {
+    pub fn print_next<T: Response>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&match self.view.format {
-            Format::Json | Format::Jsonl => format!("{item}\n"),
+            Format::Json | Format::Jsonl => format!("{}\n", item.json()),
             _ => output::render_list(noun, vec![item], &View { headers: false, ..self.view.clone() })?,
         });
         Ok(())
     }
 
-    pub fn print_one(&self, noun: &Noun, item: Value) -> Result<(), CliError> {
+    pub fn print_one<T: Response>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&output::render_one(noun, item, &self.view)?);
         Ok(())
     }
 
     /// People know objects by name; the line on stdout is for programs and has the id.
-    pub fn tell_name(&self, object: &Value) {
-        let [id, name] = ["id", "name"].map(|key| output::plain(&object[key]));
+    pub fn tell_name(&self, object: &impl Named) {
+        let (id, name) = (object.id(), object.name());
         if !name.is_empty() && !self.view.is_structured() {
             self.log.hint(&format!("Name of {id}: {name}"));
         }
@@ -366,7 +370,13 @@ impl CliSession {
 }
 
 /// Prints a list; an empty table has headings on stdout and a hint on stderr.
-pub fn print_list(view: &View, log: Log, noun: &Noun, items: Vec<Value>, hint_if_empty: &str) -> Result<(), CliError> {
+pub fn print_list<T: Response>(
+    view: &View,
+    log: Log,
+    noun: &Noun<T>,
+    items: Vec<T>,
+    hint_if_empty: &str,
+) -> Result<(), CliError> {
     if items.is_empty() && !view.is_structured() {
         log.hint(hint_if_empty);
     }
@@ -420,13 +430,6 @@ pub fn given(value: &Option<String>) -> Option<&str> {
 pub fn agent_address(url: &str) -> Result<Endpoint, CliError> {
     let wrong = |reason| CliError::usage(format!("invalid --url `{url}`")).with_fact("reason", reason);
     parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("write it as http://HOST:8080"))
-}
-
-pub fn list_of(mut answer: Value, key: &str) -> Vec<Value> {
-    match answer[key].take() {
-        Value::Array(list) => list,
-        _ => Vec::new(),
-    }
 }
 
 fn credential_of(entry: &ClusterEntry) -> Auth {

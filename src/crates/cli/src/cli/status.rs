@@ -4,11 +4,18 @@ use super::{
     args::Globals,
     client::{ApiCall, stand_in_words},
     errors::{CliError, Exit},
-    output,
+    names::Named,
+    output::{self, or_empty},
     session::CliSession,
 };
-use arctic_agent::api::NO_PASS_YET;
-use arctic_core::model::Finding;
+use arctic_agent::api::{
+    NO_PASS_YET,
+    responses::{
+        Check, CheckList, ClusterStatus, Finding, FromJson, Identity, LicenseState, Peer, Readiness, ReadinessCheck,
+        Response, Service, key,
+    },
+};
+use arctic_core::model;
 use serde_json::{Value, json};
 
 /// Of what is wrong, so that the screen has 24.
@@ -24,12 +31,82 @@ const STARTING: &str = "starting";
 const READY: &str = "ready";
 const DEGRADED: &str = "degraded";
 
+/// What the command has found out. A part is absent if the agent could not be asked for it.
+#[derive(Default)]
+struct Report {
+    state: &'static str,
+    url: Option<String>,
+    identity: Option<Identity>,
+    /// The name of the agent's own peer.
+    name: Option<String>,
+    readiness: Readiness,
+    license: Option<LicenseState>,
+    cluster: Option<ClusterStatus>,
+    /// The worst check of `doctor`, if it fails or warns.
+    worst: Option<Check>,
+    peers: Option<Count>,
+    services: Option<Count>,
+    findings: Vec<Finding>,
+    warnings: Vec<String>,
+}
+
+/// How many peers are healthy, or how many services are active.
+#[derive(Clone, Copy)]
+struct Count {
+    good: usize,
+    total: usize,
+}
+
+impl Report {
+    fn warn(&mut self, text: String) {
+        if !self.warnings.contains(&text) {
+            self.warnings.push(text);
+        }
+    }
+
+    /// The structured output. What comes from the agent is passed on as it was received.
+    fn object(&self) -> Value {
+        let identity = self.identity.as_ref();
+        let count = |count: Option<Count>, good: &str| count.map(|c| json!({ good: c.good, "total": c.total }));
+        let license = self.license.as_ref().map(|license| {
+            let keys = [
+                key!(LicenseState.state),
+                key!(LicenseState.expires_at),
+                key!(LicenseState.days_left),
+                key!(LicenseState.nodes),
+                key!(LicenseState.services),
+            ];
+            Value::from_iter(keys.map(|key| (key, license.json[key].clone())))
+        });
+        let mut object = json!({
+            "state": self.state,
+            "url": self.url,
+            "peer": identity.map(|identity| json!({ "id": identity.peer_id, "name": self.name })),
+            "cluster_id": identity.map(|identity| &identity.cluster_id),
+            "version": identity.map(|identity| &identity.version),
+            "worst": self.worst.as_ref().map(Check::json),
+            "license": license,
+            "peers": count(self.peers, "healthy"),
+            "services": count(self.services, "active"),
+            "checks": self.readiness.json[key!(Readiness.checks)],
+            "findings": self.findings.iter().map(Finding::json).collect::<Vec<_>>(),
+            "warnings": self.warnings,
+        });
+        if let Some(cluster) = &self.cluster {
+            object["converged"] = cluster.json[key!(ClusterStatus.converged)].clone();
+            object["lock"] = cluster.json[key!(ClusterStatus.lock)].clone();
+        }
+        object
+    }
+}
+
 /// Exit 0 when ready, 4 when there is no agent, 6 otherwise. The state is shown in each of them.
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
-    let (object, failure) = look(&session).await;
-    session.print_result(&screen(&object), object)?;
+    let mut report = Report::default();
+    let failure = look(&session, &mut report).await;
+    session.print_result(&screen(&report), report.object())?;
     failure.map_or(Ok(()), Err)
 }
 
@@ -37,181 +114,149 @@ fn not_ready(state: &str, text: &str) -> Option<CliError> {
     Some(CliError::new(Exit::Degraded, "NOT_READY", text).with_fact("state", state))
 }
 
-async fn look(session: &CliSession) -> (Value, Option<CliError>) {
-    let mut object = json!({"state": null, "url": null, "peer": null, "cluster_id": null, "version": null,
-        "worst": null, "license": null, "peers": null, "services": null, "checks": null, "findings": [], "warnings": []});
-    let identity = match session.client.json(ApiCall::get("/v1/cluster/identity").public()).await {
+/// Fills in the report, and returns the error with which the command ends.
+async fn look(session: &CliSession, report: &mut Report) -> Option<CliError> {
+    let identity: Identity = match session.client.json(ApiCall::identity()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let explained = session.explain_guess(e);
-            let installed = explained.exit == Exit::Unreachable;
-            object["state"] = json!(if installed { UNREACHABLE } else { NOT_INSTALLED });
-            return (object, Some(CliError { exit: Exit::Unreachable, ..explained }));
+            report.state = if explained.exit == Exit::Unreachable { UNREACHABLE } else { NOT_INSTALLED };
+            return Some(CliError { exit: Exit::Unreachable, ..explained });
         }
         Err(e) => {
-            object["state"] = json!(STARTING);
-            return (object, Some(CliError { exit: Exit::Degraded, ..e }));
+            report.state = STARTING;
+            return Some(CliError { exit: Exit::Degraded, ..e });
         }
     };
-    object["url"] = json!(session.client.agent().map(super::values::agent_url));
+    report.url = session.client.agent().map(super::values::agent_url);
     if let Some((meant, other)) = session.client.stand_in() {
-        push_warning(&mut object, &stand_in_words(meant, other));
+        report.warn(stand_in_words(meant, other));
     }
-    for key in ["cluster_id", "version"] {
-        object[key] = identity[key].clone();
+    if report.identity.insert(identity).cluster_id.is_empty() {
+        report.state = UNBOOTSTRAPPED;
+        return not_ready(UNBOOTSTRAPPED, "the agent has no license yet").map(|e| e.with_hint("arctic up --name NAME"));
     }
-    object["peer"] = json!({ "id": identity["peer_id"], "name": null });
-    if identity["cluster_id"].as_str().is_none_or(str::is_empty) {
-        object["state"] = json!(UNBOOTSTRAPPED);
-        let hint = "arctic up --name NAME";
-        return (object, not_ready(UNBOOTSTRAPPED, "the agent has no license yet").map(|e| e.with_hint(hint)));
-    }
-    let ready = add_checks(session, &mut object).await;
-    let failure = match add_cluster(session, &mut object).await {
-        Ok(()) => None,
-        Err(e) if e.code == "LICENSE_SUSPENDED" => None,
-        Err(e) => Some(e),
-    };
-    let state = state_of(&object, ready);
-    object["state"] = json!(state);
-    let degraded = match state {
+    let ready = add_checks(session, report).await;
+    let failure = add_cluster(session, report).await.err().filter(|e| e.code != "LICENSE_SUSPENDED");
+    let state = state_of(report, ready);
+    report.state = state;
+    failure.or(match state {
         READY => None,
         SUSPENDED => not_ready(state, "the license is suspended: services have stopped"),
         STARTING => not_ready(state, "the agent has not applied everything since its start"),
         _ => not_ready(state, "the agent or its cluster is degraded"),
-    };
-    (object, failure.or(degraded))
+    })
 }
 
-fn state_of(object: &Value, ready: bool) -> &'static str {
-    let count = |key: &str, inner: &str| object[key][inner].as_u64().unwrap_or(0);
-    let all = |key: &str, good: &str| count(key, good) == count(key, "total");
-    match object["license"]["state"].as_str() {
-        Some("suspended") => SUSPENDED,
-        _ if !ready && is_starting(&object["checks"]) => STARTING,
-        _ if !ready || !all("peers", "healthy") || !all("services", "active") => DEGRADED,
-        _ if object["worst"]["status"] == "fail" => DEGRADED,
+fn state_of(report: &Report, ready: bool) -> &'static str {
+    let all_good = |count: Option<Count>| count.is_none_or(|count| count.good == count.total);
+    match &report.license {
+        Some(license) if license.state == "suspended" => SUSPENDED,
+        _ if !ready && is_starting(&report.readiness.checks) => STARTING,
+        _ if !ready || !all_good(report.peers) || !all_good(report.services) => DEGRADED,
+        _ if report.worst.as_ref().is_some_and(|check| check.status == "fail") => DEGRADED,
         _ => READY,
     }
 }
 
 /// Nothing is wrong but that the first pass of a reconciler is not over.
-fn is_starting(checks: &Value) -> bool {
-    let mut failing = checks.as_array().into_iter().flatten().filter(|c| c["status"] == "fail").peekable();
-    failing.peek().is_some() && failing.all(|check| check["message"] == NO_PASS_YET)
+fn is_starting(checks: &[ReadinessCheck]) -> bool {
+    let mut failing = checks.iter().filter(|check| check.status == "fail").peekable();
+    failing.peek().is_some() && failing.all(|check| check.message == NO_PASS_YET)
 }
 
-async fn add_checks(session: &CliSession, object: &mut Value) -> bool {
+/// Adds the checks of `/readyz`, and returns whether the agent is ready.
+async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
     let Ok(answer) = session.client.send(&ApiCall::get("/readyz").public()).await else { return false };
-    let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    object["checks"] = body["checks"].clone();
-    for check in body["checks"].as_array().into_iter().flatten().filter(|c| c["status"] == "fail") {
-        let text = format!("{}: {}", output::plain(&check["name"]), output::plain(&check["message"]));
-        push_warning(object, &text);
+    match Readiness::read(&serde_json::from_slice(&answer.body).unwrap_or_default()) {
+        Ok(readiness) => {
+            for check in readiness.checks.iter().filter(|check| check.status == "fail") {
+                report.warn(format!("{}: {}", check.name, check.message));
+            }
+            report.readiness = readiness;
+        }
+        Err(e) => report.warn(format!("the answer to GET /readyz is malformed: {e}")),
     }
     answer.is_success()
 }
 
-fn push_warning(object: &mut Value, text: &str) {
-    if let Some(warnings) = object["warnings"].as_array_mut()
-        && !warnings.iter().any(|w| w == text)
-    {
-        warnings.push(json!(text));
-    }
-}
-
-async fn add_cluster(session: &CliSession, object: &mut Value) -> Result<(), CliError> {
-    let license = session.client.json(ApiCall::get("/v1/license")).await?;
-    object["license"] = json!({"state": license["state"], "expires_at": license["expires_at"],
-        "days_left": license["days_left"], "nodes": license["nodes"], "services": license["services"]});
-    let cluster = session.client.json(ApiCall::get("/v1/cluster/status")).await?;
-    for warning in cluster["warnings"].as_array().into_iter().flatten() {
-        push_warning(object, &output::plain(warning));
-    }
-    object["converged"] = cluster["converged"].clone();
-    if cluster["findings"].is_array() {
-        object["findings"] = cluster["findings"].clone();
-    }
-    object["lock"] = cluster["lock"].clone();
-    // A released agent knows no such question.
-    if let Ok(doctor) = session.client.json(ApiCall::get("/v1/doctor")).await {
-        let worst = doctor["checks"].as_array().and_then(|checks| checks.first());
-        object["worst"] =
-            worst.filter(|check| ["fail", "warn"].iter().any(|bad| check["status"] == *bad)).cloned().into();
-        add_failed_checks(object, &doctor);
+async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), CliError> {
+    report.license = Some(session.client.json(ApiCall::get("/v1/license")).await?);
+    let cluster: ClusterStatus = session.client.json(ApiCall::get("/v1/cluster/status")).await?;
+    cluster.warnings.iter().for_each(|warning| report.warn(warning.clone()));
+    report.findings.clone_from(&cluster.findings);
+    report.cluster = Some(cluster);
+    // The status is useful without these checks, so an agent that cannot give them is no error.
+    if let Ok(CheckList { checks, .. }) = session.client.json(ApiCall::get("/v1/doctor")).await {
+        report.worst = checks.first().filter(|check| matches!(check.status.as_str(), "fail" | "warn")).cloned();
+        add_failed_checks(report, checks);
     }
     let peers = session.peers().await?;
-    let local = peers.iter().find(|p| p["is_local"] == true);
-    object["peer"]["name"] = local.map_or(Value::Null, |p| p["name"].clone());
-    let healthy = peers.iter().filter(|p| p["is_local"] == true || p["status"] == "healthy").count();
-    object["peers"] = json!({"healthy": healthy, "total": peers.len()});
+    report.name = peers.iter().find(|p| p.is_local).map(|p| p.name.clone());
+    let healthy = peers.iter().filter(|p| p.is_local || p.status == "healthy").count();
+    report.peers = Some(Count { good: healthy, total: peers.len() });
     let services = session.services().await?;
     let troubles: Vec<String> = services.iter().filter_map(trouble_of).collect();
-    object["services"] = json!({"active": services.len() - troubles.len(), "total": services.len()});
-    troubles.iter().for_each(|trouble| push_warning(object, trouble));
+    report.services = Some(Count { good: services.len() - troubles.len(), total: services.len() });
+    troubles.into_iter().for_each(|trouble| report.warn(trouble));
     Ok(())
 }
 
 /// Lists what fails in `doctor` among the findings, so that the screen says why the state is not `ready`.
-fn add_failed_checks(object: &mut Value, doctor: &Value) {
-    for check in doctor["checks"].as_array().into_iter().flatten().filter(|check| check["status"] == "fail") {
-        let is_warning = object["warnings"].as_array().is_some_and(|warnings| warnings.contains(&check["cause"]));
+fn add_failed_checks(report: &mut Report, checks: Vec<Check>) {
+    for Check { id, cause, fix, .. } in checks.into_iter().filter(|check| check.status == "fail") {
+        let json = json!({ key!(Finding.id): id, key!(Finding.cause): cause, key!(Finding.fix): fix });
+        let (cause, fix) = (cause.unwrap_or_default(), fix.unwrap_or_default());
         // Silent targets and failed conditions are listed with their services.
-        let is_listed = is_warning || ["path.api", "path.tunnel"].iter().any(|id| check["id"] == *id);
-        if let Some(findings) = object["findings"].as_array_mut()
-            && !is_listed
-            && !findings.iter().any(|finding| finding["cause"] == check["cause"])
-        {
-            findings.push(json!({"id": check["id"], "cause": check["cause"], "fix": check["fix"]}));
+        let is_listed = report.warnings.contains(&cause) || matches!(id.as_str(), "path.api" | "path.tunnel");
+        if !is_listed && !report.findings.iter().any(|finding| finding.cause == cause) {
+            report.findings.push(Finding { json, id, cause, fix });
         }
     }
 }
 
 /// Why a service does not carry, as far as the called agent knows.
-fn trouble_of(service: &Value) -> Option<String> {
-    let [name, state] = ["name", "state"].map(|key| output::plain(&service[key]));
-    let mut conditions = service["conditions"].as_array().into_iter().flatten();
-    match conditions.find(|condition| condition["status"] == "failed") {
-        Some(failed) => Some(format!("service {name}: {}", output::plain(&failed["message"]))),
+fn trouble_of(Service { name, state, conditions, .. }: &Service) -> Option<String> {
+    match conditions.iter().find(|condition| condition.status == "failed") {
+        Some(failed) => Some(format!("service {name}: {}", failed.message)),
         None => (state != "active").then(|| format!("service {name} is {state}")),
     }
 }
 
-fn screen(object: &Value) -> String {
-    let text = |value: &Value| output::plain(value);
-    let mut rows = vec![("State", text(&object["state"])), ("Problem", text(&object["worst"]["cause"]))];
-    let license = &object["license"];
-    let days = license["days_left"].as_i64().map(|d| format!(", {d} days left")).unwrap_or_default();
-    let of = |key: &str, good: &str| match &object[key] {
-        Value::Null => String::new(),
-        counts => format!("{} of {} {good}", counts[good], counts["total"]),
-    };
-    rows.extend([
-        ("Agent", text(&object["url"])),
-        ("Peer", output::title(&object["peer"])),
-        ("Version", text(&object["version"])),
-        ("Cluster", text(&object["cluster_id"])),
-        ("License", if license.is_null() { String::new() } else { format!("{}{days}", text(&license["state"])) }),
-        ("Peers", of("peers", "healthy")),
-        ("Services", of("services", "active")),
-        ("Planes", planes(&object["checks"])),
-        ("Lock", text(&object["lock"]["holder_name"])),
-    ]);
-    let rows = rows.into_iter().filter(|(_, value)| !value.is_empty());
-    let mut out = output::labelled(rows.map(|(label, value)| (label, clipped(&value))));
-    let list = |key: &str| object[key].as_array().map(Vec::as_slice).unwrap_or_default();
-    let findings = list("findings").iter().map(|finding| {
-        let mut lines = wrapped(&text(&finding["cause"]));
-        let fix = text(&finding["fix"]);
-        if Finding::is_command(&fix) {
+fn screen(report: &Report) -> String {
+    let Identity { peer_id, version, cluster_id, .. } = report.identity.clone().unwrap_or_default();
+    let peer = Peer { id: peer_id, name: or_empty(&report.name).to_owned(), ..Peer::default() };
+    let license = report.license.as_ref().map(|license| match license.has(key!(LicenseState.days_left)) {
+        true => format!("{}, {} days left", license.state, license.days_left),
+        false => license.state.clone(),
+    });
+    let of = |count: Option<Count>, good: &str| count.map(|c| format!("{} of {} {good}", c.good, c.total));
+    let rows = [
+        ("State", Some(report.state.to_owned())),
+        ("Problem", report.worst.as_ref().and_then(|check| check.cause.clone())),
+        ("Agent", report.url.clone()),
+        ("Peer", Some(peer.title())),
+        ("Version", Some(version)),
+        ("Cluster", Some(cluster_id)),
+        ("License", license),
+        ("Peers", of(report.peers, "healthy")),
+        ("Services", of(report.services, "active")),
+        ("Planes", Some(planes(&report.readiness.checks))),
+        ("Lock", report.cluster.as_ref().and_then(|cluster| cluster.lock.as_ref()?.holder_name.clone())),
+    ];
+    let rows = rows.into_iter().filter_map(|(label, value)| Some((label, clipped(&value.filter(|v| !v.is_empty())?))));
+    let mut out = output::labelled(rows);
+    let findings = report.findings.iter().map(|Finding { cause, fix, .. }| {
+        let mut lines = wrapped(cause);
+        if model::Finding::is_command(fix) {
             // A command is copied from here: it stays whole.
             lines.push(format!("    {fix}"));
         } else {
-            lines.extend(wrapped(&fix));
+            lines.extend(wrapped(fix));
         }
         lines
     });
-    let entries: Vec<_> = findings.chain(list("warnings").iter().map(|warning| wrapped(&text(warning)))).collect();
+    let entries: Vec<_> = findings.chain(report.warnings.iter().map(|warning| wrapped(warning))).collect();
     if !entries.is_empty() {
         out.push_str("\nWarnings\n");
     }
@@ -228,9 +273,9 @@ fn screen(object: &Value) -> String {
 }
 
 /// `tproxy ok, iptun fail`.
-fn planes(checks: &Value) -> String {
-    let of = checks.as_array().into_iter().flatten().filter(|c| c["name"] == "tproxy" || c["name"] == "iptun");
-    of.map(|c| format!("{} {}", output::plain(&c["name"]), output::plain(&c["status"]))).collect::<Vec<_>>().join(", ")
+fn planes(checks: &[ReadinessCheck]) -> String {
+    let of = checks.iter().filter(|c| c.name == "tproxy" || c.name == "iptun");
+    of.map(|c| format!("{} {}", c.name, c.status)).collect::<Vec<_>>().join(", ")
 }
 
 /// Lines of one text, none longer than the screen; what follows the first is set in.
@@ -262,6 +307,10 @@ fn clipped(text: &str) -> String {
 mod tests {
     use super::*;
 
+    fn read<T: FromJson>(json: Value) -> T {
+        T::read(&json).unwrap()
+    }
+
     #[test]
     fn a_service_that_could_not_be_applied_here_is_no_active_one_and_says_why() {
         let with = |status: &str| {
@@ -269,7 +318,7 @@ mod tests {
                 json!({"reconciler": "tproxy", "status": "applied", "message": "the engine carries it"}),
                 json!({"reconciler": "network", "status": status, "message": "10.0.0.1 is an address of lan0 already"}),
             ];
-            trouble_of(&json!({"name": "mac", "state": "active", "conditions": conditions}))
+            trouble_of(&read(json!({"name": "mac", "state": "active", "conditions": conditions})))
         };
         assert_eq!(with("failed").as_deref(), Some("service mac: 10.0.0.1 is an address of lan0 already"));
         assert_eq!(with("applied"), None);
@@ -280,10 +329,19 @@ mod tests {
         let warnings: Vec<String> = (0..30).map(|i| format!("{i} {}", "word ".repeat(40))).collect();
         let findings =
             [json!({"id": "a.b", "cause": "The rule of somebody ".repeat(6), "fix": "ip rule del priority 9999"})];
-        let object = json!({"state":"degraded","url":"http://a:8080","peer":{"id":"peer_1","name":"n".repeat(90)},"version":"v1",
-            "cluster_id":"clu_1","license":{"state":"warning","days_left":3},"peers":{"healthy":1,"total":2},
-            "services":{"active":1,"total":1},"checks":[{"name":"tproxy","status":"ok"}],"findings":findings,"warnings":warnings});
-        let screen = screen(&object);
+        let screen = screen(&Report {
+            state: DEGRADED,
+            url: Some("http://a:8080".to_owned()),
+            identity: read(json!({"peer_id": "peer_1", "version": "v1", "cluster_id": "clu_1"})),
+            name: Some("n".repeat(90)),
+            readiness: read(json!({"checks": [{"name": "tproxy", "status": "ok"}]})),
+            license: read(json!({"state": "warning", "days_left": 3})),
+            peers: Some(Count { good: 1, total: 2 }),
+            services: Some(Count { good: 1, total: 1 }),
+            findings: read(json!(findings)),
+            warnings,
+            ..Report::default()
+        });
         assert!(screen.lines().count() <= 24, "{screen}");
         assert!(screen.lines().all(|l| l.chars().count() <= 80), "{screen}");
         assert!(screen.contains("Peers     1 of 2 healthy") && screen.contains("warning, 3 days left"), "{screen}");
@@ -292,20 +350,26 @@ mod tests {
 
     #[test]
     fn states_follow_license_checks_and_counts() {
-        let object = |license: &str, healthy: u64| json!({"license":{"state":license},"peers":{"healthy":healthy,"total":2},"services":{"active":0,"total":0}});
+        let object = |license: &str, healthy: usize| Report {
+            license: read(json!({ "state": license })),
+            peers: Some(Count { good: healthy, total: 2 }),
+            services: Some(Count { good: 0, total: 0 }),
+            ..Report::default()
+        };
         assert_eq!(state_of(&object("active", 2), true), READY);
         assert_eq!(state_of(&object("active", 1), true), DEGRADED);
         assert_eq!(state_of(&object("active", 2), false), DEGRADED);
         assert_eq!(state_of(&object("suspended", 2), true), SUSPENDED);
         for (worst, state) in [("warn", READY), ("fail", DEGRADED)] {
             let mut examined = object("active", 2);
-            examined["worst"] = json!({ "status": worst });
+            examined.worst = read(json!({ "status": worst }));
             assert_eq!(state_of(&examined, true), state);
         }
         let checked = |messages: [&str; 2]| {
             let mut object = object("active", 2);
-            object["checks"] =
-                messages.map(|m| json!({"status": if m.is_empty() { "ok" } else { "fail" }, "message": m})).into();
+            object.readiness.checks = messages
+                .map(|m| read(json!({"status": if m.is_empty() { "ok" } else { "fail" }, "message": m})))
+                .into();
             state_of(&object, false)
         };
         assert_eq!(checked(["", NO_PASS_YET]), STARTING);

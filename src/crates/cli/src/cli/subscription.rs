@@ -1,11 +1,13 @@
 //! What an agent tells as server-sent events (api.md §8): all that it keeps, or what comes from now on.
 
 use super::{
-    client::ApiCall,
+    client::{ApiCall, read},
+    compat::BACKLOG_SILENCE,
     errors::{CliError, Exit},
     output::Noun,
     session::CliSession,
 };
+use arctic_agent::api::responses::Response;
 use arctic_core::model::UnixTime;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -15,35 +17,33 @@ use tokio::time::timeout;
 
 /// The id before the first that is kept.
 const ALL: &str = "0";
-/// What is kept comes at once: after this silence of an earlier agent it was all.
-const BACKLOG_SILENCE: Duration = Duration::from_millis(500);
 /// A living stream has a line every 15 s (api.md §8).
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// One of them is far smaller.
 const LINE_MAX_BYTES: usize = 1 << 20;
 
 /// Which events or log lines are asked for.
-pub struct Subscription {
+pub struct Subscription<T: 'static> {
     pub path: &'static str,
     pub query: Vec<(&'static str, String)>,
     /// In errors.
     pub what: &'static str,
-    pub noun: &'static Noun,
+    pub noun: &'static Noun<T>,
     /// The key of their time.
     pub at: &'static str,
     /// Only those from then on.
     pub since: Option<UnixTime>,
 }
 
-impl Subscription {
+impl<T: Response> Subscription<T> {
     /// All that are kept, oldest first.
-    pub async fn kept(&self, session: &CliSession) -> Result<Vec<Value>, CliError> {
+    pub async fn kept(&self, session: &CliSession) -> Result<Vec<T>, CliError> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
         loop {
             let patience = if stream.end == BacklogEnd::Guessed { BACKLOG_SILENCE } else { SILENCE_MAX };
             match timeout(patience, stream.next()).await {
-                Ok(Next::Object(object)) => all.extend(Some(object).filter(|o| self.is_wanted(o))),
+                Ok(Next::Object(object)) => all.extend(self.wanted(&object)?),
                 Ok(Next::Live) => return Ok(all),
                 _ if stream.end == BacklogEnd::Guessed => return Ok(all),
                 _ => return Err(self.ended()),
@@ -62,7 +62,7 @@ impl Subscription {
                 match timeout(SILENCE_MAX, stream.next()).await {
                     Ok(Next::Object(object)) => {
                         any = true;
-                        if self.is_wanted(&object) {
+                        if let Some(object) = self.wanted(&object)? {
                             session.print_next(self.noun, object)?;
                         }
                     }
@@ -78,9 +78,11 @@ impl Subscription {
         }
     }
 
-    fn is_wanted(&self, object: &Value) -> bool {
+    /// Reads an entry, unless it is older than `since`.
+    fn wanted(&self, object: &Value) -> Result<Option<T>, CliError> {
         let at = object[self.at].as_str().and_then(|t| UnixTime::parse_rfc3339(t).ok());
-        self.since.is_none_or(|since| at.is_none_or(|at| at >= since))
+        let is_wanted = self.since.is_none_or(|since| at.is_none_or(|at| at >= since));
+        is_wanted.then(|| read(&format!("GET {}", self.path), object)).transpose()
     }
 
     fn ended(&self) -> CliError {
@@ -102,7 +104,7 @@ enum BacklogEnd {
     Unknown,
     /// The agent says it.
     Told,
-    /// An earlier agent does not: by silence.
+    /// The agent does not say it, so it is inferred from [`BACKLOG_SILENCE`].
     Guessed,
 }
 

@@ -12,6 +12,7 @@ use super::{
     output::lines,
     session::{CliSession, output_of, print_result},
 };
+use arctic_agent::api::responses::{ErrorBody, key};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
 use flate2::{Compression, write::GzEncoder};
@@ -233,7 +234,7 @@ fn cut_begin(text: &mut Vec<u8>) {
 /// What a command says of its failure, in a line.
 fn complaint(errors: &str) -> String {
     let object: Option<Value> = errors.lines().find_map(|line| serde_json::from_str(line).ok());
-    let text = object.as_ref().and_then(|object| object["error"].as_str());
+    let text = object.as_ref().and_then(|object| object[key!(ErrorBody.error)].as_str());
     text.or(errors.lines().next()).unwrap_or_default().trim_start_matches("Error: ").to_owned()
 }
 

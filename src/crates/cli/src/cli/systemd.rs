@@ -28,3 +28,8 @@ pub fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
 pub fn failed(file: impl AsRef<Path>, e: &io::Error) -> CliError {
     CliError::new(Exit::General, "INTERNAL", format!("{} cannot be used: {e}", file.as_ref().display()))
 }
+
+pub fn property(name: &str) -> Option<String> {
+    let said = Command::new("systemctl").args(["show", "-P", name, SERVICE]).output().ok()?;
+    Some(String::from_utf8_lossy(&said.stdout).trim().to_owned())
+}

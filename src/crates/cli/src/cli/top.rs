@@ -1,16 +1,17 @@
 //! `arctic top`: services and their busiest flows on one screen, each second anew.
 
 use super::{
-    amounts::{both_ways, bytes_text, rate_text},
+    amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
     args::Globals,
     client::ApiCall,
+    compat,
     errors::{CliError, Exit},
     flows::address_of,
-    output::{plain, visible},
+    output::{or_empty, visible},
     screen::{self, Input, Screen},
-    session::{CliSession, list_of},
+    session::CliSession,
 };
-use serde_json::Value;
+use arctic_agent::api::responses::{Flow, FlowList, ServiceTraffic, TrafficList};
 use std::{cmp::Reverse, io, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
@@ -51,16 +52,13 @@ impl Order {
         }
     }
 
-    /// Larger amounts come first.
-    fn sort(self, objects: &mut [Value], name: &str) {
-        objects.sort_by_cached_key(|object| {
-            let amount = match self {
-                Self::Rate => both_ways(object, "bps"),
-                Self::Bytes => both_ways(object, "bytes"),
-                Self::Name => 0,
-            };
-            (Reverse(amount), plain(&object[name]), plain(&object["id"]))
-        });
+    /// The part of a sort key that puts larger amounts first.
+    fn rank(self, rate: u64, bytes: u64) -> Reverse<u64> {
+        Reverse(match self {
+            Self::Rate => rate,
+            Self::Bytes => bytes,
+            Self::Name => 0,
+        })
     }
 }
 
@@ -68,10 +66,10 @@ impl Order {
 #[derive(Default)]
 struct Seen {
     agent: String,
-    /// Of which it is an end, each with the fields of its traffic.
-    services: Vec<Value>,
-    flows: Vec<Value>,
-    open: u64,
+    /// The services of which the agent is an end.
+    services: Vec<ServiceTraffic>,
+    flows: Vec<Flow>,
+    open: usize,
     trouble: Option<String>,
 }
 
@@ -82,7 +80,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     }
     let mut session = CliSession::open(globals).await?;
     // What stands in the way from the start is said where it can be read.
-    let agent = plain(&session.own_peer().await?["name"]);
+    let agent = session.own_peer().await?.name;
     let mut seen = Seen { agent, ..Seen::default() };
     look(&session, &mut seen, FLOWS_MAX).await?;
     // The figures are those of one agent.
@@ -133,27 +131,26 @@ async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io
 
 /// With so many of the busiest flows.
 async fn look(session: &CliSession, seen: &mut Seen, flows: usize) -> Result<(), CliError> {
-    let services = match session.call(ApiCall::get("/v1/traffic")).await {
-        // An agent of an earlier release.
-        Err(e) if e.code == "NOT_FOUND" => session.services().await?,
-        listed => list_of(listed?, "services"),
+    let services = match session.find::<TrafficList>("/v1/traffic".to_owned()).await? {
+        Some(list) => list.services,
+        None => compat::traffic_from_services(session).await?,
     };
     let query = [("busiest", "true".to_owned()), ("limit", flows.to_string())];
-    let answer = session.call(ApiCall::get("/v1/flows").with_query(&query)).await?;
-    seen.services = services.into_iter().filter_map(with_traffic).collect();
-    seen.open = answer["open"].as_u64().unwrap_or(0);
-    seen.flows = list_of(answer, "flows");
+    let answer: FlowList = session.call(ApiCall::get("/v1/flows").with_query(&query)).await?;
+    (seen.services, seen.flows, seen.open) = (services, answer.flows, answer.open);
     Ok(())
 }
 
-fn with_traffic(mut service: Value) -> Option<Value> {
-    let Value::Object(traffic) = service["traffic"].take() else { return None };
-    service.as_object_mut()?.extend(traffic);
-    Some(service)
+fn service_rate(ServiceTraffic { traffic, .. }: &ServiceTraffic) -> u64 {
+    traffic.bps_to_target.saturating_add(traffic.bps_to_source)
+}
+
+fn service_bytes(ServiceTraffic { traffic, .. }: &ServiceTraffic) -> u64 {
+    traffic.bytes_to_target.saturating_add(traffic.bytes_to_source)
 }
 
 fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, height: usize) -> Vec<String> {
-    let total: u64 = seen.services.iter().map(|s| both_ways(s, "bps")).sum();
+    let total = seen.services.iter().map(service_rate).fold(0, u64::saturating_add);
     let state = match &seen.trouble {
         Some(trouble) => trouble.as_str(),
         None if is_paused => "paused",
@@ -161,13 +158,13 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     };
     let about = [
         format!("arctic top: {}", visible(&seen.agent)),
-        format!("{} through {}", rate_text(total), counted(seen.services.len() as u64, "service")),
+        format!("{} through {}", rate_text(total), counted(seen.services.len(), "service")),
         counted(seen.open, "flow"),
         state.to_owned(),
     ];
-    let (mut services, mut flows) = (seen.services.clone(), seen.flows.clone());
-    order.sort(&mut services, "name");
-    order.sort(&mut flows, "client");
+    let (mut services, mut flows) = (Vec::from_iter(&seen.services), Vec::from_iter(&seen.flows));
+    services.sort_by_key(|&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
+    flows.sort_by_key(|&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
     // Both lists have half of the screen, or what the other one leaves.
     let room = height.saturating_sub(6);
     let for_services = services.len().min(room - flows.len().min(room / 2));
@@ -183,7 +180,7 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     )));
     out.extend(services.iter().take(for_services).map(|service| clipped(&service_line(service, names), width)));
     out.push(String::new());
-    let rows: Vec<FlowRow> = flows.iter().take(height.saturating_sub(out.len() + 2)).map(flow_row).collect();
+    let rows: Vec<FlowRow> = flows.into_iter().take(height.saturating_sub(out.len() + 2)).map(flow_row).collect();
     let widths = FlowWidths::of(&rows, width);
     out.push(heading(widths.line(&["CLIENT", "DESTINATION", "PROTO", "SERVICE", "RATE", "BYTES"].map(str::to_owned))));
     out.extend(rows.iter().map(|row| clipped(&widths.line(row), width)));
@@ -192,39 +189,38 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     out
 }
 
-fn counted(number: u64, noun: &str) -> String {
+fn counted(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-fn service_line(service: &Value, names: usize) -> String {
-    let number = |key: &str| service[key].as_u64().unwrap_or(0);
-    let (there, back) = (number("bps_to_target"), number("bps_to_source"));
+fn service_line(service: &ServiceTraffic, names: usize) -> String {
+    let (there, back) = (service.traffic.bps_to_target, service.traffic.bps_to_source);
     // Each direction has the limit for itself.
-    let (limit, used) = match number("bandwidth_limit_mbps") * 1_000_000 {
+    let (limit, used) = match u64::from(service.bandwidth_limit_mbps) * 1_000_000 {
         0 => ("none".to_owned(), String::new()),
-        limit => (rate_text(limit), format!("{}%", there.max(back) * 100 / limit)),
+        limit => (rate_text(limit), format!("{}%", there.max(back).saturating_mul(100) / limit)),
     };
     format!(
         "{:names$} {:>10} {:>10} {limit:>9} {used:>5} {:>6} {:>8}",
-        clipped(&visible(&plain(&service["name"])), names),
+        clipped(&visible(&service.name), names),
         rate_text(there),
         rate_text(back),
-        number("connections"),
-        number("refused_total"),
+        service.traffic.connections,
+        service.traffic.refused_total,
     )
 }
 
 /// Client, destination, protocol, service, rate and bytes.
 type FlowRow = [String; 6];
 
-fn flow_row(flow: &Value) -> FlowRow {
+fn flow_row(flow: &Flow) -> FlowRow {
     [
-        visible(&address_of(flow, "client")),
-        visible(&address_of(flow, "destination")),
-        visible(&plain(&flow["protocol"])),
-        visible(&plain(&flow["service_name"])),
-        rate_text(both_ways(flow, "bps")),
-        bytes_text(both_ways(flow, "bytes")),
+        visible(&address_of(flow, &flow.client)),
+        visible(&address_of(flow, &flow.destination)),
+        visible(&flow.protocol),
+        visible(or_empty(&flow.service_name)),
+        rate_text(flow_rate(flow)),
+        bytes_text(flow_bytes(flow)),
     ]
 }
 
@@ -269,15 +265,17 @@ fn clipped(text: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
     use serde_json::json;
 
     fn seen(services: usize, flows: usize) -> Seen {
         let service = |n: usize| {
-            with_traffic(json!({
+            ServiceTraffic::read(&json!({
                 "id": format!("svc_{n}"), "name": format!("lon-tyo-{n}"), "bandwidth_limit_mbps": 100 * n,
                 "traffic": { "bps_to_target": 8_100_000 * n, "bps_to_source": 95_000_000, "bytes_to_target": 1,
                     "bytes_to_source": 2, "connections": 12, "connections_total": 40, "refused_total": n },
             }))
+            .unwrap()
         };
         let flow = |n: usize| {
             json!({"id": format!("1-{n}"), "client": format!("10.71.1.2:{}", 40_000 + n), "destination": "10.71.2.2:443",
@@ -286,9 +284,9 @@ mod tests {
         };
         Seen {
             agent: "london".to_owned(),
-            services: (0..services).filter_map(service).collect(),
-            flows: (0..flows).map(flow).collect(),
-            open: flows as u64,
+            services: (0..services).map(service).collect(),
+            flows: (0..flows).map(|n| Flow::read(&flow(n)).unwrap()).collect(),
+            open: flows,
             trouble: None,
         }
     }
@@ -313,8 +311,8 @@ mod tests {
     fn an_ipv6_flow_keeps_its_service_and_its_figures_at_every_usual_width() {
         let mut seen = seen(1, 1);
         let client = "[fd91:1234:5678:9abc:def0:1234:5678:1]:40000";
-        seen.flows[0]["client"] = json!(client);
-        seen.flows[0]["destination"] = json!("[fd92:1234:5678:9abc:def0:1234:5678:1]:5432");
+        seen.flows[0].client = client.to_owned();
+        seen.flows[0].destination = "[fd92:1234:5678:9abc:def0:1234:5678:1]:5432".to_owned();
         for width in 60..=200 {
             let screen = lines(&seen, Order::Rate, false, false, width, 24);
             let line = screen.iter().find(|line| line.starts_with("[fd")).unwrap();
@@ -328,6 +326,6 @@ mod tests {
     #[test]
     fn a_ping_shows_its_protocol_and_no_port() {
         let ping = json!({"client": "10.71.1.2:0", "destination": "10.71.2.10:0", "protocol": "icmp"});
-        assert_eq!(flow_row(&ping)[..3], ["10.71.1.2", "10.71.2.10", "icmp"]);
+        assert_eq!(flow_row(&Flow::read(&ping).unwrap())[..3], ["10.71.1.2", "10.71.2.10", "icmp"]);
     }
 }

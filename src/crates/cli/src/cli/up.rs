@@ -1,22 +1,23 @@
 //! `arctic up` (cli.md §6): the first member of a cluster, and each further one by one line.
 
 use super::{
-    access,
+    access::{self, IssuedCredential},
     args::{Globals, UpArgs},
     bootstrap::{self, BootstrapRequest, given_recovery_token, read_license},
-    client::{ApiCall, Auth},
-    config,
+    client::Auth,
+    compat, config,
     errors::{CliError, Exit},
     install::command_to_start,
-    invitations::{self, NEXT_HOST, too_old},
-    license_create, names, output, peers,
+    invitations::{self, NEXT_HOST},
+    license_create, names, peers,
     session::{CliSession, agent_address, given},
     this_host,
     values::agent_url,
 };
+use arctic_agent::api::responses::{Bootstrapped, Peer};
 use arctic_cluster::license::TrustRoots;
-use arctic_core::model::{Endpoint, Invitation, Secret, check_peer_name, shell_word};
-use serde_json::{Value, json, value::RawValue};
+use arctic_core::model::{Endpoint, Invitation, check_peer_name, shell_word};
+use serde_json::{json, value::RawValue};
 use std::{path::Path, time::Duration};
 
 /// A new host tries some addresses, and has 30 s for it.
@@ -37,13 +38,13 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     // Several sessions follow, and a token on stdin can be read only once.
     let globals = &Globals { recovery_token: given_recovery_token(globals)?, ..globals.clone() };
     let new = CliSession::for_bootstrap(globals, agent.clone())?;
-    let identity = new.call(ApiCall::get("/v1/cluster/identity").public()).await.map_err(not_running)?;
-    let is_new = output::plain(&identity["cluster_id"]).is_empty();
+    let identity = new.identity().await.map_err(not_running)?;
+    let is_new = identity.cluster_id.is_empty();
     let session = if is_new {
         let made = bootstrap(&new, globals, args).await?;
-        enter(globals, new, &agent, &made).await?
+        enter(globals, new, &agent, made).await?
     } else {
-        of_member(globals, &agent, &output::plain(&identity["cluster_id"])).await?
+        of_member(globals, &agent, &identity.cluster_id).await?
     };
     match &invitation {
         Some(invitation) => join(&session, invitation).await,
@@ -67,7 +68,7 @@ fn not_running(error: CliError) -> CliError {
 }
 
 /// Makes the agent a member: of the cluster that invites it, or the first one of its own.
-async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result<Value, CliError> {
+async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result<Bootstrapped, CliError> {
     let token = given(&globals.recovery_token);
     let license = match &args.join {
         Some(_) => None,
@@ -86,10 +87,7 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     let (license, invitation) = (license.as_deref(), args.join.as_deref().map(str::trim));
     let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None };
     let made = bootstrap::send(&new.client, || request.call().patience(BOOTSTRAP_PATIENCE), token).await;
-    made.map_err(|e| match e.text.contains("unknown field `invitation`") {
-        true => too_old(e),
-        false => e,
-    })
+    made.map_err(compat::explain_failed_join)
 }
 
 /// `beside`: the config file, beside which the operator's own license and its key are.
@@ -104,11 +102,16 @@ fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result
 }
 
 /// Keeps the credential that was given out this once, and goes on with it.
-async fn enter(globals: &Globals, mut new: CliSession, agent: &Endpoint, made: &Value) -> Result<CliSession, CliError> {
-    let [client_id, secret] = ["client_id", "client_secret"].map(|key| output::plain(&made[key]));
-    new.client.auth = Auth::Credential { client_id, client_secret: Secret::from_input(&secret) };
+async fn enter(
+    globals: &Globals,
+    mut new: CliSession,
+    agent: &Endpoint,
+    made: Bootstrapped,
+) -> Result<CliSession, CliError> {
+    let credential = IssuedCredential::new(made.client_id, made.client_secret);
+    new.client.auth = credential.auth();
     use_recovery_token_if_internal(globals, &mut new).await?;
-    let login = access::keep_login(globals, &new, Some(made)).await?;
+    let login = access::keep_login(globals, &new, Some(credential)).await?;
     open(globals, agent, &login.cluster_id).await
 }
 
@@ -145,45 +148,53 @@ async fn open(globals: &Globals, agent: &Endpoint, cluster: &str) -> Result<CliS
 }
 
 async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliError> {
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
-    let known = inviter_among(&session.peers().await?, &output::plain(&identity["cluster_id"]), invitation)?;
-    let is_member = known.is_some();
-    let inviter = match known {
-        Some(inviter) => inviter,
-        None => {
+    let identity = session.identity().await?;
+    let membership = membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
+    let is_member = !matches!(membership, Membership::Alone);
+    let inviter = match membership {
+        Membership::WithInviter(inviter) => Some(*inviter),
+        Membership::WithOthers => None,
+        Membership::Alone => {
             let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
-            peers::join(session, &body).await.map_err(half_way)?
+            Some(peers::join(session, &body).await.map_err(half_way)?)
         }
     };
     let own = session.own_peer().await?;
-    let cluster = output::plain(&session.call(ApiCall::get("/v1/cluster/identity").public()).await?["cluster_id"]);
-    let [name, with] = [&own, &inviter].map(|peer| output::plain(&peer["name"]));
+    let cluster = session.identity().await?.cluster_id;
+    let (name, with) = (&own.name, inviter.as_ref().map_or("", |peer| &peer.name));
     let already = if is_member { " already; nothing was changed" } else { "" };
     let text = format!("{name} is a member of cluster {cluster}{already}");
-    let object = json!({ "peer_id": own["id"], "name": name, "cluster_id": cluster, "joined": inviter["id"],
-        "invitation": null, "expires_at": null });
+    let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, 
+        "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
     session.print_result(&text, object)?;
-    tell_next(session, if with.is_empty() { "PEER" } else { &with });
+    tell_next(session, if with.is_empty() { "PEER" } else { with });
     session.log.hint("One more host: arctic peers invite");
     Ok(())
 }
 
-/// The member that made the invitation, where the called agent is a member with it already; null where it only knows others
-/// of that cluster.
-fn inviter_among(peers: &[Value], cluster_id: &str, invitation: &Invitation) -> Result<Option<Value>, CliError> {
+/// How the called agent is related to the cluster that invites it.
+enum Membership {
+    /// It has no other members, so it can join.
+    Alone,
+    /// It is already a member together with this peer, which made the invitation.
+    WithInviter(Box<Peer>),
+    /// It is already a member of that cluster, but knows only other peers of it.
+    WithOthers,
+}
+
+fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) -> Result<Membership, CliError> {
     let key = invitation.public_key.to_string();
-    let is_inviter = |peer: &Value| peer["public_key"] == key.as_str();
-    let trusted = |peer: &Value| ["healthy", "unhealthy"].iter().any(|status| peer["status"] == *status);
-    let (own, others): (Vec<&Value>, Vec<&Value>) = peers.iter().partition(|peer| peer["is_local"] == true);
-    let members: Vec<&Value> = others.into_iter().filter(|peer| trusted(peer)).collect();
-    if own.into_iter().any(is_inviter) {
+    let is_inviter = |peer: &Peer| peer.public_key == key;
+    let (own, mut members): (Vec<Peer>, Vec<Peer>) = peers.into_iter().partition(|peer| peer.is_local);
+    members.retain(|peer| matches!(peer.status.as_str(), "healthy" | "unhealthy"));
+    if own.iter().any(is_inviter) {
         let error = CliError::usage("this agent made the invitation itself");
         return Err(error.with_hint("type the line on the next host"));
     }
     match members.iter().find(|peer| is_inviter(peer)) {
-        Some(inviter) => Ok(Some(Value::clone(inviter))),
-        None if members.is_empty() => Ok(None),
-        None if cluster_id == invitation.cluster_id.to_string() => Ok(Some(Value::Null)),
+        Some(inviter) => Ok(Membership::WithInviter(Box::new(inviter.clone()))),
+        None if members.is_empty() => Ok(Membership::Alone),
+        None if cluster_id == invitation.cluster_id.to_string() => Ok(Membership::WithOthers),
         None => Err(CliError::new(Exit::General, "CONFLICT", "this agent is a member of another cluster")
             .with_fact("cluster", cluster_id)
             .with_fact("other members", members.len().to_string())
@@ -212,15 +223,15 @@ fn tell_next(session: &CliSession, peer: &str) {
 /// The called agent is a member: says so, and how the next host becomes one.
 async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError> {
     let own = session.own_peer().await?;
-    let cluster = output::plain(&session.call(ApiCall::get("/v1/cluster/identity").public()).await?["cluster_id"]);
-    let name = output::plain(&own["name"]);
+    let cluster = session.identity().await?.cluster_id;
+    let name = &own.name;
     let text = match is_new {
         true => format!("{name} is the first member of cluster {cluster}"),
         false => format!("{name} is a member of cluster {cluster} already; nothing was changed"),
     };
     let made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
-    let object = json!({ "peer_id": own["id"], "name": name, "cluster_id": cluster, "joined": null,
-        "invitation": made["invitation"], "expires_at": made["expires_at"] });
+    let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
+        "invitation": made.invitation, "expires_at": made.expires_at });
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
     session.log.hint(&invitations::good_for(&made));
     tell_next(session, "NAME");
@@ -230,7 +241,7 @@ async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_core::model::{ClusterId, Rng, SigningKey, UnixTime};
+    use arctic_core::model::{ClusterId, PublicKey, Rng, SigningKey, UnixTime};
 
     #[test]
     fn an_open_build_makes_its_license_and_one_of_a_vendor_asks_for_it() {
@@ -252,19 +263,25 @@ mod tests {
         let [inviter, other] = [1, 2].map(|seed| SigningKey::from_seed([seed; 32]).public());
         let [ours, theirs] = [1, 2].map(|ms| ClusterId::mint(UnixTime::from_ms(ms), &mut rng));
         let invitation = Invitation::mint(ours, inviter, vec![], &mut rng);
-        let peer = |key, is_local: bool, status: &str| json!({"public_key":key,"is_local":is_local,"status":status});
-        let judged = |peers: &[Value], cluster: ClusterId| inviter_among(peers, &cluster.to_string(), &invitation);
+        let peer = |key: PublicKey, is_local: bool, status: &str| Peer {
+            public_key: key.to_string(),
+            is_local,
+            status: status.to_owned(),
+            ..Peer::default()
+        };
+        let judged =
+            |peers: &[Peer], cluster: ClusterId| membership_of(peers.to_vec(), &cluster.to_string(), &invitation);
         let own = peer(other, true, "healthy");
 
-        assert_eq!(judged(std::slice::from_ref(&own), theirs), Ok(None));
+        assert!(matches!(judged(std::slice::from_ref(&own), theirs), Ok(Membership::Alone)));
         // Removed by the others, or known by gossip alone.
-        assert_eq!(judged(&[own.clone(), peer(inviter, false, "discovered")], ours), Ok(None));
-        let member = peer(inviter, false, "unhealthy");
-        assert_eq!(judged(&[own.clone(), member.clone()], ours), Ok(Some(member)));
+        assert!(matches!(judged(&[own.clone(), peer(inviter, false, "discovered")], ours), Ok(Membership::Alone)));
+        let with_inviter = judged(&[own.clone(), peer(inviter, false, "unhealthy")], ours);
+        assert!(matches!(with_inviter, Ok(Membership::WithInviter(found)) if found.public_key == inviter.to_string()));
         let third = peer(SigningKey::from_seed([3; 32]).public(), false, "healthy");
-        assert_eq!(judged(&[own.clone(), third.clone()], ours), Ok(Some(Value::Null)));
-        assert_eq!(judged(&[own, third], theirs).unwrap_err().text, "this agent is a member of another cluster");
-        let itself = judged(&[peer(inviter, true, "healthy")], ours).unwrap_err();
+        assert!(matches!(judged(&[own.clone(), third.clone()], ours), Ok(Membership::WithOthers)));
+        assert_eq!(judged(&[own, third], theirs).err().unwrap().text, "this agent is a member of another cluster");
+        let itself = judged(&[peer(inviter, true, "healthy")], ours).err().unwrap();
         assert_eq!(itself.text, "this agent made the invitation itself");
     }
 

@@ -105,6 +105,11 @@ pub fn agent_url(endpoint: &Endpoint) -> String {
     format!("http://{endpoint}")
 }
 
+/// Parses an optional field of a response. A text that this version cannot parse counts as absent.
+pub fn parsed<T: std::str::FromStr>(text: &Option<String>) -> Option<T> {
+    text.as_ref()?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

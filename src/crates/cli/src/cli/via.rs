@@ -2,16 +2,18 @@
 
 use super::{
     client::ApiCall,
+    compat,
     errors::{CliError, Exit},
-    output,
     session::CliSession,
 };
+use arctic_agent::api::responses::{Response, Service, key};
 use arctic_core::model::{RouteSettings, check_route};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub struct Carrier {
-    /// Id and name; the id of one that a dry run would make is null.
-    pub service: Value,
+    /// Empty for a service that a dry run would create.
+    pub id: String,
+    pub name: String,
     pub is_new: bool,
     /// Of a new one.
     pub transport: &'static str,
@@ -28,16 +30,13 @@ pub fn check(route: &RouteSettings) -> Result<(), CliError> {
 pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
     let path = format!("/v1/services/{id}");
     let deleted = async {
-        let service = session.call(ApiCall::get(&path).here()).await?;
-        if service["routes"].as_array().is_some_and(|routes| !routes.is_empty()) {
+        let service: Service = session.call(ApiCall::get(&path).here()).await?;
+        if service.routes.as_ref().is_some_and(|routes| !routes.is_empty()) {
             return Ok(false);
         }
         let call = ApiCall::delete(&path);
-        let call = match service["version"].as_u64() {
-            Some(version) => call.if_match(version),
-            None => call,
-        };
-        session.call(call).await.map(|_| true)
+        let call = if service.has(key!(Service.version)) { call.if_match(service.version) } else { call };
+        session.call::<Value>(call).await.map(|_| true)
     };
     match deleted.await {
         Ok(false) => error,
@@ -51,24 +50,19 @@ pub async fn carrier(session: &CliSession, peer: &str) -> Result<Carrier, CliErr
     let target = session.peer_id_here("peer", peer).await?;
     let own = session.own_peer().await?;
     let mut found = session.services().await?;
-    found.retain(|s| s["source_peer_id"] == own["id"] && s["target_peer_id"] == target.as_str());
+    found.retain(|s| s.source_peer_id == own.id && s.target_peer_id == target);
     match found.len() {
         0 => {
-            let create = async |transport| {
-                let body = json!({ "target_peer_id": target, "transport_type": transport });
-                session.write(ApiCall::post("/v1/services", &body)).await.map(|made| (made, transport))
-            };
-            // Agents of earlier releases know no `auto`.
-            let (made, transport) = match create("auto").await {
-                Err(e) if e.code == "INVALID_TRANSPORT" => create("tcp").await?,
-                made => made?,
-            };
-            let id = if session.writing.dry_run { Value::Null } else { made["id"].clone() };
-            Ok(Carrier { service: json!({ "id": id, "name": made["name"] }), is_new: true, transport })
+            let (made, transport) = compat::create_with_best_transport(session, &target).await?;
+            let id = if session.writing.dry_run { String::new() } else { made.id };
+            Ok(Carrier { id, name: made.name, is_new: true, transport })
         }
-        1 => Ok(Carrier { service: found.remove(0), is_new: false, transport: "" }),
+        1 => {
+            let Service { id, name, .. } = found.remove(0);
+            Ok(Carrier { id, name, is_new: false, transport: "" })
+        }
         many => {
-            let names: Vec<String> = found.iter().map(|s| output::plain(&s["name"])).collect();
+            let names: Vec<String> = found.iter().map(|s| s.name.clone()).collect();
             Err(CliError::usage(format!("{many} services go to that peer: name one of them"))
                 .with_fact("services", names.join(", "))
                 .with_hint(format!("arctic routes add NETWORK --service {}", names[0])))

@@ -8,6 +8,7 @@
 //! ```
 
 mod comments;
+mod compat;
 mod diagnostic;
 mod export;
 mod fields;

@@ -1,6 +1,7 @@
 //! The order of a plan's writes (compose.md §4). A step that failed takes those with it that need what it makes.
 
 use super::{
+    compat,
     live::LiveService,
     model::{ClusterFile, Service},
     plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, route_body},
@@ -158,8 +159,8 @@ pub fn create_steps(service: &Service) -> Lane {
     let name = &service.name;
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
-    // Released agents refuse a field that they do not know, even with its default value.
-    body.retain(|key, value| !value.is_null() && (key != "fail_closed" || service.fail_closed));
+    body.retain(|_, value| !value.is_null());
+    compat::omit_default_fail_closed(&mut body);
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
     }

@@ -14,12 +14,13 @@ use crate::{
         args::{ApplyArgs, DiffArgs, EnvArg, Globals, ReachArgs},
         client::ApiCall,
         errors::{CliError, Exit},
-        files, output,
+        files,
         prompt::{confirm, must_ask},
         session::{CliSession, print},
     },
     compose::{self, Plan, Rules, SavedPlan, Symbol, Work, steps},
 };
+use arctic_agent::api::responses::{LicenseState, PendingList, Response, Usage, key};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -219,9 +220,7 @@ async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete:
     let known = match &live.cluster_id {
         Some(id) => Ok(id.clone()),
         // Of a cluster that began with this run.
-        None => {
-            session.call(ApiCall::get("/v1/cluster/identity").public()).await.map(|i| output::plain(&i["cluster_id"]))
-        }
+        None => session.identity().await.map(|identity| identity.cluster_id),
     };
     let remembered = known
         .map_err(|e| e.text)
@@ -239,7 +238,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     if !job.only_services {
         refuse_unconfirmed(&survey.session).await?;
     }
-    survey.session.call(ApiCall::sync()).await?;
+    survey.session.call::<Value>(ApiCall::sync()).await?;
     survey.live = survey::of_session(&survey.session).await?;
     if !job.only_services {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;
@@ -265,11 +264,11 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
 /// At its deadline an earlier change that nobody confirmed would undo this one too.
 async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // An agent that does not know of it, or does not tell this caller, has never stood in the way.
-    let answer = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
-    let Some(pending) = answer["pending"].as_array().and_then(|all| all.first()) else { return Ok(()) };
+    let answer: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
+    let Some(pending) = answer.pending.first() else { return Ok(()) };
     let text = "an earlier change waits for its confirmation";
     let error = CliError::new(Exit::General, "CONFLICT", text);
-    let error = error.with_fact("undone at", output::plain(&pending["deadline"]));
+    let error = error.with_fact("undone at", &pending.deadline);
     Err(error.with_hint("arctic compose confirm, or wait until it is undone"))
 }
 
@@ -285,9 +284,8 @@ fn what_goes(plan: &Plan) -> Vec<String> {
 
 /// How many more services the license allows.
 async fn spare_services(session: &CliSession) -> Result<Option<u64>, CliError> {
-    let license = session.call(ApiCall::get("/v1/license")).await?;
-    let number = |key: &str| license["services"][key].as_u64();
-    Ok(number("max").zip(number("used")).map(|(max, used)| max.saturating_sub(used)))
+    let LicenseState { services, .. } = session.call(ApiCall::get("/v1/license")).await?;
+    Ok(services.has(key!(Usage.max)).then(|| u64::from(services.max).saturating_sub(services.used as u64)))
 }
 
 fn report(session: &CliSession, job: &Job, outcome: &RunSummary) -> Result<(), CliError> {

@@ -5,9 +5,9 @@ use crate::cli::{
     client::ApiCall,
     errors::CliError,
     files::{self, FileLock},
-    output,
     session::CliSession,
 };
+use arctic_agent::api::responses::LockState;
 use arctic_core::model::{Mono, Secret};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ impl Lease {
         if claimed.as_ref().is_err_and(|e| e.code != NO_ANSWER) {
             keep(session, note.as_ref(), earlier.as_deref());
         }
-        let token = output::plain(&claimed?["lock"]["token"]);
+        let token = claimed?.lock.and_then(|lock| lock.token?).unwrap_or_default();
         keep(session, note.as_ref(), Some(&token));
         *session.client.lock.borrow_mut() = Some(Secret::from_input(&token));
         let clock = SystemClock::new();
@@ -77,13 +77,13 @@ impl Lease {
         }
         self.renewed.set(now);
         session
-            .call(ApiCall::post("/v1/cluster/lock", &json!({ "token": self.token, "ttl_s": self.ttl_s })))
+            .call::<Value>(ApiCall::post("/v1/cluster/lock", &json!({ "token": self.token, "ttl_s": self.ttl_s })))
             .await
             .map(drop)
     }
 
     pub async fn give_back(self, session: &CliSession) -> Result<(), CliError> {
-        let released = session.call(ApiCall::delete("/v1/cluster/lock")).await;
+        let released = session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await;
         session.client.lock.take();
         if let (Ok(_), Some(note)) = (&released, &self.note) {
             let _ = fs::remove_file(&note.path);
@@ -93,7 +93,7 @@ impl Lease {
 }
 
 /// Asks for the lock. Where the called agent knows of no holder, other members have only not heard of its release yet.
-async fn claim(session: &CliSession, body: &Value) -> Result<Value, CliError> {
+async fn claim(session: &CliSession, body: &Value) -> Result<LockState, CliError> {
     let clock = SystemClock::new();
     let started = clock.mono();
     loop {
@@ -101,8 +101,8 @@ async fn claim(session: &CliSession, body: &Value) -> Result<Value, CliError> {
             Err(e) if e.code == LOCKED => e,
             other => return other,
         };
-        let Ok(held) = session.call(ApiCall::get("/v1/cluster/lock")).await else { return Err(refused) };
-        if !held["lock"].is_null() || clock.mono() - started > RELEASED_WITHIN {
+        let Ok(held) = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await else { return Err(refused) };
+        if held.lock.is_some() || clock.mono() - started > RELEASED_WITHIN {
             return Err(refused);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -125,14 +125,14 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
 /// its token is known by its purpose, and to the agent by its credential.
 async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
-    let held = session.call(ApiCall::get("/v1/cluster/lock")).await;
-    let is_its = held.is_ok_and(|held| held["lock"]["purpose"] == purpose);
-    is_its && session.call(ApiCall::delete("/v1/cluster/lock")).await.is_ok()
+    let held = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await;
+    let is_its = held.is_ok_and(|held| held.lock.is_some_and(|lock| lock.purpose == purpose));
+    is_its && session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await.is_ok()
 }
 
 async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
     *session.client.lock.borrow_mut() = Some(Secret::from_input(token));
-    let released = session.call(ApiCall::delete("/v1/cluster/lock")).await;
+    let released = session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await;
     session.client.lock.take();
     released.map(drop)
 }

@@ -26,10 +26,9 @@ use super::{
     args::{ComposeCommand, Globals},
     client::ApiCall,
     errors::CliError,
-    output,
     session::{CliSession, given},
 };
-use serde_json::Value;
+use arctic_agent::api::responses::Confirmed;
 
 const PENDING_CONFIRM: &str = "/v1/cluster/pending-confirm";
 
@@ -60,18 +59,17 @@ fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
 
 async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let answer = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
-    let names = |key: &str| answer[key].as_array().map_or(0, Vec::len);
-    for peer in answer["unreached"].as_array().into_iter().flatten() {
-        session.log.warn(&format!("peer {} was not reached: it reverts its changes", output::plain(peer)));
+    let answer: Confirmed = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
+    for peer in &answer.unreached {
+        session.log.warn(&format!("peer {peer} was not reached: it reverts its changes"));
     }
-    let text = match names("confirmed") {
+    let text = match answer.confirmed.len() {
         0 => "Nothing waits for a confirmation".to_owned(),
         1 => "Confirmed: the changes of 1 peer stay".to_owned(),
         n => format!("Confirmed: the changes of {n} peers stay"),
     };
-    let unreached = names("unreached");
-    session.print_result(&text, answer)?;
+    let unreached = answer.unreached.len();
+    session.print_result(&text, answer.json)?;
     if unreached > 0 {
         let text = format!("{unreached} peers were not reached and will revert");
         return Err(CliError::new(super::errors::Exit::Degraded, "PARTIAL_FAILURE", text)
@@ -81,7 +79,7 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// A text field of an answer as an id.
-fn id_of<I: std::str::FromStr<Err = arctic_core::model::IdError>>(value: &Value) -> Result<I, CliError> {
+fn id_of<I: std::str::FromStr<Err = arctic_core::model::IdError>>(text: &str) -> Result<I, CliError> {
     let wrong = |e: arctic_core::model::IdError| CliError::new(super::errors::Exit::General, "INTERNAL", e.to_string());
-    value.as_str().unwrap_or_default().parse::<I>().map_err(wrong)
+    text.parse::<I>().map_err(wrong)
 }

@@ -14,13 +14,14 @@ use crate::{
         client::{ApiCall, Auth},
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
-        output,
+        output::{self, or_empty},
         peers::{ADD_PATIENCE, fold_newcomer},
         session::CliSession,
         together::together,
     },
     compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
 };
+use arctic_agent::api::responses::{self, Confirmed, NewPendingChange, Response, Service};
 use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
@@ -320,13 +321,13 @@ impl<'a> Run<'a> {
                 body.insert("source_peer_id".to_owned(), json!(self.peer_id(source)?));
                 body.insert("target_peer_id".to_owned(), json!(self.peer_id(target)?));
                 let body = Value::Object(body);
-                let made = self.write_once_free(|| ApiCall::post("/v1/services", &body)).await?;
-                self.services.borrow_mut().insert(name.clone(), id_of(&made["id"])?);
+                let made: Service = self.write_once_free(|| ApiCall::post("/v1/services", &body)).await?;
+                self.services.borrow_mut().insert(name.clone(), id_of(&made.id)?);
                 Ok(())
             }
             Work::Update { id, route, version, body } => {
                 let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
-                self.write_once_free(|| ApiCall::put(path.clone(), &body).if_match(*version)).await.map(drop)
+                self.write_once_free::<Value>(|| ApiCall::put(path.clone(), &body).if_match(*version)).await.map(drop)
             }
             Work::Delete { id, route, version } => {
                 self.gone(ApiCall::delete(path_of(*id, *route)).if_match(*version)).await?;
@@ -341,7 +342,7 @@ impl<'a> Run<'a> {
                 let add = || ApiCall::post(path.clone(), &body);
                 // An owner reads only so many long bodies at one time.
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
-                self.write_once_heard(add, is_early).await.map(drop)
+                self.write_once_heard::<Value>(add, is_early).await.map(drop)
             }
             Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } => {
                 let text = format!("the step on peer {peer} comes among those on services");
@@ -350,28 +351,28 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn write(&self, call: ApiCall) -> Result<Value, CliError> {
-        let answer = self.session.call(self.session.writing.call(call.applied())).await?;
-        self.session.show_notices(&answer);
-        if let Err(e) = self.session.writing.check(&answer) {
+    async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
+        let answer: T = self.session.call(self.session.writing.call(call.applied())).await?;
+        self.session.show_notices(answer.json())?;
+        if let Err(e) = self.session.writing.check(answer.json()) {
             self.not_applied.borrow_mut().get_or_insert(e);
         }
         Ok(answer)
     }
 
     /// As `write`, for what may need a name or a place that this run made free.
-    async fn write_once_free(&self, call: impl Fn() -> ApiCall) -> Result<Value, CliError> {
+    async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_heard(call, |code| self.deleted_any.get() && is_taken(code)).await
     }
 
     /// As `write`, for what rests on an earlier write of this run: the agent that has to know of that may hear of it a moment
     /// later. `is_early` knows the refusals until then.
-    async fn write_once_heard(
+    async fn write_once_heard<T: Response>(
         &self,
         call: impl Fn() -> ApiCall,
         is_early: impl Fn(&str) -> bool,
-    ) -> Result<Value, CliError> {
+    ) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
@@ -386,7 +387,7 @@ impl<'a> Run<'a> {
 
     /// What somebody else has deleted meanwhile is as gone as it should be.
     async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
-        match self.write(call).await {
+        match self.write::<Value>(call).await {
             Err(e) if e.code != "NOT_FOUND" => Err(e),
             _ => Ok(()),
         }
@@ -425,7 +426,7 @@ impl<'a> Run<'a> {
         let request = BootstrapRequest { license: Some(license), invitation: None, name: Some(name), endpoints };
         let client = survey::public_client(self.session, peer.endpoints.clone());
         let answer = bootstrap::send(&client, || request.call(), None).await?;
-        let id: PeerId = id_of(&answer["peer_id"])?;
+        let id: PeerId = id_of(or_empty(&answer.peer_id))?;
         self.peers.insert(name.to_owned(), id);
         let agent = client.agent().or(peer.endpoints.first());
         if let (true, Some(path), Some(agent)) = (self.job.save_config, &self.session.config_path, agent) {
@@ -440,7 +441,7 @@ impl<'a> Run<'a> {
         }
         if first {
             self.seat = Some(id);
-            let seat = Seat { peer, id, cluster_id: output::plain(&answer["cluster_id"]) };
+            let seat = Seat { peer, id, cluster_id: answer.cluster_id.unwrap_or_default() };
             survey::use_agent_of(self.globals, self.session, &seat)?;
             self.lease = Some(Lease::take(self.session, &seat.cluster_id, &self.job.purpose).await?);
         }
@@ -453,11 +454,11 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let body = json!({ "endpoints": peer.endpoints, "name": name });
-        match self.session.call(ApiCall::post("/v1/peers", &body).patience(ADD_PATIENCE)).await {
+        match self.session.call::<responses::Peer>(ApiCall::post("/v1/peers", &body).patience(ADD_PATIENCE)).await {
             Ok(added) => {
-                let id: PeerId = id_of(&added["id"])?;
+                let id: PeerId = id_of(&added.id)?;
                 self.peers.insert(name.to_owned(), id);
-                self.session.log.warnings_of(&added);
+                self.session.log.warn_all(added.warnings.iter().flatten());
             }
             // By gossip since the plan was made.
             Err(e) if e.code == "ALREADY_EXISTS" && self.peers.contains_key(name) => {}
@@ -492,7 +493,7 @@ impl<'a> Run<'a> {
             };
             if settings != PeerSettings::default() {
                 let call = ApiCall::put(format!("/v1/peers/{id}"), &json!(settings));
-                self.session.call(self.at(call, viewer)).await?;
+                self.session.call::<Value>(self.at(call, viewer)).await?;
             }
         }
         Ok(())
@@ -503,7 +504,11 @@ impl<'a> Run<'a> {
         if Some(peer) == self.seat { call } else { call.at(peer) }
     }
 
-    async fn rows_once_known(&self, viewer: PeerId, wanted: &[(&Peer, PeerId)]) -> Result<Vec<Value>, CliError> {
+    async fn rows_once_known(
+        &self,
+        viewer: PeerId,
+        wanted: &[(&Peer, PeerId)],
+    ) -> Result<Vec<responses::Peer>, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
@@ -551,9 +556,9 @@ impl<'a> Run<'a> {
                 body["id"] = json!(way_back.id);
             }
             let call = ApiCall::post(PENDING_CONFIRM, &body);
-            match self.session.call(self.at(call, owner)).await {
+            match self.session.call::<NewPendingChange>(self.at(call, owner)).await {
                 Ok(armed) => {
-                    let new = || WayBack { id: output::plain(&armed["pending"]["id"]), owners: Vec::new() };
+                    let new = || WayBack { id: armed.pending.id, owners: Vec::new() };
                     way_back.get_or_insert_with(new).owners.push(owner);
                 }
                 Err(e) => {
@@ -571,10 +576,9 @@ impl<'a> Run<'a> {
 
     /// Where nothing was changed there is nothing to undo but what others do until the deadline.
     async fn disarm(&self, way_back: &WayBack) {
-        let ended = self.session.call(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
-        let is_kept_at = |answer: &Value, owner: &PeerId| {
-            answer["unreached"].as_array().is_some_and(|silent| silent.contains(&json!(owner)))
-        };
+        let ended =
+            self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
+        let is_kept_at = |answer: &Confirmed, owner: &PeerId| answer.unreached.contains(&owner.to_string());
         let is_ended = ended.is_ok_and(|answer| !way_back.owners.iter().any(|owner| is_kept_at(&answer, owner)));
         if !is_ended {
             let text = "what was kept to undo this apply is still there, and would undo later changes: end it by";
@@ -618,9 +622,8 @@ impl<'a> Run<'a> {
         let mut entry = match (&self.session.cluster, &self.session.client.auth) {
             (Some(key), _) => ClusterEntry { cluster_id: key.clone(), ..ClusterEntry::default() },
             (None, Auth::Credential { client_id, client_secret }) => {
-                let identity = self.session.call(ApiCall::get("/v1/cluster/identity").public()).await.ok()?;
+                let cluster_id = self.session.identity().await.ok()?.cluster_id;
                 let (client_id, client_secret) = (client_id.clone(), client_secret.reveal().to_owned());
-                let cluster_id = output::plain(&identity["cluster_id"]);
                 ClusterEntry { cluster_id, client_id, client_secret, ..ClusterEntry::default() }
             }
             _ => return None,
@@ -640,9 +643,9 @@ fn path_of(service: ServiceId, route: Option<RouteId>) -> String {
     format!("/v1/services/{service}{route}")
 }
 
-fn row_of(rows: &[Value], id: PeerId) -> Option<&Value> {
+fn row_of(rows: &[responses::Peer], id: PeerId) -> Option<&responses::Peer> {
     let id = id.to_string();
-    rows.iter().find(|row| row["id"] == id.as_str())
+    rows.iter().find(|row| row.id == id)
 }
 
 fn need_words(need: &Need) -> String {

@@ -7,17 +7,17 @@ use crate::{
         client::{ApiCall, Auth, Client},
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
-        files, output,
-        session::{CliSession, agent_address, given, list_of},
+        files,
+        session::{CliSession, agent_address, given},
         together::together,
         tokens::TokenCache,
+        values::parsed,
     },
     compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, View},
 };
-use arctic_core::model::{Endpoint, PeerId, Secret};
-use ipnet::IpNet;
+use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, key};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret};
 use serde::Deserialize;
-use serde_json::Value;
 use std::{collections::BTreeMap, path::Path};
 
 /// Of an agent with `API_ACCESS=internal`, also where another one passes the request on.
@@ -264,17 +264,15 @@ pub fn public_client(session: &CliSession, agents: Vec<Endpoint>) -> Client {
 }
 
 async fn who(client: &Client) -> Result<Answered, CliError> {
-    let identity = client.json(ApiCall::get("/v1/cluster/identity").public()).await?;
-    match identity["cluster_id"].as_str() {
-        None | Some("") => Ok((Contact::Unbootstrapped, String::new())),
-        Some(cluster) => Ok((Contact::Bootstrapped(id_of(&identity["peer_id"])?), cluster.to_owned())),
-    }
+    let Identity { peer_id, cluster_id, .. } = client.json(ApiCall::identity()).await?;
+    let contact = if cluster_id.is_empty() { Contact::Unbootstrapped } else { Contact::Bootstrapped(id_of(&peer_id)?) };
+    Ok((contact, cluster_id))
 }
 
 /// The peers as another member sees them.
-pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<Value>, CliError> {
-    let answer = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
-    Ok(list_of(answer, "peers"))
+pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
+    let answer: PeerList = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
+    Ok(answer.peers)
 }
 
 /// Asks every member that can be reached how it sees the others; what differs is worth a warning.
@@ -283,16 +281,16 @@ pub async fn all_views(session: &CliSession, live: &mut Live) {
         if live.peers.iter().any(|p| p.views.contains_key(&id)) {
             continue;
         }
-        let seen = session.call(ApiCall::get("/v1/peers").at(id)).await;
-        if let Err(e) = seen.and_then(|answer| add_view(live, id, &list_of(answer, "peers"))) {
+        let seen = session.call::<PeerList>(ApiCall::get("/v1/peers").at(id)).await;
+        if let Err(e) = seen.and_then(|answer| add_view(live, id, &answer.peers)) {
             session.log.debug(&format!("peer {id} was not asked: {}", e.text));
         }
     }
 }
 
-fn add_view(live: &mut Live, viewer: PeerId, rows: &[Value]) -> Result<(), CliError> {
+fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), CliError> {
     for row in rows.iter().filter(|row| is_member(row)) {
-        let id: PeerId = id_of(&row["id"])?;
+        let id: PeerId = id_of(&row.id)?;
         if let Some(peer) = live.peers.iter_mut().find(|p| p.id == id) {
             peer.views.insert(viewer, view_of(row));
         }
@@ -301,90 +299,83 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[Value]) -> Result<(), CliEr
 }
 
 /// Who is not trusted yet has no record, and so no name of its own.
-pub fn is_member(row: &Value) -> bool {
-    !row["self_name"].is_null()
+pub fn is_member(row: &PeerRow) -> bool {
+    row.self_name.is_some()
 }
 
-pub fn view_of(row: &Value) -> View {
-    View { name: output::plain(&row["name"]), qos_enabled: row["qos_enabled"] != false }
+pub fn view_of(row: &PeerRow) -> View {
+    // Shaping is enabled unless the agent says otherwise.
+    View { name: row.name.clone(), qos_enabled: row.qos_enabled || !row.has(key!(PeerRow.qos_enabled)) }
 }
 
 /// What the called agent knows: members as it sees them, services with their routes.
 pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
-    let identity = session.call(ApiCall::get("/v1/cluster/identity").public()).await?;
-    let mut live = Live { cluster_id: Some(output::plain(&identity["cluster_id"])), ..Live::default() };
+    let mut live = Live { cluster_id: Some(session.identity().await?.cluster_id), ..Live::default() };
     let rows = session.peers().await?;
-    let own = rows.iter().find(|row| row["is_local"] == true);
+    let own = rows.iter().find(|row| row.is_local);
     for row in rows.iter().filter(|row| is_member(row)) {
         live.peers.push(peer_of(session, row)?);
     }
     live.peers.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     if let Some(own) = own {
-        add_view(&mut live, id_of(&own["id"])?, &rows)?;
+        add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
     for service in session.services_with_routes().await? {
-        live.services.push(service_of(&service)?);
+        live.services.push(service_of(service)?);
     }
     live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     applied::mark(&mut live);
     Ok(live)
 }
 
-fn peer_of(session: &CliSession, row: &Value) -> Result<LivePeer, CliError> {
-    let listed = row["endpoints"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let mut endpoints: Vec<Endpoint> = listed.filter_map(|e| e.parse().ok()).collect();
-    let id: PeerId = id_of(&row["id"])?;
+fn peer_of(session: &CliSession, row: &PeerRow) -> Result<LivePeer, CliError> {
+    let mut endpoints: Vec<Endpoint> = row.endpoints.iter().filter_map(|e| e.parse().ok()).collect();
+    let id: PeerId = id_of(&row.id)?;
     if endpoints.is_empty() {
         endpoints = endpoints_in_config(session, row, id);
     }
     let View { name, qos_enabled } = view_of(row);
-    let api_access = serde_json::from_value(row["api_access"].clone()).unwrap_or_default();
+    let api_access = row.api_access.as_deref().and_then(ApiAccess::from_text);
     Ok(LivePeer { id, name, endpoints, qos_enabled, api_access, views: BTreeMap::new() })
 }
 
 /// An agent may not know the addresses that others reach it at: those of the config file count, then the called one.
-fn endpoints_in_config(session: &CliSession, row: &Value, id: PeerId) -> Vec<Endpoint> {
+fn endpoints_in_config(session: &CliSession, row: &PeerRow, id: PeerId) -> Vec<Endpoint> {
     let id = id.to_string();
     let entry = session.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id));
     let listed = entry.map(|p| p.addresses()).unwrap_or_default();
-    match listed.is_empty() && row["is_local"] == true {
+    match listed.is_empty() && row.is_local {
         true => session.client.agent().cloned().into_iter().collect(),
         false => listed,
     }
 }
 
-fn service_of(row: &Value) -> Result<LiveService, CliError> {
-    let cidr = |value: &Value| value.as_str().and_then(|t| t.parse::<IpNet>().ok());
-    let mut service = LiveService {
-        id: id_of(&row["id"])?,
-        version: row["version"].as_u64().unwrap_or_default(),
-        name: output::plain(&row["name"]),
-        source: id_of(&row["source_peer_id"])?,
-        target: id_of(&row["target_peer_id"])?,
-        fallbacks: row["fallback_peer_ids"].as_array().into_iter().flatten().map(id_of).collect::<Result<_, _>>()?,
-        transport: row["transport_type"].as_str().and_then(|t| t.parse().ok()).unwrap_or_default(),
-        fully_transparent: row["fully_transparent"] == true,
-        fail_closed: row["fail_closed"] == true,
-        requires_interface: row["requires_interface"] == true,
-        ipv4: cidr(&row["desired_ipv4_cidr"]),
-        ipv6: cidr(&row["desired_ipv6_cidr"]),
-        bandwidth_limit_mbps: number(&row["bandwidth_limit_mbps"]).unwrap_or_default(),
-        routes: Vec::new(),
-    };
-    for route in row["routes"].as_array().into_iter().flatten() {
-        let Some(id) = number(&route["id"]) else { continue };
-        service.routes.push(LiveRoute {
-            id,
-            version: route["version"].as_u64().unwrap_or_default(),
-            source: cidr(&route["source_cidr"]),
-            dest: cidr(&route["dest_cidr"]),
-            priority: number(&route["priority"]).unwrap_or_default(),
-            is_applied: false,
-        });
-    }
-    Ok(service)
+fn service_of(row: Service) -> Result<LiveService, CliError> {
+    Ok(LiveService {
+        id: id_of(&row.id)?,
+        version: row.version,
+        name: row.name,
+        source: id_of(&row.source_peer_id)?,
+        target: id_of(&row.target_peer_id)?,
+        fallbacks: row.fallback_peer_ids.iter().map(|id| id_of(id)).collect::<Result<_, _>>()?,
+        transport: row.transport_type.parse().unwrap_or_default(),
+        fully_transparent: row.fully_transparent,
+        fail_closed: row.fail_closed,
+        requires_interface: row.requires_interface,
+        ipv4: parsed(&row.desired_ipv4_cidr),
+        ipv6: parsed(&row.desired_ipv6_cidr),
+        bandwidth_limit_mbps: row.bandwidth_limit_mbps,
+        routes: row.routes.iter().flatten().map(route_of).collect(),
+    })
 }
 
-fn number<T: TryFrom<u64>>(value: &Value) -> Option<T> {
-    value.as_u64().and_then(|n| T::try_from(n).ok())
+fn route_of(route: &Route) -> LiveRoute {
+    LiveRoute {
+        id: route.id,
+        version: route.version,
+        source: parsed(&route.source_cidr),
+        dest: parsed(&route.dest_cidr),
+        priority: route.priority,
+        is_applied: false,
+    }
 }

@@ -3,11 +3,11 @@
 //! A host that has just joined knows only the member that let it in. It hears of the others by gossip, and learns their
 //! names after a handshake with each of them.
 
-use super::{CliSession, POLL_INTERVAL, list_of};
+use super::{CliSession, POLL_INTERVAL};
 use crate::cli::{client::ApiCall, errors::CliError, names};
+use arctic_agent::api::responses::{ClusterStatus, Peer, PeerList};
 use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
-use serde_json::Value;
 use std::time::Duration;
 
 /// A handshake that came too early is repeated within this time.
@@ -26,19 +26,18 @@ pub(super) async fn find_peer(
     let (started, mut has_told) = (clock.mono(), false);
     let mut was_in_sync = false;
     loop {
-        let peers = list_of(session.call(list()).await?, "peers");
+        let PeerList { peers, .. } = session.call(list()).await?;
         let error = match names::pick(kind, PeerId::PREFIX, argument, &peers) {
             Err(e) if e.code == "NOT_FOUND" => e,
             found => return found,
         };
-        let is_new = |peer: &Value, limit| {
-            let known_since = serde_json::from_value::<UnixTime>(peer["created_at"].clone());
-            peer["is_local"] != true && known_since.is_ok_and(|at| clock.unix().saturating_since(at) < limit)
+        let is_new = |peer: &Peer, limit| {
+            let known_since = UnixTime::parse_rfc3339(&peer.created_at);
+            !peer.is_local && known_since.is_ok_and(|at| clock.unix().saturating_since(at) < limit)
         };
         // Until its handshake, a peer is listed under its id.
-        let nameless: Vec<&Value> = peers.iter().filter(|peer| peer["name"] == peer["id"]).collect();
-        let awaits_handshake =
-            nameless.iter().any(|peer| peer["last_seen"].is_null() && is_new(peer, HANDSHAKE_WITHIN));
+        let nameless: Vec<&Peer> = peers.iter().filter(|peer| peer.name == peer.id).collect();
+        let awaits_handshake = nameless.iter().any(|peer| peer.last_seen.is_none() && is_new(peer, HANDSHAKE_WITHIN));
         let awaits_gossip = !was_in_sync && peers.iter().any(|peer| is_new(peer, GOSSIP_WITHIN));
         let waited = clock.mono() - started;
         if !(awaits_handshake && waited < HANDSHAKE_WITHIN || awaits_gossip && waited < GOSSIP_WITHIN) {
@@ -49,8 +48,8 @@ pub(super) async fn find_peer(
         }
         if awaits_gossip {
             // The list is read once more after this, because it may have grown since it was read.
-            let status = session.call(ApiCall::get("/v1/cluster/status").here()).await;
-            was_in_sync = status.map_or(true, |status| status["converged"] == true && has_heard_all(&status));
+            let status = session.call::<ClusterStatus>(ApiCall::get("/v1/cluster/status").here()).await;
+            was_in_sync = status.map_or(true, |status| status.converged && has_heard_all(&status));
         }
         if awaits_handshake && !std::mem::replace(&mut has_told, true) {
             session.log.hint("Waiting for the agent to finish its handshakes with new peers...");
@@ -62,8 +61,6 @@ pub(super) async fn find_peer(
 }
 
 /// Whether every other peer has reported its records. Before that, `converged` says nothing about it.
-fn has_heard_all(status: &Value) -> bool {
-    let mut others =
-        status["peers"].as_array().into_iter().flatten().filter(|peer| peer["id"] != status["local_peer_id"]);
-    others.all(|peer| peer["registries"].as_object().is_some_and(|registries| !registries.is_empty()))
+fn has_heard_all(status: &ClusterStatus) -> bool {
+    status.peers.iter().all(|peer| peer.id == status.local_peer_id || !peer.registries.is_empty())
 }

@@ -1,0 +1,151 @@
+//! What the CLI does only because an agent may run a released version: the first release, 963e031, or the second, 867fc11.
+//!
+//! A field that a release does not send needs no code here, because it reads as its default value.
+
+use super::{
+    client::ApiCall,
+    errors::{CliError, Exit},
+    session::CliSession,
+    systemd::property,
+    together::together,
+    values::agent_url,
+};
+use arctic_agent::api::responses::{Admission, Identity, Service, ServiceTraffic};
+use arctic_core::model::Finding;
+use serde_json::json;
+use std::time::Duration;
+
+/// How many services are read at the same time.
+const CALLS_AT_ONCE: usize = 16;
+
+/// After this much silence, all stored events count as received.
+///
+/// Needed for 963e031, which does not mark the beginning and the end of the stored events in its stream.
+pub const BACKLOG_SILENCE: Duration = Duration::from_millis(500);
+
+/// Reads each listed service that came without its routes, and drops those that have been deleted in the meantime.
+///
+/// Needed for 963e031, which ignores `Prefer: return=representation`.
+pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) -> Result<Vec<Service>, CliError> {
+    let whole = listed.into_iter().map(async |service| match service.routes {
+        Some(_) => Ok(Some(service)),
+        None => session.find(format!("/v1/services/{}", service.id)).await,
+    });
+    together(whole, CALLS_AT_ONCE).await.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// Creates a service to the peer `target` with the transport `auto`, or else `tcp`. Also returns which one it has.
+///
+/// Needed for 963e031, which has no transport `auto`.
+pub async fn create_with_best_transport(
+    session: &CliSession,
+    target: &str,
+) -> Result<(Service, &'static str), CliError> {
+    let create = async |transport| {
+        let body = json!({ "target_peer_id": target, "transport_type": transport });
+        session.write(ApiCall::post("/v1/services", &body)).await.map(|made| (made, transport))
+    };
+    match create("auto").await {
+        Err(e) if e.code == "INVALID_TRANSPORT" => create("tcp").await,
+        made => made,
+    }
+}
+
+/// Takes the traffic of the services from the list of services.
+///
+/// Needed for 963e031, which has no `GET /v1/traffic`.
+pub async fn traffic_from_services(session: &CliSession) -> Result<Vec<ServiceTraffic>, CliError> {
+    let traffic_of = |Service { json, id, name, bandwidth_limit_mbps, traffic, .. }| {
+        Some(ServiceTraffic { json, id, name, bandwidth_limit_mbps, traffic: traffic? })
+    };
+    Ok(session.services().await?.into_iter().filter_map(traffic_of).collect())
+}
+
+/// Rewords the error of an agent that lacks the endpoint.
+///
+/// Needed for 963e031, which has no endpoints for `ping`, `perf`, `test` and `logs`.
+pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliError {
+    if error.code != "NOT_FOUND" || !error.text.starts_with("no endpoint") {
+        return error;
+    }
+    let agent = match session.client.target {
+        Some(peer) => format!("of {peer}"),
+        None => format!("at {}", session.client.agent().map(agent_url).unwrap_or_default()),
+    };
+    CliError::new(Exit::General, "NOT_FOUND", format!("the agent {agent} is too old to be asked this"))
+        .with_hint("arctic agent upgrade --from ./arctic, on its host")
+}
+
+/// What `doctor` reports instead of the agent's checks.
+///
+/// Needed for 963e031, which has no `GET /v1/doctor`.
+pub fn missing_doctor(session: &CliSession, identity: &Identity) -> Finding {
+    let agent = session.client.agent().map(agent_url).unwrap_or_default();
+    let cause = format!("the agent at {agent} is too old to examine itself ({})", identity.version);
+    Finding::new("agent.version", cause, "arctic agent upgrade --from ./arctic")
+}
+
+/// Rewords the error of an agent that was asked to create an invitation.
+///
+/// Needed for 963e031, which has no invitations.
+pub fn explain_failed_invite(error: CliError) -> CliError {
+    if error.code == "NOT_FOUND" { without_invitations(error) } else { error }
+}
+
+/// Rewords the error of an agent that was asked to bootstrap with an invitation.
+///
+/// Needed for 963e031, which has no invitations.
+pub fn explain_failed_join(error: CliError) -> CliError {
+    if error.text.contains("unknown field `invitation`") { without_invitations(error) } else { error }
+}
+
+fn without_invitations(error: CliError) -> CliError {
+    error
+        .with_text("this agent is of an older version, which knows no invitations")
+        .with_hint("upgrade it, or use the long way: arctic bootstrap, then arctic peers add at a member")
+}
+
+/// Whether the last `systemctl reload` failed because the installed program does not know the command.
+///
+/// Needed for 963e031, which has no `agent reload`.
+pub fn reload_is_unknown() -> bool {
+    property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)))
+}
+
+/// Rewords the error of an agent that lacks the admission endpoints. A 404 about the peer of `--peer` keeps its text.
+///
+/// Needed for 963e031 and 867fc11, which have no admission mode.
+pub fn explain_missing_admission(error: CliError) -> CliError {
+    if error.code != "NOT_FOUND" || error.text.starts_with("peer ") {
+        return error;
+    }
+    error
+        .with_text(
+            "this agent runs an older release that has no admission mode: it lets in every host with the license",
+        )
+        .with_hint("upgrade the agent")
+}
+
+/// Warns after `peers delete` that the called agent cannot keep the deleted host out.
+///
+/// Needed for 963e031 and 867fc11, which have no admission mode.
+pub fn warn_of_missing_admission(session: &CliSession) {
+    session.log.warn(
+        "this agent runs an older release that has no admission mode, so the deleted host can rejoin under a new \
+         identity. Upgrade every member, then run `arctic cluster admission approval`.",
+    );
+}
+
+/// Warns after `peers delete` if other members cannot keep the host `deleted` out.
+///
+/// Needed for 963e031 and 867fc11, which have no admission mode.
+pub fn warn_of_members_without_admission(session: &CliSession, admission: &Admission, deleted: &str) {
+    let older: Vec<&str> = admission.not_enforced_by.iter().map(String::as_str).filter(|id| *id != deleted).collect();
+    if !older.is_empty() {
+        session.log.warn(&format!(
+            "members that run an older release do not enforce approval, so the deleted host can still rejoin through \
+             them. Upgrade these members: {}",
+            older.join(", ")
+        ));
+    }
+}
