@@ -4,10 +4,12 @@
 use std::{cell::RefCell, thread::LocalKey};
 
 /// What one read takes from a socket.
-pub(super) const READ_BYTES: usize = 128 << 10;
+pub(crate) const READ_BYTES: usize = 128 << 10;
 /// With room for a record of TLS that an earlier read began, or for what sealing adds.
 const SCRATCH_BYTES: usize = READ_BYTES + (20 << 10);
 const PAGE_BYTES: usize = 4096;
+/// The receive buffer that a flow's sockets have without anything from the memory budget.
+pub(crate) const WINDOW_MIN_BYTES: usize = 64 << 10;
 
 thread_local! {
     static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES + PAGE_BYTES]);
@@ -15,12 +17,12 @@ thread_local! {
 }
 
 /// Space for bytes as clients and servers have them, within one poll.
-pub(super) fn with_plain<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+pub(crate) fn with_plain<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     with(&PLAIN, work)
 }
 
 /// The same for records of TLS.
-pub(super) fn with_sealed<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+pub(crate) fn with_sealed<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     with(&SEALED, work)
 }
 
@@ -35,7 +37,7 @@ fn with<T>(space: &'static LocalKey<RefCell<Vec<u8>>>, work: impl FnOnce(&mut [u
 
 /// Bytes that a socket has not taken yet.
 #[derive(Default)]
-pub(super) struct Buffered {
+pub(crate) struct Buffered {
     bytes: Vec<u8>,
     from: usize,
 }

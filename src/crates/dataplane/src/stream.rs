@@ -1,18 +1,16 @@
-//! What a stream between two engines can do, whatever carries it.
+//! The byte stream between two engines, which both transports implement.
 
-use crate::{
-    buffers::{READ_BYTES, with_plain},
-    flows::RoundTrip,
-    pace::Restart,
-};
+use crate::buffers::{READ_BYTES, with_plain};
 use arctic_core::model::Transport;
-use arctic_linux::sockets::DataSegments;
 use std::{
+    future::poll_fn,
     io,
-    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
+    time::Duration,
 };
-use tokio::net::TcpStream;
+
+/// Reads the current RTT between the two peers, as long as the carrier exists.
+pub(crate) type RoundTrip = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
 
 /// What a read of a carrier gave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,14 +63,6 @@ pub(crate) trait Carrier: Send + 'static {
     fn release_window(&mut self) {}
     /// Reads and forgets until the peer ends or resets.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()>;
-    /// Whether the peer has said its last word of the stream, and waits for that of this end.
-    fn is_over(&self) -> bool {
-        false
-    }
-    /// After both directions have ended in order: says the last word, and waits for that of the peer.
-    fn poll_done(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        Poll::Ready(())
-    }
     /// Ready once the stream is known to be lost, also while nobody reads or writes.
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static
     where
@@ -83,29 +73,21 @@ pub(crate) trait Carrier: Send + 'static {
     }
     /// Reads the round trip to the other engine, also while the stream is in use.
     fn round_trip(&self) -> RoundTrip;
-    /// The connection that this stream has for itself.
-    fn connection(&self) -> Option<&Arc<TcpStream>> {
-        None
-    }
-    /// Of that connection's congestion control.
-    fn restart(&self) -> Option<&Arc<Mutex<Restart>>> {
-        None
-    }
-    /// What it carried since this was last asked.
-    fn take_segments(&mut self) -> DataSegments {
-        DataSegments::default()
-    }
-    /// The stream ended in order: dropping it is no reset.
-    fn let_go(&self);
-    /// Whether the connection can stay open for another stream, and so goes on delivering what it holds of this one.
-    fn may_be_followed(&self) -> bool {
-        false
-    }
-    /// For the stream that follows, if one may.
-    fn next_stream(self) -> Option<Self>
-    where
-        Self: Sized;
     /// What arrives is read at this rate and no faster (bytes a second, 0 = any): the other end need not send further
     /// ahead than that takes.
     fn expect_reads_at(&mut self, bytes_per_s: u64);
+}
+
+/// Appends the next bytes that arrive to `into`.
+pub(crate) async fn receive<S: Carrier>(carrier: &mut S, into: &mut Vec<u8>) -> io::Result<Received> {
+    poll_fn(|cx| carrier.poll_append(cx, into)).await
+}
+
+/// Sends all of `bytes` and flushes the carrier.
+pub(crate) async fn send<S: Carrier>(carrier: &mut S, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let sent = poll_fn(|cx| carrier.poll_send(cx, bytes)).await?;
+        bytes = &bytes[sent..];
+    }
+    poll_fn(|cx| carrier.poll_flush(cx)).await
 }

@@ -2,8 +2,8 @@
 //! services take.
 
 use crate::{
-    carrier::{Carrier, Received},
-    exit::Permit,
+    permits::Permit,
+    stream::{Carrier, Received},
 };
 use arctic_core::model::PeerId;
 use arctic_linux::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
@@ -11,13 +11,19 @@ use std::{
     io,
     os::fd::{AsFd, OwnedFd},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
 
 /// Either end of such a stream. Dropped before its end, it is reset.
 pub struct Called {
     carrier: Box<dyn Carrier>,
+    /// The connection under the carrier, if that is TCP.
+    tcp: Option<Arc<TcpStream>>,
     arrived: Vec<u8>,
     taken: usize,
     /// A session that no service needs lasts as long as this.
@@ -26,16 +32,21 @@ pub struct Called {
 
 impl Called {
     /// `arrived`: what has been read already.
-    pub(crate) fn new(mut carrier: impl Carrier, arrived: Vec<u8>, needed: Option<Permit<PeerId>>) -> Self {
+    pub(crate) fn new(
+        mut carrier: impl Carrier,
+        tcp: Option<Arc<TcpStream>>,
+        arrived: Vec<u8>,
+        needed: Option<Permit<PeerId>>,
+    ) -> Self {
         // Calls are few and their reader is the agent itself, so they are outside the memory budget of flows.
         carrier.set_window(WAN_BUFFER_BYTES);
         carrier.set_unsent_max(WAN_UNSENT_BYTES as usize);
-        Self { carrier: Box::new(carrier), arrived, taken: 0, _needed: needed }
+        Self { carrier: Box::new(carrier), tcp, arrived, taken: 0, _needed: needed }
     }
 
     /// The socket that the kernel has for it alone, to ask about; none of kcp.
     pub fn socket(&self) -> Option<OwnedFd> {
-        self.carrier.connection()?.as_fd().try_clone_to_owned().ok()
+        self.tcp.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 }
 

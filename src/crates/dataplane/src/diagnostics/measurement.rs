@@ -1,6 +1,6 @@
 //! Prepares connections for `arctic perf`.
 
-use crate::Called;
+use super::call::Called;
 use arctic_core::wire::perf::{BLOCK_BYTES, Sent};
 use arctic_host::env::{BoxStream, MeasuredStream};
 use arctic_linux::{net::tcp_of_any, sockets};

@@ -1,11 +1,9 @@
 //! A stream as one task holds it.
 
-use super::driver::Shared;
+use super::shared::{Shared, Wakers};
 use crate::{
     buffers::{READ_BYTES, with_plain},
-    carrier::Carrier,
-    flows::RoundTrip,
-    limits::SILENT_MIN,
+    stream::{Carrier, RoundTrip},
 };
 use arctic_core::model::{Mono, Transport};
 use arctic_transport::kcp::{
@@ -18,8 +16,8 @@ use std::{
     io,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
-use tokio::time::sleep;
 
 /// Resets the stream when dropped, unless it has ended both ways.
 pub(crate) struct KcpStream(View);
@@ -30,14 +28,6 @@ struct View {
     shared: Arc<Shared>,
     session: Handle,
     stream: StreamId,
-}
-
-/// Who waits for what of a stream.
-#[derive(Default)]
-pub(super) struct Wakers {
-    pub reader: Option<Waker>,
-    pub writer: Option<Waker>,
-    pub failure: Option<Waker>,
 }
 
 impl KcpStream {
@@ -108,17 +98,14 @@ impl KcpStream {
         move || view.look(|session| session.is_untouched(view.stream)) != Some(true)
     }
 
-    /// Ready when nothing of the stream has reached the exit in time, as far as known. It may have: only an acknowledgement
-    /// says so.
-    pub fn silence(&self) -> impl Future<Output = ()> + Send + 'static {
-        let view = self.0.clone();
-        async move {
-            let round_trip = view.look(|session| session.round_trip()).unwrap_or_default();
-            sleep(SILENT_MIN + round_trip * 5 / 4).await;
-            if view.look(|session| session.is_untouched(view.stream)) == Some(false) {
-                std::future::pending::<()>().await;
-            }
-        }
+    /// Whether the exit is known to have acknowledged any of the stream. It says no if the session is gone.
+    pub fn is_acknowledged(&self) -> bool {
+        self.0.look(|session| session.is_untouched(self.0.stream)) == Some(false)
+    }
+
+    /// The smoothed RTT of the session, or zero if the session is gone.
+    pub fn smoothed_round_trip(&self) -> Duration {
+        self.0.look(|session| session.round_trip()).unwrap_or_default()
     }
 }
 
@@ -184,12 +171,6 @@ impl Carrier for KcpStream {
     fn round_trip(&self) -> RoundTrip {
         let view = self.0.clone();
         Box::new(move || view.look(|session| session.round_trip()))
-    }
-
-    fn let_go(&self) {}
-    /// A session opens another one at no cost.
-    fn next_stream(self) -> Option<Self> {
-        None
     }
 
     /// The window of a stream grows only under a reader that empties it quickly.

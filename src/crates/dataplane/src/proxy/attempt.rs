@@ -1,29 +1,26 @@
-//! One attempt to open a stream at one target: which connection or session carries it, and the wait for the reply.
+//! Drives a [`HedgedAttempt`] with real sockets and the clock.
 
-use super::source::{NotOpened, OUTAGE_MAX, Stream, Via, carried_by, leave, refused};
+use super::{
+    copy::Copier,
+    hedge::{Action, Connect, Connected, HedgedAttempt, Leg, NotOpened, Outcome, Plan, Reply, Status, refused},
+    opening::{Opening, Progress},
+};
 use crate::{
-    Core,
-    carrier::Carrier,
-    counters::Refusal,
-    kcp::KcpStream,
-    limits::{AFTER_CLIENT, SILENT_MIN, SILENT_ROUND_TRIPS},
-    opening::{Opening, ReplyError},
-    pool::{DialError, Given, Target},
-    tls_stream::TlsStream,
+    kcp::{Kcp, KcpStream},
+    snapshots::Snapshots,
+    stream::Carrier,
+    tcp::{DialError, Given, Target, TlsStream, Tuning},
+    timing::Timing,
 };
-use arctic_core::{
-    model::{PeerId, Transport, X25519Public, lock},
-    wire::stream::StreamRefusal,
-};
+use arctic_core::model::{PeerId, PublicKey, Transport, X25519Public, lock};
 use arctic_linux::sockets;
 use std::{
     future::poll_fn,
-    io,
     sync::{Arc, Mutex},
 };
 use tokio::{
     net::TcpStream,
-    time::{Duration, Instant, sleep, timeout},
+    time::{Instant, timeout_at},
 };
 
 /// Tracks whether a target has acknowledged any part of a stream. Once it has, its server may be acting on the client's
@@ -57,10 +54,89 @@ impl Receipts {
     }
 }
 
+/// What carries the flows of a service to its target.
+pub(super) enum Via {
+    Tcp(Arc<Target>),
+    /// The session with the peer of these keys.
+    Kcp {
+        public_key: PublicKey,
+        x25519_key: X25519Public,
+        /// What carries the flow where UDP does not get through; only where the service leaves the choice.
+        instead: Option<Arc<Target>>,
+    },
+}
+
+impl Via {
+    pub fn public_key(&self) -> PublicKey {
+        match self {
+            Self::Tcp(target) => target.public_key,
+            Self::Kcp { public_key, .. } => *public_key,
+        }
+    }
+
+    fn plan(&self) -> Plan {
+        match self {
+            Self::Tcp(_) => Plan::Tcp,
+            Self::Kcp { instead: None, .. } => Plan::Kcp,
+            Self::Kcp { instead: Some(_), .. } => Plan::KcpThenTcp,
+        }
+    }
+
+    fn pool(&self) -> Option<&Arc<Target>> {
+        match self {
+            Self::Tcp(target) => Some(target),
+            Self::Kcp { instead, .. } => instead.as_ref(),
+        }
+    }
+}
+
+/// The carrier of a stream. A TCP connection comes with the pool to which it returns.
+#[expect(clippy::large_enum_variant, reason = "a box would cost every TCP flow an allocation")]
+pub(super) enum Stream {
+    Tcp(TlsStream, Arc<Target>),
+    Kcp(KcpStream),
+}
+
+impl Stream {
+    /// Ends a stream that has carried nothing.
+    pub fn release(self, copier: &Arc<Copier>) {
+        if let Self::Tcp(carrier, target) = self {
+            copier.release(carrier, target);
+        }
+    }
+
+    /// Lets the peer acknowledge nothing for any length of time.
+    fn lift_user_timeout(&self) {
+        if let Self::Tcp(carrier, _) = self {
+            // It fails only on a connection that has failed, and the next read reports that.
+            let _ = sockets::set_user_timeout(carrier.tcp(), None);
+        }
+    }
+}
+
+/// The carriers of an attempt, by their [`Leg`].
+#[derive(Default)]
+struct Legs([Option<(Stream, Progress)>; 3]);
+
+impl Legs {
+    fn get(&mut self, leg: Leg) -> &mut (Stream, Progress) {
+        self.0[leg as usize].as_mut().expect("an action names only legs that are connected")
+    }
+
+    fn take(&mut self, leg: Leg) -> (Stream, Progress) {
+        self.0[leg as usize].take().expect("an action names only legs that are connected")
+    }
+}
+
 /// A stream on its way to the exit.
 pub(super) struct Attempt<'a> {
-    pub core: &'a Arc<Core>,
+    pub kcp: &'a Kcp,
+    pub tuning: &'a Tuning,
+    pub copier: &'a Arc<Copier>,
+    pub forwarding: &'a Snapshots,
+    pub timing: &'a Timing,
     pub peer: PeerId,
+    pub via: &'a Via,
     /// Absent while it has not been answered.
     pub client: Option<&'a TcpStream>,
     pub opening: &'a mut Opening,
@@ -69,224 +145,120 @@ pub(super) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    pub async fn open(&mut self, via: &Via) -> Result<Stream, NotOpened> {
-        match via {
-            Via::Tcp(target) => self.by_tcp(target).await.map(|carrier| carried_by(carrier, target)),
-            Via::Kcp { x25519_key, instead: Some(target), .. } => self.by_either(x25519_key, target).await,
-            Via::Kcp { x25519_key, instead: None, .. } => self.by_kcp(x25519_key).await.map(Stream::Kcp),
-        }
-    }
-
-    fn begin_tcp(&mut self, carrier: &TlsStream) {
-        self.opening.begin(carrier.knows_tickets());
-        if let Some(receipts) = self.receipts {
-            lock(receipts).watch_tcp(carrier.tcp());
-        }
-    }
-
-    fn begin_kcp(&mut self, stream: &KcpStream, knows_tickets: bool) {
-        self.opening.begin(knows_tickets);
-        if let Some(receipts) = self.receipts {
-            lock(receipts).checks.push((Transport::Kcp, Box::new(stream.acknowledgement_check())));
-        }
-    }
-
-    /// If the client has sent data, lets the carrier outlast an outage and returns true. The kernel has acknowledged
-    /// that data, so giving up would lose it.
-    fn hold_for_client_data<S: Carrier>(&self, carrier: &S) -> bool {
-        if !self.opening.owes_delivery(self.client) {
-            return false;
-        }
-        let Some(tcp) = carrier.connection() else { return true };
-        // Without a ticket, the timeout is the only way to notice a connection that a firewall has forgotten.
-        let holds = self.opening.has_ticket || self.core.forwarding.borrow().unreachable.contains(&self.peer);
-        holds && sockets::set_user_timeout(tcp, None).is_ok()
-    }
-
-    /// Opens the stream in the session with the target, and once more in the next one if that had forgotten it.
-    async fn by_kcp(&mut self, key: &X25519Public) -> Result<KcpStream, NotOpened> {
-        let mut again = false;
+    pub async fn run(&mut self) -> Result<(Stream, Progress), NotOpened> {
+        let mut hedged = HedgedAttempt::new(self.via.plan(), self.peer, self.timing);
+        let mut legs = Legs::default();
         loop {
-            let opened = self.core.kcp.open(key.0, self.core.timing.peer_connect).await;
-            let mut stream = opened.map_err(|(refusal, detail)| refused(refusal, detail))?;
-            self.begin_kcp(&stream, false);
-            match self.await_reply(&mut stream).await? {
-                Ok(()) => return Ok(stream),
-                // Nothing of it ever reached the exit.
-                Err(e) if e.kind() == io::ErrorKind::NotConnected && !again => again = true,
-                Err(e) => return Err(refused(Refusal::NoReply, e)),
-            }
-        }
-    }
-
-    /// Opens the stream in the session with the target, and by TCP too where nothing of it gets there: the exit carries it
-    /// once.
-    async fn by_either(&mut self, key: &X25519Public, target: &Arc<Target>) -> Result<Stream, NotOpened> {
-        if let Ok(mut stream) = self.core.kcp.open(key.0, Duration::ZERO).await {
-            let knows_tickets = target.knows_tickets();
-            self.begin_kcp(&stream, knows_tickets);
-            let silent = stream.silence();
-            let answered = tokio::select! {
-                biased;
-                answered = self.await_reply(&mut stream) => answered?,
-                () = silent, if knows_tickets => {
-                    if let Some(other) = self.by_tcp_too(target).await? {
-                        return Ok(carried_by(other, target));
+            match hedged.poll_action().expect("every result is followed by an action") {
+                Action::Connect(how) => match self.connect(how).await {
+                    Ok(Some((leg, stream))) => {
+                        hedged.handle_connected(Instant::now(), self.describe(leg, &stream));
+                        legs.0[leg as usize] = Some((stream, Progress::default()));
                     }
-                    self.await_reply(&mut stream).await?
+                    Ok(None) => hedged.handle_empty_pool(),
+                    Err(why) => hedged.handle_connect_failure(Instant::now(), why),
+                },
+                Action::Send { leg, with_ticket } => self.begin(leg, &legs.get(leg).0, with_ticket),
+                Action::Wait { leg, until, reads_client } => {
+                    let (stream, progress) = legs.get(leg);
+                    match timeout_at(until, self.reply(stream, progress, reads_client)).await {
+                        Ok(reply) => hedged.handle_reply(Instant::now(), reply),
+                        Err(_) => {
+                            let owes_delivery = || self.opening.owes_delivery(self.client);
+                            hedged.handle_timeout(Instant::now(), self.status(stream), owes_delivery);
+                        }
+                    }
                 }
-            };
-            match answered {
-                Ok(()) => return Ok(Stream::Kcp(stream)),
-                Err(e) if e.kind() == io::ErrorKind::NotConnected => {}
-                Err(e) => return Err(refused(Refusal::NoReply, e)),
-            };
+                Action::Inspect(leg) => hedged.handle_status(Instant::now(), self.status(&legs.get(leg).0)),
+                Action::LiftUserTimeout(leg) => legs.get(leg).0.lift_user_timeout(),
+                Action::Close(leg) => drop(legs.take(leg)),
+                Action::Release(leg) => legs.take(leg).0.release(self.copier),
+                Action::DistrustPool => self.pool().distrust_ready(),
+                Action::Finish(Outcome::Opened(leg)) => {
+                    // From here the reader at the other end may pause as long as it likes.
+                    legs.get(leg).0.lift_user_timeout();
+                    return Ok(legs.take(leg));
+                }
+                Action::Finish(Outcome::Failed(why)) => return Err(why),
+            }
         }
-        Ok(carried_by(self.by_tcp(target).await?, target))
     }
 
-    /// Opens the stream: on a ready connection if there is one, and once more on a fresh one if that was dead.
-    async fn by_tcp(&mut self, target: &Arc<Target>) -> Result<TlsStream, NotOpened> {
+    fn pool(&self) -> &Arc<Target> {
+        self.via.pool().expect("only a plan with TCP uses the pool")
+    }
+
+    /// Returns `None` if the carrier had to come from the pool, and the pool is empty.
+    async fn connect(&mut self, how: Connect) -> Result<Option<(Leg, Stream)>, NotOpened> {
         let unreachable = |e: DialError| refused(e.refusal(), e);
-        let mut carrier = match target.give(self.core).await.map_err(unreachable)? {
-            Given::Dialled(carrier) => carrier,
-            Given::Ready(carrier) => match self.by_ready(target, carrier).await? {
-                Some(carrier) => return Ok(carrier),
-                None => target.dial_for_flow().await.map_err(unreachable)?,
-            },
+        let given = match how {
+            Connect::Session(limit) => {
+                let Via::Kcp { x25519_key, .. } = self.via else { unreachable!("only a plan with kcp uses a session") };
+                let stream =
+                    self.kcp.open(x25519_key.0, limit).await.map_err(|(refusal, why)| refused(refusal, why))?;
+                return Ok(Some((Leg::Kcp, Stream::Kcp(stream))));
+            }
+            Connect::PoolOrDial => Some(self.pool().give().await.map_err(unreachable)?),
+            Connect::Pool => self.pool().take().map(Given::Ready),
+            Connect::Dial => Some(Given::Dialled(self.pool().dial_for_flow().await.map_err(unreachable)?)),
         };
-        self.begin_tcp(&carrier);
-        self.await_reply(&mut carrier).await?.map_err(|e| refused(Refusal::NoReply, e))?;
-        Ok(carrier)
+        Ok(given.map(|given| match given {
+            Given::Ready(carrier) => (Leg::Pooled, Stream::Tcp(carrier, self.pool().clone())),
+            Given::Dialled(carrier) => (Leg::Fresh, Stream::Tcp(carrier, self.pool().clone())),
+        }))
     }
 
-    /// Opens the stream on a connection that stood ready; nothing if that was dead.
-    async fn by_ready(&mut self, target: &Arc<Target>, mut ready: TlsStream) -> Result<Option<TlsStream>, NotOpened> {
-        self.core.repeats.begin(self.peer, &ready);
-        self.begin_tcp(&ready);
-        let silent = silence(ready.tcp().clone());
-        let answered = tokio::select! {
-            biased;
-            answered = self.await_reply(&mut ready) => answered,
-            () = silent, if ready.knows_tickets() => {
-                self.hold_for_client_data(&ready);
-                if let Some(fresh) = self.by_fresh_too(target).await? {
-                    return Ok(Some(fresh));
-                }
-                self.await_reply(&mut ready).await
+    fn describe(&self, leg: Leg, stream: &Stream) -> Connected {
+        let (knows_tickets, round_trip) = match stream {
+            Stream::Tcp(carrier, _) => {
+                let round_trip = sockets::shortest_round_trip(carrier.tcp()).ok().flatten();
+                (carrier.knows_tickets(), round_trip.unwrap_or_default())
+            }
+            // Only a TLS handshake tells whether the exit knows tickets.
+            Stream::Kcp(stream) => {
+                (self.via.pool().is_some_and(|pool| pool.knows_tickets()), stream.smoothed_round_trip())
             }
         };
-        match answered {
-            Ok(Ok(())) => Ok(Some(ready)),
-            Ok(Err(e)) if says_dead(&e) => Ok(None),
-            Ok(Err(e)) => Err(refused(Refusal::NoReply, e)),
-            Err(final_word) => {
-                if final_word.leaves_connection() {
-                    leave(self.core, ready, target.clone());
-                }
-                Err(final_word)
+        Connected { leg, knows_tickets, round_trip }
+    }
+
+    fn begin(&mut self, leg: Leg, stream: &Stream, with_ticket: bool) {
+        // A fresh connection was prepared before its handshake.
+        if let (Leg::Pooled, Stream::Tcp(carrier, _)) = (leg, stream) {
+            self.tuning.prepare(self.peer, carrier.tcp());
+        }
+        self.opening.begin(with_ticket);
+        let Some(receipts) = self.receipts else { return };
+        match stream {
+            Stream::Tcp(carrier, _) => lock(receipts).watch_tcp(carrier.tcp()),
+            Stream::Kcp(stream) => {
+                lock(receipts).checks.push((Transport::Kcp, Box::new(stream.acknowledgement_check())))
             }
         }
     }
 
-    /// Opens a stream that is not known to have arrived by kcp on a connection that stands ready. Nothing if the exit has it
-    /// already, or is not reached like this either: then kcp is waited for.
-    async fn by_tcp_too(&mut self, target: &Arc<Target>) -> Result<Option<TlsStream>, NotOpened> {
-        let Some(mut ready) = target.take().filter(TlsStream::knows_tickets) else {
-            return self.by_fresh_too(target).await;
-        };
-        self.core.repeats.begin(self.peer, &ready);
-        let (sent, arrived) = (self.opening.sent, std::mem::take(&mut self.opening.arrived));
-        self.begin_tcp(&ready);
-        let silent = silence(ready.tcp().clone());
-        let answered = tokio::select! {
-            biased;
-            answered = self.await_reply(&mut ready) => answered,
-            () = silent => match self.by_fresh_too(target).await? {
-                Some(fresh) => return Ok(Some(fresh)),
-                // The exit has the stream: by this connection, if all of it arrived meanwhile.
-                None if sockets::unacknowledged_bytes(ready.tcp()).is_ok_and(|bytes| bytes == 0) => {
-                    self.await_reply(&mut ready).await
-                }
-                None => Err(refused(Refusal::Exit(StreamRefusal::Repeated), self.peer)),
-            },
-        };
-        let is_dead = match answered {
-            Ok(Ok(())) => return Ok(Some(ready)),
-            Ok(Err(_)) => true,
-            Err(NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Repeated), .. }) => false,
-            Err(final_word) => return Err(final_word),
-        };
-        (self.opening.sent, self.opening.arrived) = (sent, arrived);
-        if is_dead { self.by_fresh_too(target).await } else { Ok(None) }
-    }
-
-    /// Opens the stream by a fresh connection too: a firewall on the way may have forgotten the ready one. Nothing if the
-    /// exit has the stream already, or is not reached like this either: then the ready one is waited for.
-    async fn by_fresh_too(&mut self, target: &Arc<Target>) -> Result<Option<TlsStream>, NotOpened> {
-        let fresh = target.dial_for_flow().await.ok().filter(TlsStream::knows_tickets);
-        let Some(mut fresh) = fresh else { return Ok(None) };
-        let (sent, arrived) = (self.opening.sent, std::mem::take(&mut self.opening.arrived));
-        self.begin_tcp(&fresh);
-        match self.await_reply(&mut fresh).await {
-            Ok(Ok(())) => {
-                target.distrust_ready();
-                Ok(Some(fresh))
-            }
-            Ok(Err(_)) | Err(NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Repeated), .. }) => {
-                (self.opening.sent, self.opening.arrived) = (sent, arrived);
-                Ok(None)
-            }
-            Err(final_word) => Err(final_word),
+    async fn reply(&mut self, stream: &mut Stream, progress: &mut Progress, reads_client: bool) -> Reply {
+        let client = self.client.filter(|_| reads_client);
+        let (reply, transport) = poll_fn(|cx| match stream {
+            Stream::Tcp(tcp, _) => self.opening.poll(cx, tcp, progress, client).map(|reply| (reply, tcp.transport())),
+            Stream::Kcp(kcp) => self.opening.poll(cx, kcp, progress, client).map(|reply| (reply, kcp.transport())),
+        })
+        .await;
+        if let (Reply::Broken(_), Some(receipts)) = (&reply, self.receipts) {
+            lock(receipts).handle_failure(transport);
         }
+        reply
     }
 
-    /// The outer error is final; the inner one says that the connection ended without an answer.
-    async fn await_reply<S: Carrier>(&mut self, carrier: &mut S) -> Result<io::Result<()>, NotOpened> {
-        let (started, reply_timeout) = (Instant::now(), self.core.timing.reply);
-        let replied = loop {
-            // The steps are shorter than the user timeout of the connection, which may have to be lifted.
-            let replied = timeout(reply_timeout / 4, poll_fn(|cx| self.opening.poll(cx, carrier, self.client))).await;
-            if let Ok(replied) = replied {
-                break replied;
+    fn status(&self, stream: &Stream) -> Status {
+        let (is_acknowledged, last_ack) = match stream {
+            Stream::Tcp(carrier, _) => {
+                let is_waiting = sockets::unacknowledged_bytes(carrier.tcp()).is_ok_and(|bytes| bytes > 0);
+                (!is_waiting, sockets::last_acknowledged(carrier.tcp()).ok())
             }
-            if started.elapsed() >= if self.hold_for_client_data(carrier) { OUTAGE_MAX } else { reply_timeout } {
-                return Err(refused(Refusal::NoReply, "the exit did not answer in time"));
-            }
+            Stream::Kcp(stream) => (stream.is_acknowledged(), None),
         };
-        match replied {
-            Ok(Ok(())) => Ok(Ok(())),
-            Ok(Err(refusal)) => Err(refused(Refusal::Exit(refusal), self.peer)),
-            Err(ReplyError::ClientLeft) => {
-                // Health checks come, see and go; the next one is to see what is there.
-                let answered = timeout(AFTER_CLIENT, poll_fn(|cx| self.opening.poll(cx, carrier, None))).await;
-                Err(NotOpened::ClientLeft { answers: matches!(answered, Ok(Ok(Ok(())))) })
-            }
-            Err(ReplyError::Protocol(e)) => Err(refused(Refusal::Protocol, e)),
-            Err(ReplyError::Carrier(e)) => {
-                if let Some(receipts) = self.receipts {
-                    lock(receipts).handle_failure(carrier.transport());
-                }
-                Ok(Err(e))
-            }
-        }
-    }
-}
-
-/// Whether the error is the peer's word that it holds no such connection. A time-out is not: bytes may have arrived.
-fn says_dead(e: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
-    matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
-}
-
-/// Ready when nothing has been acknowledged for long of what was sent at the beginning.
-async fn silence(tcp: Arc<TcpStream>) {
-    let round_trip = sockets::shortest_round_trip(&tcp).ok().flatten().unwrap_or_default();
-    let limit = SILENT_MIN + SILENT_ROUND_TRIPS * round_trip;
-    sleep(limit).await;
-    let waits = sockets::unacknowledged_bytes(&tcp).is_ok_and(|bytes| bytes > 0);
-    if !waits || sockets::last_acknowledged(&tcp).is_ok_and(|ago| ago < limit / 2) {
-        std::future::pending::<()>().await;
+        Status { is_acknowledged, last_ack, is_target_down: self.forwarding.borrow().unreachable.contains(&self.peer) }
     }
 }
 
@@ -294,9 +266,10 @@ async fn silence(tcp: Arc<TcpStream>) {
 mod tests {
     use super::*;
     use crate::{
-        limits::Timing,
-        tests::{Pair, Server, eventually, lasting_port, read_all},
+        stats::Refusal,
+        tests::{NEVER, Pair, Server, eventually, lasting_port, patient, read_all},
     };
+    use std::time::Duration;
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
@@ -309,8 +282,8 @@ mod tests {
         pair.a.snapshot.send_replace(snapshot);
         let server = Server::new().await;
         pair.connect(server.dest()).await.write_all(b"message").await.unwrap();
-        let core = pair.a.engine().core.clone();
-        eventually("an attempt has failed", || core.welcome.reachability.is_in_doubt(&core, 1)).await;
+        let reachability = &pair.a.engine().source.reachability;
+        eventually("an attempt has failed", || reachability.is_in_doubt(1)).await;
         pair.b.start(port);
         assert_eq!(read_all(&mut server.accept().await).await.unwrap(), b"message");
     }
@@ -320,8 +293,8 @@ mod tests {
         for transport in [Transport::Tcp, Transport::Kcp] {
             let mut pair = Pair::unpublished();
             pair.forwarded.transport = transport;
-            pair.a.start_timed(0, Timing { reply: Duration::from_millis(100), ..Timing::default() });
-            pair.b.start_timed(0, Timing { gossip_lag: Duration::from_secs(60), ..Timing::default() });
+            pair.a.start_timed(0, Timing { reply: Duration::from_millis(100), ..patient() });
+            pair.b.start_timed(0, Timing { gossip_lag: NEVER, ..patient() });
             pair.publish_a(|_| {});
             // The exit does not reply until it knows the service.
             pair.publish_b(|f| f.services.clear());

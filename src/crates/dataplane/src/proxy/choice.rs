@@ -1,6 +1,10 @@
 //! By which transport the next flow goes of a service that leaves the choice to the agent (`auto`, dataplane.md §2).
 
-use arctic_core::model::Transport;
+use crate::{
+    kcp::{Kcp, UdpPath},
+    snapshots::Snapshots,
+};
+use arctic_core::{model::Transport, routing::ForwardedService};
 use std::time::Duration;
 
 /// On a shorter path TCP has repaired a loss before anybody notices.
@@ -9,12 +13,13 @@ const NEAR: Duration = Duration::from_millis(8);
 const SILENT: Duration = Duration::from_millis(500);
 const SILENT_ROUND_TRIPS: u32 = 3;
 
-/// What the kcp session with a peer knows of the path.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct UdpPath {
-    pub round_trip: Duration,
-    /// How long an answer is awaited.
-    pub unanswered: Duration,
+/// The transport that new flows of a service use.
+pub(super) fn transport_of(service: &ForwardedService, forwarding: &Snapshots, kcp: &Kcp) -> Transport {
+    if service.transport != Transport::Auto {
+        return service.transport;
+    }
+    let key = forwarding.borrow().peers.get(&service.target).map(|path| path.x25519_key.0);
+    choose(key.and_then(|key| kcp.health(&key))).0
 }
 
 /// The transport, and why.

@@ -4,6 +4,7 @@
 //! the flows that were open at the stop deliver, it still accepts new connections, so that they neither fail nor take
 //! the plain route. Then it accepts no more, and waits for the flows that began in the meantime.
 
+use crate::lifecycle::Control;
 use arctic_core::model::lock;
 use std::{
     collections::BTreeMap,
@@ -12,10 +13,9 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 /// How often the engine and its flows check their progress during a stop.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// New connections are accepted for at most this many fifths of the time that a stop may take.
 const ACCEPTING_FIFTHS: u32 = 4;
 /// Flows that the log names one by one.
@@ -23,7 +23,6 @@ const LOGGED_FLOWS_MAX: usize = 100;
 
 #[derive(Default)]
 pub(crate) struct Deliveries {
-    pub stopping: CancellationToken,
     flows: Mutex<Flows>,
 }
 
@@ -58,18 +57,16 @@ impl Deliveries {
         Delivery { deliveries: self.clone(), number, ends: (client, destination) }
     }
 
-    /// Waits for the flows for at most `timeout`, and logs those that are not done by then. It cancels `closed` when the
-    /// engine must accept no more connections. Only the first call waits.
-    pub async fn finish(&self, closed: &CancellationToken, timeout: Duration) {
-        if self.stopping.is_cancelled() {
+    /// Takes the engine through an orderly stop. It waits for the flows for at most `timeout`, and logs those that are not
+    /// done by then. Only the first call waits.
+    pub async fn finish(&self, control: &Control, timeout: Duration) {
+        if !control.begin_stop() {
             return;
         }
-        self.stopping.cancel();
         let (began, first_new) = (Instant::now(), lock(&self.flows).next_number);
         self.wait_for_flows_before(first_new, began + timeout * ACCEPTING_FIFTHS / 5).await;
-        closed.cancel();
-        // A connection that was accepted just now has not been tracked yet.
-        sleep(CHECK_INTERVAL).await;
+        // An accept loop tracks each connection that it accepts, so none is missing once the loops have ended.
+        control.stop_accepting().await;
         self.wait_for_flows_before(u64::MAX, began + timeout).await;
         self.log_undelivered(timeout);
     }
@@ -119,5 +116,36 @@ impl Delivery {
 impl Drop for Delivery {
     fn drop(&mut self) {
         self.report(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        lifecycle::Phase,
+        tests::{NEVER, soon},
+    };
+    use tokio::sync::oneshot;
+
+    #[tokio::test]
+    async fn a_stop_waits_for_a_connection_that_was_accepted_at_the_last_moment() {
+        let (control, deliveries) = (Control::new(), Arc::new(Deliveries::default()));
+        let (lifecycle, tracking) = (control.lifecycle().clone(), deliveries.clone());
+        let (delivered, mut is_delivered) = oneshot::channel();
+        control.lifecycle().spawn_acceptor(async move {
+            lifecycle.reached(Phase::refuses_clients).await;
+            // The loop has accepted a connection, and its thread does not run for a while.
+            sleep(5 * CHECK_INTERVAL).await;
+            let address = SocketAddr::from(([192, 0, 2, 1], 1));
+            let delivery = tracking.track(address, address);
+            lifecycle.spawn_flow(async move {
+                sleep(2 * CHECK_INTERVAL).await;
+                delivered.send(()).unwrap();
+                drop(delivery);
+            });
+        });
+        soon("the stop ends", deliveries.finish(&control, NEVER)).await;
+        assert_eq!(is_delivered.try_recv(), Ok(()));
     }
 }

@@ -1,16 +1,24 @@
 //! Where captured connections arrive.
 
-use crate::{Core, EngineError, counters::Refusal, limits::ACCEPT_RETRY, source};
+use super::{exit::ACCEPT_RETRY, synack::SynAckGate};
+use crate::{
+    lifecycle::{Lifecycle, Phase},
+    stats::{Counters, Refusal},
+};
 use arctic_host::env::InterceptPorts;
 use arctic_linux::sockets;
 use std::{
+    io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
 };
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::sleep,
-};
+use tokio::{net::TcpListener, time::sleep};
+
+/// A transparent listener cannot be opened at this address.
+pub(crate) struct ListenError {
+    pub addr: SocketAddr,
+    pub source: io::Error,
+}
 
 struct Listener {
     tcp: TcpListener,
@@ -24,11 +32,11 @@ pub(crate) struct Intercept {
 }
 
 impl Intercept {
-    pub fn listen(mark: u32) -> Result<Self, EngineError> {
+    pub fn listen(mark: u32) -> Result<Self, ListenError> {
         let v4 = Listener::new((Ipv4Addr::LOCALHOST, 0).into(), mark)?;
         // A transparent socket is bound even to an address that is not there, as while IPv6 is switched off.
         match Listener::new((Ipv6Addr::LOCALHOST, 0).into(), mark) {
-            Err(EngineError::Intercept { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+            Err(ListenError { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
                 tracing::info!("this kernel has no IPv6: only IPv4 is captured");
                 Ok(Self { v4, v6: None })
             }
@@ -41,39 +49,38 @@ impl Intercept {
     }
 
     /// Carries the connections that arrive, until the engine retires or stops.
-    pub fn accept(self, core: &Arc<Core>) {
+    pub fn accept(self, gate: &Arc<SynAckGate>, counters: &Arc<Counters>, lifecycle: &Lifecycle) {
         for listener in [Some(self.v4), self.v6].into_iter().flatten() {
-            core.tasks.spawn(accept(core.clone(), listener));
+            lifecycle.spawn_acceptor(accept(listener, gate.clone(), counters.clone(), lifecycle.clone()));
         }
     }
 }
 
 impl Listener {
-    fn new(addr: SocketAddr, mark: u32) -> Result<Self, EngineError> {
-        let failed = |source| EngineError::Intercept { addr, source };
+    fn new(addr: SocketAddr, mark: u32) -> Result<Self, ListenError> {
+        let failed = |source| ListenError { addr, source };
         let tcp = sockets::transparent_listener(addr, mark).map_err(failed)?;
         let addr = tcp.local_addr().map_err(failed)?;
         Ok(Self { tcp, addr })
     }
 }
 
-async fn accept(core: Arc<Core>, listener: Listener) {
-    while let Some(accepted) = core.closed.run_until_cancelled(listener.tcp.accept()).await {
+async fn accept(listener: Listener, gate: Arc<SynAckGate>, counters: Arc<Counters>, lifecycle: Lifecycle) {
+    while let Some(accepted) = lifecycle.run_until(Phase::refuses_clients, listener.tcp.accept()).await {
         match accepted.and_then(|(client, source)| Ok((client.local_addr()?, client, source))) {
-            Ok((dest, client, source)) => intercepted(&core, listener.addr, client, source, dest),
+            // Nothing for loopback is ever captured, so this one dialled the listener: carried, it would come back here.
+            Ok((dest, _, source)) if dest == listener.addr || dest.ip().to_canonical().is_loopback() => {
+                counters.refuse(Refusal::NotCaptured, format_args!("{source} to {dest}"));
+            }
+            Ok((dest, client, source)) => gate.admit(client, canonical(source), canonical(dest)),
             Err(e) => {
-                core.counters.refuse(Refusal::Busy, format_args!("cannot accept a captured connection: {e}"));
+                counters.refuse(Refusal::Busy, format_args!("cannot accept a captured connection: {e}"));
                 sleep(ACCEPT_RETRY).await;
             }
         }
     }
 }
 
-fn intercepted(core: &Arc<Core>, listener: SocketAddr, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
-    // Nothing for loopback is ever captured, so this one dialled the listener: carried, it would come back here.
-    if dest == listener || dest.ip().to_canonical().is_loopback() {
-        return core.counters.refuse(Refusal::NotCaptured, format_args!("{source} to {dest}"));
-    }
-    let canonical = |a: SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());
-    core.spawn(source::carry(core.clone(), client, canonical(source), canonical(dest)));
+fn canonical(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }

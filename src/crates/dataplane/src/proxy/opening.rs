@@ -1,13 +1,13 @@
 //! A stream until its reply: header and the client's bytes go out without waiting, and all of them are kept.
 
+use super::hedge::Reply;
 use crate::{
     buffers::{READ_BYTES, with_plain},
-    carrier::{Carrier, Received},
-    counters::ServiceCounters,
-    limits::HELD_MAX_BYTES,
     shaper::Turns,
+    stats::ServiceCounters,
+    stream::{Carrier, Received},
 };
-use arctic_core::wire::stream::{REPLY_BYTES, StreamError, StreamHeader, StreamReply, decode_reply};
+use arctic_core::wire::stream::{REPLY_BYTES, StreamHeader, decode_reply};
 use socket2::SockRef;
 use std::{
     io,
@@ -17,23 +17,25 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-pub(crate) enum ReplyError {
-    ClientLeft,
-    Carrier(io::Error),
-    Protocol(StreamError),
+/// Bytes of the client that are sent before the exit answers and kept in case the connection was dead. More than a
+/// fresh connection's window lets out in one round trip.
+const HELD_MAX_BYTES: usize = 256 << 10;
+
+/// How far the stream has come on one carrier.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// How much of the header and the client's bytes the carrier has taken.
+    pub sent: usize,
+    /// The reply, and behind it the server's first bytes.
+    pub arrived: Vec<u8>,
 }
 
-pub(crate) struct Opening {
+pub(super) struct Opening {
     counters: Arc<ServiceCounters>,
     pub turns: Turns,
     pub header: StreamHeader,
     pub header_bytes: usize,
     pub held: Vec<u8>,
-    pub sent: usize,
-    /// Reply, and behind it the server's first bytes.
-    pub arrived: Vec<u8>,
-    /// Whether the header that was sent last names the ticket.
-    pub has_ticket: bool,
     /// The client reset its connection after it had sent data. Reading the socket again would show a clean end.
     pub client_was_reset: bool,
     client_ended: bool,
@@ -41,30 +43,16 @@ pub(crate) struct Opening {
 
 impl Opening {
     pub fn new(header: StreamHeader, turns: Turns, counters: Arc<ServiceCounters>) -> Self {
-        let (held, arrived) = (vec![], vec![]);
-        Self {
-            counters,
-            turns,
-            header,
-            header_bytes: 0,
-            held,
-            sent: 0,
-            arrived,
-            has_ticket: false,
-            client_was_reset: false,
-            client_ended: false,
-        }
+        Self { counters, turns, header, header_bytes: 0, held: vec![], client_was_reset: false, client_ended: false }
     }
 
-    /// Starts from its first byte, for a session.
-    pub fn begin(&mut self, knows_tickets: bool) {
-        let ticket = self.header.ticket.filter(|_| knows_tickets);
-        self.has_ticket = ticket.is_some();
-        let header = StreamHeader { ticket, ..self.header }.encode();
+    /// Writes the header for a new carrier. Carriers that hold the stream at the same time all get a ticket, so the header
+    /// does not change under the earlier ones.
+    pub fn begin(&mut self, with_ticket: bool) {
+        let header = StreamHeader { ticket: self.header.ticket.filter(|_| with_ticket), ..self.header }.encode();
         let length = header.len();
         self.held.splice(..self.header_bytes, header);
-        (self.header_bytes, self.sent) = (length, 0);
-        self.arrived.clear();
+        self.header_bytes = length;
     }
 
     /// Whether the client has sent data that it still expects to arrive. Its kernel counts that data as delivered.
@@ -74,65 +62,31 @@ impl Opening {
             || SockRef::from(client).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|bytes| bytes > 0)
     }
 
-    /// Ready once the carrier has taken all that is held.
-    fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S) -> Poll<io::Result<()>> {
-        while self.sent < self.held.len() {
-            self.sent += ready!(carrier.poll_send(cx, &self.held[self.sent..]))?;
-        }
-        Poll::Ready(Ok(()))
-    }
-
+    /// Sends what the client has sent so far, and waits for the exit's reply.
     pub fn poll<S: Carrier>(
         &mut self,
         cx: &mut Context<'_>,
         carrier: &mut S,
+        progress: &mut Progress,
         client: Option<&TcpStream>,
-    ) -> Poll<Result<StreamReply, ReplyError>> {
+    ) -> Poll<Reply> {
         if let Some(client) = client {
             // Reading first lets the client's first bytes travel in the header's packet.
             match self.read_client(cx, client) {
                 Ok(()) => {}
-                Err(_) if self.held.len() == self.header_bytes => return Poll::Ready(Err(ReplyError::ClientLeft)),
+                Err(_) if self.held.len() == self.header_bytes => return Poll::Ready(Reply::ClientLeft),
                 Err(_) => (self.client_ended, self.client_was_reset) = (true, true),
             }
         }
-        if let Poll::Ready(Err(e)) = self.poll_send(cx, carrier) {
-            return self.after_error(cx, carrier, e);
+        let sent = match progress.poll_send(cx, carrier, &self.held) {
+            Poll::Ready(Err(e)) => Poll::Ready(Err(e)),
+            _ => carrier.poll_flush(cx),
+        };
+        // A connection that takes no more bytes may still have brought the exit's refusal.
+        match (progress.poll_reply(cx, carrier), sent) {
+            (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Reply::Broken(e)),
+            (reply, _) => reply,
         }
-        if let Poll::Ready(Err(e)) = carrier.poll_flush(cx) {
-            return self.after_error(cx, carrier, e);
-        }
-        self.poll_reply(cx, carrier)
-    }
-
-    /// A connection that takes no more bytes may still have brought the exit's refusal.
-    fn after_error<S: Carrier>(
-        &mut self,
-        cx: &mut Context<'_>,
-        carrier: &mut S,
-        e: io::Error,
-    ) -> Poll<Result<StreamReply, ReplyError>> {
-        match self.poll_reply(cx, carrier) {
-            Poll::Pending => Poll::Ready(Err(ReplyError::Carrier(e))),
-            ready => ready,
-        }
-    }
-
-    fn poll_reply<S: Carrier>(
-        &mut self,
-        cx: &mut Context<'_>,
-        carrier: &mut S,
-    ) -> Poll<Result<StreamReply, ReplyError>> {
-        while self.arrived.len() < REPLY_BYTES {
-            let received = carrier.poll_append(cx, &mut self.arrived);
-            if let Received::Closed = ready!(received).map_err(ReplyError::Carrier)? {
-                return Poll::Ready(Err(ReplyError::Carrier(io::ErrorKind::UnexpectedEof.into())));
-            }
-        }
-        let mut reply = [0; REPLY_BYTES];
-        reply.copy_from_slice(&self.arrived[..REPLY_BYTES]);
-        self.arrived.drain(..REPLY_BYTES);
-        Poll::Ready(decode_reply(reply).map_err(ReplyError::Protocol))
     }
 
     fn read_client(&mut self, cx: &mut Context<'_>, client: &TcpStream) -> io::Result<()> {
@@ -161,5 +115,33 @@ impl Opening {
             }
         }
         Ok(())
+    }
+}
+
+impl Progress {
+    /// Ready once the carrier has taken all of `held`.
+    fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S, held: &[u8]) -> Poll<io::Result<()>> {
+        while self.sent < held.len() {
+            self.sent += ready!(carrier.poll_send(cx, &held[self.sent..]))?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_reply<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S) -> Poll<Reply> {
+        while self.arrived.len() < REPLY_BYTES {
+            match ready!(carrier.poll_append(cx, &mut self.arrived)) {
+                Ok(Received::Bytes) => {}
+                Ok(Received::Closed) => return Poll::Ready(Reply::Broken(io::ErrorKind::UnexpectedEof.into())),
+                Err(e) => return Poll::Ready(Reply::Broken(e)),
+            }
+        }
+        let mut reply = [0; REPLY_BYTES];
+        reply.copy_from_slice(&self.arrived[..REPLY_BYTES]);
+        self.arrived.drain(..REPLY_BYTES);
+        Poll::Ready(match decode_reply(reply) {
+            Ok(Ok(())) => Reply::Accepted,
+            Ok(Err(refusal)) => Reply::Refused(refusal),
+            Err(e) => Reply::Malformed(e),
+        })
     }
 }

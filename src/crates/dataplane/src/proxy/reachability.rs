@@ -4,11 +4,11 @@
 //! path is probed at the API port and the ports for data may still work. So a client's SYN starts a probe over the
 //! service's own transport. All clients share that probe, and no server sees it.
 
-use super::synack::freshness::ANSWER_GOOD_FOR;
-use crate::{Core, echo::echo, source};
+use super::choice::transport_of;
+use crate::{diagnostics::Prober, kcp::Kcp, lifecycle::Lifecycle, snapshots::Snapshots};
 use arctic_core::{
-    model::{PeerId, Transport, lock},
-    routing::ForwardedService,
+    model::{PeerId, ServiceId, Transport, lock},
+    routing::{ForwardedService, Forwarding},
 };
 use arctic_host::env::EchoError;
 use std::{
@@ -29,12 +29,26 @@ const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(5);
 /// A target, and the transport that a service asks for.
 type Path = (PeerId, Transport);
 
-#[derive(Default)]
 pub(crate) struct Reachability {
+    local: PeerId,
+    forwarding: Snapshots,
+    prober: Arc<Prober>,
+    kcp: Arc<Kcp>,
+    lifecycle: Lifecycle,
     /// A stream failed on these paths, and no probe has succeeded since.
     failed: Mutex<BTreeSet<Path>>,
     /// The last probe of each path, with the time of its answer. The channel closes when the probe ends.
     probes: Mutex<BTreeMap<Path, watch::Receiver<Option<Instant>>>>,
+}
+
+/// The outgoing service with this mark.
+pub(super) fn service_with_mark(
+    forwarding: &Forwarding,
+    local: PeerId,
+    mark: u32,
+) -> Option<(ServiceId, &ForwardedService)> {
+    let found = forwarding.services.iter().find(|(_, s)| s.source == local && s.mark == Some(mark));
+    found.map(|(id, service)| (*id, service))
 }
 
 fn path_of(service: &ForwardedService) -> Path {
@@ -42,45 +56,49 @@ fn path_of(service: &ForwardedService) -> Path {
 }
 
 impl Reachability {
+    pub fn new(local: PeerId, forwarding: Snapshots, prober: Arc<Prober>, kcp: Arc<Kcp>, lifecycle: Lifecycle) -> Self {
+        Self { local, forwarding, prober, kcp, lifecycle, failed: Mutex::default(), probes: Mutex::default() }
+    }
+
     pub fn handle_failure(&self, service: &ForwardedService) {
         lock(&self.failed).insert(path_of(service));
         lock(&self.probes).retain(|path, probe| *path != path_of(service) || probe.borrow().is_none());
     }
 
     /// Whether the target of the service with this mark may be down.
-    pub fn is_in_doubt(&self, core: &Core, mark: u32) -> bool {
-        let forwarding = core.forwarding.borrow();
+    pub fn is_in_doubt(&self, mark: u32) -> bool {
+        let forwarding = self.forwarding.borrow();
         if forwarding.unreachable.is_empty() && lock(&self.failed).is_empty() {
             return false;
         }
-        source::marked(core, &forwarding, mark).is_some_and(|(_, service)| {
+        service_with_mark(&forwarding, self.local, mark).is_some_and(|(_, service)| {
             forwarding.unreachable.contains(&service.target) || lock(&self.failed).contains(&path_of(service))
         })
     }
 
-    /// Whether a stream can be expected to reach the target. It waits no longer than the client's SYN-ACK is of use.
-    pub async fn confirm(&self, core: &Arc<Core>, service: &ForwardedService) -> bool {
-        if !service.mark.is_some_and(|mark| self.is_in_doubt(core, mark)) {
+    /// Whether a stream can be expected to reach the target. It waits for a probe for at most `limit`.
+    pub async fn confirm(self: &Arc<Self>, service: &ForwardedService, limit: Duration) -> bool {
+        if !service.mark.is_some_and(|mark| self.is_in_doubt(mark)) {
             return true;
         }
-        let mut probe = self.probe(core, service);
-        timeout(ANSWER_GOOD_FOR, probe.wait_for(Option::is_some)).await.is_ok_and(|answered| answered.is_ok())
+        let mut probe = self.probe(service);
+        timeout(limit, probe.wait_for(Option::is_some)).await.is_ok_and(|answered| answered.is_ok())
     }
 
     /// The probe that is running or has just succeeded, or else a new one.
-    fn probe(&self, core: &Arc<Core>, service: &ForwardedService) -> watch::Receiver<Option<Instant>> {
-        let (path, transport) = (path_of(service), source::transport_of(core, service));
+    fn probe(self: &Arc<Self>, service: &ForwardedService) -> watch::Receiver<Option<Instant>> {
+        let (path, transport) = (path_of(service), transport_of(service, &self.forwarding, &self.kcp));
         let mut probes = lock(&self.probes);
         probes.retain(|_, probe| {
             let is_running = probe.has_changed().is_ok();
             is_running || probe.borrow().is_some_and(|answered_at| answered_at.elapsed() < ANSWER_COUNTS_FOR)
         });
         let start = || {
-            let ((answered, probe), owned) = (watch::channel(None), core.clone());
-            core.spawn(async move {
-                let answer = timeout(PROBE_TIMEOUT, echo(&owned, path.0, Some(transport))).await;
+            let ((answered, probe), owned) = (watch::channel(None), self.clone());
+            self.lifecycle.spawn_flow(async move {
+                let answer = timeout(PROBE_TIMEOUT, owned.prober.echo(path.0, Some(transport))).await;
                 if matches!(answer, Ok(Ok(_) | Err(EchoError::TooOld))) {
-                    lock(&owned.welcome.reachability.failed).remove(&path);
+                    lock(&owned.failed).remove(&path);
                     answered.send_replace(Some(Instant::now()));
                 }
             });

@@ -7,12 +7,15 @@ mod lane;
 #[cfg(test)]
 mod tests;
 
-pub(super) use fair::FlowId;
-pub(super) use lane::{Lane, Turns};
+pub(crate) use fair::FlowId;
+pub(crate) use lane::{Lane, Turns};
 
-use super::{Core, each_snapshot};
+use crate::{
+    lifecycle::Lifecycle,
+    snapshots::{self, Snapshots},
+};
 use arctic_core::{
-    model::{ServiceId, lock},
+    model::{PeerId, ServiceId, lock},
     routing::Forwarding,
 };
 use std::{
@@ -20,11 +23,11 @@ use std::{
     future::ready,
     sync::{Arc, Mutex, MutexGuard},
 };
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The lanes of one service. They give turns as long as a clone is there, or a flow that goes by them.
 #[derive(Clone)]
-pub(super) struct Lanes {
+pub(crate) struct Lanes {
     pub to_target: Arc<Lane>,
     pub to_source: Arc<Lane>,
     driven: Arc<DropGuard>,
@@ -42,19 +45,25 @@ impl Lanes {
 }
 
 /// The lanes of all services that have carried something.
-#[derive(Default)]
-pub(super) struct Shaper {
+pub(crate) struct Shaper {
+    local: PeerId,
+    forwarding: Snapshots,
+    lifecycle: Lifecycle,
     lanes: Mutex<BTreeMap<ServiceId, Lanes>>,
 }
 
 impl Shaper {
+    pub fn new(local: PeerId, forwarding: Snapshots, lifecycle: Lifecycle) -> Self {
+        Self { local, forwarding, lifecycle, lanes: Mutex::default() }
+    }
+
     /// The lanes of a service.
-    pub fn lanes(&self, core: &Core, service: ServiceId) -> Lanes {
+    pub fn lanes(&self, service: ServiceId) -> Lanes {
         let mut all = self.all();
-        if core.retired.is_cancelled() && !all.contains_key(&service) {
-            return open(core, service);
+        if self.lifecycle.phase().is_retired() && !all.contains_key(&service) {
+            return self.open(service);
         }
-        all.entry(service).or_insert_with(|| open(core, service)).clone()
+        all.entry(service).or_insert_with(|| self.open(service)).clone()
     }
 
     /// Of an engine that retires: lanes stay as long as a flow goes by them.
@@ -67,6 +76,34 @@ impl Shaper {
         self.all().retain(|id, _| forwarding.services.contains_key(id));
     }
 
+    fn open(&self, service: ServiceId) -> Lanes {
+        let ended = CancellationToken::new();
+        let forwarding = self.forwarding.borrow().clone();
+        let limit_mbps = limit_of(&forwarding, service);
+        let is_source = forwarding.services.get(&service).is_some_and(|s| s.source == self.local);
+        let backstop = if is_source { lane::SPARING } else { lane::EXACT };
+        let [to_target, to_source] = [lane::EXACT, backstop].map(|bytes_per_mbit| {
+            let lane = Lane::new(limit_mbps, bytes_per_mbit);
+            let (driven, ended) = (lane.clone(), ended.clone());
+            self.lifecycle.spawn_flow(async move {
+                ended.run_until_cancelled(driven.drive()).await;
+            });
+            lane
+        });
+        let (lanes, forwarding, over) =
+            ([to_target.clone(), to_source.clone()], self.forwarding.clone(), ended.clone());
+        // Also of a retired engine: what it carries has the limit of each new snapshot.
+        self.lifecycle.spawn_flow(async move {
+            let keep = |snapshot: Arc<Forwarding>| {
+                let limit = limit_of(&snapshot, service);
+                lanes.iter().for_each(|lane| lane.set_limit(limit));
+                ready(())
+            };
+            snapshots::for_each(forwarding, over.cancelled(), keep).await;
+        });
+        Lanes { to_target, to_source, driven: Arc::new(ended.drop_guard()) }
+    }
+
     fn all(&self) -> MutexGuard<'_, BTreeMap<ServiceId, Lanes>> {
         lock(&self.lanes)
     }
@@ -74,29 +111,4 @@ impl Shaper {
 
 fn limit_of(forwarding: &Forwarding, service: ServiceId) -> u32 {
     forwarding.services.get(&service).map_or(0, |s| s.limit_mbps)
-}
-
-fn open(core: &Core, service: ServiceId) -> Lanes {
-    let ended = core.stop.child_token();
-    let forwarding = core.forwarding.borrow().clone();
-    let limit_mbps = limit_of(&forwarding, service);
-    let is_source = forwarding.services.get(&service).is_some_and(|s| s.source == core.local);
-    let backstop = if is_source { lane::SPARING } else { lane::EXACT };
-    let [to_target, to_source] = [lane::EXACT, backstop].map(|bytes_per_mbit| {
-        let lane = Lane::new(limit_mbps, bytes_per_mbit);
-        let (driven, ended) = (lane.clone(), ended.clone());
-        core.flows.spawn(async move { ended.run_until_cancelled(driven.drive()).await });
-        lane
-    });
-    let (lanes, forwarding, over) = ([to_target.clone(), to_source.clone()], core.forwarding.clone(), ended.clone());
-    // Also of a retired engine: what it carries has the limit of each new snapshot.
-    core.flows.spawn(async move {
-        let keep = |snapshot: Arc<Forwarding>| {
-            let limit = limit_of(&snapshot, service);
-            lanes.iter().for_each(|lane| lane.set_limit(limit));
-            ready(())
-        };
-        each_snapshot(forwarding, &over, keep).await;
-    });
-    Lanes { to_target, to_source, driven: Arc::new(ended.drop_guard()) }
 }

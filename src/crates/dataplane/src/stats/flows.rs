@@ -1,15 +1,14 @@
 //! Who uses what: every flow that is open, and the last ones that ended or were refused.
 
-use crate::{counters::ServiceCounters, meter::Meter, relay::End};
+use super::{meter::Meter, service::ServiceCounters};
+use crate::stream::RoundTrip;
 use arctic_core::model::{FlowState, UnixTime, lock};
 use arctic_host::env::{Carried, Clock, Flow, FlowEnds, FlowFilter, Flows, SystemClock};
-use arctic_transport::Role;
 use std::{
     borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex, MutexGuard, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -17,9 +16,6 @@ use tokio::time::Instant;
 const PAST_MAX: usize = 1000;
 /// A flow whose task was given up, as its service, its target or its trust went.
 const CUT: &str = "cut: its service or its peer is gone";
-
-/// The present round trip between the two peers, as long as the carrier is there.
-pub(crate) type RoundTrip = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
 
 /// How many there may be is up to those who open them.
 #[derive(Default)]
@@ -184,17 +180,6 @@ impl OpenFlow {
     /// What is told of its end.
     pub fn ends(&mut self, reason: &'static str) {
         self.reason = reason;
-    }
-
-    pub fn relayed(&mut self, end: End, role: Role) {
-        self.ends(match (end, role) {
-            (End::Closed, _) => "closed",
-            (End::EdgeReset, Role::Source) => "reset by the client",
-            (End::EdgeReset, Role::Exit) => "reset by the destination",
-            (End::CarrierReset, Role::Source) => "reset by the destination, or on the way to it",
-            (End::CarrierReset, Role::Exit) => "reset by the client, or on the way from it",
-            (End::WriterBlocked, _) => "reset by one end while the other kept writing without reading",
-        });
     }
 }
 

@@ -1,5 +1,15 @@
-//! What the engine carried and refused.
+//! What the engine carries and refuses, for metrics, status and `arctic flows`.
+//!
+//! `counters` is the entry point. It holds the counters of each `service` and the table of `flows`. `meter` turns byte counts
+//! into rates, and `refusal` names and counts the reasons for refusals.
 
-pub(crate) mod counters;
-pub(crate) mod flows;
-pub(crate) mod meter;
+mod counters;
+mod flows;
+mod meter;
+mod refusal;
+mod service;
+
+pub use counters::Counters;
+pub(crate) use flows::{FlowTable, OpenFlow};
+pub use refusal::Refusal;
+pub use service::ServiceCounters;

@@ -1,7 +1,7 @@
 //! On a path that loses packets, small segments of `tcp` leave twice (dataplane.md §2): a request or an answer that got lost
 //! costs its flow two round trips at least, for nothing follows that would show the loss.
 
-use crate::{carrier::Carrier, limits::PATH_MIN};
+use super::pacing::PATH_MIN;
 use arctic_core::{
     model::{PeerId, lock},
     routing::Forwarding,
@@ -57,13 +57,13 @@ impl PathLoss {
     }
 }
 
-pub(crate) struct Repeats {
+pub(crate) struct Duplication {
     /// Absent without privileges, and where the kernel cannot.
     repeater: Option<Repeater>,
     paths: Mutex<BTreeMap<PeerId, PathLoss>>,
 }
 
-impl Repeats {
+impl Duplication {
     pub fn new(repeater: Option<Repeater>) -> Self {
         Self { repeater, paths: Mutex::default() }
     }
@@ -73,15 +73,8 @@ impl Repeats {
         self.lock().retain(|peer, _| forwarding.peers.contains_key(peer));
     }
 
-    /// At the beginning of a stream to or from the peer.
-    pub fn begin(&self, peer: PeerId, carrier: &impl Carrier) {
-        if let Some(tcp) = carrier.connection() {
-            self.connected(peer, tcp);
-        }
-    }
-
-    /// Before the handshake, whose last flight may be followed by a request at once.
-    pub fn connected(&self, peer: PeerId, tcp: &TcpStream) {
+    /// Duplicates the small segments of the connection if the path to the peer loses packets, and otherwise stops doing so.
+    pub fn apply(&self, peer: PeerId, tcp: &TcpStream) {
         let Some(repeater) = &self.repeater else { return };
         let loses = self.lock().get(&peer).is_some_and(|path| path.loses(Instant::now()));
         if let Err(e) = repeater.set(tcp, loses) {
@@ -89,9 +82,9 @@ impl Repeats {
         }
     }
 
-    /// At its end.
-    pub fn end(&self, peer: PeerId, carrier: &mut impl Carrier) {
-        self.lock().entry(peer).or_default().count(Instant::now(), &carrier.take_segments());
+    /// Counts the segments of a stream that has ended.
+    pub fn record(&self, peer: PeerId, segments: &DataSegments) {
+        self.lock().entry(peer).or_default().count(Instant::now(), segments);
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, PathLoss>> {

@@ -2,7 +2,7 @@
 //! each behind its length (two bytes, big-endian), and ends with an empty one. Its last word of a stream is a length that no
 //! frame has.
 
-use crate::tls::CONTENT_MAX_BYTES;
+use super::tls::CONTENT_MAX_BYTES;
 
 pub(crate) const HEAD_BYTES: usize = 2;
 /// As many full records of TLS as a head can tell.

@@ -1,8 +1,19 @@
-//! The `tcp` transport.
+//! The `tcp` transport: TLS connections between engines (dataplane.md §2).
+//!
+//! `tls` authenticates the peers and encrypts their bytes. `stream` carries one stream after the other on a connection, and
+//! `frames` marks where each one ends. `pool` keeps connections ready for each target. `tuning` adjusts a connection to its
+//! path, with `pacing` for bulk flows and `duplication` for small segments. `compat` lists the older variants of the protocol.
 
-pub(crate) mod duplication;
+mod compat;
+mod duplication;
 pub(crate) mod frames;
-pub(crate) mod pacing;
-pub(crate) mod pool;
-pub(crate) mod stream;
+mod pacing;
+mod pool;
+mod stream;
 pub(crate) mod tls;
+mod tuning;
+
+pub(crate) use pacing::Pace;
+pub(crate) use pool::{DialError, Given, Pools, Target};
+pub(crate) use stream::TlsStream;
+pub(crate) use tuning::Tuning;

@@ -1,19 +1,14 @@
 //! Connections to targets: handshaken ones stand ready for each, so that a flow's header and first bytes leave in one
 //! flight. A flow that ends in order gives its connection back, with the window that it has grown.
 
+use super::{stream::TlsStream, tls, tuning::Tuning};
 use crate::{
-    Core,
-    addresses::{distinct, resolve},
-    carrier::Carrier,
-    counters::Refusal,
-    limits::{
-        BACKOFF_MAX, BACKOFF_MIN, DIAL_EVERY, DIALS_MIN, HEAD_START, MAX_DIALS_PER_TARGET, READY_MAX, REPLACED_LOOK,
-        REPLACED_WITHIN, TURN_WITHIN, Timing, UNANSWERED_TIMEOUT, WARM_FOR, WARM_FOR_ARRIVAL, WARM_FOR_MAX, WARM_MAX,
-        WARM_MIN, WARM_PROVEN,
-    },
-    repeats::Repeats,
-    tls,
-    tls_stream::TlsStream,
+    addresses::{HEAD_START, distinct, resolve},
+    host::Host,
+    lifecycle::{Lifecycle, Phase},
+    stats::Refusal,
+    stream::Carrier,
+    timing::Timing,
 };
 use arctic_core::{
     model::{PeerId, PublicKey, Rng, Transport, lock},
@@ -26,6 +21,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
     net::SocketAddr,
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -40,6 +36,34 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// Connections ready per target (dataplane.md §2).
+const WARM_MIN: usize = 2;
+/// Once flows come, one for each so much of the round trip, if that is more: each keeps its connection for two of them, and
+/// 40 a second are to find one.
+const WARM_FOR: Duration = Duration::from_micros(12_500);
+const WARM_FOR_MAX: usize = 16;
+/// And so many for each flow that came within the time of a dial: who comes in a rush cannot wait for that.
+const WARM_FOR_ARRIVAL: usize = 6;
+const WARM_MAX: usize = 96;
+/// The same with those that flows gave back. Their number and that of flows whose header is a packet behind stay below
+/// the exit's limit on idle connections.
+const READY_MAX: usize = 192;
+/// Flows of one target that dial a connection of their own at the same time.
+const MAX_DIALS_PER_TARGET: u32 = 448;
+/// Of them so many have their turn, and one for each so much of the round trip.
+const DIALS_MIN: u32 = 16;
+const DIAL_EVERY: Duration = Duration::from_micros(50);
+/// A turn is awaited so long.
+const TURN_WITHIN: Duration = Duration::from_millis(250);
+/// A death sooner than this counts as a failed dial: in TLS 1.3 a client learns of its refusal only after its handshake.
+const WARM_PROVEN: Duration = Duration::from_secs(10);
+/// Unacknowledged bytes before the exit's reply; it reads at once, so silence means a dead path.
+const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often the port of an agent that may be being replaced is dialled again.
+const REPLACED_LOOK: Duration = Duration::from_millis(25);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
@@ -86,7 +110,8 @@ pub(crate) struct Target {
     /// Where it answered last, and since when nobody listens there.
     last_good: Mutex<Option<(SocketAddr, Option<Instant>)>>,
     detours: Arc<dyn Detours>,
-    repeats: Arc<Repeats>,
+    tuning: Arc<Tuning>,
+    lifecycle: Lifecycle,
     dials: Semaphore,
     turns: Semaphore,
 }
@@ -146,31 +171,51 @@ pub(crate) enum Given {
     Dialled(TlsStream),
 }
 
-#[derive(Default)]
-pub(crate) struct Pools(Mutex<BTreeMap<PeerId, (Arc<Target>, DropGuard)>>);
+/// The pools of all targets, and what they need to dial.
+pub(crate) struct Pools {
+    host: Arc<Host>,
+    identity: tls::Identity,
+    timing: Timing,
+    detours: Arc<dyn Detours>,
+    tuning: Arc<Tuning>,
+    lifecycle: Lifecycle,
+    /// Dropping a guard ends the task that fills the pool.
+    targets: Mutex<BTreeMap<PeerId, (Arc<Target>, DropGuard)>>,
+}
 
 impl Pools {
+    pub fn new(
+        host: Arc<Host>,
+        identity: tls::Identity,
+        timing: Timing,
+        detours: Arc<dyn Detours>,
+        tuning: Arc<Tuning>,
+        lifecycle: Lifecycle,
+    ) -> Self {
+        Self { host, identity, timing, detours, tuning, lifecycle, targets: Mutex::default() }
+    }
+
     /// Keeps pools for exactly the targets of active outgoing services.
-    pub fn follow(&self, core: &Arc<Core>, forwarding: &Forwarding) {
+    pub fn follow(&self, forwarding: &Forwarding) {
         let wanted: BTreeSet<PeerId> = forwarding
             .services
             .values()
-            .filter(|s| s.source == core.local && s.transport != Transport::Kcp)
+            .filter(|s| s.source == self.host.id && s.transport != Transport::Kcp)
             .map(|s| s.target)
             .collect();
-        lock(&self.0).retain(|peer, _| wanted.contains(peer));
+        lock(&self.targets).retain(|peer, _| wanted.contains(peer));
         for peer in wanted {
             if let Some(path) = forwarding.peers.get(&peer) {
-                self.target(core, peer, path);
+                self.target(peer, path);
             } else {
-                lock(&self.0).remove(&peer);
+                lock(&self.targets).remove(&peer);
             }
         }
     }
 
     /// The target of this path; begun now if it is new, begun anew if its key changed.
-    pub fn target(&self, core: &Arc<Core>, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
-        let mut targets = lock(&self.0);
+    pub fn target(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
+        let mut targets = lock(&self.targets);
         if let Some((target, _)) = targets.get(&peer)
             && target.public_key == path.public_key
         {
@@ -181,26 +226,30 @@ impl Pools {
             }
             return Some(target.clone());
         }
-        let target = match Target::new(core, peer, path) {
+        let target = match Target::new(self, peer, path) {
             Ok(target) => Arc::new(target),
             Err(e) => {
                 tracing::error!(%peer, "cannot make a TLS configuration for the peer: {e}");
                 return None;
             }
         };
-        let stop = core.retired.child_token();
-        core.tasks.spawn(keep_ready(target.clone(), stop.clone(), jitter(core.public_key, path.public_key)));
+        let stop = CancellationToken::new();
+        self.lifecycle.spawn_service(keep_ready(
+            target.clone(),
+            stop.clone(),
+            jitter(self.identity.public_key, path.public_key),
+        ));
         targets.insert(peer, (target.clone(), stop.drop_guard()));
         Some(target)
     }
 
     /// For a question to a peer that may be no target: nothing stands ready for one that is none.
-    pub fn passing(&self, core: &Core, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
-        self.existing(peer).or_else(|| Target::new(core, peer, path).ok().map(Arc::new))
+    pub fn passing(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
+        self.existing(peer).or_else(|| Target::new(self, peer, path).ok().map(Arc::new))
     }
 
     pub fn existing(&self, peer: PeerId) -> Option<Arc<Target>> {
-        lock(&self.0).get(&peer).map(|(target, _)| target.clone())
+        lock(&self.targets).get(&peer).map(|(target, _)| target.clone())
     }
 }
 
@@ -212,14 +261,14 @@ fn jitter(own: PublicKey, other: PublicKey) -> Rng {
 }
 
 impl Target {
-    fn new(core: &Core, peer: PeerId, path: &PeerPath) -> Result<Self, rustls::Error> {
+    fn new(pools: &Pools, peer: PeerId, path: &PeerPath) -> Result<Self, rustls::Error> {
         Ok(Self {
             peer,
             public_key: path.public_key,
             path: watch::Sender::new(path.clone()),
-            tls: Arc::new(core.identity.client(path.public_key)?),
-            mark: core.own_mark,
-            timing: core.timing.clone(),
+            tls: Arc::new(pools.identity.client(path.public_key)?),
+            mark: pools.host.own_mark,
+            timing: pools.timing,
             ready: Mutex::new(Ready::new(Instant::now())),
             taken: Notify::new(),
             alarm: Arc::new(Alarm(Notify::new())),
@@ -227,8 +276,9 @@ impl Target {
             knows_tickets: AtomicBool::new(false),
             answered: AtomicBool::new(false),
             last_good: Mutex::default(),
-            detours: core.detours.clone(),
-            repeats: core.repeats.clone(),
+            detours: pools.detours.clone(),
+            tuning: pools.tuning.clone(),
+            lifecycle: pools.lifecycle.clone(),
             dials: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
             turns: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
         })
@@ -259,7 +309,7 @@ impl Target {
 
     /// A connection that stands ready; with none the pool becomes larger, and the flow takes what comes first: one that
     /// another flow gives back, or its own dial, which is the next flow's then.
-    pub async fn give(self: &Arc<Self>, core: &Core) -> Result<Given, DialError> {
+    pub async fn give(self: &Arc<Self>) -> Result<Given, DialError> {
         if let Some(ready) = self.take() {
             return Ok(Given::Ready(ready));
         }
@@ -269,7 +319,7 @@ impl Target {
         }
         let (mut give, given) = oneshot::channel();
         let target = self.clone();
-        core.spawn(async move {
+        self.lifecycle.spawn_flow(async move {
             let may_dial = tokio::select! {
                 biased;
                 // The flow has found another one.
@@ -406,7 +456,7 @@ impl Target {
     fn may_be_replaced(&self, addr: SocketAddr) -> bool {
         let mut last_good = lock(&self.last_good);
         let Some((_, refuses_since)) = last_good.as_mut().filter(|(good, _)| *good == addr) else { return false };
-        refuses_since.get_or_insert_with(Instant::now).elapsed() < REPLACED_WITHIN
+        refuses_since.get_or_insert_with(Instant::now).elapsed() < self.timing.replacement
     }
 
     /// The address that worked last, then those of the endpoints in order: at the port for streams, and at that of the API,
@@ -421,7 +471,7 @@ impl Target {
     async fn secure(&self, addr: SocketAddr, mut tcp: TcpStream) -> Result<TlsStream, DialError> {
         let handshake = async {
             sockets::set_user_timeout(&tcp, Some(UNANSWERED_TIMEOUT))?;
-            self.repeats.connected(self.peer, &tcp);
+            self.tuning.prepare(self.peer, &tcp);
             tls::connect(self.tls.clone(), &mut tcp).await
         };
         let secured = within(self.timing.handshake, handshake).await;
@@ -540,6 +590,7 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
     let mut dials = JoinSet::new();
     let mut backoff = Backoff { wait: BACKOFF_MIN, until: None, failed: None, rng };
     let mut down = false;
+    let mut retired = pin!(target.lifecycle.reached(Phase::is_retired));
     loop {
         // After a failure one attempt at a time asks whether the target is back.
         let waiting = backoff.until.is_some_and(|until| until > Instant::now());
@@ -565,6 +616,7 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
+            () = &mut retired => break,
             Some(dialled) = dials.join_next() => match dialled {
                 Ok(Ok(stream)) => {
                     if down {
@@ -603,69 +655,4 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tests::{Pair, soon};
-
-    #[tokio::test]
-    async fn a_flow_beyond_those_that_may_dial_waits_for_a_connection_or_its_turn() {
-        let pair = Pair::over(Transport::Tcp);
-        pair.warmed().await;
-        let core = &pair.a.engine().core;
-        let target = core.pools.target(core, pair.b.id, &pair.b.path()).unwrap();
-        let dialling = target.dials.acquire_many(MAX_DIALS_PER_TARGET).await.unwrap();
-        target.distrust_ready();
-        assert!(matches!(soon("one is ready", target.give(core)).await, Ok(Given::Ready(_))));
-        let turn = target.dial_for_flow();
-        tokio::pin!(turn);
-        tokio::select! {
-            biased;
-            _ = &mut turn => panic!("too many dial"),
-            () = std::future::ready(()) => drop(dialling),
-        }
-        assert!(soon("it may dial", turn).await.is_ok());
-        let _others = target.turns.acquire_many(MAX_DIALS_PER_TARGET).await.unwrap();
-        assert!(soon("it waits no longer for others", target.dial_for_flow()).await.is_ok());
-    }
-
-    #[test]
-    fn fewer_dial_a_near_target_at_once() {
-        let at_once = |ms| dials_at_once(Duration::from_millis(ms));
-        assert_eq!([0, 1, 10, 30].map(at_once), [16, 36, 216, 448]);
-    }
-
-    #[test]
-    fn more_stand_ready_for_a_far_target() {
-        let ready = |ms| warm_over(Duration::from_millis(ms));
-        assert_eq!([0, 20, 100, 200, 600].map(ready), [2, 2, 8, 16, 16]);
-    }
-
-    #[test]
-    fn the_pool_follows_arrivals() {
-        let wanted = |(round_trip_ms, per_second): (u64, u32)| {
-            let start = Instant::now();
-            let mut ready = Ready { round_trip: Some(Duration::from_millis(round_trip_ms)), ..Ready::new(start) };
-            (1..100).for_each(|n| ready.on_arrival(start + Duration::from_secs(n) / per_second));
-            ready.wanted
-        };
-        assert_eq!([(1, 40), (200, 1), (60, 40), (200, 40), (600, 200)].map(wanted), [2, 16, 24, 90, 96]);
-    }
-
-    #[test]
-    fn waits_double_from_the_shortest_to_the_longest_and_begin_anew_after_a_success() {
-        let mut backoff = Backoff { wait: BACKOFF_MIN, until: None, failed: None, rng: Rng::from_seed([1; 32]) };
-        let start = Instant::now();
-        let wait = |backoff: &mut Backoff| {
-            backoff.fail(start);
-            backoff.until.unwrap() - start
-        };
-        let expected = [250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000].map(Duration::from_millis);
-        let spread = |middle: Duration| middle / 2..=middle * 3 / 2;
-        for middle in expected {
-            let waited = wait(&mut backoff);
-            assert!(spread(middle).contains(&waited), "{waited:?} around {middle:?}");
-        }
-        backoff.reset();
-        assert!(spread(expected[0]).contains(&wait(&mut backoff)));
-    }
-}
+mod tests;

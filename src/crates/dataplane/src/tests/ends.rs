@@ -1,7 +1,8 @@
 //! Bytes, half-closes, resets, ends.
 
 use super::*;
-use crate::carrier::Carrier;
+use crate::{stream::Carrier, tcp::TlsStream};
+use arctic_transport::budget;
 use proptest::prelude::*;
 
 pub(super) fn pattern(length: usize, salt: u8) -> Vec<u8> {
@@ -184,8 +185,7 @@ async fn a_server_that_hangs_up_behind_its_last_words_stops_a_client_that_still_
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        // Well before the engines lose patience.
-        tokio::time::timeout(Timing::default().drain / 2, sending).await.unwrap();
+        soon("the client is reset", sending).await;
     }
 }
 
@@ -224,7 +224,7 @@ async fn a_gateway_whose_memory_budget_is_spent_refuses_new_flows_and_keeps_the_
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     for peer in [&pair.a, &pair.b] {
-        let budget = &peer.engine().core.budget;
+        let budget = &peer.engine().source.copier.budget;
         let mut stalled = budget.share(budget::Pool::Sockets);
         stalled.set_backlog(budget.total_bytes());
         assert_reset(&mut pair.connect(Server::new().await.dest()).await).await;
@@ -286,7 +286,7 @@ async fn a_flow_that_comes_to_nothing_leaves_its_connection_to_the_next() {
 
 /// Until a connection that has carried so much stands ready.
 async fn await_proven(pair: &Pair, bytes: usize) {
-    let target = pair.a.engine().core.pools.existing(pair.b.id).unwrap();
+    let target = pair.pool();
     eventually("a connection that has carried much is ready", || {
         let Some(ready) = target.take() else { return false };
         let has_carried = ready.most_carried() >= bytes as u64;
@@ -309,7 +309,7 @@ async fn who_ends_a_stream_says_its_last_word_along_with_the_end() {
         drop(server);
         assert_eq!(read_all(&mut client).await.unwrap(), b"");
         await_proven(&pair, 1).await;
-        let target = pair.a.engine().core.pools.existing(pair.b.id).unwrap();
+        let target = pair.pool();
         let ready = target.take().unwrap();
         received.push(sockets::DataSegments::of(&**ready.tcp()).unwrap().received);
         target.give_back(ready);
@@ -345,7 +345,7 @@ async fn a_flow_that_is_cut_leaves_its_connection_to_the_next() {
         let (up, down) = (pattern(100_000, 1), pattern(200_000, 2));
         let (client, server) = pair.flow().await;
         assert!(both_ways(client, server, &up, &down, 3_000).await == [up, down], "nothing of the last one is left");
-        pair.a.engine().core.pools.existing(pair.b.id).unwrap().distrust_ready();
+        pair.pool().distrust_ready();
     }
 }
 
@@ -386,7 +386,8 @@ async fn an_answer_that_ended_in_order_is_whole_though_the_server_resets_behind_
     server.write_all(&answer).await.unwrap();
     server.shutdown().await.unwrap();
     let resets = async {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        eventually("the exit has the answer and its end", || sockets::unacknowledged_bytes(&server).unwrap() == 0)
+            .await;
         sockets::set_reset_on_drop(&server, true).unwrap();
         drop(server);
     };
@@ -396,7 +397,11 @@ async fn an_answer_that_ended_in_order_is_whole_though_the_server_resets_behind_
 
 #[tokio::test]
 async fn a_client_that_leaves_a_silent_server_leaves_nothing_behind() {
-    let pair = Pair::new();
+    let mut pair = Pair::unpublished();
+    let short = Duration::from_millis(50);
+    pair.a.start_timed(0, Timing { after_client: short, cut_reply: short, ..patient() });
+    pair.publish_a(|_| {});
+    pair.publish_b(|_| {});
     pair.warmed().await;
     // Its queue of connections is full.
     let silent = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -422,7 +427,7 @@ async fn a_ready_connection_that_died_unseen_costs_the_flow_nothing() {
     let exit = pair.b.engine.take().unwrap();
     let port = exit.stream_port();
     pair.publish_b(|_| {});
-    let identity = tls::Identity::new(&pair.b.key, pair.b.snapshot.subscribe()).unwrap();
+    let identity = pair.b.identity();
     exit.shutdown().await;
     let listener = sockets::wan_listener(port, 0).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(identity.server.clone());
@@ -442,16 +447,20 @@ async fn a_ready_connection_that_died_unseen_costs_the_flow_nothing() {
     pair.b.start(port);
     let server = Server::new().await;
     let mut client = pair.connect(server.dest()).await;
-    let mut taken = 0;
-    for mut stale in held {
-        let mut byte = [0];
+    let (mut first, mut second) = ([0], [0]);
+    let [one, other] = &mut held[..] else { unreachable!() };
+    let takes_header = async {
         tokio::select! {
             biased;
-            read = stale.read(&mut byte) => { read.unwrap(); taken += 1; sockets::set_reset_on_drop(stale.get_ref().0, true).unwrap(); }
-            () = tokio::time::sleep(Duration::from_millis(200)) => {}
+            read = one.read(&mut first) => read.map(|_| 0),
+            read = other.read(&mut second) => read.map(|_| 1),
         }
-    }
-    assert_eq!(taken, 1);
+    };
+    let taken = soon("the header arrives", takes_header).await.unwrap();
+    let stale = held.remove(taken);
+    sockets::set_reset_on_drop(stale.get_ref().0, true).unwrap();
+    drop(stale);
+    // The other stale connection stays silent, so the flow can only succeed on a fresh one.
     exchange(&mut client, &mut server.accept().await).await;
 }
 
@@ -465,7 +474,7 @@ async fn to_an_exit_that_knows_no_frames_a_stream_is_plain_tls() {
     let mut tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
     let (secured, server) = tokio::join!(tls::connect(Arc::new(config), &mut tcp), acceptor.accept(accepted));
-    let (mut session, mut server) = (tls_stream::TlsStream::new(tcp, secured.unwrap()), server.unwrap());
+    let (mut session, mut server) = (TlsStream::new(tcp, secured.unwrap()), server.unwrap());
     let bytes = pattern(500_000, 3);
     let send = async {
         let mut rest = &bytes[..];
@@ -485,7 +494,7 @@ async fn to_an_exit_that_knows_no_frames_a_stream_is_plain_tls() {
 async fn a_client_that_leaves_before_the_exit_answers_is_no_refusal() {
     let pair = Pair::new();
     pair.warmed().await;
-    let room = || pair.a.engine().core.room.available_permits();
+    let room = || pair.a.engine().source.copier.permits.available_permits();
     let all = room();
     for _ in 0..20 {
         let server = Server::new().await;

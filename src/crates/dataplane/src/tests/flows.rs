@@ -1,7 +1,7 @@
 //! Who uses what, and who was refused.
 
 use super::*;
-use crate::flows::FlowTable;
+use crate::stats::FlowTable;
 use arctic_core::model::{FlowCarrier, FlowState};
 use arctic_host::env::{Flow, FlowFilter, Flows};
 use arctic_testing::held_bytes;
@@ -41,7 +41,7 @@ async fn both_ends_tell_who_uses_a_service_and_how_it_ended() {
             assert_eq!(flow.ends.carrier, FlowCarrier::from(transport));
             assert_eq!((flow.ends.client, flow.ends.destination), (client.local_addr().unwrap(), server.dest()));
             assert_eq!((flow.carried.bytes_to_target, flow.carried.bytes_to_source), (8, 4));
-            assert_eq!((flow.carried.bps_to_target, flow.carried.bps_to_source), (64, 32), "in less than a second");
+            assert!(flow.carried.bps_to_target <= 64 && flow.carried.bps_to_source <= 32, "{flow:?}");
             assert!(flow.round_trip.is_some_and(|rtt| rtt < TEST_LIMIT), "{flow:?}");
             assert_eq!((flow.ended_at, &flow.reason), (None, &None));
         }
@@ -96,12 +96,13 @@ async fn what_is_over_is_kept_within_bounds_and_asked_for_by_service_and_state()
         client: addr,
         destination: addr,
     };
+    let start = Instant::now();
     let first = table.open(ends(1), None, Box::new(|| None));
     for _ in 0..3000 {
         drop(table.open(ends(2), None, Box::new(|| None)));
         table.refuse(ends(2), "no".into());
     }
-    let read = |filter| table.read(&filter, Instant::now());
+    let read = |filter| table.read(&filter, start);
     let all = read(ALL);
     assert_eq!((all.flows.len(), all.open), (2001, 1));
     assert_eq!(all.flows[0].state, FlowState::Refused, "the newest comes first");
@@ -112,6 +113,7 @@ async fn what_is_over_is_kept_within_bounds_and_asked_for_by_service_and_state()
     first.count(false, 1000);
     let busiest = read(FlowFilter { busiest: true, ..ALL }).flows;
     assert_eq!(busiest.iter().map(|flow| flow.ends.service).collect::<Vec<_>>(), [service(1), service(2)]);
+    assert_eq!((busiest[0].carried.bps_to_target, busiest[0].carried.bps_to_source), (0, 8000), "in its first second");
     drop((last, first));
     let newest = read(FlowFilter { limit: 1, ..ALL }).flows.remove(0);
     assert_eq!((newest.number, newest.state), (1, FlowState::Ended), "what ended last counts as new");

@@ -7,27 +7,66 @@ mod kcp;
 mod refusals;
 mod trust;
 
-use super::{
+use crate::{
+    Engine, Refusal,
     kcp::{Retired, greet},
-    *,
+    tcp::{Target, tls},
+    timing::Timing,
 };
 use arctic_core::{
     model::{
-        DataPorts, Endpoint, Findings, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
+        DataPorts, Endpoint, Findings, PeerId, PublicKey, Rng, Route, Service, ServiceBody, ServiceId, SigningKey,
+        Transport, UnixTime,
     },
-    routing::{ForwardedService, PeerPath},
+    routing::{ForwardedService, Forwarding, PeerPath},
 };
+use arctic_host::env::{EngineSetup, RunningEngines};
+use arctic_linux::sockets;
 use ipnet::IpNet;
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr},
-    sync::atomic::{AtomicU16, Ordering},
+    io,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering},
+    },
     time::Duration,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
 
 /// A bound on what only a bug lets run for ever.
 pub(super) const TEST_LIMIT: Duration = Duration::from_secs(30);
+
+/// A timeout that no test reaches.
+pub(super) const NEVER: Duration = Duration::from_secs(3600);
+
+/// Timeouts that never expire. A slow machine then cannot make one fail a test, and a reaction that a test sees must have
+/// come from an event. A test of a timeout shortens just that one.
+pub(super) fn patient() -> Timing {
+    Timing {
+        handshake: NEVER,
+        header: NEVER,
+        peer_connect: NEVER,
+        // Tests publish a snapshot before the flow that needs it begins.
+        gossip_lag: Duration::ZERO,
+        exit_connect: NEVER,
+        reply: NEVER,
+        warm: NEVER,
+        unused: NEVER,
+        drain: NEVER,
+        stop: NEVER,
+        silence: NEVER,
+        after_client: NEVER,
+        cut_reply: NEVER,
+        replacement: NEVER,
+        greeting: NEVER,
+    }
+}
 
 pub(super) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_LIMIT, work).await.unwrap_or_else(|_| panic!("did not happen: {what}"))
@@ -71,8 +110,11 @@ impl Peer {
     pub fn engine(&self) -> &Engine {
         self.engine.as_ref().unwrap()
     }
+    pub fn identity(&self) -> tls::Identity {
+        tls::Identity::new(&self.key, self.snapshot.subscribe()).unwrap()
+    }
     pub fn start(&mut self, port: u16) {
-        self.start_timed(port, Timing::default());
+        self.start_timed(port, patient());
     }
     pub fn start_timed(&mut self, port: u16, timing: Timing) {
         self.start_at(DataPorts { tproxy: port, kcp: 0, ..DataPorts::default() }, timing);
@@ -137,11 +179,11 @@ impl Pair {
 
     /// Of the source, for its exit.
     pub fn client_tls(&self) -> rustls::ClientConfig {
-        self.a.engine().core.identity.client(self.b.key.public()).unwrap()
+        self.a.identity().client(self.b.key.public()).unwrap()
     }
 
     pub fn server_tls(&self) -> Arc<rustls::ServerConfig> {
-        self.b.engine().core.identity.server.clone()
+        self.b.engine().exit.tls.clone()
     }
 
     /// With the service published on both.
@@ -217,6 +259,11 @@ impl Pair {
         (client, server.accept().await)
     }
 
+    /// The connections that `a` keeps ready for `b`.
+    pub fn pool(&self) -> Arc<Target> {
+        self.a.engine().source.pools.existing(self.b.id).unwrap()
+    }
+
     pub async fn warmed(&self) {
         eventually("the pool is warm", || self.a.engine().is_warm(self.b.id)).await;
     }
@@ -266,11 +313,6 @@ pub(super) fn skip(missing: &str) {
     io::Write::write_all(&mut io::stderr(), line.as_bytes()).unwrap();
 }
 
-/// For what must not wait until something else happens.
-pub(super) async fn at_once<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(1), work).await.expect("it happens at once")
-}
-
 pub(super) async fn assert_reset(stream: &mut TcpStream) {
     let ended = read_all(stream).await;
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
@@ -289,11 +331,4 @@ pub(super) async fn exchange(client: &mut TcpStream, server: &mut TcpStream) {
 
 pub(super) fn net(s: &str) -> IpNet {
     s.parse().unwrap()
-}
-
-#[test]
-fn a_kernel_without_bbr_is_named() {
-    assert_eq!(without_bbr("bbr"), None);
-    let found = without_bbr("cubic").expect("a finding");
-    assert!(found.cause.contains("`tcp` sends by cubic") && found.fix.contains("tcp_bbr"), "{found:?}");
 }

@@ -1,8 +1,12 @@
 //! Flows that are not carried: the client is reset, the reason counted.
 
 use super::*;
-use crate::frames::{END, Frames};
+use crate::{
+    proxy::exit::MAX_IDLE_PER_PEER,
+    tcp::frames::{END, Frames},
+};
 use arctic_core::wire::stream::{STREAMS_PROTOCOL, StreamHeader, StreamRefusal, TICKETS_PROTOCOL, decode_reply};
+use arctic_host::env::FlowFilter;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 async fn assert_refused(pair: &Pair, dest: &str, refusal: Refusal) {
@@ -54,11 +58,11 @@ async fn loopback_and_ports_of_the_agent_are_never_dialled() {
     pair.publish_b(|_| {});
     let forbidden = Refusal::Exit(StreamRefusal::ForbiddenDestination);
     assert_refused(&pair, "127.0.0.1:9", forbidden).await;
-    let core = &pair.b.engine().core;
-    assert!(core.forbids("127.0.0.1:8080".parse().unwrap()));
-    assert!(core.forbids(SocketAddr::new([127, 0, 0, 1].into(), pair.b.engine().stream_port())));
-    assert!(!core.forbids("127.0.0.1:81".parse().unwrap()));
-    assert!(!core.forbids("203.0.113.1:8080".parse().unwrap()), "the same port elsewhere");
+    let host = &pair.b.engine().exit.host;
+    assert!(host.forbids("127.0.0.1:8080".parse().unwrap()));
+    assert!(host.forbids(SocketAddr::new([127, 0, 0, 1].into(), pair.b.engine().stream_port())));
+    assert!(!host.forbids("127.0.0.1:81".parse().unwrap()));
+    assert!(!host.forbids("203.0.113.1:8080".parse().unwrap()), "the same port elsewhere");
     let Some(own) = own else { return skip("an IPv4 address besides loopback") };
     let mut client = pair.connect(SocketAddr::new(own, 8080)).await;
     assert_reset(&mut client).await;
@@ -74,16 +78,9 @@ async fn a_closed_port_at_the_destination_resets_the_client() {
 }
 
 #[tokio::test]
-async fn a_dead_target_resets_the_client() {
-    let mut pair = Pair::new();
-    pair.b.engine.take().unwrap().shutdown().await;
-    // The path still names the port of the engine that is gone.
-    assert_refused(&pair, "198.18.0.9:80", Refusal::TargetUnreachable).await;
-}
-
-#[tokio::test]
-async fn a_target_that_comes_back_is_used_again() {
+async fn a_dead_target_resets_the_client_and_is_used_again_when_it_comes_back() {
     let (mut pair, port) = (Pair::unpublished(), lasting_port());
+    pair.a.start_timed(0, Timing { replacement: Duration::from_millis(50), ..patient() });
     pair.b.start(port);
     pair.publish_a(|_| {});
     pair.publish_b(|_| {});
@@ -134,7 +131,7 @@ async fn it_is_carried_though_another_address_of_the_target_fails_otherwise() {
 async fn a_service_over_kcp_is_not_carried_over_tcp() {
     let mut pair = Pair::unpublished();
     pair.forwarded.transport = Transport::Kcp;
-    pair.a.start_timed(0, Timing { peer_connect: Duration::from_millis(300), ..Timing::default() });
+    pair.a.start_timed(0, Timing { peer_connect: Duration::from_millis(300), ..patient() });
     let b = pair.b.id;
     pair.publish_a(|f| f.peers.get_mut(&b).unwrap().data_ports.kcp = 1);
     pair.publish_b(|_| {});
@@ -176,7 +173,7 @@ async fn raw_stream(pair: &Pair) -> TlsStream<TcpStream> {
 }
 
 async fn raw_stream_by(pair: &Pair, protocol: &[u8]) -> TlsStream<TcpStream> {
-    let mut client = pair.a.engine().core.identity.client(pair.b.key.public()).unwrap();
+    let mut client = pair.client_tls();
     client.alpn_protocols = vec![protocol.to_vec()];
     let tcp = TcpStream::connect(("127.0.0.1", pair.b.engine().stream_port())).await.unwrap();
     let name = rustls::pki_types::ServerName::IpAddress(IpAddr::from([127, 0, 0, 1]).into());
@@ -220,7 +217,7 @@ async fn a_broken_header_is_answered_and_counted() {
 #[tokio::test]
 async fn a_slow_header_is_given_up() {
     let mut pair = Pair::unpublished();
-    pair.b.start_timed(0, Timing { header: Duration::from_millis(50), ..Timing::default() });
+    pair.b.start_timed(0, Timing { header: Duration::from_millis(50), ..patient() });
     pair.publish_b(|_| {});
     let mut stream = raw_stream(&pair).await;
     stream.write_all(&[0]).await.unwrap();
@@ -270,7 +267,11 @@ async fn a_stream_cut_behind_its_end_stops_the_server_at_once() {
     assert_eq!(read_all(&mut at_server).await.unwrap(), b"");
     sockets::finish_sending(stream.get_ref().0).unwrap();
     let stopped = async { while at_server.write_all(&[7; 10_000]).await.is_ok() {} };
-    at_once(stopped).await;
+    soon("the server is reset", stopped).await;
+    // The timeout for a blocked writer would have given another reason.
+    let filter = FlowFilter { service: None, state: None, busiest: false, limit: 1 };
+    let flow = RunningEngines::questions(pair.b.engine()).unwrap().flows(&filter).flows.remove(0);
+    assert_eq!(flow.reason.as_deref(), Some("reset by the client, or on the way from it"));
 }
 
 #[tokio::test]
@@ -278,7 +279,7 @@ async fn connections_without_a_stream_are_bounded_per_peer() {
     let pair = Pair::unpublished();
     pair.publish_b(|_| {});
     let mut held = vec![];
-    for _ in 0..=limits::MAX_IDLE_PER_PEER {
+    for _ in 0..=MAX_IDLE_PER_PEER {
         held.push(raw_stream(&pair).await);
     }
     eventually("one more is refused", || pair.refused_b(Refusal::Busy) == 1).await;

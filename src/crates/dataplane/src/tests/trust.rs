@@ -27,7 +27,7 @@ async fn an_unknown_key_is_refused_in_the_handshake() {
 #[tokio::test]
 async fn a_server_with_another_key_is_refused_by_the_client() {
     let pair = Pair::new();
-    let identity = &pair.a.engine().core.identity;
+    let identity = &pair.a.identity();
     let e = tls_to(identity, stranger_key(), pair.b.engine().stream_port()).await.unwrap_err();
     assert!(e.to_string().contains("certificate"), "{e}");
 }
@@ -57,10 +57,10 @@ async fn revocation_at_the_exit_closes_running_streams_at_once() {
     pair.publish_b(|f| {
         f.peers.remove(&pair.a.id);
     });
-    at_once(assert_reset(&mut server)).await;
-    at_once(assert_reset(&mut client)).await;
+    assert_reset(&mut server).await;
+    assert_reset(&mut client).await;
     // And the ready connections, which come back in vain.
-    eventually("no connection is left", || pair.b.engine().core.flows.is_empty()).await;
+    eventually("no connection is left", || !pair.b.engine().control.has_flows()).await;
 }
 
 #[tokio::test]
@@ -71,8 +71,8 @@ async fn revocation_at_the_source_closes_running_streams_at_once() {
     pair.publish_a(|f| {
         f.peers.remove(&pair.b.id);
     });
-    at_once(assert_reset(&mut client)).await;
-    at_once(assert_reset(&mut server)).await;
+    assert_reset(&mut client).await;
+    assert_reset(&mut server).await;
     let mut late = pair.connect("198.18.0.9:1".parse().unwrap()).await;
     assert_reset(&mut late).await;
     assert_eq!(pair.refused_a(Refusal::UnknownTarget), 1);
@@ -99,8 +99,8 @@ async fn flows_of_a_removed_service_are_cut() {
         } else {
             pair.publish_b(|f| f.services.clear());
         }
-        at_once(assert_reset(&mut client)).await;
-        at_once(assert_reset(&mut server)).await;
+        assert_reset(&mut client).await;
+        assert_reset(&mut server).await;
     }
 }
 
@@ -179,9 +179,7 @@ async fn the_next_endpoint_is_tried_when_the_first_fails() {
 
 #[tokio::test]
 async fn the_next_address_is_tried_while_the_first_one_is_silent_in_tls() {
-    let mut pair = Pair::unpublished();
-    // For as long as the test may take.
-    pair.a.start_timed(0, Timing { handshake: 2 * TEST_LIMIT, ..Timing::default() });
+    let pair = Pair::unpublished();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let exit = Endpoint::new("127.0.0.1", pair.b.engine().stream_port()).unwrap();
     pair.publish_a(|f| {

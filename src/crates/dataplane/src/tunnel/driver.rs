@@ -1,13 +1,19 @@
 //! Moves packets between the device and the socket, in batches, in one task.
 
-use super::{TunnelError, exchanges::Exchanges};
-use crate::{Core, Refusal, ServiceCounters, addresses, echo::TunnelQuestion, shaper::FlowId};
+use super::exchanges::Exchanges;
+use crate::{
+    addresses,
+    host::Host,
+    shaper::{FlowId, Shaper},
+    snapshots::Snapshots,
+    stats::{Counters, Refusal, ServiceCounters},
+};
 use arctic_core::{
     model::{Mono, PeerId, Rng, ServiceId, SigningKey},
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{Clock, Echo, SystemClock, TunnelState};
+use arctic_host::env::{Clock, Detours, Echo, SystemClock, TunnelState};
 use arctic_linux::{
     datagram::{Buffers, Datagrams, path_mtu},
     since_boot, sockets,
@@ -31,7 +37,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{mpsc, oneshot, watch},
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep},
 };
@@ -46,6 +52,31 @@ const MAX_ADDRESSES_PER_PEER: usize = 16;
 const TURN_PACKETS: usize = 64;
 /// The largest packet that the device gives.
 const PACKET_MAX_BYTES: usize = 65_535;
+
+/// Asks the tunnel to probe a peer, and says where the result goes.
+pub(crate) type TunnelQuestion = (PeerId, oneshot::Sender<Echo>);
+
+/// What the tunnel uses of the rest of the engine.
+pub(crate) struct Tunnel {
+    pub host: Arc<Host>,
+    pub forwarding: Snapshots,
+    pub counters: Arc<Counters>,
+    pub shaper: Arc<Shaper>,
+    pub detours: Arc<dyn Detours>,
+}
+
+/// Why the tunnel does not run.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TunnelError {
+    #[error("port {port}/udp for other engines cannot be bound: free it, or set IPTUN_PORT")]
+    Bind { port: u16, source: io::Error },
+    #[error("cannot make the device of the IP tunnel")]
+    Device(#[source] io::Error),
+    #[error("the device of the IP tunnel is gone")]
+    DeviceGone(#[source] io::Error),
+    #[error("the socket of the IP tunnel failed")]
+    Socket(#[source] io::Error),
+}
 
 /// What the tunnel knows, beyond the life of one device.
 pub(super) struct TunnelDriver {
@@ -79,13 +110,13 @@ struct Waited {
 }
 
 impl TunnelDriver {
-    pub fn new(core: &Arc<Core>, key: &SigningKey, rng: Rng, questions: mpsc::Receiver<TunnelQuestion>) -> Self {
-        let weak = Arc::downgrade(core);
+    pub fn new(tunnel: &Tunnel, key: &SigningKey, rng: Rng, questions: mpsc::Receiver<TunnelQuestion>) -> Self {
+        let host = tunnel.host.clone();
         let (release, released) = mpsc::unbounded_channel();
-        let forbids = move |dest| weak.upgrade().is_none_or(|core| core.forbids(dest));
+        let forbids = move |dest| host.forbids(dest);
         let wall = SystemClock::new();
         Self {
-            gate: Gate::new(core.local, Box::new(forbids)),
+            gate: Gate::new(tunnel.host.id, Box::new(forbids)),
             sessions: Sessions::new(key, INNER_MTU, rng, now(), wall.unix()),
             wall,
             out: Outbox::default(),
@@ -111,12 +142,12 @@ impl TunnelDriver {
     /// Carries packets until device or socket fail, and tells who does not answer.
     pub async fn carry(
         &mut self,
-        core: &Core,
+        tunnel: &Tunnel,
         socket: &Datagrams,
         device: &Tun,
         state: &watch::Sender<TunnelState>,
     ) -> Result<Infallible, TunnelError> {
-        let mut forwarding = core.forwarding.clone();
+        let mut forwarding = tunnel.forwarding.clone();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.follow(&forwarding.borrow_and_update().clone());
@@ -140,41 +171,41 @@ impl TunnelDriver {
                 _ = resolve.tick() => resolving = addresses::resolve_each(&forwarding.borrow().peers),
                 Some(first) = resolving.join_next() => {
                     let resolved = iter::successors(Some(first), |_| resolving.try_join_next());
-                    self.locate(core, resolved.flatten().map(|(peer, _, found)| (peer, found)));
+                    self.locate(tunnel, resolved.flatten().map(|(peer, _, found)| (peer, found)));
                 }
                 _ = tick.tick() => self.sessions.tick(now(), self.wall.unix(), &mut self.out),
                 _ = look.tick() => {
                     device.check().map_err(TunnelError::DeviceGone)?;
                     self.exchanges.look();
-                    self.sessions.measure(|remote| path_mtu(remote, core.own_mark).ok());
+                    self.sessions.measure(|remote| path_mtu(remote, tunnel.host.own_mark).ok());
                     let now = self.silent();
                     state.send_if_modified(|state| match state {
                         TunnelState::Ready { silent, .. } => std::mem::replace(silent, now.clone()) != now,
                         TunnelState::Off | TunnelState::Failed(_) => false,
                     });
                 }
-                waited = self.released.recv() => self.take_turns(core, device, waited),
+                waited = self.released.recv() => self.take_turns(tunnel, device, waited),
                 Some(question) = self.questions.recv() => self.ask(question),
                 () = async { sleep(parity_due.unwrap_or_default() - now()).await }, if parity_due.is_some() => {}
                 ready = socket.readable() => ready.map_err(TunnelError::Socket)?,
                 ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
             }
             // Whichever woke us, both have their turn, so that neither starves the other.
-            self.read_socket(core, socket, device, &mut buffers).await?;
+            self.read_socket(tunnel, socket, device, &mut buffers).await?;
             self.tell_answers();
-            self.end_turn(core, socket, device).await?;
+            self.end_turn(tunnel, socket, device).await?;
         }
     }
 
     /// Gives the device what came for it, and the socket what the device has.
-    async fn end_turn(&mut self, core: &Core, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
+    async fn end_turn(&mut self, tunnel: &Tunnel, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
         self.write_device(device);
-        self.read_device(core, device)?;
+        self.read_device(tunnel, device)?;
         self.sessions.repair(now(), &mut self.out);
         // Errors about what was read.
         self.write_device(device);
-        self.count(core);
-        self.send(core, socket).await;
+        self.count(tunnel);
+        self.send(tunnel, socket).await;
         Ok(())
     }
 
@@ -188,7 +219,7 @@ impl TunnelDriver {
     }
 
     /// Goes by addresses of peers, in the order of their endpoints, but for those of this host.
-    fn locate(&mut self, core: &Core, found: impl Iterator<Item = (PeerId, Vec<addresses::Found>)>) {
+    fn locate(&mut self, tunnel: &Tunnel, found: impl Iterator<Item = (PeerId, Vec<addresses::Found>)>) {
         let local = sockets::local_addresses().unwrap_or_default();
         let mut located = BTreeSet::new();
         for (peer, found) in found {
@@ -198,18 +229,18 @@ impl TunnelDriver {
             self.sessions.set_addresses(peer, addresses.take(MAX_ADDRESSES_PER_PEER).collect(), now(), &mut self.out);
             located.insert(peer);
         }
-        self.greet(core, &located);
+        self.greet(tunnel, &located);
     }
 
     /// Sessions with those of `located` that share a service with this peer.
-    fn greet(&mut self, core: &Core, located: &BTreeSet<PeerId>) {
+    fn greet(&mut self, tunnel: &Tunnel, located: &BTreeSet<PeerId>) {
         let snapshot = self.gate.snapshot().clone();
-        let sources = snapshot.services.values().map(|s| s.source).filter(|source| *source != core.local);
-        let mut others: BTreeSet<PeerId> = snapshot.targets_of(core.local).into_iter().chain(sources).collect();
+        let sources = snapshot.services.values().map(|s| s.source).filter(|source| *source != tunnel.host.id);
+        let mut others: BTreeSet<PeerId> = snapshot.targets_of(tunnel.host.id).into_iter().chain(sources).collect();
         others.retain(|peer| located.contains(peer));
         for peer in &others {
-            self.sessions.lead(*peer, core.detours.datagrams_to(*peer, DatagramPort::Iptun));
-            if core.detours.keeps_open(*peer) {
+            self.sessions.lead(*peer, tunnel.detours.datagrams_to(*peer, DatagramPort::Iptun));
+            if tunnel.detours.keeps_open(*peer) {
                 // An empty packet: a firewall on the way here remembers that answers are welcome.
                 self.sessions.send(*peer, &[], now(), &mut self.out);
             }
@@ -234,7 +265,7 @@ impl TunnelDriver {
         }
     }
 
-    fn read_device(&mut self, core: &Core, device: &Tun) -> Result<(), TunnelError> {
+    fn read_device(&mut self, tunnel: &Tunnel, device: &Tun) -> Result<(), TunnelError> {
         let now = now();
         let mut frame = std::mem::take(&mut self.frame);
         let mut packets = 0;
@@ -250,12 +281,12 @@ impl TunnelDriver {
             };
             packets += 1;
             let Ok(mut pieces) = Pieces::of(&mut frame[..len]) else {
-                refuse(core, TunnelRefusal::Malformed, None);
+                refuse(tunnel, TunnelRefusal::Malformed, None);
                 continue;
             };
             while let Some(len) = pieces.next_into(&mut self.packet) {
                 packets += 1;
-                self.take_from_device(core, device, len, now);
+                self.take_from_device(tunnel, device, len, now);
             }
         }
         self.frame = frame;
@@ -263,14 +294,14 @@ impl TunnelDriver {
     }
 
     /// Of the first `len` bytes of `self.packet`.
-    fn take_from_device(&mut self, core: &Core, device: &Tun, len: usize, now: Mono) {
+    fn take_from_device(&mut self, tunnel: &Tunnel, device: &Tun, len: usize, now: Mono) {
         match self.gate.take_from_device(&mut self.packet[..len], now) {
             Ok(passed) if self.must_wait(&passed, passed.to_target) => {
                 let packet = self.packet[..passed.len].to_vec();
-                self.wait(core, Waited { packet, passed });
+                self.wait(tunnel, Waited { packet, passed });
             }
-            Ok(passed) => self.hand_to_peer(core, device, &passed, now),
-            Err(stop) => stopped(core, stop),
+            Ok(passed) => self.hand_to_peer(tunnel, device, &passed, now),
+            Err(stop) => stopped(tunnel, stop),
         }
     }
 
@@ -283,17 +314,17 @@ impl TunnelDriver {
         });
     }
 
-    fn hand_to_peer(&mut self, core: &Core, device: &Tun, passed: &Passed, now: Mono) {
+    fn hand_to_peer(&mut self, tunnel: &Tunnel, device: &Tun, passed: &Passed, now: Mono) {
         if let Some(error) = self.error_about(passed) {
             // Its sender will send smaller ones; the kernel knows the way back to it.
             self.trains.push(&error, device.joins_datagrams());
-            return refuse(core, TunnelRefusal::TooBig, Some((passed.service, passed.peer)));
+            return refuse(tunnel, TunnelRefusal::TooBig, Some((passed.service, passed.peer)));
         }
         if self.sessions.send(passed.peer, &self.packet[..passed.len], now, &mut self.out) {
             self.sent_last = Some(passed.service);
-            self.note(core, passed);
+            self.note(tunnel, passed);
         } else {
-            refuse(core, TunnelRefusal::Unreachable, Some((passed.service, passed.peer)));
+            refuse(tunnel, TunnelRefusal::Unreachable, Some((passed.service, passed.peer)));
         }
     }
 
@@ -309,7 +340,7 @@ impl TunnelDriver {
 
     async fn read_socket(
         &mut self,
-        core: &Core,
+        tunnel: &Tunnel,
         socket: &Datagrams,
         device: &Tun,
         buffers: &mut Buffers,
@@ -323,18 +354,18 @@ impl TunnelDriver {
         for (way, datagram) in buffers.datagrams() {
             match self.sessions.receive(way, datagram, now, &mut self.out) {
                 Received::Handled => {}
-                Received::Packet(peer, packet) => _ = self.take_from_peer(core, device, peer, packet, now),
-                Received::Refused => refuse(core, TunnelRefusal::NotAuthentic, None),
+                Received::Packet(peer, packet) => _ = self.take_from_peer(tunnel, device, peer, packet, now),
+                Received::Refused => refuse(tunnel, TunnelRefusal::NotAuthentic, None),
             }
             packets += 1;
             // A sender that waits for answers is not to wait for a whole batch.
             if packets % TURN_PACKETS == 0 {
-                self.end_turn(core, socket, device).await?;
+                self.end_turn(tunnel, socket, device).await?;
             }
         }
         for (peer, mut packet) in self.sessions.take_repaired() {
-            if let Some(service) = self.take_from_peer(core, device, peer, &mut packet, now) {
-                self.counters(core, service).tunnel_repaired.fetch_add(1, Relaxed);
+            if let Some(service) = self.take_from_peer(tunnel, device, peer, &mut packet, now) {
+                self.counters(tunnel, service).tunnel_repaired.fetch_add(1, Relaxed);
             }
         }
         Ok(())
@@ -343,24 +374,24 @@ impl TunnelDriver {
     /// The service of the packet, if it may pass.
     fn take_from_peer(
         &mut self,
-        core: &Core,
+        tunnel: &Tunnel,
         device: &Tun,
         peer: PeerId,
         packet: &mut [u8],
         now: Mono,
     ) -> Option<ServiceId> {
-        let passed = self.gate.take_from_peer(peer, packet, now).map_err(|stop| stopped(core, stop)).ok()?;
+        let passed = self.gate.take_from_peer(peer, packet, now).map_err(|stop| stopped(tunnel, stop)).ok()?;
         if self.must_wait(&passed, !passed.to_target) {
-            self.wait(core, Waited { packet: packet[..passed.len].to_vec(), passed });
+            self.wait(tunnel, Waited { packet: packet[..passed.len].to_vec(), passed });
         } else {
-            self.hand_to_device(core, device, &packet[..passed.len], &passed);
+            self.hand_to_device(tunnel, device, &packet[..passed.len], &passed);
         }
         Some(passed.service)
     }
 
-    fn hand_to_device(&mut self, core: &Core, device: &Tun, packet: &[u8], passed: &Passed) {
+    fn hand_to_device(&mut self, tunnel: &Tunnel, device: &Tun, packet: &[u8], passed: &Passed) {
         self.trains.push(packet, device.joins_datagrams());
-        self.note(core, passed);
+        self.note(tunnel, passed);
     }
 
     /// Whether the packet is of a service with a limit. Only its source peer shapes.
@@ -368,71 +399,71 @@ impl TunnelDriver {
         is_at_source && self.gate.snapshot().services.get(&passed.service).is_some_and(|s| s.limit_mbps > 0)
     }
 
-    fn wait(&self, core: &Core, waited: Waited) {
+    fn wait(&self, tunnel: &Tunnel, waited: Waited) {
         let (passed, bytes, flow) = (waited.passed, waited.packet.len(), flow_of(&waited.packet));
-        let lanes = core.shaper.lanes(core, passed.service);
+        let lanes = tunnel.shaper.lanes(passed.service);
         let lane = if passed.to_target { &lanes.to_target } else { &lanes.to_source };
         let release = self.release.clone();
         if !lane.pass(flow, bytes, move || _ = release.send(waited)) {
-            refuse(core, TunnelRefusal::OverLimit, Some((passed.service, passed.peer)));
+            refuse(tunnel, TunnelRefusal::OverLimit, Some((passed.service, passed.peer)));
         }
     }
 
-    fn take_turns(&mut self, core: &Core, device: &Tun, first: Option<Waited>) {
-        first.into_iter().for_each(|waited| self.hand_on(core, device, &waited));
+    fn take_turns(&mut self, tunnel: &Tunnel, device: &Tun, first: Option<Waited>) {
+        first.into_iter().for_each(|waited| self.hand_on(tunnel, device, &waited));
         for _ in 1..TURN_PACKETS {
             let Ok(waited) = self.released.try_recv() else { return };
-            self.hand_on(core, device, &waited);
+            self.hand_on(tunnel, device, &waited);
         }
     }
 
-    fn hand_on(&mut self, core: &Core, device: &Tun, Waited { packet, passed }: &Waited) {
+    fn hand_on(&mut self, tunnel: &Tunnel, device: &Tun, Waited { packet, passed }: &Waited) {
         if passed.to_target {
             self.packet[..passed.len].copy_from_slice(packet);
-            self.hand_to_peer(core, device, passed, now());
+            self.hand_to_peer(tunnel, device, passed, now());
         } else {
-            self.hand_to_device(core, device, packet, passed);
+            self.hand_to_device(tunnel, device, packet, passed);
         }
     }
 
-    fn note(&mut self, core: &Core, passed: &Passed) {
+    fn note(&mut self, tunnel: &Tunnel, passed: &Passed) {
         match &mut self.uncounted {
             Some((packets, sum)) if *sum == (Passed { len: sum.len, ..*passed }) => {
                 *packets += 1;
                 sum.len += passed.len;
             }
             _ => {
-                self.count(core);
+                self.count(tunnel);
                 self.uncounted = Some((1, *passed));
             }
         }
     }
 
-    fn count(&mut self, core: &Core) {
+    fn count(&mut self, tunnel: &Tunnel) {
         if let Some((packets, sum)) = self.uncounted.take() {
-            self.exchanges.count(&core.counters.flows, &sum);
-            let counters = self.counters(core, sum.service);
+            self.exchanges.count(&tunnel.counters.flows, &sum);
+            let counters = self.counters(tunnel, sum.service);
             counters.meter.count(sum.to_target, sum.len as u64);
             counters.tunnel_packets.fetch_add(packets, Relaxed);
         }
         let parity = self.sessions.take_parity_bytes();
         if let Some(service) = self.sent_last.filter(|_| parity > 0) {
-            self.counters(core, service).tunnel_parity_bytes.fetch_add(parity, Relaxed);
+            self.counters(tunnel, service).tunnel_parity_bytes.fetch_add(parity, Relaxed);
         }
     }
 
-    fn counters(&mut self, core: &Core, service: ServiceId) -> &ServiceCounters {
-        self.services.entry(service).or_insert_with(|| core.counters.service(service))
+    fn counters(&mut self, tunnel: &Tunnel, service: ServiceId) -> &ServiceCounters {
+        self.services.entry(service).or_insert_with(|| tunnel.counters.service(service))
     }
 
-    async fn send(&mut self, core: &Core, socket: &Datagrams) {
+    async fn send(&mut self, tunnel: &Tunnel, socket: &Datagrams) {
         for (way, train, size) in self.out.trains(socket.train_max()) {
             let mut sent = socket.send(way, train, size).await;
             if way.local.is_some() && sent.as_ref().is_err_and(is_from_elsewhere) {
                 sent = socket.send(self.sessions.leave(way), train, size).await;
             }
             if let Err(e) = sent {
-                refuse(core, TunnelRefusal::Unreachable, None);
+                refuse(tunnel, TunnelRefusal::Unreachable, None);
                 tracing::debug!("cannot send to {}: {e}", way.remote);
             }
         }
@@ -470,17 +501,17 @@ fn is_from_elsewhere(e: &io::Error) -> bool {
     matches!(e.kind(), InvalidInput | AddrNotAvailable | NetworkUnreachable)
 }
 
-fn stopped(core: &Core, stop: Stop) {
+fn stopped(tunnel: &Tunnel, stop: Stop) {
     match stop {
         Stop::Ignored => {}
-        Stop::Refused { reason, service } => refuse(core, reason, service),
+        Stop::Refused { reason, service } => refuse(tunnel, reason, service),
     }
 }
 
-fn refuse(core: &Core, reason: TunnelRefusal, service: Option<(ServiceId, PeerId)>) {
+fn refuse(tunnel: &Tunnel, reason: TunnelRefusal, service: Option<(ServiceId, PeerId)>) {
     let refusal = Refusal::Tunnel(reason);
     match service {
-        Some((service, peer)) => core.counters.refuse_service(service, peer, refusal, format_args!("IP tunnel")),
-        None => core.counters.refuse(refusal, format_args!("IP tunnel")),
+        Some((service, peer)) => tunnel.counters.refuse_service(service, peer, refusal, format_args!("IP tunnel")),
+        None => tunnel.counters.refuse(refusal, format_args!("IP tunnel")),
     }
 }

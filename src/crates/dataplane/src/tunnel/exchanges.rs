@@ -1,7 +1,7 @@
 //! Exchanges of datagrams as the peer of their clients tells them apart, for who asks what is carried. Datagrams know
 //! neither beginning nor end: an exchange is open from its first one until there was none for a while.
 
-use crate::flows::{FlowTable, OpenFlow};
+use crate::stats::{FlowTable, OpenFlow};
 use arctic_core::model::FlowCarrier;
 use arctic_host::env::FlowEnds;
 use arctic_transport::iptun::{flows::FlowKey, gate::Passed};

@@ -5,19 +5,19 @@
 //! as its reader takes, and passes on the FIN or the reset behind it.
 
 use super::{
-    Shape, Start,
     edge::Edge,
     linger::{Backoff, Discard},
     sizing::{Observed, Sizing, TRANSFER_BYTES},
 };
 use crate::{
     buffers::{Buffered, READ_BYTES, with_plain},
-    carrier::Carrier,
-    flows::OpenFlow,
-    pace::Pace,
+    proxy::deliveries::Delivery,
     shaper::Turns,
-    stop::Delivery,
+    stats::OpenFlow,
+    stream::Carrier,
+    tcp::Pace,
 };
+use arctic_core::model::PeerId;
 use arctic_transport::{
     Role,
     budget::{Budget, Pool},
@@ -47,9 +47,33 @@ const ONE_WAY_SILENCE: Duration = Duration::from_secs(2);
 /// A flow that moves this much during the stop had not finished, because the buffers on its path hold less.
 const BUFFERED_MAX_BYTES: u64 = 64 << 20;
 
+/// A flow in the lanes of its service.
+pub(crate) struct Shape {
+    /// For what is read of the edge.
+    pub outward: Turns,
+    /// For what is read of the carrier.
+    pub inward: Option<Turns>,
+}
+
+/// A flow whose stream the exit has opened.
+pub(crate) struct Start {
+    pub role: Role,
+    /// The other gateway.
+    pub peer: PeerId,
+    pub flow: OpenFlow,
+    pub delivery: Delivery,
+    /// Bytes that were already read from the edge, and counted.
+    pub to_carrier: Vec<u8>,
+    /// Bytes that were already read from the carrier.
+    pub to_edge: Vec<u8>,
+    pub shape: Option<Shape>,
+    /// A read has already returned the edge's error. The kernel reports it only once, and an orderly end after that.
+    pub edge_was_reset: bool,
+}
+
 /// How a relayed stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(super) enum End {
     /// Both directions ended in order. The two sockets may still hold unacknowledged data.
     Closed,
     /// The edge failed. The other gateway has all that the edge sent, or its own edge has failed too.
@@ -61,6 +85,18 @@ pub(crate) enum End {
 }
 
 impl End {
+    /// What the list of flows says about it.
+    pub(super) fn reason(self, role: Role) -> &'static str {
+        match (self, role) {
+            (Self::Closed, _) => "closed",
+            (Self::EdgeReset, Role::Source) => "reset by the client",
+            (Self::EdgeReset, Role::Exit) => "reset by the destination",
+            (Self::CarrierReset, Role::Source) => "reset by the destination, or on the way to it",
+            (Self::CarrierReset, Role::Exit) => "reset by the client, or on the way from it",
+            (Self::WriterBlocked, _) => "reset by one end while the other kept writing without reading",
+        }
+    }
+
     /// Whether the edge socket has to stay open until its reader has everything.
     pub(super) fn leaves_data_for_edge(self) -> bool {
         matches!(self, Self::Closed | Self::CarrierReset)

@@ -1,6 +1,5 @@
 //! The connection between a gateway and the client or server beside it.
 
-use crate::limits::HALF_CLOSED_KEEPALIVE;
 use arctic_linux::sockets;
 use std::{
     io,
@@ -8,6 +7,9 @@ use std::{
     time::Duration,
 };
 use tokio::net::TcpStream;
+
+/// The silence before the first keepalive probe to an application that has ended its direction.
+const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(3600);
 
 /// A TCP socket as Linux implements it. Data that arrived before a failure can still be read. The failure is reported
 /// once, by the first read or write that meets it; later reads return zero. Dropping the socket resets the connection,

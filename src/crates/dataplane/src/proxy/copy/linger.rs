@@ -3,7 +3,7 @@
 use super::edge::Edge;
 use crate::{
     buffers::{READ_BYTES, with_plain},
-    stop::Delivery,
+    proxy::deliveries::Delivery,
 };
 use arctic_transport::budget::Share;
 use std::{

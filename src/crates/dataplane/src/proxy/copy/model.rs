@@ -3,8 +3,12 @@
 
 mod tcp;
 
-use super::{End, Start, copy_loop::CopyLoop, edge::Edge, linger::Linger};
-use crate::{flows::FlowTable, stop::Deliveries};
+use super::{
+    copy_loop::{CopyLoop, End, Start},
+    edge::Edge,
+    linger::Linger,
+};
+use crate::{proxy::deliveries::Deliveries, stats::FlowTable};
 use arctic_core::{
     model::{PeerId, Rng, ServiceId, Transport, UnixTime},
     wire::ip::TCP,
@@ -35,7 +39,7 @@ impl Wake for Woken {
     }
 }
 
-/// What `relay::carry` does, with the least patience that it can have: it resets a carrier as soon as a cut is delivered.
+/// What `Copier::carry` does, with the least patience that it can have: it resets a carrier as soon as a cut is delivered.
 struct Gateway {
     copying: Option<CopyLoop<Framed, Socket>>,
     linger: Option<Linger<Socket>>,

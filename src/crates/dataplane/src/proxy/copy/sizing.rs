@@ -3,15 +3,14 @@
 //! A direction reads from a *source* socket and writes to a *sink* socket. If its reader stalls, data fills the receive
 //! window of the source and the unsent queue of the sink, so those two sizes are what the flow takes from the budget.
 
-use crate::{
-    buffers::READ_BYTES,
-    limits::{UNSENT_MIN_BYTES, WINDOW_MIN_BYTES},
-};
+use crate::buffers::{READ_BYTES, WINDOW_MIN_BYTES};
 use arctic_linux::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
 use arctic_transport::budget::Share;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The unsent bytes that a socket may hold without anything from the memory budget.
+const UNSENT_MIN_BYTES: usize = 32 << 10;
 const UNSENT_MAX_BYTES: usize = WAN_UNSENT_BYTES as usize;
 /// The largest window of an edge socket. It is about the kernel's own default limit.
 const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;

@@ -12,7 +12,7 @@ use std::{net::SocketAddr, ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// How long after the kernel made it a SYN-ACK may be passed on. The rest of the second is for the client's ACK.
-pub(crate) const ANSWER_GOOD_FOR: Duration = Duration::from_millis(800);
+pub(super) const ANSWER_GOOD_FOR: Duration = Duration::from_millis(800);
 /// How often an empty queue is read. This tells an idle agent from one that did not run.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// When the kernel retransmits a SYN-ACK, with the slack of its timers.

@@ -11,7 +11,6 @@ mod tests;
 
 pub(crate) use restart::Restart;
 
-use crate::{carrier::Carrier, limits::PATH_MIN};
 use arctic_core::{
     model::{PeerId, lock},
     routing::Forwarding,
@@ -21,26 +20,28 @@ use path::{Path, STEP_MIN};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 use tokio::{net::TcpStream, time::Instant};
 
 /// What a flow sends before it is looked at.
 const BULK_BYTES: usize = 256 << 10;
+/// On shorter paths hosts take longer than links: what looks like a queue or a loss is a busy host, and no answer waits for long.
+pub(super) const PATH_MIN: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-pub(crate) struct Paces(Mutex<BTreeMap<PeerId, Arc<Mutex<Path>>>>);
+pub(crate) struct Pacing(Mutex<BTreeMap<PeerId, Arc<Mutex<Path>>>>);
 
-impl Paces {
+impl Pacing {
     /// What is known of removed peers goes.
     pub fn prune(&self, forwarding: &Forwarding) {
         lock(&self.0).retain(|peer, _| forwarding.peers.contains_key(peer));
     }
 
-    /// For a stream to or from the peer, if it has a connection for itself.
-    pub fn begin(&self, peer: PeerId, carrier: &impl Carrier) -> Option<Pace> {
-        let (connection, restart) = (carrier.connection()?.clone(), carrier.restart()?.clone());
+    /// Begins to pace a stream to or from the peer.
+    pub fn begin(&self, peer: PeerId, connection: Arc<TcpStream>, restart: Arc<Mutex<Restart>>) -> Pace {
         let path = lock(&self.0).entry(peer).or_default().clone();
-        Some(Pace { connection, restart, path, flow: None, bytes: 0, next_look: None, yields: false })
+        Pace { connection, restart, path, flow: None, bytes: 0, next_look: None, yields: false }
     }
 }
 

@@ -4,19 +4,19 @@
 //! else: a TCP end without it is an error, so a cut connection is never taken for a finished one. A stream that is cut takes
 //! the connection along unless both ends say last words. Holds no buffers of its own while nothing moves.
 
-use crate::{
-    buffers::{Buffered, READ_BYTES, with_plain, with_sealed},
-    carrier::Carrier,
-    flows::RoundTrip,
+mod compat;
+
+use super::{
+    compat::Protocol,
     frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES},
-    limits::{FIRST_WINDOW_BYTES, FIRST_WINDOW_FROM_RTT, WINDOW_MIN_BYTES},
-    pace::Restart,
+    pacing::Restart,
     tls::{Records, Secured},
 };
-use arctic_core::{
-    model::Transport,
-    wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL},
+use crate::{
+    buffers::{Buffered, READ_BYTES, WINDOW_MIN_BYTES, with_plain, with_sealed},
+    stream::{Carrier, RoundTrip},
 };
+use arctic_core::model::Transport;
 use arctic_linux::sockets::{self, DataSegments, SendingTime};
 use std::{
     io,
@@ -25,6 +25,12 @@ use std::{
     time::Duration,
 };
 use tokio::{io::Interest, net::TcpStream};
+
+/// The receive buffer of a new connection between gateways, until its first transfer sizes it. It holds what arrives behind a
+/// loss in the first flights, when nothing can be read yet. A smaller one would end the sender's slow start.
+const FIRST_WINDOW_BYTES: usize = 512 << 10;
+/// On a shorter path the sender could fill that buffer before the agent has sized it, and slow start is over at once anyway.
+const FIRST_WINDOW_FROM_RTT: Duration = Duration::from_millis(20);
 
 /// A frame of up to so many bytes has one record with its head. A longer one has its own, and is copied at neither end.
 const JOINED_MAX_BYTES: usize = 2 << 10;
@@ -80,17 +86,13 @@ enum Closing {
 
 impl TlsStream {
     pub fn new(tcp: TcpStream, Secured { records, protocol, .. }: Secured) -> Self {
-        let frames = match protocol.as_deref() {
-            Some(LAST_WORDS_PROTOCOL) => Some(Frames::new(true)),
-            Some(STREAMS_PROTOCOL) => Some(Frames::new(false)),
-            _ => None,
-        };
+        let protocol = Protocol::negotiated(protocol.as_deref());
         let stream = Self {
             tcp: Arc::new(tcp),
             records: Box::new(records),
             unsent: Buffered::default(),
-            knows_tickets: frames.is_some() || protocol.as_deref() == Some(TICKETS_PROTOCOL),
-            frames,
+            knows_tickets: protocol.knows_tickets(),
+            frames: protocol.has_frames().then(|| Frames::new(protocol.has_last_words())),
             closing: Closing::Open,
             window: WINDOW_MIN_BYTES,
             ahead: None,
@@ -181,14 +183,6 @@ impl TlsStream {
         self.send(|records, out| records.seal(words, out))
     }
 
-    fn finish(&mut self) -> Poll<io::Result<()>> {
-        if self.closing != Closing::Finished {
-            self.closing = Closing::Finished;
-            sockets::finish_sending(&self.tcp)?;
-        }
-        Poll::Ready(Ok(()))
-    }
-
     fn is_exit(&self) -> bool {
         self.records.is_server()
     }
@@ -205,6 +199,66 @@ impl TlsStream {
     /// the next arrival.
     pub fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_plain(|plain| self.poll_receive(cx, READ_BYTES, plain).map(drop))
+    }
+
+    /// Whether the peer has said its last word of the stream, and waits for that of this end.
+    pub fn is_over(&self) -> bool {
+        self.has_last_words() && self.frames.as_ref().is_some_and(Frames::is_over)
+    }
+
+    /// After both directions have ended in order: says the last word, and waits for that of the peer.
+    pub fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.has_last_words() || ready!(self.poll_last_word(cx, DONE)).is_err() {
+            return Poll::Ready(());
+        }
+        if self.may_be_followed() { Poll::Ready(()) } else { self.poll_gone(cx) }
+    }
+
+    /// Decides when the congestion control of this connection is restarted.
+    pub(super) fn restart(&self) -> &Arc<Mutex<Restart>> {
+        &self.restart
+    }
+
+    /// The segments that the connection has carried since the last call.
+    pub(super) fn take_segments(&mut self) -> DataSegments {
+        let now = DataSegments::of(&**self.tcp()).unwrap_or(self.segments_before);
+        now.since(std::mem::replace(&mut self.segments_before, now))
+    }
+
+    /// The stream ended in order: dropping it is no reset.
+    pub fn let_go(&self) {
+        // A failure here means the connection is gone already.
+        let _ = sockets::set_reset_on_drop(self.tcp(), false);
+    }
+
+    /// Whether the connection can carry another stream. The target has finished this stream, or finishes it when the
+    /// next one arrives; the target's final frame for this stream is then skipped.
+    pub fn may_be_followed(&self) -> bool {
+        let Some(frames) = &self.frames else { return false };
+        frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
+    }
+
+    /// Prepares the connection for the next stream, if one may follow.
+    pub fn next_stream(mut self) -> Option<Self> {
+        let said = if self.has_last_words() { Closing::LastWord } else { Closing::Notified };
+        if self.closing != said || !self.unsent.rest().is_empty() || !self.may_be_followed() {
+            return None;
+        }
+        let carried = sockets::carried_bytes(&self.tcp).ok()?;
+        if self.is_exit() {
+            sockets::set_reset_on_drop(&self.tcp, true).ok()?;
+        }
+        let busy = SendingTime::of(&*self.tcp).ok()?;
+        if busy.since(std::mem::replace(&mut self.busy_before, busy)).waited_for_reader() {
+            // BBR takes the rate of a slow reader for the link's, and would be long in finding more.
+            sockets::find_rate_anew(&*self.tcp).ok()?;
+            self.restart = Arc::default();
+        }
+        self.frames.as_mut()?.next_stream();
+        (self.closing, self.sent) = (Closing::Open, 0);
+        self.most_carried = self.most_carried.max(carried - self.carried_before);
+        self.carried_before = carried;
+        Some(self)
     }
 }
 
@@ -256,16 +310,13 @@ impl Carrier for TlsStream {
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.closing {
-            Closing::Open if self.frames.is_some() => self.say(&END, Closing::Notified)?,
-            Closing::Open => {
-                self.closing = Closing::Notified;
-                self.send(Records::close)?;
-            }
-            _ => {}
+        if self.frames.is_none() {
+            return self.poll_close_unframed(cx);
         }
-        ready!(self.poll_flush(cx))?;
-        if self.frames.is_some() { Poll::Ready(Ok(())) } else { self.finish() }
+        if self.closing == Closing::Open {
+            self.say(&END, Closing::Notified)?;
+        }
+        self.poll_flush(cx)
     }
 
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -276,11 +327,7 @@ impl Carrier for TlsStream {
     }
 
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.has_last_words() {
-            return self.poll_last_word(cx, CUT);
-        }
-        ready!(self.poll_flush(cx))?;
-        self.finish()
+        if self.has_last_words() { self.poll_last_word(cx, CUT) } else { self.poll_end_connection(cx) }
     }
 
     fn undelivered_bytes(&self) -> usize {
@@ -306,13 +353,7 @@ impl Carrier for TlsStream {
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.has_last_words() {
-            return self.poll_gone(cx);
-        }
-        with_sealed(|sealed| {
-            while ready!(self.poll_socket(cx, sealed)).is_ok() {}
-            Poll::Ready(())
-        })
+        if self.has_last_words() { self.poll_gone(cx) } else { self.poll_discard_connection(cx) }
     }
 
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -330,17 +371,6 @@ impl Carrier for TlsStream {
         })
     }
 
-    fn is_over(&self) -> bool {
-        self.has_last_words() && self.frames.as_ref().is_some_and(Frames::is_over)
-    }
-
-    fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.has_last_words() || ready!(self.poll_last_word(cx, DONE)).is_err() {
-            return Poll::Ready(());
-        }
-        if self.may_be_followed() { Poll::Ready(()) } else { self.poll_gone(cx) }
-    }
-
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
         let tcp = self.tcp().clone();
         async move {
@@ -352,47 +382,7 @@ impl Carrier for TlsStream {
         let tcp = Arc::downgrade(self.tcp());
         Box::new(move || sockets::round_trip(&*tcp.upgrade()?).ok().flatten())
     }
-    fn connection(&self) -> Option<&Arc<TcpStream>> {
-        Some(self.tcp())
-    }
-    fn restart(&self) -> Option<&Arc<Mutex<Restart>>> {
-        Some(&self.restart)
-    }
-    fn take_segments(&mut self) -> DataSegments {
-        let now = DataSegments::of(&**self.tcp()).unwrap_or(self.segments_before);
-        now.since(std::mem::replace(&mut self.segments_before, now))
-    }
-    fn let_go(&self) {
-        // A failure here means the connection is gone already.
-        let _ = sockets::set_reset_on_drop(self.tcp(), false);
-    }
-    /// Whether the connection can carry another stream. The target has finished this stream, or finishes it when the
-    /// next one arrives; the target's final frame for this stream is then skipped.
-    fn may_be_followed(&self) -> bool {
-        let Some(frames) = &self.frames else { return false };
-        frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
-    }
-    fn next_stream(mut self) -> Option<Self> {
-        let said = if self.has_last_words() { Closing::LastWord } else { Closing::Notified };
-        if self.closing != said || !self.unsent.rest().is_empty() || !self.may_be_followed() {
-            return None;
-        }
-        let carried = sockets::carried_bytes(&self.tcp).ok()?;
-        if self.is_exit() {
-            sockets::set_reset_on_drop(&self.tcp, true).ok()?;
-        }
-        let busy = SendingTime::of(&*self.tcp).ok()?;
-        if busy.since(std::mem::replace(&mut self.busy_before, busy)).waited_for_reader() {
-            // BBR takes the rate of a slow reader for the link's, and would be long in finding more.
-            sockets::find_rate_anew(&*self.tcp).ok()?;
-            self.restart = Arc::default();
-        }
-        self.frames.as_mut()?.next_stream();
-        (self.closing, self.sent) = (Closing::Open, 0);
-        self.most_carried = self.most_carried.max(carried - self.carried_before);
-        self.carried_before = carried;
-        Some(self)
-    }
+
     fn expect_reads_at(&mut self, bytes_per_s: u64) {
         let room = (bytes_per_s > 0).then(|| {
             let round_trip = sockets::shortest_round_trip(self.tcp()).ok().flatten().unwrap_or(AHEAD_UNKNOWN);

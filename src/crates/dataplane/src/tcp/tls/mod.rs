@@ -11,10 +11,11 @@ pub(crate) mod records;
 pub(crate) use handshake::{Secured, accept, connect};
 pub(crate) use records::{CONTENT_MAX_BYTES, Records};
 
+use super::compat::Protocol;
+use crate::host::has_aes;
 use arctic_core::{
     model::{PublicKey, SIGNATURE_BYTES, Signature, SigningKey},
     routing::Forwarding,
-    wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL},
 };
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
@@ -48,6 +49,7 @@ pub(crate) fn presented_key(certificate: &CertificateDer<'_>) -> Option<PublicKe
 
 /// The TLS side of this peer's identity.
 pub(crate) struct Identity {
+    pub public_key: PublicKey,
     own: Arc<CertifiedKey>,
     provider: Arc<CryptoProvider>,
     pub server: Arc<ServerConfig>,
@@ -67,10 +69,10 @@ impl Identity {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         server.enable_secret_extraction = true;
-        server.alpn_protocols = protocols();
+        server.alpn_protocols = Protocol::offered();
         // The side without AES instructions decides: as a client by its order, as a server by ignoring the client's.
         server.ignore_client_order = !aes;
-        Ok(Self { own, provider, server: Arc::new(server) })
+        Ok(Self { public_key: key.public(), own, provider, server: Arc::new(server) })
     }
 
     /// For connections to the one peer with this key.
@@ -83,24 +85,9 @@ impl Identity {
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         client.enable_secret_extraction = true;
-        client.alpn_protocols = protocols();
+        client.alpn_protocols = Protocol::offered();
         Ok(client)
     }
-}
-
-/// Best first; an engine of an earlier release knows the last ones or none.
-fn protocols() -> Vec<Vec<u8>> {
-    [LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL].map(<[u8]>::to_vec).into()
-}
-
-/// Whether the processor has instructions for AES.
-pub(crate) fn has_aes() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    return std::arch::is_x86_feature_detected!("aes");
-    #[cfg(target_arch = "aarch64")]
-    return std::arch::is_aarch64_feature_detected!("aes");
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    return false;
 }
 
 fn provider(aes: bool) -> CryptoProvider {

@@ -1,6 +1,9 @@
 //! A model of a TCP connection between two Linux hosts, and the edge socket and the carrier that are built on it.
 
-use crate::{carrier::Carrier, flows::RoundTrip, proxy::copy::edge::Edge};
+use crate::{
+    proxy::copy::edge::Edge,
+    stream::{Carrier, RoundTrip},
+};
 use arctic_core::model::{Transport, lock};
 use std::{
     collections::VecDeque,
@@ -318,10 +321,6 @@ impl Carrier for Framed {
     }
     fn round_trip(&self) -> RoundTrip {
         Box::new(|| None)
-    }
-    fn let_go(&self) {}
-    fn next_stream(self) -> Option<Self> {
-        None
     }
     fn expect_reads_at(&mut self, _: u64) {}
 }

@@ -1,0 +1,93 @@
+//! The engine as the agent sees it, through the traits of [`arctic_host::env`].
+
+use super::Engine;
+use crate::{diagnostics::measurement, proxy::synack};
+use arctic_core::{
+    model::{DataPorts, Finding, Findings},
+    routing::Forwarding,
+};
+use arctic_host::env::{
+    BoxFuture, BoxStream, EngineSetup, Engines, InterceptPorts, MeasuredStream, Questions, RunningEngines, TunnelState,
+};
+use arctic_linux::{datagram::Datagrams, net::EngineStream, sockets};
+use std::{io, sync::Arc};
+use tokio::sync::{mpsc, watch};
+
+/// What keeps an engine that starts now from holding answers to clients, if anything does.
+pub fn examine_answers(own_mark: u32) -> Option<Finding> {
+    let findings = Findings::default();
+    drop(synack::listen(own_mark, &findings));
+    findings.all().pop()
+}
+
+/// The engines of a real host.
+pub struct LinuxEngines {
+    /// Streams that came to the port of the API; for whichever engine runs.
+    streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>,
+}
+
+impl LinuxEngines {
+    pub fn beside_the_api(streams: mpsc::Receiver<EngineStream>) -> Self {
+        Self { streams: Arc::new(streams.into()) }
+    }
+}
+
+impl Engines for LinuxEngines {
+    fn offers_bbr(&self) -> bool {
+        sockets::offers_bbr()
+    }
+
+    fn prepare_measurement(&self, stream: BoxStream, bbr: bool) -> io::Result<MeasuredStream> {
+        measurement::prepare(stream, bbr)
+    }
+
+    fn reserve(&self, ports: DataPorts, own_mark: u32) -> io::Result<Box<dyn Send>> {
+        Ok(Box::new(Datagrams::bind(ports.iptun, own_mark)?))
+    }
+
+    fn start(
+        &self,
+        setup: EngineSetup,
+        forwarding: watch::Receiver<Arc<Forwarding>>,
+    ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
+        Box::pin(async move {
+            let engine = Engine::start(setup, forwarding).await.map_err(io::Error::other)?;
+            engine.control.lifecycle().spawn_service(engine.exit.clone().serve_beside_the_api(self.streams.clone()));
+            Ok(Box::new(engine) as Box<dyn RunningEngines>)
+        })
+    }
+}
+
+impl RunningEngines for Engine {
+    fn intercept_ports(&self) -> InterceptPorts {
+        Engine::intercept_ports(self)
+    }
+
+    fn answers_clients(&self) -> bool {
+        self.answers_clients
+    }
+
+    fn tunnel(&self) -> watch::Receiver<TunnelState> {
+        self.tunnel.clone()
+    }
+
+    fn questions(&self) -> Option<Arc<dyn Questions>> {
+        Some(Arc::new(self.queries()))
+    }
+
+    fn retire(&self) -> BoxFuture<'_, ()> {
+        Box::pin(Engine::retire(self))
+    }
+
+    fn finished(&self, reached: bool) -> BoxFuture<'_, ()> {
+        Box::pin(Engine::finished(self, reached))
+    }
+
+    fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
+        Box::pin(Engine::finish_deliveries(self))
+    }
+
+    fn shutdown(self: Box<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(Engine::shutdown(*self))
+    }
+}

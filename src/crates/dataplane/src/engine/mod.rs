@@ -1,0 +1,380 @@
+//! Starts the parts of an engine, connects them, and takes them through a reload or a stop.
+
+pub(crate) mod linux;
+mod queries;
+
+use crate::{
+    diagnostics::Prober,
+    host::Host,
+    kcp::{self, Kcp},
+    lifecycle::{Control, Duty, Phase},
+    proxy::{Admission, Copier, Destinations, Exit, Intercept, ListenError, Reachability, Source, SynAckGate, synack},
+    shaper::Shaper,
+    snapshots::{self, Snapshots},
+    stats::Counters,
+    tcp::{Pools, Tuning, tls::Identity},
+    timing::Timing,
+    tunnel::{self, MAX_TUNNEL_QUESTIONS, Tunnel, TunnelQuestion},
+};
+use arctic_core::{
+    model::{Finding, Findings, PeerId, Rng},
+    routing::Forwarding,
+};
+use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, system_seed};
+use arctic_linux::{Repeater, sockets};
+use arctic_transport::budget::Budget;
+use queries::Queries;
+use std::{
+    future::ready,
+    io,
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::{mpsc, watch},
+    time::timeout,
+};
+
+/// Peers go to the sessions of the next process within this time, or this one ends theirs.
+const LEAVE_WITHIN: Duration = Duration::from_secs(3);
+
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    #[error("cannot listen for captured connections on {addr}")]
+    Intercept { addr: SocketAddr, source: io::Error },
+    #[error("port {port}/tcp for other engines cannot be bound: free it, or set TPROXY_PORT")]
+    Listen { port: u16, source: io::Error },
+    #[error("port {port}/udp for other engines cannot be bound: free it, or set KCP_PORT")]
+    ListenKcp { port: u16, source: io::Error },
+    #[error("the system gives no randomness for keys: {0}")]
+    Randomness(String),
+    #[error("cannot read the size of the memory, which limits the buffers of connections: check that /proc is mounted")]
+    Memory(#[source] io::Error),
+    #[error("cannot use the identity key for TLS")]
+    Identity(#[source] rustls::Error),
+}
+
+/// A running data plane. Dropping it ends its tasks soon after; [`Engine::shutdown`] waits for that.
+pub struct Engine {
+    pub(crate) control: Control,
+    pub(crate) source: Arc<Source>,
+    pub(crate) exit: Arc<Exit>,
+    gate: Arc<SynAckGate>,
+    prober: Arc<Prober>,
+    stream_port: u16,
+    kcp_port: u16,
+    intercept: Option<InterceptPorts>,
+    answers_clients: bool,
+    tunnel: watch::Receiver<TunnelState>,
+}
+
+impl Engine {
+    /// Listens, and follows the snapshots from the present one on. Needs CAP_NET_ADMIN for the transparent listeners.
+    pub async fn start(
+        config: EngineSetup,
+        forwarding: watch::Receiver<Arc<Forwarding>>,
+    ) -> Result<Engine, EngineError> {
+        let intercept = Intercept::listen(config.own_mark)
+            .map_err(|ListenError { addr, source }| EngineError::Intercept { addr, source })?;
+        let timing = Timing::default();
+        let retired = kcp::greet((config.retired)(), timing.greeting).await;
+        let engine = Self::start_with(config, forwarding, timing, Some(intercept), retired)?;
+        // Whoever captures from now on does so for TCP and for the tunnel at once. It runs or says why not.
+        let _ = engine.tunnel.clone().changed().await;
+        Ok(engine)
+    }
+
+    /// The same without intercept listeners and so without privileges: flows come by [`Engine::carry_captured`].
+    pub async fn start_unprivileged(
+        config: EngineSetup,
+        forwarding: watch::Receiver<Arc<Forwarding>>,
+    ) -> Result<Engine, EngineError> {
+        Self::start_with(config, forwarding, Timing::default(), None, vec![])
+    }
+
+    pub(crate) fn start_with(
+        config: EngineSetup,
+        forwarding: Snapshots,
+        timing: Timing,
+        intercept: Option<Intercept>,
+        retired: Vec<kcp::Retired>,
+    ) -> Result<Engine, EngineError> {
+        let (port, tunnel_port) = (config.ports.tproxy, config.ports.iptun);
+        let listen = |source| EngineError::Listen { port, source };
+        let wan = sockets::wan_listener(port, config.own_mark).map_err(listen)?;
+        let stream_port = wan.local_addr().map_err(listen)?.port();
+        report_congestion(&wan, &config.findings);
+        let port = config.ports.kcp;
+        let listen = |source| EngineError::ListenKcp { port, source };
+        let bind = if retired.is_empty() { sockets::wan_datagrams } else { sockets::wan_datagrams_after };
+        let datagrams = bind(port, config.own_mark).map_err(listen)?;
+        let kcp_port = datagrams.local_addr().map_err(listen)?.port();
+        let ports = intercept.as_ref().map(Intercept::ports);
+        let mut own_ports = config.forbidden_ports.clone();
+        own_ports.extend([stream_port, kcp_port]);
+        own_ports.extend(ports.iter().flat_map(|p| [Some(p.v4), p.v6]).flatten());
+        let host = Arc::new(Host { id: config.local, own_mark: config.own_mark, own_ports });
+        let repeater = ports.and_then(|_| {
+            let made = Repeater::new();
+            made.inspect_err(|e| tracing::info!("small segments leave once, also where packets get lost: {e}")).ok()
+        });
+
+        let control = Control::new();
+        let lifecycle = control.lifecycle();
+        let (tunnel_questions, questions) = mpsc::channel(MAX_TUNNEL_QUESTIONS);
+        let Parts { source, exit, prober } =
+            assemble(&config, &host, &forwarding, timing, &control, repeater, tunnel_questions)?;
+        let (counters, kcp) = (&source.counters, &source.kcp);
+        let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone()));
+        let rng = Rng::from_seed(seed()?);
+
+        retired.into_iter().for_each(|process| kcp.hand_on(process));
+        // Before the tunnel binds it.
+        let beside_tunnel = ports.map(|_| sockets::wan_datagrams_beside_tunnel(tunnel_port, config.own_mark));
+        let beside_tunnel = beside_tunnel.and_then(|bound| {
+            bound
+                .inspect_err(|e| tracing::warn!("kcp comes in at port {kcp_port} alone, not at {tunnel_port}: {e}"))
+                .ok()
+        });
+        let accepting = exit.clone();
+        let accept = move |stream, peer| accepting.accept_kcp(stream, peer);
+        kcp.start(datagrams, beside_tunnel, forwarding.clone(), counters.clone(), accept).map_err(listen)?;
+        lifecycle.spawn_service(exit.clone().serve(wan));
+        lifecycle.spawn_service(maintain(source.clone()));
+        let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
+        let answers_clients = answers.is_some();
+        if let Some(answers) = answers {
+            lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
+        }
+        let (state, tunnel) = watch::channel(TunnelState::Off);
+        // Without privileges there is no TUN device either.
+        if let Some(intercept) = intercept {
+            let (shaper, detours) = (source.shaper.clone(), config.detours);
+            let tunnel = Tunnel { host, forwarding, counters: counters.clone(), shaper, detours };
+            lifecycle.spawn_service(tunnel::serve(
+                tunnel,
+                lifecycle.clone(),
+                config.key,
+                rng,
+                tunnel_port,
+                state,
+                questions,
+            ));
+            intercept.accept(&gate, counters, lifecycle);
+        }
+        Ok(Engine {
+            control,
+            source,
+            exit,
+            gate,
+            prober,
+            stream_port,
+            kcp_port,
+            intercept: ports,
+            answers_clients,
+            tunnel,
+        })
+    }
+
+    /// Where the firewall is to send captured connections.
+    ///
+    /// # Panics
+    /// If the engine was started without intercept listeners.
+    pub fn intercept_ports(&self) -> InterceptPorts {
+        self.intercept.expect("an engine started with intercept listeners")
+    }
+
+    /// The TCP port on which other engines are served.
+    pub fn stream_port(&self) -> u16 {
+        self.stream_port
+    }
+
+    /// The UDP port of the kcp transport.
+    pub fn kcp_port(&self) -> u16 {
+        self.kcp_port
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.source.counters
+    }
+
+    /// Carries a connection as if it had been captured on its way from `source` to `dest`. Returns at once.
+    pub fn carry_captured(&self, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
+        match sockets::tune_edge(&client) {
+            Ok(()) => self.gate.admit(client, source, dest),
+            // The connection is gone already: nothing to refuse.
+            Err(e) => tracing::debug!("connection {source} to {dest} ended before it was carried: {e}"),
+        }
+    }
+
+    /// Whether as many connections to a target stand ready as are to.
+    pub fn is_warm(&self, target: PeerId) -> bool {
+        self.source.pools.existing(target).is_some_and(|target| target.missing() == 0)
+    }
+
+    /// Leaves all ports to the next engine and takes nothing new. What is carried goes on.
+    pub async fn retire(&self) {
+        self.control.hand_over(Duty::Retired);
+        self.source.shaper.forget();
+        self.control.services_ended().await;
+    }
+
+    /// Has peers open new streams with the next engine, which serves, and waits until nothing is carried any more. Unless
+    /// that one has `reached` this, what goes by kcp ends.
+    pub async fn finished(&self, reached: bool) {
+        let (control, kcp) = (&self.control, &self.source.kcp);
+        control.hand_over(Duty::Draining);
+        if reached && kcp.is_followed().await {
+            kcp.leave();
+            tokio::select! {
+                biased;
+                () = control.lifecycle().reached(Phase::has_closed_sessions) => {}
+                () = kcp.abandoned() => {}
+                () = self.emptied() => {}
+            }
+        }
+        control.hand_over(Duty::DrainingTcp);
+        control.sessions_ended().await;
+        control.flows_ended().await;
+    }
+
+    /// Ready once nothing is carried, and peers have gone to the next engine or had the time to.
+    async fn emptied(&self) {
+        loop {
+            self.control.flows_ended().await;
+            let _ = timeout(LEAVE_WITHIN, self.source.kcp.left()).await;
+            if !self.control.has_flows() {
+                return;
+            }
+        }
+    }
+
+    /// Delivers what senders have finished, for a limited time, and logs what is left. No new flows are accepted afterwards.
+    pub async fn finish_deliveries(&self) {
+        self.source.copier.deliveries.finish(&self.control, self.source.timing.stop).await;
+    }
+
+    /// Delivers what senders have finished, resets all other flows, closes the listeners, and waits until nothing is left.
+    pub async fn shutdown(self) {
+        self.finish_deliveries().await;
+        self.control.stop();
+        self.retire().await;
+        self.finished(false).await;
+    }
+
+    fn queries(&self) -> Queries {
+        Queries { source: Arc::downgrade(&self.source), prober: Arc::downgrade(&self.prober) }
+    }
+}
+
+struct Parts {
+    source: Arc<Source>,
+    exit: Arc<Exit>,
+    prober: Arc<Prober>,
+}
+
+/// Creates the parts of the engine, each with the parts below it that it uses. No task runs yet.
+fn assemble(
+    config: &EngineSetup,
+    host: &Arc<Host>,
+    forwarding: &Snapshots,
+    timing: Timing,
+    control: &Control,
+    repeater: Option<Repeater>,
+    tunnel: mpsc::Sender<TunnelQuestion>,
+) -> Result<Parts, EngineError> {
+    let (local, lifecycle, snapshots) = (host.id, || control.lifecycle().clone(), || forwarding.clone());
+    let budget = Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?);
+    let identity = Identity::new(&config.key, snapshots()).map_err(EngineError::Identity)?;
+    let counters = Arc::new(Counters::default());
+    let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
+    let tuning = Arc::new(Tuning::new(repeater));
+    let kcp = Arc::new(Kcp::new(config, seed()?, budget.clone(), lifecycle()));
+    let copier = Arc::new(Copier::new(budget, counters.clone(), tuning.clone(), timing, lifecycle()));
+    let exit = Exit {
+        host: host.clone(),
+        forwarding: snapshots(),
+        timing,
+        lifecycle: lifecycle(),
+        counters: counters.clone(),
+        shaper: shaper.clone(),
+        tls: identity.server.clone(),
+        tuning: tuning.clone(),
+        copier: copier.clone(),
+        detours: config.detours.clone(),
+        admission: Admission::default(),
+    };
+    let pools =
+        Arc::new(Pools::new(host.clone(), identity, timing, config.detours.clone(), tuning.clone(), lifecycle()));
+    let prober = Arc::new(Prober {
+        local,
+        forwarding: snapshots(),
+        pools: pools.clone(),
+        kcp: kcp.clone(),
+        tunnel,
+        connect_timeout: timing.peer_connect,
+    });
+    let source = Source {
+        local,
+        forwarding: snapshots(),
+        timing,
+        lifecycle: lifecycle(),
+        reachability: Arc::new(Reachability::new(local, snapshots(), prober.clone(), kcp.clone(), lifecycle())),
+        counters,
+        shaper,
+        pools,
+        tuning,
+        kcp,
+        copier,
+        destinations: Destinations::default(),
+        next_ticket: AtomicU64::new(Rng::from_seed(seed()?).u64()),
+    };
+    Ok(Parts { source: Arc::new(source), exit: Arc::new(exit), prober })
+}
+
+fn seed() -> Result<[u8; 32], EngineError> {
+    system_seed().map_err(|e| EngineError::Randomness(e.to_string()))
+}
+
+/// Until the engine retires, keeps the state for peers and services in line with the snapshots, and samples the rates.
+async fn maintain(source: Arc<Source>) {
+    let Source { forwarding, lifecycle, counters, shaper, pools, tuning, .. } = &*source;
+    let follow = |snapshot: Arc<Forwarding>| {
+        pools.follow(&snapshot);
+        counters.prune(&snapshot);
+        tuning.prune(&snapshot);
+        shaper.prune(&snapshot);
+        ready(())
+    };
+    tokio::join!(
+        snapshots::for_each(forwarding.clone(), lifecycle.reached(Phase::is_retired), follow),
+        lifecycle.run_until(Phase::is_retired, counters.sample_rates()),
+    );
+}
+
+fn report_congestion(listener: &TcpListener, findings: &Findings) {
+    match sockets::congestion(listener) {
+        Ok(name) => findings.set("congestion", without_bbr(&name).into_iter().collect()),
+        Err(e) => tracing::warn!("cannot tell the congestion control of connections between engines: {e}"),
+    }
+}
+
+/// Where connections between engines send by another congestion control.
+fn without_bbr(name: &str) -> Option<Finding> {
+    let cause = format!("the kernel has no BBR: `tcp` sends by {name}, which is slow where packets get lost");
+    (name != "bbr").then(|| Finding::new("kernel.cc", cause, "Check whether `modprobe tcp_bbr` succeeds, and then reload the agent. If it fails, install a kernel that has BBR."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernel_without_bbr_is_named() {
+        assert_eq!(without_bbr("bbr"), None);
+        let found = without_bbr("cubic").expect("a finding");
+        assert!(found.cause.contains("`tcp` sends by cubic") && found.fix.contains("tcp_bbr"), "{found:?}");
+    }
+}

@@ -1,0 +1,98 @@
+//! Answers the agent's queries about a running engine.
+
+use crate::{
+    diagnostics::Prober,
+    proxy::{Source, choice},
+    stats::Refusal,
+};
+use arctic_core::{
+    model::{PeerId, Transport},
+    wire::stream::StreamRefusal,
+};
+use arctic_host::env::{
+    BoxFuture, BoxStream, Choice, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions, Traffic,
+};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Weak},
+};
+use tokio::time::Instant;
+
+/// It does not keep the engine alive, and answers with nothing once that is gone.
+pub(super) struct Queries {
+    pub source: Weak<Source>,
+    pub prober: Weak<Prober>,
+}
+
+impl Queries {
+    fn prober(&self) -> Result<Arc<Prober>, EchoError> {
+        self.prober.upgrade().ok_or(EchoError::Off("the engines do not run"))
+    }
+}
+
+impl Questions for Queries {
+    fn traffic(&self) -> Traffic {
+        self.source.upgrade().map(|source| source.counters.services()).unwrap_or_default()
+    }
+
+    fn flows(&self, filter: &FlowFilter) -> Flows {
+        self.source.upgrade().map(|source| source.counters.flows.read(filter, Instant::now())).unwrap_or_default()
+    }
+
+    fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
+        let Some(source) = self.source.upgrade() else { return vec![] };
+        let key = source.forwarding.borrow().peers.get(&peer).map(|path| path.x25519_key.0);
+        let tcp = source.pools.existing(peer).and_then(|target| target.last_good());
+        let kcp = key.and_then(|key| source.kcp.path(&key));
+        [tcp.map(|at| (Transport::Tcp, at)), kcp.map(|(at, _)| (Transport::Kcp, at))].into_iter().flatten().collect()
+    }
+
+    fn choice(&self, peer: PeerId) -> Option<Choice> {
+        let source = self.source.upgrade()?;
+        let key = source.forwarding.borrow().peers.get(&peer)?.x25519_key.0;
+        let (transport, reason) = choice::choose(source.kcp.health(&key));
+        Some(Choice { transport, reason, unanswered: source.kcp.unanswered(&key) })
+    }
+
+    fn ending(&self) -> u64 {
+        self.source.upgrade().map_or(0, |source| source.kcp.ending() as u64)
+    }
+
+    fn take_next(&self, stream: BoxStream) {
+        if let Some(source) = self.source.upgrade() {
+            source.kcp.take_from_next(stream);
+        }
+    }
+
+    fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>> {
+        Box::pin(async move { self.prober()?.echo(peer, by).await })
+    }
+
+    fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {
+        Box::pin(async move { self.prober()?.call(peer, by).await })
+    }
+
+    fn dial(&self, client: SocketAddr, dest: SocketAddr) -> BoxFuture<'_, Option<Dialled>> {
+        Box::pin(async move {
+            let source = self.source.upgrade()?;
+            let asked_at = Instant::now();
+            let refused = source.try_out(client, dest).await?.err();
+            let refused = refused.map(|(refusal, detail)| NotOpened {
+                by: refuser(refusal),
+                reason: refusal.label(),
+                message: format!("{refusal} ({detail})"),
+            });
+            Some(Dialled { took: asked_at.elapsed(), refused })
+        })
+    }
+}
+
+/// Who did not open a connection.
+fn refuser(refusal: Refusal) -> &'static str {
+    match refusal {
+        Refusal::Exit(StreamRefusal::ConnectionRefused | StreamRefusal::ConnectionTimedOut) => "server",
+        Refusal::Exit(_) => "target",
+        Refusal::TargetUnreachable | Refusal::NoReply => "path",
+        _ => "agent",
+    }
+}

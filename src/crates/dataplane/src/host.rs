@@ -1,0 +1,41 @@
+//! Facts about the host on which the engine runs.
+
+use arctic_core::model::PeerId;
+use arctic_linux::sockets;
+use std::net::{IpAddr, SocketAddr};
+
+pub(crate) struct Host {
+    pub id: PeerId,
+    /// The fwmark of the agent's own sockets.
+    pub own_mark: u32,
+    /// The ports on which the agent itself listens.
+    pub own_ports: Vec<u16>,
+}
+
+impl Host {
+    /// Whether `dest` is a port of the agent itself, at any address of this host.
+    pub fn forbids(&self, dest: SocketAddr) -> bool {
+        self.own_ports.contains(&dest.port()) && is_local(dest.ip())
+    }
+}
+
+/// Whether `ip` is an address of this host.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    match sockets::local_addresses() {
+        Ok(local) => local.contains(&ip.to_canonical()),
+        Err(e) => {
+            tracing::warn!("cannot list the addresses of this host, so {ip} counts as one: {e}");
+            true
+        }
+    }
+}
+
+/// Whether the processor has instructions for AES.
+pub(crate) fn has_aes() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return std::arch::is_x86_feature_detected!("aes");
+    #[cfg(target_arch = "aarch64")]
+    return std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    return false;
+}

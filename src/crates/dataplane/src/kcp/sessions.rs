@@ -1,0 +1,221 @@
+//! Keeps the sessions that the services need, and opens streams in them.
+
+use super::{driver::Driver, known_paths, shared::Shared, socket::Socket, stream::KcpStream};
+use crate::{
+    addresses,
+    host::has_aes,
+    lifecycle::{Lifecycle, Phase},
+    permits::{Permit, Permits},
+    snapshots::{self, Snapshots},
+    stats::{Counters, Refusal},
+};
+use arctic_core::{
+    model::{PeerId, Rng, Transport},
+    routing::{Forwarding, PeerPath},
+    wire::detour::DatagramPort,
+};
+use arctic_host::env::{Detours, EngineSetup};
+use arctic_transport::{
+    budget::Budget,
+    kcp::{connection::Secured, endpoint::Endpoint},
+    noise::StaticKey,
+};
+use std::{
+    collections::BTreeSet,
+    future::ready,
+    io,
+    net::{SocketAddr, UdpSocket},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{sleep, timeout};
+
+/// Names of endpoints are looked up again so often.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
+/// What is learned meanwhile is lost with an agent that is killed.
+const REMEMBER_INTERVAL: Duration = Duration::from_secs(300);
+
+/// What the kcp session with a peer knows of the path.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UdpPath {
+    pub round_trip: Duration,
+    /// How long an answer is awaited.
+    pub unanswered: Duration,
+}
+
+/// The kcp side of an engine.
+pub(crate) struct Kcp {
+    pub(super) shared: Arc<Shared>,
+    pub(super) lifecycle: Lifecycle,
+    local: PeerId,
+    detours: Arc<dyn Detours>,
+    known_paths: Option<PathBuf>,
+    /// The peers whose API is being called over kcp.
+    called: Arc<Permits<PeerId>>,
+}
+
+impl Kcp {
+    /// `seed` has to be from a good source: keys come of it.
+    pub fn new(setup: &EngineSetup, seed: [u8; 32], budget: Arc<Budget>, lifecycle: Lifecycle) -> Self {
+        let known = setup.known_paths.as_deref().map(known_paths::load).unwrap_or_default();
+        let endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), Rng::from_seed(seed), known, budget);
+        Self {
+            shared: Arc::new(Shared::new(endpoint)),
+            lifecycle,
+            local: setup.local,
+            detours: setup.detours.clone(),
+            known_paths: setup.known_paths.clone(),
+            called: Permits::new(usize::MAX, usize::MAX),
+        }
+    }
+
+    /// Starts the tasks, on the transport's own socket and on one that shares the port of the IP tunnel. `accept` takes each
+    /// stream that a peer opens.
+    pub fn start(
+        self: &Arc<Self>,
+        own: UdpSocket,
+        beside_tunnel: Option<UdpSocket>,
+        forwarding: Snapshots,
+        counters: Arc<Counters>,
+        accept: impl Fn(KcpStream, PeerId) + Send + Sync + 'static,
+    ) -> io::Result<()> {
+        let driver = Driver { shared: self.shared.clone(), socket: Socket::new(own, beside_tunnel)?, counters, accept };
+        self.lifecycle.spawn_service(driver.run(self.lifecycle.clone()));
+        self.lifecycle.spawn_session(self.clone().follow(forwarding));
+        self.lifecycle.spawn_service(self.clone().remember());
+        Ok(())
+    }
+
+    /// Keeps the session with a peer for as long as the permit exists, even if no service needs it.
+    pub fn keep_session(&self, peer: PeerId) -> Option<Permit<PeerId>> {
+        self.called.take(peer)
+    }
+
+    /// How the session with the peer does, if one stands.
+    pub fn health(&self, key: &StaticKey) -> Option<UdpPath> {
+        let (state, now) = (self.shared.lock(), self.shared.now());
+        let connection = state.endpoint.connection(key)?;
+        let round_trip = connection.secured()?.session.shortest_round_trip();
+        Some(UdpPath { round_trip, unanswered: connection.unanswered(now) })
+    }
+
+    /// How long the peer has owed an answer; zero where it is not asked.
+    pub fn unanswered(&self, key: &StaticKey) -> Duration {
+        let (state, now) = (self.shared.lock(), self.shared.now());
+        state.endpoint.connection(key).map_or(Duration::ZERO, |connection| connection.unanswered(now))
+    }
+
+    /// Where the peer with this key is, and how large datagrams on the way there are, if a session to it stands.
+    pub fn path(&self, key: &StaticKey) -> Option<(SocketAddr, u32)> {
+        let state = self.shared.lock();
+        let Secured { session, path, .. } = state.endpoint.connection(key)?.secured()?;
+        Some((path.remote, u32::try_from(session.datagram_max()).ok()?))
+    }
+
+    /// Begins a session to a peer that may be no target; it ends soon unless a service needs it.
+    pub async fn connect(&self, peer: PeerId, path: &PeerPath) {
+        if self.path(&path.x25519_key.0).is_none() {
+            let found = addresses::resolve(&path.endpoints).await;
+            self.connect_at(peer, path, &found);
+        }
+    }
+
+    /// A new stream to the peer, over the session that stands; waits for it until `limit`.
+    pub async fn open(&self, key: StaticKey, limit: Duration) -> Result<KcpStream, (Refusal, &'static str)> {
+        let opened = self.shared.until(|state| {
+            let handle = state.endpoint.handle(&key).filter(|handle| state.endpoint.is_established(*handle))?;
+            Some((handle, state.endpoint.session(handle).and_then(|session| session.open(self.shared.now()))))
+        });
+        let unreachable = "no session with the peer: it does not answer on its kcp port, or does not trust this peer";
+        let (handle, stream) = timeout(limit, opened).await.map_err(|_| (Refusal::TargetUnreachable, unreachable))?;
+        let full = "as many flows are open in the session with the peer as may be";
+        Ok(KcpStream::new(self.shared.clone(), handle, stream.ok_or((Refusal::Busy, full))?))
+    }
+
+    /// Keeps trust and sessions to what the snapshots name. Sessions of peers not trusted any more end at once.
+    async fn follow(self: Arc<Self>, forwarding: Snapshots) {
+        let trust = |snapshot: &Forwarding| {
+            let trusted = snapshot.peers.iter().map(|(id, path)| (path.x25519_key.0, *id)).collect();
+            self.shared.run(|state| state.endpoint.trust(trusted));
+        };
+        let keep = |snapshot: Arc<Forwarding>| {
+            trust(&snapshot);
+            let kcp = &self;
+            async move {
+                loop {
+                    kcp.connect_all(&snapshot).await;
+                    sleep(RESOLVE_INTERVAL).await;
+                }
+            }
+        };
+        snapshots::for_each(forwarding.clone(), self.lifecycle.reached(Phase::is_retired), keep).await;
+        // Sessions that outlive the retirement still need it.
+        let keep = |snapshot: Arc<Forwarding>| {
+            trust(&snapshot);
+            ready(())
+        };
+        snapshots::for_each(forwarding, self.lifecycle.reached(Phase::has_closed_sessions), keep).await;
+    }
+
+    /// Keeps what the paths carry for the next start, now and then and in the end.
+    async fn remember(self: Arc<Self>) {
+        let Some(file) = self.known_paths.clone() else { return };
+        let mut written = self.shared.lock().endpoint.known_paths();
+        loop {
+            let is_over = self.lifecycle.run_until(Phase::is_retired, sleep(REMEMBER_INTERVAL)).await.is_none();
+            let known = self.shared.lock().endpoint.known_paths();
+            if known != written {
+                let (file, paths) = (file.clone(), known.clone());
+                let saved = tokio::task::spawn_blocking(move || known_paths::save(&file, &paths)).await;
+                if let Ok(Err(e)) = saved {
+                    tracing::debug!("what paths carry is not kept: {e}");
+                }
+                written = known;
+            }
+            if is_over {
+                return;
+            }
+        }
+    }
+
+    /// Begins or keeps a session to each target of an active service with this transport, and to each source that cannot begin
+    /// one; also to who is called by it now. Ends those to others.
+    async fn connect_all(&self, snapshot: &Forwarding) {
+        let others = snapshot.services.values().filter(|s| s.transport != Transport::Tcp).flat_map(|s| {
+            if s.source == self.local {
+                return s.targets().collect::<Vec<_>>();
+            }
+            Some(s.source).filter(|source| self.detours.keeps_open(*source)).into_iter().collect()
+        });
+        let called = snapshot.peers.keys().copied().filter(|peer| self.called.holds(peer));
+        let others: BTreeSet<PeerId> = others.chain(called).collect();
+        let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
+        let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
+        self.shared.run(|state| state.endpoint.keep(self.shared.now(), &wanted));
+        let (mut resolving, mut beside_tunnel) = (addresses::resolve_each(paths()), BTreeSet::new());
+        while let Some(resolved) = resolving.join_next().await {
+            if let Ok((peer, path, found)) = resolved {
+                beside_tunnel.extend(self.connect_at(peer, &path, &found));
+            }
+        }
+        self.shared.run(|state| state.beside_tunnel = beside_tunnel);
+    }
+
+    /// Begins a session to a peer, or tells that which stands where the peer is; the addresses beside the IP tunnel.
+    fn connect_at(&self, peer: PeerId, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
+        let led_by = self.detours.datagrams_to(peer, DatagramPort::Kcp);
+        let at = |port| addresses::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));
+        let (addresses, mut beside_tunnel) = (at(path.data_ports.kcp), at(path.data_ports.iptun));
+        beside_tunnel.retain(|addr| !addresses.contains(addr));
+        let now = self.shared.now();
+        self.shared.run(|state| {
+            state.beside_tunnel.extend(&beside_tunnel);
+            state.detours.retain(|to, _| *to != peer);
+            state.detours.extend(led_by.map(|at| (peer, at)));
+            let addresses = [led_by.as_slice(), &addresses, &beside_tunnel].concat();
+            state.endpoint.connect(now, path.x25519_key.0, &addresses)
+        });
+        beside_tunnel
+    }
+}

@@ -1,0 +1,278 @@
+//! The phases of an engine, and the tasks that end with them.
+//!
+//! The engine owns the only [`Control`] and changes the [`Phase`] through it. Every other part holds a [`Lifecycle`], through
+//! which it watches the phase and spawns its tasks. A phase never goes back.
+//!
+//! ```text
+//! reload:  Running(Serving) -> Running(Retired) -> Running(Draining) -> Running(DrainingTcp) -> Stopping -> Stopped
+//! stop:    Running(Serving) -> Stopping { accepts_flows: true } -> Stopping { accepts_flows: false } -> Stopped
+//! ```
+//!
+//! A stop can begin at any point of a reload, so `Stopping` keeps the [`Duty`] too.
+
+use std::{future::poll_fn, pin::pin, task::Poll};
+use tokio::{sync::watch, task::coop::unconstrained};
+use tokio_util::{future::FutureExt, sync::CancellationToken, task::TaskTracker};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Running(Duty),
+    /// An orderly stop delivers what senders have finished.
+    Stopping {
+        duty: Duty,
+        accepts_flows: bool,
+    },
+    /// All tasks are cancelled.
+    Stopped,
+}
+
+/// How much of its work an engine has handed over to its successor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Duty {
+    Serving,
+    /// The engine leaves its ports to a successor. Open flows and connections go on.
+    Retired,
+    /// The successor serves, so peers open their new streams there.
+    Draining,
+    /// The kcp sessions are closed. Only flows over TCP remain.
+    DrainingTcp,
+}
+
+impl Phase {
+    fn duty(self) -> Duty {
+        match self {
+            Self::Running(duty) | Self::Stopping { duty, .. } => duty,
+            Self::Stopped => Duty::DrainingTcp,
+        }
+    }
+
+    pub fn is_retired(self) -> bool {
+        self.duty() >= Duty::Retired
+    }
+
+    pub fn is_draining(self) -> bool {
+        self.duty() >= Duty::Draining
+    }
+
+    pub fn has_closed_sessions(self) -> bool {
+        self.duty() >= Duty::DrainingTcp
+    }
+
+    pub fn is_stopping(self) -> bool {
+        !matches!(self, Self::Running(_))
+    }
+
+    /// Whether captured connections are no longer accepted.
+    pub fn refuses_clients(self) -> bool {
+        self.is_retired() || matches!(self, Self::Stopping { accepts_flows: false, .. })
+    }
+
+    /// Whether the streams of peers are refused. An engine that has only retired still serves those that reach it.
+    pub fn refuses_streams(self) -> bool {
+        self.is_stopping() && self.refuses_clients()
+    }
+}
+
+/// Watches the phase, and spawns tasks so that the engine can wait for them.
+#[derive(Clone)]
+pub(crate) struct Lifecycle {
+    phase: watch::Receiver<Phase>,
+    /// Cancels the tasks of flows when the phase becomes `Stopped`.
+    cancellation: CancellationToken,
+    services: TaskTracker,
+    acceptors: TaskTracker,
+    flows: TaskTracker,
+    sessions: TaskTracker,
+}
+
+impl Lifecycle {
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Ready once the phase meets the condition, which must hold for all later phases too.
+    pub async fn reached(&self, condition: fn(Phase) -> bool) {
+        let mut phase = self.phase.clone();
+        // A busy task must notice the change even if it uses up tokio's cooperative budget in every poll. An error means
+        // that the control is gone, and it has published `Stopped` before.
+        let _ = unconstrained(phase.wait_for(|phase| condition(*phase))).await;
+    }
+
+    /// Runs `work` until the phase meets the condition. Returns `None` if it did so before the work was done.
+    pub async fn run_until<T>(&self, condition: fn(Phase) -> bool, work: impl Future<Output = T>) -> Option<T> {
+        if condition(self.phase()) {
+            return None;
+        }
+        let (mut work, mut reached) = (pin!(work), pin!(self.reached(condition)));
+        poll_fn(|cx| match work.as_mut().poll(cx) {
+            Poll::Ready(done) => Poll::Ready(Some(done)),
+            Poll::Pending => reached.as_mut().poll(cx).map(|()| None),
+        })
+        .await
+    }
+
+    /// Spawns a task that listens or prepares. It must end by itself when the engine retires.
+    pub fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.services.spawn(task);
+    }
+
+    /// Spawns a service that accepts clients. It must end by itself when the engine refuses them.
+    pub fn spawn_acceptor(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.services.spawn(self.acceptors.track_future(task));
+    }
+
+    /// Spawns a task that works for a flow. It is cancelled when the engine has stopped.
+    pub fn spawn_flow(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.flows.spawn(task.with_cancellation_token_owned(self.cancellation.clone()));
+    }
+
+    /// Spawns a task that kcp sessions need. It must end by itself when the sessions are closed.
+    pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.sessions.spawn(task);
+    }
+}
+
+/// Changes the phase and waits for tasks. Dropping it stops the engine.
+pub(crate) struct Control {
+    phase: watch::Sender<Phase>,
+    lifecycle: Lifecycle,
+}
+
+impl Control {
+    pub fn new() -> Self {
+        let (sender, phase) = watch::channel(Phase::Running(Duty::Serving));
+        // A closed tracker still takes tasks, and its `wait` is ready whenever it has none.
+        let [services, acceptors, flows, sessions] = [(); 4].map(|()| {
+            let tracker = TaskTracker::new();
+            tracker.close();
+            tracker
+        });
+        let cancellation = CancellationToken::new();
+        Self { phase: sender, lifecycle: Lifecycle { phase, cancellation, services, acceptors, flows, sessions } }
+    }
+
+    pub fn lifecycle(&self) -> &Lifecycle {
+        &self.lifecycle
+    }
+
+    /// Moves on to this duty, unless the engine is beyond it.
+    pub fn hand_over(&self, next: Duty) {
+        self.change(|phase| match phase {
+            Phase::Running(duty) => Phase::Running(duty.max(next)),
+            Phase::Stopping { duty, accepts_flows } => Phase::Stopping { duty: duty.max(next), accepts_flows },
+            Phase::Stopped => Phase::Stopped,
+        });
+    }
+
+    /// Begins an orderly stop. Returns false if a stop has begun before.
+    pub fn begin_stop(&self) -> bool {
+        self.change(|phase| match phase {
+            Phase::Running(duty) => Phase::Stopping { duty, accepts_flows: true },
+            stopping => stopping,
+        })
+    }
+
+    /// Refuses new flows for the rest of an orderly stop, and waits until every accept loop has ended.
+    pub async fn stop_accepting(&self) {
+        self.change(|phase| match phase {
+            Phase::Stopped => Phase::Stopped,
+            _ => Phase::Stopping { duty: phase.duty(), accepts_flows: false },
+        });
+        self.lifecycle.acceptors.wait().await;
+    }
+
+    pub fn stop(&self) {
+        self.change(|_| Phase::Stopped);
+        self.lifecycle.cancellation.cancel();
+    }
+
+    pub async fn services_ended(&self) {
+        self.lifecycle.services.wait().await;
+    }
+
+    pub async fn sessions_ended(&self) {
+        self.lifecycle.sessions.wait().await;
+    }
+
+    pub async fn flows_ended(&self) {
+        self.lifecycle.flows.wait().await;
+    }
+
+    pub fn has_flows(&self) -> bool {
+        !self.lifecycle.flows.is_empty()
+    }
+
+    /// Returns whether the phase has changed.
+    fn change(&self, next: impl FnOnce(Phase) -> Phase) -> bool {
+        self.phase.send_if_modified(|phase| {
+            let next = next(*phase);
+            std::mem::replace(phase, next) != next
+        })
+    }
+}
+
+impl Drop for Control {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::soon;
+    use std::future::pending;
+    use tokio::task::coop::consume_budget;
+
+    fn refusals(control: &Control) -> (bool, bool) {
+        let phase = control.lifecycle().phase();
+        (phase.refuses_clients(), phase.refuses_streams())
+    }
+
+    #[tokio::test]
+    async fn an_orderly_stop_accepts_flows_until_its_second_step() {
+        let control = Control::new();
+        assert!(control.begin_stop());
+        assert_eq!(refusals(&control), (false, false));
+        control.stop_accepting().await;
+        assert_eq!(refusals(&control), (true, true));
+        assert!(!control.begin_stop(), "a second stop does not accept flows again");
+        assert_eq!(control.lifecycle().phase(), Phase::Stopping { duty: Duty::Serving, accepts_flows: false });
+    }
+
+    #[test]
+    fn a_retired_engine_serves_streams_until_it_stops_and_never_takes_a_duty_back() {
+        let control = Control::new();
+        control.hand_over(Duty::Draining);
+        control.hand_over(Duty::Retired);
+        assert_eq!(control.lifecycle().phase(), Phase::Running(Duty::Draining));
+        assert_eq!(refusals(&control), (true, false));
+        control.begin_stop();
+        assert_eq!(refusals(&control), (true, true));
+        assert!(!control.lifecycle().phase().has_closed_sessions(), "the stop still delivers over kcp");
+    }
+
+    #[tokio::test]
+    async fn dropping_the_control_cancels_flows_and_meets_every_condition() {
+        let control = Control::new();
+        let lifecycle = control.lifecycle().clone();
+        lifecycle.spawn_flow(pending());
+        drop(control);
+        soon("the flow is cancelled", lifecycle.flows.wait()).await;
+        for condition in [Phase::is_retired, Phase::is_draining, Phase::has_closed_sessions, Phase::refuses_streams] {
+            assert!(condition(lifecycle.phase()));
+        }
+    }
+
+    #[tokio::test]
+    async fn work_that_never_waits_ends_with_its_phase() {
+        let control = Control::new();
+        let busy = async {
+            control.hand_over(Duty::Retired);
+            for _ in 0..100_000 {
+                consume_budget().await;
+            }
+        };
+        assert_eq!(control.lifecycle().run_until(Phase::is_retired, busy).await, None);
+    }
+}

@@ -1,0 +1,75 @@
+//! Limits how many of something exist at once, for each key and in total.
+
+use arctic_core::model::lock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+/// Counts under a key, each with a limit; a permit is given back when dropped.
+pub(crate) struct Permits<K: Ord + Copy> {
+    /// All, and those of each key.
+    taken: Mutex<(usize, BTreeMap<K, usize>)>,
+    limit_each: usize,
+    limit_all: usize,
+}
+
+pub(crate) struct Permit<K: Ord + Copy> {
+    permits: Arc<Permits<K>>,
+    key: K,
+}
+
+impl<K: Ord + Copy> Permits<K> {
+    pub fn new(limit_each: usize, limit_all: usize) -> Arc<Self> {
+        Arc::new(Self { taken: Mutex::new((0, BTreeMap::new())), limit_each, limit_all })
+    }
+
+    pub fn take(self: &Arc<Self>, key: K) -> Option<Permit<K>> {
+        let mut taken = lock(&self.taken);
+        let (all, by_key) = &mut *taken;
+        let each = by_key.get(&key).copied().unwrap_or(0);
+        if *all >= self.limit_all || each >= self.limit_each {
+            return None;
+        }
+        *all += 1;
+        by_key.insert(key, each + 1);
+        Some(Permit { permits: self.clone(), key })
+    }
+
+    pub fn holds(&self, key: &K) -> bool {
+        lock(&self.taken).1.contains_key(key)
+    }
+}
+
+impl<K: Ord + Copy> Drop for Permit<K> {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.permits.taken);
+        let (all, by_key) = &mut *taken;
+        *all -= 1;
+        match by_key.get_mut(&self.key) {
+            Some(n) if *n > 1 => *n -= 1,
+            _ => {
+                by_key.remove(&self.key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permits_are_bounded_for_each_and_for_all_and_given_back() {
+        let permits = Permits::new(2, 3);
+        let held: Vec<_> = [1, 1, 2].into_iter().filter_map(|key| permits.take(key)).collect();
+        assert_eq!(held.len(), 3);
+        assert!(permits.take(2).is_none(), "all are taken");
+        drop(held);
+        let _two = [permits.take(1), permits.take(1)].map(Option::unwrap);
+        assert!(permits.holds(&1) && !permits.holds(&2));
+        assert!(permits.take(1).is_none(), "its own are taken");
+        assert!(permits.take(2).is_some());
+        assert_eq!(permits.taken.lock().unwrap().1.len(), 1, "keys without permits are forgotten");
+    }
+}

@@ -1,0 +1,143 @@
+//! Remembers which destinations accept connections, so that their clients can be answered before the exit has dialled.
+
+use arctic_core::{model::lock, routing::ForwardedService};
+use arctic_host::kernel::VOUCHED_FOR;
+use arctic_transport::recent::Recent;
+use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
+use tokio::time::Instant;
+
+/// A client that has been answered comes within this time, or does not want the connection any more.
+pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
+/// Destinations remembered because they answered, or did not.
+const MAX_EXCEPTIONS: usize = 32_768;
+/// A destination is in steady use once it has taken so many connections, each within `VOUCHED_FOR` of the one before.
+const STEADY_FROM: u32 = 8;
+const MAX_STEADY: usize = 4096;
+
+pub(crate) struct Destinations {
+    /// Destinations of services, by mark, that differ from most of their family: by IPv4 those that did not answer, by
+    /// IPv6 those that did.
+    exceptions: Mutex<Recent<(u32, SocketAddr)>>,
+    /// When a client was first promised a destination from which none has come since. Many health checks go without
+    /// completing their connection, so that nobody would ever ask the exit.
+    promised: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
+    /// How many connections a destination has taken in a row, and when the last.
+    taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,
+}
+
+impl Default for Destinations {
+    fn default() -> Self {
+        let exceptions = Mutex::new(Recent::new(MAX_EXCEPTIONS));
+        Self { exceptions, promised: Mutex::default(), taken: Mutex::default() }
+    }
+}
+
+impl Destinations {
+    /// What the exit said of a destination.
+    pub fn learn(&self, service: &ForwardedService, dest: SocketAddr, answers: bool, now: Instant) {
+        let Some(mark) = service.mark else { return };
+        let mut taken = lock(&self.taken);
+        if taken.len() >= MAX_STEADY {
+            taken.clear();
+        }
+        let (in_a_row, last) = taken.entry((mark, dest)).or_insert((0, now));
+        let before = if now - *last < VOUCHED_FOR { *in_a_row } else { 0 };
+        (*in_a_row, *last) = (if answers { before.saturating_add(1) } else { 0 }, now);
+        drop(taken);
+        let mut exceptions = lock(&self.exceptions);
+        if answers == dest.is_ipv4() {
+            exceptions.remove(&(mark, dest));
+        } else {
+            exceptions.insert((mark, dest));
+        }
+    }
+
+    /// A client that was answered has come.
+    pub fn came(&self, service: &ForwardedService, dest: SocketAddr) {
+        if let Some(mark) = service.mark {
+            lock(&self.promised).remove(&(mark, dest));
+        }
+    }
+
+    pub fn may_promise(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+        if lock(&self.exceptions).contains(&(mark, dest)) == dest.is_ipv4() {
+            return false;
+        }
+        let mut promised = lock(&self.promised);
+        if promised.len() >= MAX_EXCEPTIONS {
+            promised.clear();
+        }
+        let since = *promised.entry((mark, dest)).or_insert(now);
+        let may = now - since < CLIENT_WITHIN;
+        if !may {
+            promised.remove(&(mark, dest));
+        }
+        may
+    }
+
+    pub fn is_in_steady_use(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+        let taken = lock(&self.taken);
+        taken.get(&(mark, dest)).is_some_and(|(in_a_row, last)| *in_a_row >= STEADY_FROM && now - *last < VOUCHED_FOR)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use arctic_core::model::{PeerId, Rng, Transport, UnixTime};
+
+    pub fn service() -> ForwardedService {
+        let peer = |n| PeerId::mint(UnixTime::from_ms(n), &mut Rng::from_seed([1; 32]));
+        ForwardedService {
+            source: peer(1),
+            target: peer(2),
+            other_targets: vec![],
+            transport: Transport::Tcp,
+            transparent: false,
+            limit_mbps: 0,
+            mark: Some(1),
+            routes: vec![],
+            whole_interface: false,
+        }
+    }
+
+    #[test]
+    fn a_destination_is_in_steady_use_from_the_eighth_connection_in_a_row_until_a_pause_or_a_refusal() {
+        let (destinations, service, dest) = (Destinations::default(), service(), "192.0.2.1:80".parse().unwrap());
+        let mut now = Instant::now();
+        let mut is_steady_after = |times, every_ms, answers| {
+            for _ in 0..times {
+                now += Duration::from_millis(every_ms);
+                destinations.learn(&service, dest, answers, now);
+            }
+            assert!(!destinations.is_in_steady_use(2, dest, now), "another service leads to another site");
+            assert!(!destinations.is_in_steady_use(1, dest, now + Duration::from_millis(200)));
+            destinations.is_in_steady_use(1, dest, now)
+        };
+        assert!(!is_steady_after(7, 199, true));
+        assert!(is_steady_after(1, 199, true));
+        assert!(!is_steady_after(1, 1, false));
+        assert!(!is_steady_after(7, 1, true));
+        assert!(!is_steady_after(20, 200, true));
+    }
+
+    #[test]
+    fn a_closed_port_is_promised_once_and_a_new_destination_by_ipv6_not_before_it_answers() {
+        let (destinations, service) = (Destinations::default(), service());
+        let [v4, v6]: [SocketAddr; 2] = ["192.0.2.1:80", "[2001:db8::1]:80"].map(|dest| dest.parse().unwrap());
+        let start = Instant::now();
+        let promises = |mark, now| [v4, v6].map(|dest| destinations.may_promise(mark, dest, now));
+        assert_eq!(promises(1, start), [true, false]);
+        for answers in [false, true, false] {
+            [v4, v6].into_iter().for_each(|dest| destinations.learn(&service, dest, answers, start));
+            assert_eq!(promises(1, start), [answers; 2]);
+            assert_eq!(promises(2, start), [true, false], "another service leads to another site");
+        }
+        [v4, v6].into_iter().for_each(|dest| destinations.learn(&service, dest, true, start));
+        let later = start + CLIENT_WITHIN;
+        assert_eq!(promises(1, later), [false; 2], "nobody has come");
+        assert_eq!(promises(1, later), [true; 2], "the exit was asked");
+        [v4, v6].into_iter().for_each(|dest| destinations.came(&service, dest));
+        assert_eq!(promises(1, later + CLIENT_WITHIN), [true; 2]);
+    }
+}

@@ -1,0 +1,398 @@
+//! Hedged connection attempts: the state machine that opens one stream at one target. It does no I/O, and time is an argument.
+//!
+//! The stream first goes over the cheapest carrier, which may have died unseen: a firewall may have forgotten an idle
+//! connection, or may have begun to drop UDP. If nothing is acknowledged in time, the same stream is sent over the next
+//! carrier as well. That second attempt is the *hedge*, and each carrier that holds the stream is a [`Leg`].
+//!
+//! ```text
+//! Kcp --silent--> Pooled --silent--> Fresh
+//!  |                                   ^
+//!  +----silent, and the pool is empty--+
+//! ```
+//!
+//! The exit recognises the stream by its ticket, carries the copy that arrives first, and refuses the others as `Repeated`.
+//! So there is no hedge with an exit that knows no tickets.
+//!
+//! The legs form a stack, and only the newest one is read. If a hedge comes to nothing, the attempt returns to the leg below
+//! it. If the only leg turns out to be dead before the exit can have seen the stream, the next carrier replaces it.
+//!
+//! The driver takes actions from [`HedgedAttempt::poll_action`] and reports each result to the `handle_*` method that the
+//! action names.
+
+#[cfg(test)]
+mod tests;
+
+use crate::{stats::Refusal, timing::Timing};
+use arctic_core::{
+    model::PeerId,
+    wire::stream::{StreamError, StreamRefusal},
+};
+use smallvec::SmallVec;
+use std::{fmt, io, time::Duration};
+use tokio::time::Instant;
+
+/// How long data that was acknowledged to a client waits for a target. Linux retransmits for about as long.
+pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(900);
+/// The timeout for the reply is checked in this many steps. A step is shorter than the TCP user timeout of a connection,
+/// which may have to be lifted before it expires.
+const REPLY_CHECKS: u32 = 4;
+
+/// The transports that an attempt may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Plan {
+    Tcp,
+    Kcp,
+    KcpThenTcp,
+}
+
+/// A carrier that holds the stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Leg {
+    /// A stream in the kcp session with the target.
+    Kcp,
+    /// A TCP connection that was idle in the pool.
+    Pooled,
+    /// A TCP connection that was dialled for this flow.
+    Fresh,
+}
+
+/// How the driver gets a carrier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Connect {
+    /// Open a stream in the kcp session, and wait this long for the session to be established.
+    Session(Duration),
+    /// Take a connection from the pool. If it is empty, dial and take whichever connection comes first.
+    PoolOrDial,
+    /// Take a connection from the pool, or else call [`HedgedAttempt::handle_empty_pool`].
+    Pool,
+    Dial,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Get a carrier, and call [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
+    Connect(Connect),
+    /// Begin to send the stream on a new leg, from its first byte.
+    Send { leg: Leg, with_ticket: bool },
+    /// Go on sending, and call [`HedgedAttempt::handle_reply`] or, at `until`, [`HedgedAttempt::handle_timeout`].
+    Wait { leg: Leg, until: Instant, reads_client: bool },
+    /// Call [`HedgedAttempt::handle_status`].
+    Inspect(Leg),
+    /// Let the kernel retransmit on this TCP connection for as long as an outage lasts.
+    LiftUserTimeout(Leg),
+    /// Drop the carrier, which resets it.
+    Close(Leg),
+    /// Cut the stream and return its connection, which is intact, to the pool.
+    Release(Leg),
+    /// Replace all idle connections of the pool, because they have been idle for as long as the one that was silent.
+    DistrustPool,
+    /// The attempt is over. All legs but an opened one are dropped.
+    Finish(Outcome),
+}
+
+/// The result of an attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Opened(Leg),
+    Failed(NotOpened),
+}
+
+/// Why a flow was not opened.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum NotOpened {
+    Refused {
+        refusal: Refusal,
+        detail: String,
+    },
+    /// The client has gone. `answers` says whether the destination accepted the connection.
+    ClientLeft {
+        answers: bool,
+    },
+    /// The flow's service or target was removed meanwhile.
+    Cut,
+}
+
+impl NotOpened {
+    /// Whether the target did not answer at all.
+    pub fn blames_path(&self) -> bool {
+        matches!(self, Self::Refused { refusal: Refusal::TargetUnreachable | Refusal::NoReply, .. })
+    }
+
+    /// Whether the connection is as good as before.
+    fn leaves_connection(&self) -> bool {
+        matches!(self, Self::ClientLeft { .. } | Self::Refused { refusal: Refusal::Exit(_), .. })
+    }
+}
+
+pub(super) fn refused(refusal: Refusal, detail: impl fmt::Display) -> NotOpened {
+    NotOpened::Refused { refusal, detail: detail.to_string() }
+}
+
+/// A carrier that the driver has got.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Connected {
+    pub leg: Leg,
+    /// Whether the exit is known to recognise tickets.
+    pub knows_tickets: bool,
+    pub round_trip: Duration,
+}
+
+/// What ended the wait on a leg.
+#[derive(Debug)]
+pub(super) enum Reply {
+    Accepted,
+    Refused(StreamRefusal),
+    Malformed(StreamError),
+    /// The carrier ended without a reply.
+    Broken(io::Error),
+    /// The client reset its connection before it had sent anything.
+    ClientLeft,
+}
+
+/// What is known about a leg that has brought no reply yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Status {
+    /// For TCP, whether all that was sent is acknowledged. For kcp, whether any of the stream is.
+    pub is_acknowledged: bool,
+    /// The time since the last acknowledgement on a TCP connection.
+    pub last_ack: Option<Duration>,
+    /// Whether the probes of the path have found the target down.
+    pub is_target_down: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Connecting(Connect),
+    Waiting(Wait),
+    /// A fresh hedge has come to nothing, and the status of the pooled one decides which leg to return to.
+    Inspecting,
+    Finished,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Wait {
+    since: Instant,
+    next_check: Instant,
+    /// How long after `since` the leg is tested for silence. It is tested once at most.
+    silence: Option<Duration>,
+    /// The client has gone, and `next_check` is the end of the wait.
+    has_client_left: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Sent {
+    leg: Leg,
+    with_ticket: bool,
+}
+
+pub(super) struct HedgedAttempt<'a> {
+    plan: Plan,
+    target: PeerId,
+    timing: &'a Timing,
+    state: State,
+    /// The legs that hold the stream, with the newest one last.
+    legs: SmallVec<[Sent; 3]>,
+    has_retried_kcp: bool,
+    actions: SmallVec<[Action; 3]>,
+}
+
+impl<'a> HedgedAttempt<'a> {
+    pub fn new(plan: Plan, target: PeerId, timing: &'a Timing) -> Self {
+        let first = match plan {
+            Plan::Tcp => Connect::PoolOrDial,
+            Plan::Kcp => Connect::Session(timing.peer_connect),
+            Plan::KcpThenTcp => Connect::Session(Duration::ZERO),
+        };
+        let (state, actions) = (State::Connecting(first), [Action::Connect(first)].into_iter().collect());
+        Self { plan, target, timing, state, legs: SmallVec::new(), has_retried_kcp: false, actions }
+    }
+
+    /// Returns `None` only while the result of an action is outstanding, and after the end.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        (!self.actions.is_empty()).then(|| self.actions.remove(0))
+    }
+
+    pub fn handle_connected(&mut self, now: Instant, Connected { leg, knows_tickets, round_trip }: Connected) {
+        if !self.legs.is_empty() && !knows_tickets {
+            // The exit would carry the stream twice.
+            self.actions.push(Action::Close(leg));
+            return if leg == Leg::Pooled { self.connect(Connect::Dial) } else { self.fall_back(now) };
+        }
+        self.legs.push(Sent { leg, with_ticket: knows_tickets });
+        self.actions.push(Action::Send { leg, with_ticket: knows_tickets });
+        let silence = match leg {
+            Leg::Kcp => Some(self.timing.silence + round_trip * 5 / 4),
+            Leg::Pooled => Some(self.timing.silence + round_trip * 3),
+            // Its handshake has just shown that the path works.
+            Leg::Fresh => None,
+        };
+        self.begin_wait(now, silence.filter(|_| knows_tickets));
+    }
+
+    pub fn handle_empty_pool(&mut self) {
+        self.connect(Connect::Dial);
+    }
+
+    pub fn handle_connect_failure(&mut self, now: Instant, why: NotOpened) {
+        match self.state {
+            State::Connecting(Connect::Session(_)) if self.plan == Plan::KcpThenTcp => {
+                self.connect(Connect::PoolOrDial)
+            }
+            _ if self.legs.is_empty() => self.finish(Outcome::Failed(why)),
+            _ => self.fall_back(now),
+        }
+    }
+
+    pub fn handle_reply(&mut self, now: Instant, reply: Reply) {
+        let State::Waiting(wait) = self.state else { return };
+        let leg = self.newest().leg;
+        match reply {
+            _ if wait.has_client_left => self.fail(NotOpened::ClientLeft { answers: matches!(reply, Reply::Accepted) }),
+            Reply::Accepted => {
+                if leg == Leg::Fresh && self.is_hedging() {
+                    self.actions.push(Action::DistrustPool);
+                }
+                self.finish(Outcome::Opened(leg));
+            }
+            Reply::Refused(StreamRefusal::Repeated) if self.is_hedging() => {
+                self.close_newest();
+                self.fall_back(now);
+            }
+            Reply::Refused(refusal) => self.fail(refused(Refusal::Exit(refusal), self.target)),
+            Reply::Malformed(e) => self.fail(refused(Refusal::Protocol, e)),
+            Reply::Broken(e) => self.replace_broken(now, &e),
+            // A health check connects and leaves at once. The reply is still awaited, so that the next check learns it.
+            Reply::ClientLeft => {
+                self.wait(Wait { next_check: now + self.timing.after_client, has_client_left: true, ..wait })
+            }
+        }
+    }
+
+    /// `owes_delivery` says whether the client has sent data that it expects to arrive.
+    pub fn handle_timeout(&mut self, now: Instant, status: Status, owes_delivery: impl Fn() -> bool) {
+        let State::Waiting(mut wait) = self.state else { return };
+        if now >= wait.next_check {
+            if wait.has_client_left {
+                return self.fail(NotOpened::ClientLeft { answers: false });
+            }
+            let limit = if owes_delivery() && self.outlast_outage(status) { OUTAGE_MAX } else { self.timing.reply };
+            if now - wait.since >= limit {
+                return self.fail(refused(Refusal::NoReply, "the exit did not answer in time"));
+            }
+            wait.next_check = now + self.timing.reply / REPLY_CHECKS;
+        }
+        let since = wait.since;
+        let is_silent = wait
+            .silence
+            .take_if(|silence| now >= since + *silence)
+            .is_some_and(|silence| !status.is_acknowledged && status.last_ack.is_none_or(|ago| ago >= silence / 2));
+        if !is_silent {
+            return self.wait(wait);
+        }
+        if self.newest().leg == Leg::Kcp {
+            return self.connect(Connect::Pool);
+        }
+        if !self.is_hedging() && owes_delivery() {
+            self.outlast_outage(status);
+        }
+        self.connect(Connect::Dial);
+    }
+
+    pub fn handle_status(&mut self, now: Instant, status: Status) {
+        // If all of the stream has arrived over the pooled connection, the reply comes there. Otherwise kcp brings it.
+        if !status.is_acknowledged {
+            self.close_newest();
+        }
+        self.begin_wait(now, None);
+    }
+
+    fn replace_broken(&mut self, now: Instant, e: &io::Error) {
+        let (leg, is_hedge) = (self.newest().leg, self.is_hedging());
+        // A kcp session reports `NotConnected` only for a stream of which nothing has reached the exit.
+        let is_unseen = e.kind() == io::ErrorKind::NotConnected;
+        self.close_newest();
+        match leg {
+            Leg::Kcp if is_unseen && self.plan == Plan::KcpThenTcp => self.connect(Connect::PoolOrDial),
+            Leg::Kcp if is_unseen && !self.has_retried_kcp => {
+                self.has_retried_kcp = true;
+                self.connect(Connect::Session(self.timing.peer_connect));
+            }
+            Leg::Pooled if is_hedge || says_dead(e) => self.connect(Connect::Dial),
+            Leg::Fresh if is_hedge => self.fall_back(now),
+            _ => self.finish(Outcome::Failed(refused(Refusal::NoReply, e))),
+        }
+    }
+
+    /// Returns to an earlier leg after a hedge has come to nothing.
+    fn fall_back(&mut self, now: Instant) {
+        if self.is_hedging() {
+            self.state = State::Inspecting;
+            self.actions.push(Action::Inspect(self.newest().leg));
+        } else {
+            self.begin_wait(now, None);
+        }
+    }
+
+    /// Lets the newest leg outlast an outage, if it may, and returns whether it does. The kernel has acknowledged the
+    /// client's data, so giving up would lose it.
+    fn outlast_outage(&mut self, status: Status) -> bool {
+        let Sent { leg, with_ticket } = self.newest();
+        if leg == Leg::Kcp {
+            return true;
+        }
+        // Without a ticket, the timeout is the only way to notice a connection that a firewall has forgotten.
+        let outlasts = with_ticket || status.is_target_down;
+        if outlasts {
+            self.actions.push(Action::LiftUserTimeout(leg));
+        }
+        outlasts
+    }
+
+    fn connect(&mut self, how: Connect) {
+        self.state = State::Connecting(how);
+        self.actions.push(Action::Connect(how));
+    }
+
+    fn begin_wait(&mut self, now: Instant, silence: Option<Duration>) {
+        let next_check = now + self.timing.reply / REPLY_CHECKS;
+        self.wait(Wait { since: now, next_check, silence, has_client_left: false });
+    }
+
+    fn wait(&mut self, wait: Wait) {
+        self.state = State::Waiting(wait);
+        let until = wait.silence.map_or(wait.next_check, |silence| wait.next_check.min(wait.since + silence));
+        self.actions.push(Action::Wait { leg: self.newest().leg, until, reads_client: !wait.has_client_left });
+    }
+
+    /// Ends the attempt because of what happened on the newest leg.
+    fn fail(&mut self, why: NotOpened) {
+        if self.newest().leg == Leg::Pooled && !self.is_hedging() && why.leaves_connection() {
+            self.actions.push(Action::Release(Leg::Pooled));
+        }
+        self.finish(Outcome::Failed(why));
+    }
+
+    fn finish(&mut self, outcome: Outcome) {
+        self.state = State::Finished;
+        self.actions.push(Action::Finish(outcome));
+    }
+
+    fn close_newest(&mut self) {
+        self.actions.extend(self.legs.pop().map(|sent| Action::Close(sent.leg)));
+    }
+
+    fn newest(&self) -> Sent {
+        *self.legs.last().expect("a leg holds the stream while the attempt waits")
+    }
+
+    /// Whether the newest leg is a hedge.
+    fn is_hedging(&self) -> bool {
+        self.legs.len() > 1
+    }
+}
+
+/// Whether the error is the peer's word that it holds no such connection. A time-out is not: bytes may have arrived.
+fn says_dead(e: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
+    matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
+}

@@ -1,0 +1,368 @@
+//! The state machine in virtual time, with the timeouts of the product. Each test lists every action, so times are exact.
+
+use super::{
+    Action::{Close, DistrustPool, Finish, Inspect, LiftUserTimeout, Release, Send},
+    Leg::{Fresh, Kcp, Pooled},
+    *,
+};
+use io::ErrorKind;
+use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+use std::sync::LazyLock;
+
+static TIMING: LazyLock<Timing> = LazyLock::new(Timing::default);
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+const SILENT: Status = Status { is_acknowledged: false, last_ack: None, is_target_down: false };
+const ACKNOWLEDGED: Status = Status { is_acknowledged: true, ..SILENT };
+
+fn target() -> PeerId {
+    PeerId::from_bytes([1; 16])
+}
+
+fn failed(refusal: Refusal, detail: impl fmt::Display) -> Action {
+    Finish(Outcome::Failed(refused(refusal, detail)))
+}
+
+fn no_reply() -> Action {
+    failed(Refusal::NoReply, "the exit did not answer in time")
+}
+
+fn opened(leg: Leg) -> Action {
+    Finish(Outcome::Opened(leg))
+}
+
+fn send(leg: Leg) -> Action {
+    Send { leg, with_ticket: true }
+}
+
+/// An attempt and its clock. Each method reports one result and returns the actions that follow.
+struct World {
+    attempt: HedgedAttempt<'static>,
+    start: Instant,
+    now: Instant,
+    /// The end of the current wait.
+    until: Instant,
+    has_client_data: bool,
+}
+
+impl World {
+    fn new(plan: Plan) -> Self {
+        let start = Instant::now();
+        Self {
+            attempt: HedgedAttempt::new(plan, target(), &TIMING),
+            start,
+            now: start,
+            until: start,
+            has_client_data: false,
+        }
+    }
+
+    /// The stream was sent on its first leg at time zero.
+    fn sent_on(plan: Plan, leg: Leg, knows_tickets: bool) -> Self {
+        let mut world = Self::new(plan);
+        world.actions();
+        world.connect(leg, knows_tickets);
+        world
+    }
+
+    /// Kcp was silent until 425 ms and the pooled connection until 1,025 ms, and a fresh one is being dialled.
+    fn dialling_second_hedge() -> Self {
+        let mut world = Self::sent_on(Plan::KcpThenTcp, Kcp, true);
+        assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
+        assert_eq!(world.connect(Pooled, true), [send(Pooled), world.wait(Pooled, 1025)]);
+        assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Dial)]);
+        world
+    }
+
+    fn wait(&self, leg: Leg, until_ms: u64) -> Action {
+        Action::Wait { leg, until: self.start + Duration::from_millis(until_ms), reads_client: true }
+    }
+
+    fn actions(&mut self) -> Vec<Action> {
+        let actions: Vec<_> = std::iter::from_fn(|| self.attempt.poll_action()).collect();
+        if let Some(Action::Wait { until, .. }) = actions.last() {
+            self.until = *until;
+        }
+        actions
+    }
+
+    fn after(&mut self, ms: u64) -> &mut Self {
+        self.now += Duration::from_millis(ms);
+        self
+    }
+
+    fn connect(&mut self, leg: Leg, knows_tickets: bool) -> Vec<Action> {
+        self.attempt.handle_connected(self.now, Connected { leg, knows_tickets, round_trip: ROUND_TRIP });
+        self.actions()
+    }
+
+    fn fail_to_connect(&mut self) -> Vec<Action> {
+        self.attempt.handle_connect_failure(self.now, refused(Refusal::TargetUnreachable, "down"));
+        self.actions()
+    }
+
+    fn find_pool_empty(&mut self) -> Vec<Action> {
+        self.attempt.handle_empty_pool();
+        self.actions()
+    }
+
+    fn reply(&mut self, reply: Reply) -> Vec<Action> {
+        self.attempt.handle_reply(self.now, reply);
+        self.actions()
+    }
+
+    fn break_leg(&mut self, kind: ErrorKind) -> Vec<Action> {
+        self.reply(Reply::Broken(kind.into()))
+    }
+
+    fn inspect(&mut self, status: Status) -> Vec<Action> {
+        self.attempt.handle_status(self.now, status);
+        self.actions()
+    }
+
+    fn time_out(&mut self, status: Status) -> Vec<Action> {
+        self.now = self.until;
+        self.attempt.handle_timeout(self.now, status, || self.has_client_data);
+        self.actions()
+    }
+
+    /// Lets no reply come. Returns after how many milliseconds the attempt gave up, and whether it lifted a user timeout.
+    fn starve(&mut self, status: Status) -> (u128, bool) {
+        let mut has_lifted = false;
+        loop {
+            let actions = self.time_out(status);
+            has_lifted |= matches!(actions[0], LiftUserTimeout(_));
+            if !matches!(actions.last(), Some(Action::Wait { .. })) {
+                assert_eq!(actions.last(), Some(&no_reply()));
+                return ((self.now - self.start).as_millis(), has_lifted);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_pooled_connection_that_is_answered_needs_no_other() {
+    let mut world = World::new(Plan::Tcp);
+    assert_eq!(world.actions(), [Action::Connect(Connect::PoolOrDial)]);
+    assert_eq!(world.connect(Pooled, true), [send(Pooled), world.wait(Pooled, 600)]);
+    assert_eq!(world.after(100).reply(Reply::Accepted), [opened(Pooled)]);
+}
+
+#[test]
+fn a_silent_pooled_connection_is_hedged_after_300_ms_and_three_round_trips() {
+    let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+    assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Dial)]);
+    assert_eq!(world.now - world.start, Duration::from_millis(600));
+    assert_eq!(world.after(200).connect(Fresh, true), [send(Fresh), world.wait(Fresh, 5800)]);
+    assert_eq!(world.reply(Reply::Accepted), [DistrustPool, opened(Fresh)]);
+}
+
+#[test]
+fn a_slow_destination_or_a_recent_acknowledgement_is_no_silence() {
+    let last_ack = |ms| Status { last_ack: Some(Duration::from_millis(ms)), ..SILENT };
+    for status in [ACKNOWLEDGED, last_ack(299)] {
+        let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+        assert_eq!(world.time_out(status), [world.wait(Pooled, 5000)]);
+        assert_eq!(world.starve(SILENT), (20_000, false), "silence is tested only once");
+    }
+    assert_eq!(World::sent_on(Plan::Tcp, Pooled, true).time_out(last_ack(300)), [Action::Connect(Connect::Dial)]);
+}
+
+#[test]
+fn a_stream_is_never_sent_twice_to_an_exit_that_knows_no_tickets() {
+    for (plan, leg) in [(Plan::Tcp, Pooled), (Plan::KcpThenTcp, Kcp)] {
+        assert_eq!(World::sent_on(plan, leg, false).starve(SILENT), (20_000, false));
+    }
+    // The target was replaced by an older agent after the stream had been sent.
+    let mut world = World::sent_on(Plan::KcpThenTcp, Kcp, true);
+    world.time_out(SILENT);
+    assert_eq!(world.connect(Pooled, false), [Close(Pooled), Action::Connect(Connect::Dial)]);
+    assert_eq!(world.connect(Fresh, false), [Close(Fresh), world.wait(Kcp, 5425)]);
+}
+
+#[test]
+fn a_hedge_that_comes_to_nothing_returns_to_the_pooled_connection() {
+    let hedged = || {
+        let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+        world.time_out(SILENT);
+        world
+    };
+    let mut world = hedged();
+    assert_eq!(world.after(400).fail_to_connect(), [world.wait(Pooled, 6000)]);
+    assert_eq!(world.starve(SILENT), (21_000, false), "the timeout for the reply starts again");
+    for reply in [Reply::Refused(StreamRefusal::Repeated), Reply::Broken(ErrorKind::TimedOut.into())] {
+        let mut world = hedged();
+        world.connect(Fresh, true);
+        assert_eq!(world.reply(reply), [Close(Fresh), world.wait(Pooled, 5600)]);
+        assert_eq!(world.reply(Reply::Accepted), [opened(Pooled)]);
+    }
+}
+
+#[test]
+fn a_dead_pooled_connection_is_replaced_once_unless_bytes_may_have_arrived() {
+    let mut world = World::sent_on(Plan::Tcp, Pooled, false);
+    assert_eq!(world.break_leg(ErrorKind::ConnectionReset), [Close(Pooled), Action::Connect(Connect::Dial)]);
+    assert_eq!(world.connect(Fresh, false), [Send { leg: Fresh, with_ticket: false }, world.wait(Fresh, 5000)]);
+    let reset = ErrorKind::ConnectionReset;
+    assert_eq!(world.break_leg(reset), [Close(Fresh), failed(Refusal::NoReply, reset)]);
+
+    let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+    assert_eq!(world.break_leg(ErrorKind::TimedOut), [Close(Pooled), failed(Refusal::NoReply, ErrorKind::TimedOut)]);
+}
+
+#[test]
+fn a_refusal_is_final_and_leaves_a_pooled_connection_to_the_next_flow() {
+    let refusal = StreamRefusal::ConnectionRefused;
+    let end = failed(Refusal::Exit(refusal), target());
+    assert_eq!(World::sent_on(Plan::Tcp, Pooled, true).reply(Reply::Refused(refusal)), [Release(Pooled), end.clone()]);
+    let mut world = World::dialling_second_hedge();
+    world.connect(Fresh, true);
+    assert_eq!(world.reply(Reply::Refused(refusal)), [end]);
+}
+
+#[test]
+fn the_reply_is_awaited_for_three_seconds_after_the_client_has_left() {
+    let left = || {
+        let mut world = World::sent_on(Plan::Tcp, Pooled, false);
+        let until = world.start + Duration::from_millis(3050);
+        assert_eq!(
+            world.after(50).reply(Reply::ClientLeft),
+            [Action::Wait { leg: Pooled, until, reads_client: false }]
+        );
+        world
+    };
+    let end = |answers| [Release(Pooled), Finish(Outcome::Failed(NotOpened::ClientLeft { answers }))];
+    assert_eq!(left().reply(Reply::Accepted), end(true));
+    assert_eq!(left().reply(Reply::Refused(StreamRefusal::ConnectionRefused)), end(false));
+    assert_eq!(left().time_out(ACKNOWLEDGED), end(false));
+}
+
+#[test]
+fn data_of_the_client_waits_for_fifteen_minutes_where_a_dead_connection_cannot_go_unnoticed() {
+    let starved = |plan, leg, knows_tickets, is_target_down| {
+        let mut world = World { has_client_data: true, ..World::sent_on(plan, leg, knows_tickets) };
+        world.starve(Status { is_target_down, ..ACKNOWLEDGED })
+    };
+    assert_eq!(starved(Plan::Kcp, Kcp, false, false), (900_000, false));
+    assert_eq!(starved(Plan::Tcp, Fresh, true, false), (900_000, true));
+    assert_eq!(starved(Plan::Tcp, Pooled, false, true), (900_000, true));
+    assert_eq!(starved(Plan::Tcp, Pooled, false, false), (20_000, false));
+
+    let mut world = World { has_client_data: true, ..World::sent_on(Plan::Tcp, Pooled, true) };
+    assert_eq!(world.time_out(SILENT), [LiftUserTimeout(Pooled), Action::Connect(Connect::Dial)]);
+}
+
+#[test]
+fn a_kcp_service_tries_a_second_session_and_never_tcp() {
+    let session = Action::Connect(Connect::Session(Duration::from_secs(5)));
+    let mut world = World::new(Plan::Kcp);
+    assert_eq!(world.actions(), std::slice::from_ref(&session));
+    assert_eq!(world.fail_to_connect(), [failed(Refusal::TargetUnreachable, "down")]);
+
+    let (mut world, unseen) = (World::sent_on(Plan::Kcp, Kcp, false), ErrorKind::NotConnected);
+    assert_eq!(world.break_leg(unseen), [Close(Kcp), session]);
+    world.connect(Kcp, false);
+    assert_eq!(world.break_leg(unseen), [Close(Kcp), failed(Refusal::NoReply, unseen)]);
+}
+
+#[test]
+fn auto_uses_tcp_at_once_without_a_session_but_not_after_the_exit_may_have_seen_the_stream() {
+    let mut world = World::new(Plan::KcpThenTcp);
+    assert_eq!(world.actions(), [Action::Connect(Connect::Session(Duration::ZERO))]);
+    assert_eq!(world.fail_to_connect(), [Action::Connect(Connect::PoolOrDial)]);
+    assert_eq!(world.fail_to_connect(), [failed(Refusal::TargetUnreachable, "down")]);
+
+    let broken = |kind| World::sent_on(Plan::KcpThenTcp, Kcp, true).break_leg(kind);
+    assert_eq!(broken(ErrorKind::NotConnected), [Close(Kcp), Action::Connect(Connect::PoolOrDial)]);
+    assert_eq!(broken(ErrorKind::ConnectionReset), [Close(Kcp), failed(Refusal::NoReply, ErrorKind::ConnectionReset)]);
+}
+
+#[test]
+fn silent_kcp_is_hedged_over_tcp_after_300_ms_and_five_quarters_of_a_round_trip() {
+    let hedged = || {
+        let mut world = World::sent_on(Plan::KcpThenTcp, Kcp, true);
+        assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
+        assert_eq!(world.now - world.start, Duration::from_millis(425));
+        world
+    };
+    assert_eq!(hedged().find_pool_empty(), [Action::Connect(Connect::Dial)]);
+    let reply_on_pooled = |reply| {
+        let mut world = hedged();
+        world.connect(Pooled, true);
+        (world.reply(reply), world)
+    };
+    assert_eq!(reply_on_pooled(Reply::Accepted).0, [opened(Pooled)]);
+    assert_eq!(
+        reply_on_pooled(Reply::Broken(ErrorKind::TimedOut.into())).0,
+        [Close(Pooled), Action::Connect(Connect::Dial)]
+    );
+    let (actions, world) = reply_on_pooled(Reply::Refused(StreamRefusal::Repeated));
+    assert_eq!(actions, [Close(Pooled), world.wait(Kcp, 5425)]);
+}
+
+#[test]
+fn a_stream_that_the_exit_already_has_is_awaited_on_the_leg_that_brought_it() {
+    let repeated = || {
+        let mut world = World::dialling_second_hedge();
+        world.connect(Fresh, true);
+        assert_eq!(world.reply(Reply::Refused(StreamRefusal::Repeated)), [Close(Fresh), Inspect(Pooled)]);
+        world
+    };
+    let mut world = repeated();
+    assert_eq!(world.inspect(ACKNOWLEDGED), [world.wait(Pooled, 6025)]);
+    let mut world = repeated();
+    assert_eq!(world.inspect(SILENT), [Close(Pooled), world.wait(Kcp, 6025)]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    /// The driver relies on this when it looks up the carrier of a leg.
+    #[test]
+    fn actions_name_only_open_legs_and_copies_of_a_stream_all_have_a_ticket(
+        plan in prop::sample::select(vec![Plan::Tcp, Plan::Kcp, Plan::KcpThenTcp]),
+        choices in vec((0..8u8, prop::bool::weighted(0.9)), 40),
+        has_client_data: bool,
+    ) {
+        let mut world = World { has_client_data, ..World::new(plan) };
+        // The legs of the driver, and whether each was sent with a ticket.
+        let (mut open, mut actions) = (Vec::<(Leg, Option<bool>)>::new(), world.actions());
+        for (choice, knows_tickets) in choices {
+            for action in &actions {
+                if let Send { leg, .. } | Action::Wait { leg, .. } | Inspect(leg) | LiftUserTimeout(leg) | Close(leg)
+                    | Release(leg) | Finish(Outcome::Opened(leg)) = action
+                {
+                    prop_assert_eq!(open.last().map(|(newest, _)| newest), Some(leg));
+                }
+                match action {
+                    Send { with_ticket, .. } => open.last_mut().unwrap().1 = Some(*with_ticket),
+                    Close(_) | Release(_) => drop(open.pop()),
+                    _ => {}
+                }
+            }
+            prop_assert!(open.len() < 2 || open.iter().all(|(_, with_ticket)| *with_ticket == Some(true)));
+            actions = match (actions.last().unwrap(), choice) {
+                (Finish(_), _) => break,
+                (Action::Connect(Connect::Pool), 0) => world.find_pool_empty(),
+                (Action::Connect(_), 0) => world.fail_to_connect(),
+                (Action::Connect(how), _) => {
+                    let leg = match how {
+                        Connect::Session(_) => Kcp,
+                        Connect::PoolOrDial if choice == 1 => Fresh,
+                        Connect::PoolOrDial | Connect::Pool => Pooled,
+                        Connect::Dial => Fresh,
+                    };
+                    prop_assert!(plan == Plan::KcpThenTcp || (leg == Kcp) == (plan == Plan::Kcp));
+                    prop_assert!(open.iter().all(|(other, _)| *other != leg));
+                    open.push((leg, None));
+                    world.connect(leg, knows_tickets && plan != Plan::Kcp)
+                }
+                (Inspect(_), _) => world.inspect(if choice < 4 { SILENT } else { ACKNOWLEDGED }),
+                (_, 0) => world.reply(Reply::Accepted),
+                (_, 1) => world.reply(Reply::Refused(StreamRefusal::Repeated)),
+                (_, 2) => world.reply(Reply::ClientLeft),
+                (_, 3) => world.break_leg(ErrorKind::NotConnected),
+                _ => world.time_out(SILENT),
+            };
+        }
+    }
+}

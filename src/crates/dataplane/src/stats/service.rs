@@ -1,0 +1,33 @@
+//! The counters of one service.
+
+use super::{meter::Meter, refusal::Refusals};
+use arctic_host::env::ServiceTraffic;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tokio::time::Instant;
+
+/// Of one service, as seen by this peer as its source or its target. Bytes are payload.
+#[derive(Default)]
+pub struct ServiceCounters {
+    pub(crate) meter: Meter,
+    pub(crate) opened: AtomicU64,
+    pub(crate) active: AtomicU64,
+    pub(crate) tunnel_packets: AtomicU64,
+    pub(crate) tunnel_repaired: AtomicU64,
+    pub(crate) tunnel_parity_bytes: AtomicU64,
+    pub(super) refused: Refusals,
+}
+
+impl ServiceCounters {
+    pub(super) fn traffic(&self) -> ServiceTraffic {
+        ServiceTraffic {
+            carried: self.meter.read(Instant::now()),
+            opened: self.opened.load(Relaxed),
+            active: self.active.load(Relaxed),
+            tunnel_packets: self.tunnel_packets.load(Relaxed),
+            tunnel_repaired: self.tunnel_repaired.load(Relaxed),
+            tunnel_parity_bytes: self.tunnel_parity_bytes.load(Relaxed),
+            tunnel_drops: self.refused.counts(true),
+            refused: self.refused.counts(false),
+        }
+    }
+}

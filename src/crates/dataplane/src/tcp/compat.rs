@@ -1,0 +1,66 @@
+//! The variants of the stream protocol, of which two engines choose one in the TLS handshake (ALPN).
+//!
+//! Release 963e031 needs [`Protocol::Plain`]. Release 867fc11 speaks the current variant. It also offers and accepts the two
+//! variants in between, so they are part of its wire format, although two released agents never agree on one of them.
+
+use arctic_core::wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL};
+
+/// Each variant has the features of those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Protocol {
+    /// A connection carries one stream. The peer does not use ALPN.
+    Plain,
+    /// The exit recognises a stream that arrives twice by its ticket, and carries it once.
+    Tickets,
+    /// Streams follow each other in frames. A stream that is cut ends the connection.
+    Frames,
+    /// The current variant. Each side ends a stream with a last word, so the connection outlives a cut.
+    LastWords,
+}
+
+/// The ALPN names, in order of preference.
+const NAMES: [(&[u8], Protocol); 3] = [
+    (LAST_WORDS_PROTOCOL, Protocol::LastWords),
+    (STREAMS_PROTOCOL, Protocol::Frames),
+    (TICKETS_PROTOCOL, Protocol::Tickets),
+];
+
+impl Protocol {
+    pub fn offered() -> Vec<Vec<u8>> {
+        NAMES.map(|(name, _)| name.to_vec()).into()
+    }
+
+    pub fn negotiated(alpn: Option<&[u8]>) -> Self {
+        NAMES.iter().find(|(name, _)| alpn == Some(name)).map_or(Self::Plain, |(_, protocol)| *protocol)
+    }
+
+    pub fn knows_tickets(self) -> bool {
+        self >= Self::Tickets
+    }
+
+    pub fn has_frames(self) -> bool {
+        self >= Self::Frames
+    }
+
+    pub fn has_last_words(self) -> bool {
+        self >= Self::LastWords
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_on_the_wire_select_the_features_of_their_variant() {
+        let features = |alpn: Option<&str>| {
+            let protocol = Protocol::negotiated(alpn.map(str::as_bytes));
+            [protocol.knows_tickets(), protocol.has_frames(), protocol.has_last_words()]
+        };
+        assert_eq!(Protocol::offered(), ["streams-2", "streams", "tickets"].map(str::as_bytes));
+        assert_eq!(features(Some("streams-2")), [true, true, true]);
+        assert_eq!(features(Some("streams")), [true, true, false]);
+        assert_eq!(features(Some("tickets")), [true, false, false]);
+        assert_eq!(features(None), [false, false, false]);
+    }
+}

@@ -1,0 +1,43 @@
+//! Adjusts TCP connections to what is known about the path to their peer.
+
+use super::{
+    duplication::Duplication,
+    pacing::{Pace, Pacing},
+    stream::TlsStream,
+};
+use arctic_core::{model::PeerId, routing::Forwarding};
+use arctic_linux::Repeater;
+use tokio::net::TcpStream;
+
+pub(crate) struct Tuning {
+    pacing: Pacing,
+    duplication: Duplication,
+}
+
+impl Tuning {
+    /// Without a `repeater`, no segments are duplicated.
+    pub fn new(repeater: Option<Repeater>) -> Self {
+        Self { pacing: Pacing::default(), duplication: Duplication::new(repeater) }
+    }
+
+    /// Forgets the paths to peers that were removed.
+    pub fn prune(&self, forwarding: &Forwarding) {
+        self.pacing.prune(forwarding);
+        self.duplication.prune(forwarding);
+    }
+
+    /// Turns the duplication of small segments on or off. Call this before a handshake and before each stream.
+    pub fn prepare(&self, peer: PeerId, tcp: &TcpStream) {
+        self.duplication.apply(peer, tcp);
+    }
+
+    /// Paces the stream together with the other bulk flows to the peer.
+    pub fn pace(&self, peer: PeerId, stream: &TlsStream) -> Pace {
+        self.pacing.begin(peer, stream.tcp().clone(), stream.restart().clone())
+    }
+
+    /// Counts the losses of a stream that has ended.
+    pub fn record_losses(&self, peer: PeerId, stream: &mut TlsStream) {
+        self.duplication.record(peer, &stream.take_segments());
+    }
+}
