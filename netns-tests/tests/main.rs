@@ -11,12 +11,14 @@ mod compose;
 mod delivery;
 mod doctor;
 mod drift;
+mod duplicate_segments;
 mod durability;
 mod engines;
 mod every_command;
 mod exact;
 mod exclusions;
 mod explain_kernel;
+mod failover;
 mod failures;
 mod first_minutes;
 mod first_packet;
@@ -25,9 +27,11 @@ mod foreign_rules;
 mod harness;
 mod history;
 mod iptun;
+mod kcp;
 mod kernel_contract;
 mod leaks;
 mod license_life;
+mod limits;
 mod macvlan;
 mod many_routes;
 mod monitoring;
@@ -35,32 +39,21 @@ mod names_ports_marks;
 mod openings;
 mod operator;
 mod operator_verbs;
+mod pacing;
+mod path_mtu;
+mod paths;
 mod perf;
 mod ping;
 mod power_loss;
 mod reach;
+mod reconcile;
 mod settings;
 mod support;
 mod ten_faults;
 mod three_agents;
 mod tproxy_capture;
 mod transparent;
+mod tunnel_parity;
 mod tunnel_replay;
 mod two_agents;
 mod wireguard_interop;
-
-/// What these measure needs processors that no other test uses: `scripts/test` runs them a few at a time.
-mod measured {
-    mod kcp;
-    mod limits;
-    mod pace;
-    mod repair;
-    /// Reactions, which have seconds: beside what runs at idle priority they hold as well.
-    mod seconds {
-        mod black_hole;
-        mod paths;
-        mod reconcile;
-        mod repeats;
-        mod targets;
-    }
-}
