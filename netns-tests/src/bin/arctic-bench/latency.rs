@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use netns_tests::lab::Host;
 
 pub const WORD_BYTES: usize = 100;
@@ -30,6 +30,12 @@ impl Latency {
         let at = |part: f64| answered.get((part * (answered.len().max(1) - 1) as f64).round() as usize).copied();
         let [p50, p99] = [0.5, 0.99].map(|part| at(part).unwrap_or(f64::INFINITY));
         Latency { p50, p99, failed }
+    }
+
+    /// Fails if a request got no answer, because the percentiles leave those out.
+    pub fn all_answered(self) -> Result<Latency> {
+        ensure!(self.failed == 0, "{} requests got no answer", self.failed);
+        Ok(self)
     }
 }
 

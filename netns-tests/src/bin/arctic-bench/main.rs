@@ -6,6 +6,7 @@
 // Real time is the subject here.
 #![allow(clippy::disallowed_methods)]
 
+mod check;
 mod crowd;
 mod fairness;
 mod figures;
@@ -52,6 +53,9 @@ fn main() -> ExitCode {
 }
 
 fn run(plan: &Plan) -> Result<()> {
+    if let Some(chosen) = &plan.check {
+        return check::run(chosen);
+    }
     println!("{}; runs: {}\n\n{LEGEND}", table::machine()?, plan.runs);
     let mut failures = 0;
     for link in plan.links() {

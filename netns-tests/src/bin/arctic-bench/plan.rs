@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 
+use crate::check::Check;
 use crate::links::Link;
 use crate::rivals::Rival;
 use crate::ways::{CONGESTIONS, TRANSPORTS, Way};
@@ -37,6 +38,9 @@ pub struct Plan {
     #[arg(long, default_value = "3", default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub runs: u32,
+    /// Check Arctic's claims about real speed instead of comparing it with rivals, and fail if one is missed; all by default
+    #[arg(long, value_name = "GROUP", value_delimiter = ',', num_args = 0.., exclusive = true)]
+    pub check: Option<Vec<Check>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]

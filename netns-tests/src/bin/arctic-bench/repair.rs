@@ -16,6 +16,7 @@ use crate::plan::{Measure, Plan};
 use crate::tunnel::{ARCTIC, wait_until_tunnelled};
 use crate::verdicts::Verdicts;
 
+const GOAL: &str = "tunnel, 2,000 datagrams/s over 60 ms at 5 % loss";
 const SINK: SocketAddr = at(SERVER, 5004);
 const EACH: Duration = Duration::from_micros(500);
 const DATAGRAM_BYTES: usize = 160;
@@ -24,23 +25,23 @@ const FIRST: u32 = 4_000;
 const COUNTED: u32 = 30_000;
 
 pub fn run(plan: &Plan, verdicts: &mut Verdicts) {
-    if !plan.has(Measure::Repair) {
-        return;
+    if plan.has(Measure::Repair) {
+        verdicts.attempt(GOAL, measure);
     }
-    let goal = "tunnel, 2,000 datagrams/s over 60 ms at 5 % loss";
-    verdicts.attempt(goal, |verdicts| {
-        let laboratory = Laboratory::build(&Link::new(Profile::CONTINENT, Subject::Tunnel), ARCTIC)?;
-        wait_until_tunnelled(&laboratory.sites)?;
-        laboratory.wait_for_quiet()?;
-        let clean = call(&laboratory, FIRST)?;
-        laboratory.wan()?.change(|conditions| conditions.loss = 0.05);
-        call(&laboratory, FIRST)?;
-        let lossy = call(&laboratory, COUNTED)?;
-        verdicts.at_most(format!("{goal}, % that stay lost"), Some(100.0 * lossy.lost), 0.1);
-        let more = lossy.wire_bytes_each / clean.wire_bytes_each - 1.0;
-        verdicts.at_most(format!("{goal}, % more bytes on the WAN"), Some(100.0 * more), 25.0);
-        Ok(())
-    });
+}
+
+pub fn measure(verdicts: &mut Verdicts) -> Result<()> {
+    let laboratory = Laboratory::build(&Link::new(Profile::CONTINENT, Subject::Tunnel), ARCTIC)?;
+    wait_until_tunnelled(&laboratory.sites)?;
+    laboratory.wait_for_quiet()?;
+    let clean = call(&laboratory, FIRST)?;
+    laboratory.wan()?.change(|conditions| conditions.loss = 0.05);
+    call(&laboratory, FIRST)?;
+    let lossy = call(&laboratory, COUNTED)?;
+    verdicts.at_most(format!("{GOAL}, % that stay lost"), Some(100.0 * lossy.lost), 0.1);
+    let more = lossy.wire_bytes_each / clean.wire_bytes_each - 1.0;
+    verdicts.at_most(format!("{GOAL}, % more bytes on the WAN"), Some(100.0 * more), 25.0);
+    Ok(())
 }
 
 struct Call {

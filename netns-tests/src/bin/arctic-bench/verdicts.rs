@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use anyhow::Result;
+use serde_json::Value;
 
 const DECIMALS_MAX: usize = 6;
 
@@ -24,6 +25,15 @@ impl Verdicts {
 
     pub fn none(&mut self, goal: impl Display, count: Option<f64>) {
         self.lines.extend(count.map(|count| format!("{}: {goal}: {count} (none)", word(count == 0.0))));
+    }
+
+    pub fn equal(&mut self, goal: impl Display, found: &Value, expected: &str) {
+        self.lines.push(format!("{}: {goal}: {found} ({expected})", word(found == expected)));
+    }
+
+    /// The lines of the goals that were missed and of the measurements that failed.
+    pub fn unmet(&self) -> impl Iterator<Item = &str> {
+        self.lines.iter().map(String::as_str).filter(|line| !line.starts_with(word(true)))
     }
 
     /// Adds to the latest line.

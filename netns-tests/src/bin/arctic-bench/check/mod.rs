@@ -1,0 +1,119 @@
+//! `scripts/bench --check`: every claim about real throughput and real reaction time.
+//!
+//! These claims hold only for a release build on a quiet machine, so no test asserts them. The tests prove the same
+//! algorithms in virtual time, and prove in network namespaces that they are connected to the kernel.
+
+mod limits;
+mod pacing;
+mod perf;
+mod reactions;
+mod transports;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use clap::ValueEnum;
+use netns_tests::topology::{Profile, SERVER, at};
+use netns_tests::world::{ECHO_PORT, World};
+
+use crate::verdicts::Verdicts;
+use crate::{latency, repair, table};
+
+/// A group of claims that can be checked alone.
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+pub enum Check {
+    /// Bandwidth limits are accurate and fair, and keep latency low
+    Limits,
+    /// Bulk flows by tcp fill a link, keep its queue short and share it
+    Pacing,
+    /// A new connection over a lossy path takes one round trip
+    Connections,
+    /// auto falls back to tcp quickly when UDP is blocked
+    Auto,
+    /// The IP tunnel restores lost datagrams
+    Parity,
+    /// `arctic perf` reports true rates
+    Perf,
+    /// Outages and recoveries are reported quickly
+    Outages,
+    /// New flows move to a second target quickly
+    Failover,
+    /// Removing a peer resets its flows quickly
+    Revocation,
+    /// Foreign changes to the kernel are repaired quickly
+    Drift,
+}
+
+impl Check {
+    fn run(self, verdicts: &mut Verdicts) -> Result<()> {
+        match self {
+            Check::Limits => limits::run(verdicts),
+            Check::Pacing => pacing::run(verdicts),
+            Check::Connections => transports::new_connections(verdicts),
+            Check::Auto => transports::fallback(verdicts),
+            Check::Parity => repair::measure(verdicts),
+            Check::Perf => perf::run(verdicts),
+            Check::Outages => reactions::outages(verdicts),
+            Check::Failover => reactions::failover(verdicts),
+            Check::Revocation => reactions::revocation(verdicts),
+            Check::Drift => reactions::drift(verdicts),
+        }
+    }
+}
+
+/// Runs the chosen checks, or all if none is chosen, one at a time. The error names every claim that was missed.
+pub fn run(chosen: &[Check]) -> Result<()> {
+    println!("{}", table::machine()?);
+    let mut missed = vec![];
+    for check in Check::value_variants().iter().filter(|check| chosen.is_empty() || chosen.contains(check)) {
+        let name = format!("{check:?}").to_lowercase();
+        println!("\n## {name}");
+        let (mut verdicts, started) = (Verdicts::default(), Instant::now());
+        verdicts.attempt(&name, |verdicts| {
+            // The harness panics when a wait times out. The remaining checks still run.
+            let outcome = catch_unwind(AssertUnwindSafe(|| check.run(verdicts)));
+            outcome.unwrap_or_else(|_| Err(anyhow!("the check panicked with the message above")))
+        });
+        verdicts.print();
+        println!("\nThis took {} s.", started.elapsed().as_secs());
+        missed.extend(verdicts.unmet().map(str::to_owned));
+    }
+    ensure!(missed.is_empty(), "not every claim holds:\n- {}", missed.join("\n- "));
+    println!("\nEvery claim holds.");
+    Ok(())
+}
+
+/// Two sites with one service, `World::tcp`, which is changed by these flags. `SERVER_DIRECT` is outside its routes.
+fn one_service(profile: Profile, flags: &[&str]) -> Result<World> {
+    let world = World::new("check", profile);
+    world.cluster.operator.ok(&["services", "delete", &world.kcp, "--yes"])?;
+    update(&world, flags)?;
+    // The first flow establishes the session or the pool at the latest.
+    latency::once(&world.sites.client, at(SERVER, ECHO_PORT))?;
+    Ok(world)
+}
+
+fn update(world: &World, flags: &[&str]) -> Result<()> {
+    world.cluster.operator.ok(&[&["services", "update", &world.tcp, "--wait"], flags].concat()).map(drop)
+}
+
+fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+/// Runs `count` copies of a measurement at the same time.
+fn in_parallel<T: Send>(count: usize, measure: impl Fn() -> Result<T> + Sync) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let running: Vec<_> = (0..count).map(|_| scope.spawn(&measure)).collect();
+        running.into_iter().map(|one| one.join().expect("a measurement does not panic")).collect()
+    })
+}
+
+/// Runs two measurements at the same time.
+fn both<A: Send, B>(first: impl FnOnce() -> Result<A> + Send, second: impl FnOnce() -> Result<B>) -> Result<(A, B)> {
+    std::thread::scope(|scope| {
+        let (first, second) = (scope.spawn(first), second());
+        Ok((first.join().expect("a measurement does not panic")?, second?))
+    })
+}
