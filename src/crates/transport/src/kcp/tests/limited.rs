@@ -41,6 +41,7 @@ fn give_turns(world: &mut World, handle: Handle, streams: &[StreamId], time: Dur
     rates
 }
 
+// accepts: 002-57
 #[test]
 fn a_limited_upload_soon_has_its_rate_also_behind_small_requests() {
     // With the first half second that has the whole rate.
