@@ -1,110 +1,103 @@
-//! Bulk flows by tcp leave the queue of the link short, for those who ask something beside them, and a part of it to others.
+//! The pacer of bulk flows by `tcp` controls the kernel's sockets (dataplane.md §2).
+//!
+//! The pacer's unit tests prove its decisions in virtual time, and `scripts/bench --check pacing` measures their effect.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
+use std::io::{self, Write};
+use std::net::{Shutdown, TcpStream};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
-use std::io::{Read, Write};
-use std::net::{Ipv6Addr, SocketAddr, TcpStream};
-use std::thread;
-use std::time::{Duration, Instant};
-
+use anyhow::ensure;
 use netns_tests::bulk;
 use netns_tests::cluster::{Cluster, serve_with};
 use netns_tests::lab::Lab;
-use netns_tests::probe::{Feature, require};
+use netns_tests::probe::require;
 use netns_tests::service::TcpService;
-use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_NET, TwoSites, at};
+use netns_tests::topology::{LONDON_WAN, Profile, SERVER, SERVER_NET, TwoSites, at};
 use netns_tests::vendor::Grant;
+use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, wait};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const BULK_PORT: u16 = 5001;
-const ECHO_PORT: u16 = 7;
-const LINK_MBPS: u64 = 100;
-const LONG: Profile =
-    Profile { name: "long", rtt: Duration::from_millis(100), rate_mbps: Some(LINK_MBPS), ..Profile::CLEAN };
-const BULK_FLOWS: usize = 4;
-/// Until the flows have found what the link carries, and as long as they are watched then.
-const WINDOW: Duration = Duration::from_secs(4);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const LINK: Profile = Profile { name: "narrow", rate_mbps: Some(20), ..Profile::CLEAN };
+/// The pacer follows only flows that write at least once in three round trips. On so long a path, a flow that a busy machine
+/// holds to a fifth of the link's rate still does.
+const ONE_WAY: Duration = Duration::from_millis(100);
 
-#[test]
-fn downloads_by_tcp_leave_the_queue_short_and_a_part_of_the_link_to_others() {
-    if !require(&PRODUCT) {
-        return;
+/// Whether a line of `ss` shows `SO_MAX_PACING_RATE`, which it prints as `pacing_rate CURRENT/MAXIMUM`.
+fn has_rate_cap(socket: &str) -> bool {
+    socket.split("pacing_rate ").nth(1).and_then(|rest| rest.split(' ').next()).is_some_and(|rate| rate.contains('/'))
+}
+
+/// An endless download through a service by `tcp`.
+struct Download {
+    stream: TcpStream,
+    reader: Option<JoinHandle<io::Result<u64>>>,
+    _server: TcpService,
+    _cluster: Cluster,
+    sites: TwoSites,
+}
+
+impl Download {
+    fn start(name: &str) -> Download {
+        let sites = TwoSites::build(Lab::new(name).unwrap(), LINK, 1).unwrap();
+        // Sockets that the agent leaves alone then use neither of the algorithms that it chooses.
+        sites.tokyo.sysctl("net/ipv4/tcp_congestion_control", "reno").unwrap();
+        let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+        // The pacer does not change to CUBIC on a path that seems to lose packets at random, so the queue must not overflow.
+        let wan = sites.wan.as_ref().unwrap();
+        wan.change(|conditions| (conditions.delay, conditions.queue_bytes) = (ONE_WAY, Some(4 << 20)));
+        let server = bulk::server(&sites.server, at(SERVER, BULK_PORT)).unwrap();
+        serve_with(&cluster.operator, &["--transport", "tcp"], &[SERVER_NET]).unwrap();
+        let mut stream = sites.client.run(|| TcpStream::connect(at(SERVER, BULK_PORT))).unwrap();
+        writeln!(stream, "send cubic 1 0").unwrap();
+        let mut input = stream.try_clone().unwrap();
+        let reader = thread::spawn(move || io::copy(&mut input, &mut io::sink()));
+        Download { stream, reader: Some(reader), _server: server, _cluster: cluster, sites }
     }
-    let sites = TwoSites::build(Lab::new("pace").unwrap(), LONG, 1).unwrap();
-    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
-    let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-    let _servers = [
-        bulk::server(&sites.server, any(BULK_PORT)).unwrap(),
-        TcpService::echo(&sites.server, any(ECHO_PORT)).unwrap(),
-    ];
-    serve_with(&cluster.operator, &["--transport", "tcp"], &[SERVER_NET]).unwrap();
-    let (rates, mut waits) = thread::scope(|scope| {
-        let download = || bulk::download(&sites.client, at(SERVER, BULK_PORT), "cubic", 2 * WINDOW).unwrap();
-        let downloads: Vec<_> = (0..BULK_FLOWS).map(|_| scope.spawn(download)).collect();
-        let waits = sites.client.run(|| {
-            let began = Instant::now();
-            let mut stream = TcpStream::connect(at(SERVER, ECHO_PORT)).unwrap();
-            stream.set_nodelay(true).unwrap();
-            stream.set_read_timeout(Some(ANSWER_WITHIN)).unwrap();
-            let mut waits = Vec::new();
-            while began.elapsed() < 2 * WINDOW {
-                let asked = Instant::now();
-                stream.write_all(b"hello").unwrap();
-                stream.read_exact(&mut [0; 5]).unwrap();
-                if asked - began >= WINDOW {
-                    waits.push(asked.elapsed());
-                }
-            }
-            waits
-        });
-        let rates: Vec<f64> = downloads.into_iter().map(|one| one.join().unwrap().second_half_mbps).collect();
-        (rates, waits)
-    });
-    waits.sort();
-    let (rate, median) = (rates.iter().sum::<f64>(), waits[waits.len() / 2]);
-    eprintln!("four downloads: {rates:.0?}, {rate:.0} Mbit/s; an answer beside them: {median:?}");
-    assert!(rate > 0.8 * LINK_MBPS as f64, "{rate} Mbit/s");
-    // Each by itself, they keep a round trip of packets there.
-    assert!(median < LONG.rtt.mul_f64(1.3), "{median:?}");
 
-    let (own, direct) = thread::scope(|scope| {
-        let download = |server| bulk::download(&sites.client, at(server, BULK_PORT), "cubic", 4 * WINDOW).unwrap();
-        let direct = scope.spawn(move || download(SERVER_DIRECT));
-        thread::sleep(WINDOW / 2);
-        (download(SERVER).second_half_mbps, direct.join().unwrap().second_half_mbps)
-    });
-    eprintln!("a download beside a direct one by cubic: {own:.0} beside {direct:.0} Mbit/s");
-    // Under BBR it would leave a tenth.
-    assert!(own.min(direct) > 0.2 * LINK_MBPS as f64, "{own} beside {direct} Mbit/s");
+    /// Waits until `ss` describes one of the exit's connections to the source in this way.
+    #[track_caller]
+    fn wait_for_sender(&self, what: &str, within: Duration, is_so: fn(&str) -> bool) {
+        wait(what, within, || {
+            let sockets = self.sites.tokyo.sh(&format!("ss -HtinO state established dst {LONDON_WAN}"))?;
+            ensure!(sockets.lines().any(is_so), "{sockets}");
+            Ok(())
+        });
+    }
+
+    fn wait_for_rate_cap(&self) {
+        let is_capped = |socket: &str| socket.contains(" bbr ") && has_rate_cap(socket);
+        self.wait_for_sender("the sender uses BBR with a rate cap", PATIENCE, is_capped);
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        // The download has no orderly end, so the results say nothing.
+        let _ = self.stream.shutdown(Shutdown::Both);
+        let _ = self.reader.take().map(JoinHandle::join);
+    }
 }
 
 #[test]
-fn a_download_by_tcp_does_not_pause_every_10_s() {
-    if !require(&PRODUCT) {
-        return;
+fn a_bulk_flow_uses_bbr_and_gets_a_rate_cap() {
+    if require(&PRODUCT) {
+        Download::start("pacing").wait_for_rate_cap();
     }
-    let far = Profile { rtt: Duration::from_millis(300), rate_mbps: Some(10), ..LONG };
-    let sites = TwoSites::build(Lab::new("pause").unwrap(), far, 1).unwrap();
-    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
-    let _server = bulk::server(&sites.server, at(SERVER, BULK_PORT)).unwrap();
-    serve_with(&cluster.operator, &["--transport", "tcp"], &[SERVER_NET]).unwrap();
-    let watched = Duration::from_secs(5)..Duration::from_secs(16);
-    let longest = sites.client.run(|| {
-        let (began, mut stream) = (Instant::now(), TcpStream::connect(at(SERVER, BULK_PORT)).unwrap());
-        stream.set_read_timeout(Some(ANSWER_WITHIN)).unwrap();
-        stream.write_all(b"send cubic 1 0\n").unwrap();
-        let (mut buffer, mut longest) = (vec![0; 1 << 16], Duration::ZERO);
-        while began.elapsed() < watched.end {
-            let asked = Instant::now();
-            assert!(stream.read(&mut buffer).unwrap() > 0);
-            if watched.contains(&(asked - began)) {
-                longest = longest.max(asked.elapsed());
-            }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_bulk_flow_changes_to_cubic_behind_a_standing_queue() {
+        if !require(&PRODUCT) {
+            return;
         }
-        longest
-    });
-    eprintln!("the longest pause: {longest:?}");
-    assert!(longest < far.rtt, "{longest:?}");
+        let download = Download::start("standing-queue");
+        download.wait_for_rate_cap();
+        // To the sender, a longer path looks like a queue that other flows keep full however much it holds back.
+        download.sites.wan.as_ref().unwrap().change(|conditions| conditions.delay = ONE_WAY * 3 / 2);
+        // The pacer needs some 40 round trips to decide, and begins again if the flow stalls.
+        download.wait_for_sender("the sender uses CUBIC", 4 * PATIENCE, |socket| socket.contains(" cubic "));
+    }
 }
