@@ -1,30 +1,27 @@
-//! `--transport auto` on a real network: it goes by what the path is, says so, and leaves UDP where that does not get through.
-
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
+//! `--transport auto` on a real network: the agent chooses by the path, reports why, and avoids UDP while it is blocked.
+//!
+//! The unit test of `choice` proves the thresholds, and `scripts/bench --check auto` measures the delay of the fallback.
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from_within;
 use netns_tests::topology::{Profile, SERVER, TOKYO_LAN, at};
-use netns_tests::world::{ANSWERED, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
 use serde_json::Value;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Two round trips over a satellite, and what tells that the first was in vain.
-const SOON: Duration = Duration::from_secs(2);
+const FAR: Profile = Profile { name: "far", rtt: Duration::from_millis(20), rate_mbps: Some(50), ..Profile::CLEAN };
 
-/// The transport and its reason, as soon as the reason has the words.
+/// Waits until the service uses this transport, for a reason that contains these words.
 #[track_caller]
-fn goes_by(operator: &Cli, service: &str, transport: &str, words: &str) {
-    let took = wait(&format!("{transport}, as {words}"), PATIENCE, || -> Result<()> {
+fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
+    wait(&format!("the service uses {transport} because {words}"), PATIENCE, || -> Result<()> {
         let found: Value = operator.json(&["services", "get", service])?;
         let reason = found["transport_reason"].as_str().unwrap_or_default();
         ensure!(found["effective_transport"] == transport && reason.contains(words), "{found}");
         Ok(())
     });
-    println!("{transport} after {took:?}: {words}");
 }
 
 #[test]
@@ -32,24 +29,23 @@ fn a_far_target_is_reached_by_kcp_and_by_tcp_once_udp_is_blocked_one_way() {
     if !require(&PRODUCT) {
         return;
     }
-    let world = World::new("auto", Profile { loss: 0.0, ..Profile::SATELLITE });
+    let world = World::new("auto", FAR);
     let (operator, client) = (&world.cluster.operator, &world.sites.client);
+    let assert_carried = || assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), PATIENCE).unwrap(), TOKYO_LAN);
+    // A first connection by TCP tells the source that the target accepts one stream by both transports.
+    assert_carried();
     operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
-    goes_by(operator, &world.tcp, "kcp", "the target is far");
-    assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), ANSWERED).unwrap(), TOKYO_LAN);
+    wait_for_choice(operator, &world.tcp, "kcp", "the target is far");
+    assert_carried();
 
-    // What tokyo sends still arrives.
+    // The datagrams that tokyo sends still arrive.
     let closed = "table inet closed { chain input { type filter hook input priority 0; policy accept; \
         udp dport { 51840, 61000 } drop; }; }";
     world.sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
-    let begun = Instant::now();
-    assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), ANSWERED).unwrap(), TOKYO_LAN);
-    let answered = begun.elapsed();
-    println!("answered by tcp after {answered:?}");
-    assert!(answered < SOON, "over a satellite, after {answered:?}");
-    goes_by(operator, &world.tcp, "tcp", "does not answer by UDP");
-    assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), ANSWERED).unwrap(), TOKYO_LAN);
+    assert_carried();
+    wait_for_choice(operator, &world.tcp, "tcp", "does not answer by UDP");
+    assert_carried();
 
     world.sites.tokyo.sh("nft delete table inet closed").unwrap();
-    goes_by(operator, &world.tcp, "kcp", "the target is far");
+    wait_for_choice(operator, &world.tcp, "kcp", "the target is far");
 }

@@ -87,6 +87,25 @@ fn a_lone_lost_packet_costs_no_round_trip() {
     assert!(took < Duration::from_millis(225), "{took:?}");
 }
 
+// A direct TCP connection needs two round trips here, and one in three also waits for a retransmission timeout.
+// accepts: 001-31, 002-14
+#[test]
+fn most_new_flows_are_answered_in_one_round_trip_although_a_tenth_of_the_packets_is_lost() {
+    let round_trip = Duration::from_millis(100);
+    let (mut world, handle) = World::connected(Link { rate_mbps: Some(100.0), ..Link::new(50) }, 1);
+    world.run_for(Duration::from_secs(1));
+    world.link.loss = 0.1;
+    let mut time_new_flow = |n| {
+        let (start, stream) = (world.now, world.open(handle, pattern(100, n), pattern(100, n)));
+        world.run_until(LIMIT, |w| w.work[0][&(handle, stream)].got.len() == 100);
+        world.now - start
+    };
+    let mut times: Vec<f64> = (0..200).map(|n| time_new_flow(n).div_duration_f64(round_trip)).collect();
+    times.sort_by(f64::total_cmp);
+    let [p50, p90] = [50, 90].map(|percent| times[times.len() * percent / 100]);
+    assert!(p50 < 1.1 && p90 < 1.2, "p50 {p50:.2} and p90 {p90:.2} round trips");
+}
+
 #[test]
 fn a_slow_reader_stalls_nobody_else() {
     let (mut world, handle) = World::connected(Link::lossy(20, 0.01), 3);
