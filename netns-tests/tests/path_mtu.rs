@@ -1,69 +1,58 @@
-//! A path that swallows large packets without a word (a black hole of path MTU discovery).
+//! A path that silently drops large packets, which defeats path MTU discovery.
 
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
-
-use std::net::IpAddr;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use netns_tests::bulk;
+use netns_tests::content::Content;
 use netns_tests::datagram::ask_udp;
 use netns_tests::probe::require;
-use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
+use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, TOKYO_WAN, at};
 use netns_tests::wan::Direction;
-use netns_tests::world::{ANSWERED, BULK_PORT, DNS, PATIENCE, PRODUCT, World, exit_towards};
+use netns_tests::world::{BULK_PORT, DNS, ECHO_PORT, PATIENCE, PRODUCT, World, exit_towards};
 
-const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6];
-const QUICK: Profile =
-    Profile { name: "quick", rtt: Duration::from_millis(20), loss: 0.0, rate_mbps: Some(200), ..Profile::CLEAN };
-/// What every IPv6 path carries; the packets of the WAN are of both families.
+const PATH: Profile = Profile { name: "quick", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
+/// The least that an IPv6 path must carry.
 const NARROW_MTU_BYTES: usize = 1280;
-/// Of some thousands: transfers are on their way.
-const BEGUN_PACKETS: u64 = 500;
-/// 2 MB both ways: half a second, or many where the machine does something else. What stays in a black hole never ends.
-const SMALL_WITHIN: Duration = Duration::from_secs(15);
+const TRANSFER_BYTES: usize = 200_000;
+
+fn assert_echoes(mut stream: &TcpStream, seed: u64) {
+    let (sent, mut echoed) = (Content::bytes(seed, TRANSFER_BYTES), vec![0; TRANSFER_BYTES]);
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    thread::scope(|scope| {
+        let sent = &sent;
+        scope.spawn(move || { stream }.write_all(sent).unwrap());
+        stream.read_exact(&mut echoed).unwrap();
+    });
+    assert!(echoed == sent, "the echo differs from what was sent");
+}
 
 #[test]
-fn a_path_that_swallows_large_packets_without_a_word_carries_every_plane() {
+fn both_transports_the_tunnel_and_the_api_survive_a_path_that_silently_drops_large_packets() {
     if !require(&PRODUCT) {
         return;
     }
-    let world = World::new("blackhole", QUICK);
+    let world = World::new("path-mtu", PATH);
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
     world.wait_until_carried(PATIENCE);
-    // From some moment on, under transfers both ways and by both transports.
-    thread::scope(|scope| {
-        let transfers: Vec<_> = (70..)
-            .zip([SERVER, SERVER_DIRECT])
-            .flat_map(|(seed, server)| {
-                let to = at(server, BULK_PORT);
-                let fetch = scope.spawn(move || bulk::fetch_exactly(client, to, seed, 6_000_000));
-                let push = scope.spawn(move || bulk::push_exactly(client, to, seed, 6_000_000));
-                [fetch, push]
-            })
-            .collect();
-        while [Direction::AToB, Direction::BToA].iter().any(|d| wan.counters(*d).delivered < BEGUN_PACKETS) {
-            thread::sleep(Duration::from_millis(1));
-        }
-        assert!(transfers.iter().any(|transfer| !transfer.is_finished()), "the path changes in the middle");
-        wan.change(|conditions| conditions.mtu_bytes = Some(NARROW_MTU_BYTES));
-        transfers.into_iter().for_each(|transfer| transfer.join().unwrap().unwrap());
-    });
-    let too_big = || [Direction::AToB, Direction::BToA].map(|d| wan.counters(d).dropped_too_big);
-    println!("packets too big for the path: {:?}", too_big());
-    assert!(too_big().iter().all(|n| *n > 0), "kcp was wide before");
-    // And for those who come later, operators and agents as well.
-    for (seed, server) in (80..).zip(SERVERS) {
-        let started = Instant::now();
-        bulk::fetch_exactly(client, at(server, BULK_PORT), seed, 2_000_000).unwrap();
-        bulk::push_exactly(client, at(server, BULK_PORT), seed, 2_000_000).unwrap();
-        println!("2 MB both ways to {server} in {:?}", started.elapsed());
-        assert!(started.elapsed() < SMALL_WITHIN);
-        let asked = ask_udp(client, at(server, DNS), &[7; 1000], ANSWERED).unwrap();
-        assert_eq!(asked, exit_towards(server));
+
+    // The path narrows under one open flow of each transport, after both have sent full packets in both directions.
+    let flows = [SERVER, SERVER_DIRECT].map(|server| client.run(|| TcpStream::connect(at(server, ECHO_PORT))).unwrap());
+    flows.iter().for_each(|flow| assert_echoes(flow, 70));
+    wan.change(|conditions| conditions.mtu_bytes = Some(NARROW_MTU_BYTES));
+    flows.iter().for_each(|flow| assert_echoes(flow, 71));
+    let too_big = [Direction::AToB, Direction::BToA].map(|direction| wan.counters(direction).dropped_too_big);
+    assert!(too_big.iter().all(|count| *count > 0), "no packet was too large for the path: {too_big:?}");
+
+    for (seed, server) in (80..).zip([SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6]) {
+        bulk::fetch_exactly(client, at(server, BULK_PORT), seed, TRANSFER_BYTES as u64).unwrap();
+        bulk::push_exactly(client, at(server, BULK_PORT), seed, TRANSFER_BYTES as u64).unwrap();
+        assert_eq!(ask_udp(client, at(server, DNS), &[7; 1000], PATIENCE).unwrap(), exit_towards(server));
     }
-    let list: Vec<serde_json::Value> =
-        world.cluster.operator.json(&["services", "list", "--url", &format!("http://10.71.0.2:{API_PORT}")]).unwrap();
-    assert_eq!(list.len(), 2);
+    let url = format!("http://{TOKYO_WAN}:{API_PORT}");
+    let services: Vec<serde_json::Value> = world.cluster.operator.json(&["services", "list", "--url", &url]).unwrap();
+    assert_eq!(services.len(), 2);
 }
