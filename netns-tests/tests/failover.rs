@@ -1,31 +1,26 @@
-//! A service with two targets, of which the first one goes and comes back.
-
-// Real time is the subject here.
-#![allow(clippy::disallowed_methods)]
+//! A service with two targets, of which the first one fails and comes back.
+//!
+//! The unit tests of `PathMonitor` prove the delays in virtual time, and `scripts/bench --check failover` measures them.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::wait_for_route;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
-use netns_tests::service::{TcpService, seen_from_within};
+use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{API_PORT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, wait};
 use serde_json::{Value, json};
 
-/// New flows go by the next target so soon.
-const SWITCHED_WITHIN: Duration = Duration::from_secs(2);
-/// A target that is back is left alone for a while.
-const LEFT_ALONE: Duration = Duration::from_secs(25);
-const BACK_WITHIN: Duration = Duration::from_secs(60);
+/// A target that was down is used again after it has answered for this long.
+const HOLD_DOWN: Duration = Duration::from_secs(30);
 /// Servers at the exchange, by the transport of their service.
 const SERVERS: [(&str, &str, &str); 2] =
     [("tcp", "10.71.20.1", "10.71.20.0/24"), ("kcp", "10.71.21.1", "10.71.21.0/24")];
@@ -43,81 +38,126 @@ fn started(sites: &ThreeSites, host: &Host, address: IpAddr, license: &Path) -> 
     (agent, operator)
 }
 
-/// All that starts on the source leaves the cluster at this host: by both transports, and what is not TCP.
-fn leaves_at(source: &Host, exit: IpAddr) -> Result<()> {
-    for (transport, server, _) in SERVERS {
-        let seen = seen_from_within(source, at(ip(server), MIRROR_PORT), SHORT)?;
-        ensure!(seen == exit, "by {transport}: {seen}");
-        let seen = ask_udp(source, at(ip(server), DNS), b"who asks", SHORT)?;
-        ensure!(seen == exit, "by UDP: {seen}");
+/// Two services from london, one for each transport, whose first target is tokyo and whose second is oslo.
+struct TwoTargets {
+    operator: Cli,
+    tokyo: Option<Agent>,
+    _agents: [Agent; 2],
+    _servers: Vec<(TcpService, TcpService, DatagramService)>,
+    sites: ThreeSites,
+}
+
+impl TwoTargets {
+    fn new(name: &str) -> TwoTargets {
+        let sites = ThreeSites::build(Lab::new(name).unwrap()).unwrap();
+        let license = sites.lab.scratch().join("license.json");
+        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let (london, operator) = started(&sites, &sites.london, ThreeSites::LONDON, &license);
+        let (tokyo, _) = started(&sites, &sites.tokyo, ThreeSites::TOKYO, &license);
+        let (oslo, _) = started(&sites, &sites.oslo, ThreeSites::OSLO, &license);
+        for (address, name) in [(ThreeSites::TOKYO, "tokyo"), (ThreeSites::OSLO, "oslo")] {
+            operator.ok(&["peers", "add", &format!("{address}:{API_PORT}"), "--name", name]).unwrap();
+        }
+        let mut servers = vec![];
+        for (transport, server, net) in SERVERS {
+            sites.exchange.ip(&format!("addr add {server}/32 dev lo")).unwrap();
+            servers.push((
+                TcpService::mirror(&sites.exchange, at(ip(server), MIRROR_PORT)).unwrap(),
+                TcpService::echo(&sites.exchange, at(ip(server), ECHO_PORT)).unwrap(),
+                DatagramService::udp_mirror(&sites.exchange, at(ip(server), DNS)).unwrap(),
+            ));
+            let name = format!("by-{transport}");
+            let create = ["services", "create", "--target-peer", "tokyo", "--or", "oslo", "--transport", transport];
+            operator.ok(&[&create[..], &["--name", &name]].concat()).unwrap();
+            operator.ok(&["routes", "add", "--service", &name, "--dest-cidr", net, "--wait"]).unwrap();
+            wait_for_route(&sites.london, net).unwrap();
+        }
+        TwoTargets { operator, tokyo: Some(tokyo), _agents: [london, oslo], _servers: servers, sites }
     }
-    Ok(())
+
+    /// Waits until new TCP flows and datagrams of both services leave the cluster at this address.
+    fn wait_for_exit(&self, exit: IpAddr) {
+        let london = &self.sites.london;
+        for (transport, server, _) in SERVERS {
+            // A preferred target that answered late once is avoided for the hold-down time.
+            wait(&format!("the service by {transport} exits at {exit}"), HOLD_DOWN + PATIENCE, || {
+                let seen = seen_from(london, at(ip(server), MIRROR_PORT))?;
+                ensure!(seen == exit, "TCP exits at {seen}");
+                let seen = ask_udp(london, at(ip(server), DNS), b"who asks", SHORT)?;
+                ensure!(seen == exit, "UDP exits at {seen}");
+                Ok(())
+            });
+        }
+    }
+
+    fn fail_over(&mut self) {
+        self.wait_for_exit(ThreeSites::TOKYO);
+        self.tokyo.take().unwrap().kill().unwrap();
+        self.wait_for_exit(ThreeSites::OSLO);
+    }
 }
 
 #[test]
-fn new_flows_go_by_the_next_target_within_2_s_and_back_when_the_first_one_is_well_for_a_while() {
+fn new_flows_use_the_second_target_when_the_first_one_fails() {
     if !require(&PRODUCT) {
         return;
     }
-    let sites = ThreeSites::build(Lab::new("targets").unwrap()).unwrap();
-    let license = sites.lab.scratch().join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let (_london, operator) = started(&sites, &sites.london, ThreeSites::LONDON, &license);
-    let (tokyo, _) = started(&sites, &sites.tokyo, ThreeSites::TOKYO, &license);
-    let (_oslo, _) = started(&sites, &sites.oslo, ThreeSites::OSLO, &license);
-    for (address, name) in [(ThreeSites::TOKYO, "tokyo"), (ThreeSites::OSLO, "oslo")] {
-        operator.ok(&["peers", "add", &format!("{address}:{API_PORT}"), "--name", name]).unwrap();
-    }
-    let mut servers = vec![];
-    for (transport, server, net) in SERVERS {
-        sites.exchange.ip(&format!("addr add {server}/32 dev lo")).unwrap();
-        servers.push((
-            TcpService::mirror(&sites.exchange, at(ip(server), MIRROR_PORT)).unwrap(),
-            TcpService::echo(&sites.exchange, at(ip(server), ECHO_PORT)).unwrap(),
-            DatagramService::udp_mirror(&sites.exchange, at(ip(server), DNS)).unwrap(),
-        ));
-        let name = format!("by-{transport}");
-        let create = ["services", "create", "--target-peer", "tokyo", "--or", "oslo", "--transport", transport];
-        operator.ok(&[&create[..], &["--name", &name]].concat()).unwrap();
-        operator.ok(&["routes", "add", "--service", &name, "--dest-cidr", net, "--wait"]).unwrap();
-        wait_for_route(&sites.london, net).unwrap();
-    }
-    let london = &sites.london;
-    wait("all leaves at the first target", PATIENCE, || leaves_at(london, ThreeSites::TOKYO));
-
-    tokyo.kill().unwrap();
-    let took = wait("all leaves at the second target", SWITCHED_WITHIN, || leaves_at(london, ThreeSites::OSLO));
-    println!("carried by the second target {took:?} after the first one was killed");
-    let listed = operator.ok(&["services", "list"]).unwrap();
-    assert_eq!(listed.matches("tokyo, oslo*").count(), 2, "{listed}");
-    let explain = ["routes", "explain", "--src", "10.71.11.2", "--dst", "10.71.20.1", "--proto", "tcp"];
-    let explained: Value = operator.json(&explain).unwrap();
-    assert_eq!((&explained["target_peer_name"], &explained["result"]), (&json!("oslo"), &json!("captured")));
-    let told = operator.ok(&["events"]).unwrap();
-    assert_eq!(told.matches("service.switched").count(), 2, "{told}");
-
-    let mut running = SERVERS
-        .map(|(_, server, _)| london.run(|| TcpStream::connect_timeout(&at(ip(server), ECHO_PORT), PATIENCE)).unwrap());
-    let mut echoes = |text: &[u8; 4]| {
-        for stream in &mut running {
-            let mut heard = [0; 4];
-            stream.set_read_timeout(Some(PATIENCE)).unwrap();
-            stream.write_all(text).unwrap();
-            stream.read_exact(&mut heard).unwrap();
-            assert_eq!(&heard, text);
+    let mut targets = TwoTargets::new("failover");
+    change_the_list(&targets.operator, targets.sites.lab.scratch());
+    targets.fail_over();
+    let operator = &targets.operator;
+    wait("the commands report the second target", PATIENCE, || {
+        let listed = operator.ok(&["services", "list"])?;
+        ensure!(listed.matches("tokyo, oslo*").count() == 2, "{listed}");
+        let explain = ["routes", "explain", "--src", "10.71.11.2", "--dst", "10.71.20.1", "--proto", "tcp"];
+        let explained: Value = operator.json(&explain)?;
+        ensure!(explained["target_peer_name"] == "oslo" && explained["result"] == "captured", "{explained}");
+        let events = operator.ok(&["events"])?;
+        for name in ["by-tcp", "by-kcp"] {
+            ensure!(events.lines().any(|line| line.contains("service.switched") && line.contains(name)), "{events}");
         }
-    };
-    echoes(b"one.");
-    let _tokyo = Agent::start(&sites.tokyo, AgentSettings::new(sites.lab.scratch(), "tokyo")).unwrap();
-    let took = wait("all leaves at the first target again", BACK_WITHIN, || leaves_at(london, ThreeSites::TOKYO));
-    println!("carried by the first target {took:?} after it came back");
-    assert!(took > LEFT_ALONE);
-    echoes(b"two.");
-
-    change_the_list(&operator, sites.lab.scratch());
+        Ok(())
+    });
 }
 
-/// By the command line, and by a cluster file.
+mod slow {
+    // A lower bound on a delay needs real time.
+    #![allow(clippy::disallowed_methods)]
+
+    use super::*;
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+    use std::time::Instant;
+
+    #[test]
+    fn new_flows_return_to_the_first_target_after_the_hold_down_and_open_flows_stay() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let mut targets = TwoTargets::new("failback");
+        targets.fail_over();
+        let sites = &targets.sites;
+        let connect = |server| sites.london.run(|| TcpStream::connect(at(ip(server), ECHO_PORT))).unwrap();
+        let open = SERVERS.map(|(_, server, _)| connect(server));
+        let assert_echoed = |text: &[u8; 4]| {
+            for mut stream in &open {
+                let mut heard = [0; 4];
+                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.write_all(text).unwrap();
+                stream.read_exact(&mut heard).unwrap();
+                assert_eq!(&heard, text);
+            }
+        };
+        assert_echoed(b"one.");
+        let restarted = Instant::now();
+        let _tokyo = Agent::start(&sites.tokyo, AgentSettings::new(sites.lab.scratch(), "tokyo")).unwrap();
+        targets.wait_for_exit(ThreeSites::TOKYO);
+        assert!(restarted.elapsed() >= HOLD_DOWN, "flows returned after only {:?}", restarted.elapsed());
+        assert_echoed(b"two.");
+    }
+}
+
+/// Changes the list of targets on the command line and with a cluster file.
 fn change_the_list(operator: &Cli, scratch: &Path) {
     let fallbacks = || {
         let service: Value = operator.json(&["services", "get", "by-tcp"]).unwrap();

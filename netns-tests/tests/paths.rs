@@ -1,27 +1,28 @@
-//! What a source says of the path to a target.
+//! What a source reports about the path to a target.
+//!
+//! The unit tests of `PathMonitor` prove in virtual time when silence counts as an outage, and
+//! `scripts/bench --check outages` measures how soon an outage and its end are reported.
 
-// Real time is the subject here.
+// The slow tests let outages last in real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
-use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
+use netns_tests::cluster::{Cluster, serve_through_tokyo};
 use netns_tests::lab::Lab;
 use netns_tests::probe::require;
-use netns_tests::topology::{Profile, SERVER_NET, TwoSites};
+use netns_tests::topology::{API_PORT, Profile, SERVER_NET, TwoSites};
 use netns_tests::vendor::Grant;
 use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::Value;
 
-/// Such a change is told by all commands.
-const TOLD_WITHIN: Duration = Duration::from_secs(5);
 const SILENCE: &str = "the target does not answer";
 
-/// Whether `status`, `services list` and `routes explain` agree that the path of the only service works, or does not.
-fn told(operator: &Cli, works: bool) -> Result<()> {
+/// Succeeds if `status`, `services list` and `routes explain` agree that the path to tokyo works, or that it does not.
+pub fn reports(operator: &Cli, works: bool) -> Result<()> {
     let status = operator.run(&["status"])?.stdout;
     ensure!(status.contains(SILENCE) != works, "{status}");
     let services: Value = operator.json(&["services", "list"])?;
@@ -32,49 +33,70 @@ fn told(operator: &Cli, works: bool) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_path_that_breaks_is_told_within_5_s_and_that_it_works_again_too() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let sites = TwoSites::build(Lab::new("paths").unwrap(), Profile::CLEAN, 1).unwrap();
+fn with_one_service(name: &str, profile: Profile) -> (TwoSites, Cluster) {
+    let sites = TwoSites::build(Lab::new(name).unwrap(), profile, 1).unwrap();
     let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     serve_through_tokyo(&cluster.operator, &[SERVER_NET]).unwrap();
-    wait_for_route(&sites.london, SERVER_NET).unwrap();
-    wait("the path works", PATIENCE, || told(&cluster.operator, true));
-    let drop_all = "table inet cut { chain input { type filter hook input priority -300; iifname to-london drop; }; }";
-    for (what, cut, mend) in [
-        ("packets are dropped", format!("nft '{drop_all}'"), "nft delete table inet cut"),
-        ("the link is down", "ip link set to-london down".to_owned(), "ip link set to-london up"),
+    (sites, cluster)
+}
+
+/// Makes tokyo drop all further packets of london's present connections to its API. The kernel retransmits ever more
+/// rarely during an outage, so the agent must not depend on those connections to notice that the outage has ended.
+fn silence_present_connections(sites: &TwoSites) {
+    let sockets = sites.london.sh(&format!("ss -Htn state connected dport = {API_PORT}")).unwrap();
+    let ports = sockets.lines().map(|line| line.split_whitespace().nth(3).unwrap().rsplit_once(':').unwrap().1);
+    let rules = ports.map(|port| format!("add rule inet outage stale tcp sport {port} tcp dport {API_PORT} drop\n"));
+    sites.tokyo.sh(&format!("nft -f - <<'END'\n{}END", rules.collect::<String>())).unwrap();
+}
+
+/// Breaks the path in two ways, each time for `outage` longer than the source needs to notice it.
+fn assert_outages_are_reported(name: &str, outage: Duration) {
+    let (sites, cluster) = with_one_service(name, Profile::CLEAN);
+    wait("the path works", PATIENCE, || reports(&cluster.operator, true));
+    let chains = ["cut", "stale"].map(|name| format!("chain {name} {{ type filter hook input priority -300; }};"));
+    sites.tokyo.sh(&format!("nft 'table inet outage {{ {} }}'", chains.join(" "))).unwrap();
+    for (cut, mend) in [
+        ("nft add rule inet outage cut iifname to-london drop", "nft flush chain inet outage cut"),
+        ("ip link set to-london down", "ip link set to-london up"),
     ] {
-        sites.tokyo.sh(&cut).unwrap();
-        let took = wait(what, TOLD_WITHIN, || told(&cluster.operator, false));
-        println!("{what}: told after {took:?}");
-        // As long as it takes TCP to ask seldom.
-        thread::sleep(Duration::from_secs(12));
+        sites.tokyo.sh(cut).unwrap();
+        wait(&format!("the outage is reported after `{cut}`"), PATIENCE, || reports(&cluster.operator, false));
+        thread::sleep(outage);
+        silence_present_connections(&sites);
         sites.tokyo.sh(mend).unwrap();
-        let took = wait("it works again", TOLD_WITHIN, || told(&cluster.operator, true));
-        println!("{what} no longer: told after {took:?}");
+        wait(&format!("the recovery is reported after `{mend}`"), PATIENCE, || reports(&cluster.operator, true));
     }
 }
 
-/// On a path that is long and loses packets; for minutes, so not by default.
 #[test]
-#[ignore = "takes minutes"]
-fn lost_packets_are_no_broken_path() {
-    let minutes: u64 = std::env::var("MINUTES").map_or(5, |text| text.parse().unwrap());
-    for loss in [0.02, 0.05] {
-        let profile = Profile { loss, ..Profile::SATELLITE };
-        let sites = TwoSites::build(Lab::new("lossy").unwrap(), profile, 1).unwrap();
-        let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
-        serve_through_tokyo(&cluster.operator, &[SERVER_NET]).unwrap();
-        let until = Instant::now() + Duration::from_secs(60 * minutes);
-        while Instant::now() < until {
-            thread::sleep(Duration::from_secs(10));
+fn an_outage_is_reported_and_a_new_connection_detects_its_end() {
+    if require(&PRODUCT) {
+        assert_outages_are_reported("outage", Duration::ZERO);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_end_of_an_outage_is_reported_after_tcp_has_backed_off() {
+        if require(&PRODUCT) {
+            assert_outages_are_reported("long-outage", Duration::from_secs(12));
         }
-        let events = cluster.operator.ok(&["events", "-o", "jsonl"]).unwrap();
-        let said = events.lines().filter(|event| event.contains("TARGET_UNREACHABLE")).count();
-        println!("{profile}: {said} false alarms in {minutes} min");
-        assert!(said == 0 && events.contains("service.applied"), "{events}");
+    }
+
+    #[test]
+    #[ignore = "takes twice as many minutes as MINUTES says, 5 by default, and needs a quiet machine"]
+    fn packet_loss_on_a_long_path_is_not_reported_as_an_outage() {
+        let minutes: u64 = std::env::var("MINUTES").map_or(5, |text| text.parse().unwrap());
+        for loss in [0.02, 0.05] {
+            let profile = Profile { loss, ..Profile::SATELLITE };
+            let (_sites, cluster) = with_one_service("lossy", profile);
+            thread::sleep(Duration::from_secs(60 * minutes));
+            let events = cluster.operator.ok(&["events", "-o", "jsonl"]).unwrap();
+            let alarms = events.lines().filter(|event| event.contains("TARGET_UNREACHABLE")).count();
+            println!("{profile}: {alarms} false alarms in {minutes} min");
+            assert!(alarms == 0 && events.contains("service.applied"), "{events}");
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! The reconcilers on the real kernel: applied, repaired, removed.
+//! The reconcilers apply, repair and remove rules on the real kernel.
+//!
+//! `scripts/bench --check drift` measures how long a repair takes.
 
 use crate::support::{in_namespace, sh};
 use arctic::{
@@ -6,16 +8,14 @@ use arctic::{
     kernel::{BoxFuture, Intercept, Kernel, MarkMask, Owned},
     model::{DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, UnixTime},
     os::LinuxKernel,
-    reconcile::{Change, Desired, EngineState, Reconcile, Settings, Source, Status},
+    reconcile::{Change, Desired, EngineState, Pace, Reconcile, Settings, Source, Status},
     routing::PeerPath,
     store::StoreError,
 };
+use netns_tests::world::PATIENCE;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-/// dataplane.md §7.
-const DRIFT_REPAIR_MAX: Duration = Duration::from_secs(5);
 
 struct TestSource(watch::Receiver<Desired>);
 
@@ -63,11 +63,9 @@ fn desired(revision: u64, count: u64) -> Desired {
     Desired { revision, peers, services, data_plane_runs: true, ..Desired::idle(Some(here)) }
 }
 
-async fn wait(status: &mut watch::Receiver<Status>, good: impl Fn(&Status) -> bool) -> Duration {
-    let started = Instant::now();
-    let waited = tokio::time::timeout(Duration::from_secs(20), status.wait_for(good)).await;
-    waited.expect("in 20 s").expect("the loop runs");
-    started.elapsed()
+async fn wait(status: &mut watch::Receiver<Status>, what: &str, good: impl Fn(&Status) -> bool) {
+    let waited = tokio::time::timeout(PATIENCE, status.wait_for(good)).await;
+    waited.unwrap_or_else(|_| panic!("never in {PATIENCE:?}: {what}")).expect("the loop runs");
 }
 
 // accepts: 002-44
@@ -76,7 +74,9 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
     in_namespace(|| async {
         let kernel = Arc::new(LinuxKernel::open().expect("netlink sockets open"));
         let (input, source) = watch::channel(desired(1, 0));
-        let settings = Settings { mask: MarkMask::default(), ..Settings::default() };
+        // Without the periodic pass, only a notification from the kernel can start a repair.
+        let pace = Pace { resync: Duration::from_secs(3600), ..Pace::default() };
+        let settings = Settings { mask: MarkMask::default(), pace, ..Settings::default() };
         let mut status = settings.status.subscribe();
         let clock = Arc::new(SystemClock::new());
         let reconcile = Reconcile::new(kernel.clone(), clock, TestSource(source), settings);
@@ -86,16 +86,26 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
         };
         let stop = CancellationToken::new();
         let task = tokio::spawn(reconcile.run(watch::channel(EngineState::Ready(intercept)).1, stop.clone()));
-        wait(&mut status, |s| s.applied_revision == 1).await;
+        wait(&mut status, "the base state is applied", |s| s.applied_revision == 1).await;
         assert!(!sh("nft list table inet arctic").contains("tproxy"), "base state");
 
+        let mut repairs = 0;
+        let mut assert_repaired = async |status: &mut watch::Receiver<Status>, edit: &str| {
+            let before = kernel.read_owned().await.expect("own state can be read");
+            sh(edit);
+            repairs += 1;
+            wait(status, edit, |s| s.firewall.drift_repairs >= repairs).await;
+            assert_eq!(kernel.read_owned().await.as_ref(), Ok(&before), "{edit}");
+        };
         input.send_replace(desired(2, 1000));
-        let took = wait(&mut status, |s| s.applied_revision == 2).await;
-        println!("1000 services, 2000 routes: applied in {took:?}");
+        wait(&mut status, "1,000 services are applied", |s| s.applied_revision == 2).await;
         assert_eq!(sh("nft list table inet arctic | grep -o '/[12]\" : jump intercept_' | wc -l").trim(), "2000");
+        assert_repaired(&mut status, "nft flush ruleset").await;
 
-        let edits = [
-            "nft flush ruleset",
+        input.send_replace(desired(3, 1));
+        wait(&mut status, "999 services are removed", |s| s.applied_revision == 3).await;
+        assert_eq!(sh("nft list ruleset | grep -c 'tproxy ip6* to'").trim(), "2", "rules of deleted services are gone");
+        for edit in [
             "nft flush chain inet arctic output",
             "nft add rule inet arctic input drop",
             "nft delete table inet arctic_iptun",
@@ -103,19 +113,9 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
             "ip -6 rule del pref 10000",
             "ip route flush table 610",
             "ip -6 route flush table 610",
-        ];
-        for (repairs, edit) in (1..).zip(edits) {
-            let before = kernel.read_owned().await.expect("own state can be read");
-            sh(edit);
-            let took = wait(&mut status, |s| s.firewall.drift_repairs >= repairs).await;
-            println!("{edit}: repaired in {took:?}");
-            assert!(took < DRIFT_REPAIR_MAX, "{took:?}");
-            assert_eq!(kernel.read_owned().await.as_ref(), Ok(&before), "{edit}");
+        ] {
+            assert_repaired(&mut status, edit).await;
         }
-
-        input.send_replace(desired(3, 1));
-        wait(&mut status, |s| s.applied_revision == 3).await;
-        assert_eq!(sh("nft list ruleset | grep -c 'tproxy ip6* to'").trim(), "2", "rules of deleted services are gone");
         stop.cancel();
         task.await.expect("the loop ends");
         assert_eq!(kernel.read_owned().await, Ok(Owned::default()));
