@@ -1,113 +1,101 @@
-//! `arctic perf` on a real network: what it says of a path is what other transfers on it find.
+//! `arctic perf` on a real network: it measures each way, reads the kernel's counters and keeps to its rate limit.
+//!
+//! `scripts/bench --check perf` checks the rates that it reports, and its verdicts.
+
+// An upper bound on a rate needs the real time that the transfer took.
+#![allow(clippy::disallowed_methods)]
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use netns_tests::agent::Cli;
-use netns_tests::bulk;
 use netns_tests::probe::require;
-use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TOKYO_WAN, at};
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World};
+use netns_tests::topology::Profile;
+use netns_tests::wan::Direction;
+use netns_tests::world::{PATIENCE, PRODUCT, World, eventually};
 use serde_json::Value;
 
-/// Of a transfer to compare with; its second half counts, behind the start.
-const WINDOW: Duration = Duration::from_secs(6);
-/// Direct connections lose far more than this to half a percent of loss on a long path.
-const FAR_FASTER: f64 = 3.0;
-/// What a segment carries.
-const SEGMENT_BITS: f64 = 1448.0 * 8.0;
+const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
+const MAX_MBPS: u64 = 4;
+/// Headers, retransmissions and the parity of kcp add less than this factor to the payload on the WAN.
+const OVERHEAD: f64 = 1.5;
 
-/// Two sites whose hosts send as most do: by loss.
-fn usual(name: &str, profile: Profile) -> World {
-    let world = World::prepared(name, profile, |sites| {
+/// Two sites with a lossy path between them, whose hosts use Reno unless a socket asks for something else.
+fn lossy_world(name: &str) -> World {
+    let world = World::prepared(name, PATH, |sites| {
         for host in sites.hosts() {
             host.sysctl("net/ipv4/tcp_congestion_control", "reno").unwrap();
         }
     });
-    world.wait_until_carried(PATIENCE);
+    world.sites.wan.as_ref().unwrap().change(|conditions| conditions.loss = 0.02);
     world
 }
 
-fn compare(operator: &Cli, more: &[&str]) -> Value {
-    let output = operator.run(&[&["perf", "tokyo", "--compare", "-j"], more].concat()).unwrap();
-    assert_eq!(output.exit, 0, "{output:?}");
-    serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:?}"))
+fn offered_bytes(world: &World, direction: Direction) -> u64 {
+    world.sites.wan.as_ref().unwrap().counters(direction).offered_bytes
 }
 
-fn mbps(path: &Value, way: &str, congestion: Option<&str>) -> f64 {
-    let mut ways = path["ways"].as_array().unwrap().iter();
-    let found = ways.find(|found| found["way"] == way && congestion.is_none_or(|name| found["congestion"] == name));
-    found.and_then(|found| found["mbps"].as_f64()).unwrap_or_else(|| panic!("no {way} {congestion:?}: {path}"))
+/// Runs `arctic perf` with these flags, and checks that it sent data in this direction and not too fast.
+fn perf(world: &World, direction: Direction, flags: &[&str]) -> String {
+    let reverse: &[&str] = if direction == Direction::AToB { &["--reverse"] } else { &[] };
+    let max_mbps = MAX_MBPS.to_string();
+    let command = [&["perf", "tokyo", "--seconds", "1", "--max-mbps", &max_mbps], reverse, flags].concat();
+    let (before, started) = (offered_bytes(world, direction), Instant::now());
+    let output = world.cluster.operator.ok(&command).unwrap();
+    let (bytes, took) = (offered_bytes(world, direction) - before, started.elapsed());
+    let allowed = OVERHEAD * (MAX_MBPS * 125_000) as f64 * took.as_secs_f64();
+    assert!(bytes > 64 << 10 && bytes as f64 <= allowed, "{bytes} bytes crossed the WAN in {took:?}: {output}");
+    output
 }
 
-#[test]
-fn a_long_path_with_loss_is_far_faster_through_arctic_and_said_to_be() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let world = usual("perf", Profile::OCEAN);
-    let (operator, sites) = (&world.cluster.operator, &world.sites);
-    println!("{}", operator.ok(&["perf", "tokyo", "--compare"]).unwrap());
-
-    for direction in [&[][..], &["--reverse"]] {
-        let path = compare(operator, direction);
-        println!("{path}");
-        let direct = mbps(&path, "direct", Some("reno"));
-        assert!(mbps(&path, "kcp", None) > FAR_FASTER * direct, "{path}");
-        assert_eq!(path["verdict"], "faster", "{path}");
-        assert!(path["rtt_idle_ms"].as_f64().unwrap() >= 150.0, "{path}");
-        let of_direct = |name: &str| path["ways"][0][name].as_u64().unwrap();
-        assert!(of_direct("retransmits") > 0, "{path}");
-        let sent_mbit = of_direct("segments") as f64 * SEGMENT_BITS / 1e6;
-        assert!(
-            sent_mbit > direct * path["seconds"].as_f64().unwrap() / 2.0,
-            "its kernel was asked long before the end: {path}"
-        );
-    }
-
-    let _server = bulk::server(&sites.tokyo, at(TOKYO_WAN, BULK_PORT)).unwrap();
-    let download = |what: &str, from, server, congestion| {
-        println!("another transfer, {what}: {}", bulk::download(from, server, congestion, WINDOW).unwrap());
-    };
-    for congestion in ["reno", "bbr"] {
-        download(&format!("direct, {congestion}"), &sites.london, at(TOKYO_WAN, BULK_PORT), congestion);
-    }
-    download("arctic tcp", &sites.client, at(SERVER, BULK_PORT), "cubic");
-    download("arctic kcp", &sites.client, at(SERVER_DIRECT, BULK_PORT), "cubic");
+fn assert_compares_every_way(world: &World, direction: Direction) {
+    let path: Value = serde_json::from_str(&perf(world, direction, &["--compare", "-j"])).unwrap();
+    let ways = path["ways"].as_array().unwrap();
+    let found: Vec<_> = ways.iter().map(|way| (way["way"].as_str().unwrap(), way["congestion"].as_str())).collect();
+    assert_eq!(found[..2], [("direct", Some("reno")), ("direct", Some("bbr"))], "{path}");
+    assert_eq!(found[2..].iter().map(|(way, _)| *way).collect::<Vec<_>>(), ["tcp", "kcp"], "{path}");
+    assert!(ways.iter().all(|way| way["status"] == "ok" && way["mbps"].is_number()), "{path}");
+    let [segments, retransmits] = ["segments", "retransmits"].map(|counter| ways[0][counter].as_u64().unwrap());
+    assert!(0 < retransmits && retransmits < segments, "{path}");
+    assert!(path["rtt_idle_ms"].as_f64().unwrap() >= PATH.rtt.as_millis() as f64, "{path}");
+    assert!(path["verdict"].is_string(), "{path}");
 }
 
 #[test]
-fn on_a_clean_path_arctic_gains_nothing_and_says_so_and_one_measures_at_a_time() {
+fn a_comparison_measures_every_way_while_services_change_and_excludes_a_second_measurement() {
     if !require(&PRODUCT) {
         return;
     }
-    let world = usual("perfclean", Profile::CLEAN);
+    let world = lossy_world("perf");
     let operator = &world.cluster.operator;
-    println!("{}", operator.ok(&["perf", "tokyo", "--compare", "--max-mbps", "20"]).unwrap());
-    let path = compare(operator, &["--seconds", "1", "--max-mbps", "20"]);
-    assert_eq!(path["verdict"], "same", "{path}");
-    for (way, congestion) in [("direct", Some("reno")), ("tcp", None), ("kcp", None)] {
-        let rate = mbps(&path, way, congestion);
-        assert!((18.0..22.0).contains(&rate), "{way}: {path}");
-    }
-
-    // By kcp too where no service needs it, and whatever else changes meanwhile.
+    // kcp is measured even if no service uses it.
     operator.ok(&["services", "delete", &world.kcp, "--yes"]).unwrap();
-    let path = thread::scope(|scope| {
-        let measuring = scope.spawn(|| compare(operator, &["--seconds", "1", "--max-mbps", "20"]));
-        while !measuring.is_finished() {
-            operator.ok(&["services", "update", &world.tcp, "--bandwidth-limit", "100"]).unwrap();
-            operator.ok(&["services", "update", &world.tcp, "--bandwidth-limit", "200"]).unwrap();
+    let idle_bytes = offered_bytes(&world, Direction::BToA);
+    thread::scope(|scope| {
+        let first = scope.spawn(|| assert_compares_every_way(&world, Direction::BToA));
+        eventually("the measurement begins", PATIENCE, || {
+            offered_bytes(&world, Direction::BToA) > idle_bytes + 200_000 || first.is_finished()
+        });
+        let second = operator.run(&["perf", "tokyo", "--seconds", "1", "--max-mbps", "1"]).unwrap();
+        // A slow machine may start the second one so late that it rightly runs after the first.
+        let was_refused = second.exit == 1 && second.stderr.contains("being measured");
+        assert!(was_refused || first.is_finished(), "{second:?}");
+        for limit in ["100", "200"].into_iter().cycle().take_while(|_| !first.is_finished()) {
+            operator.ok(&["services", "update", &world.tcp, "--bandwidth-limit", limit, "--wait"]).unwrap();
         }
-        measuring.join().unwrap()
     });
-    assert!(mbps(&path, "kcp", None) > 0.0, "{path}");
+}
 
-    let mut outputs = thread::scope(|scope| {
-        let measure = || operator.run(&["perf", "tokyo", "--max-mbps", "20", "-j"]).unwrap();
-        [scope.spawn(measure), scope.spawn(measure)].map(|running| running.join().unwrap())
-    });
-    outputs.sort_by_key(|output| output.exit);
-    assert_eq!(outputs.each_ref().map(|output| output.exit), [0, 1], "{outputs:?}");
-    assert!(outputs[1].stderr.contains("being measured"), "{outputs:?}");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_reverse_comparison_measures_every_way_and_a_plain_measurement_prints_a_rate() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let world = lossy_world("perf-reverse");
+        assert_compares_every_way(&world, Direction::AToB);
+        let text = perf(&world, Direction::BToA, &[]);
+        assert!(text.to_lowercase().contains("mbit/s"), "{text}");
+    }
 }
