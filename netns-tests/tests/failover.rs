@@ -13,10 +13,10 @@ use netns_tests::cluster::wait_for_route;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
-use netns_tests::service::{TcpService, seen_from};
+use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, wait};
+use netns_tests::world::{ATTEMPT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, wait};
 use serde_json::{Value, json};
 
 /// A target that was down is used again after it has answered for this long.
@@ -81,7 +81,7 @@ impl TwoTargets {
         for (transport, server, _) in SERVERS {
             // A preferred target that answered late once is avoided for the hold-down time.
             wait(&format!("the service by {transport} exits at {exit}"), HOLD_DOWN + PATIENCE, || {
-                let seen = seen_from(london, at(ip(server), MIRROR_PORT))?;
+                let seen = seen_from_within(london, at(ip(server), MIRROR_PORT), ATTEMPT)?;
                 ensure!(seen == exit, "TCP exits at {seen}");
                 let seen = ask_udp(london, at(ip(server), DNS), b"who asks", SHORT)?;
                 ensure!(seen == exit, "UDP exits at {seen}");

@@ -28,8 +28,8 @@ const DATAGRAM_PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 1000;
 /// At this interval the datagrams alone would take twice the limit.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(2);
-/// At 1 Mbit/s this takes 48 s, so a transfer that ends within [`PATIENCE`] was not held to that limit.
-const LARGE_BYTES: u64 = 6_000_000;
+/// At 1 Mbit/s this takes 1.5 times [`PATIENCE`], so a transfer that ends within that time was not held to that limit.
+const LARGE_BYTES: u64 = PATIENCE.as_secs() * 3 / 2 * BYTES_PER_MBIT as u64;
 
 fn set_limit(world: &World, service: &str, mbps: u32) {
     let update = ["services", "update", service, "--bandwidth-limit", &mbps.to_string(), "--wait"];
@@ -141,6 +141,6 @@ fn a_limited_upload_by_kcp_ends_when_the_server_hangs_up() {
         TcpService::start(&world.sites.server, address, |mut stream| stream.read_exact(&mut [0; 4096])).unwrap();
     let mut upload = world.sites.client.run(|| TcpStream::connect(address)).unwrap();
     upload.set_write_timeout(Some(PATIENCE)).unwrap();
-    let error = io::copy(&mut io::repeat(7).take(4 * LARGE_BYTES), &mut upload).unwrap_err();
+    let error = io::copy(&mut io::repeat(7).take(2 * LARGE_BYTES), &mut upload).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
 }

@@ -98,6 +98,6 @@ mod slow {
         // To the sender, a longer path looks like a queue that other flows keep full however much it holds back.
         download.sites.wan.as_ref().unwrap().change(|conditions| conditions.delay = ONE_WAY * 3 / 2);
         // The pacer needs some 40 round trips to decide, and begins again if the flow stalls.
-        download.wait_for_sender("the sender uses CUBIC", 4 * PATIENCE, |socket| socket.contains(" cubic "));
+        download.wait_for_sender("the sender uses CUBIC", 2 * PATIENCE, |socket| socket.contains(" cubic "));
     }
 }

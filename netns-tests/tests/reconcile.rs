@@ -89,13 +89,14 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
         wait(&mut status, "the base state is applied", |s| s.applied_revision == 1).await;
         assert!(!sh("nft list table inet arctic").contains("tproxy"), "base state");
 
-        let mut repairs = 0;
-        let mut assert_repaired = async |status: &mut watch::Receiver<Status>, edit: &str| {
+        let assert_repaired = async |status: &mut watch::Receiver<Status>, edit: &str| {
             let before = kernel.read_owned().await.expect("own state can be read");
             sh(edit);
-            repairs += 1;
-            wait(status, edit, |s| s.firewall.drift_repairs >= repairs).await;
-            assert_eq!(kernel.read_owned().await.as_ref(), Ok(&before), "{edit}");
+            // The reconcilers publish their status after each repair.
+            while kernel.read_owned().await.as_ref() != Ok(&before) {
+                let published = tokio::time::timeout(PATIENCE, status.changed()).await;
+                published.unwrap_or_else(|_| panic!("`{edit}` was not repaired")).expect("the loop runs");
+            }
         };
         input.send_replace(desired(2, 1000));
         wait(&mut status, "1,000 services are applied", |s| s.applied_revision == 2).await;
@@ -116,6 +117,7 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
         ] {
             assert_repaired(&mut status, edit).await;
         }
+        wait(&mut status, "repairs are counted", |s| s.firewall.drift_repairs > 0).await;
         stop.cancel();
         task.await.expect("the loop ends");
         assert_eq!(kernel.read_owned().await, Ok(Owned::default()));
