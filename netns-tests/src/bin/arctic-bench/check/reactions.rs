@@ -15,23 +15,32 @@ use netns_tests::lab::Lab;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, TOKYO_WAN, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, SHORT, eventually, metric, wait};
+use netns_tests::world::{DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, SHORT, eventually};
 use serde_json::Value;
 
 use super::one_service;
 use crate::verdicts::Verdicts;
+
+/// The seconds until an attempt succeeds. Unlike the waits of the tests, this does not pause longer as time passes.
+fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
+    let started = Instant::now();
+    while let Err(error) = attempt() {
+        ensure!(started.elapsed() < PATIENCE, "gave up waiting until {what}: {error:#}");
+        thread::sleep(Duration::from_millis(20));
+    }
+    Ok(started.elapsed().as_secs_f64())
+}
 
 pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
     /// After this time the kernel's TCP retransmits only every 13 s.
     const BACK_OFF: Duration = Duration::from_secs(12);
     let world = one_service(Profile::CLEAN, &["--transport", "tcp"])?;
     let wait_for_state = |is_active: bool| {
-        let took = wait("the state of the service changes", PATIENCE, || {
+        seconds_until("the state of the service changes", || {
             let services: Value = world.cluster.operator.json(&["services", "list"])?;
             ensure!((services[0]["state"] == "active") == is_active, "{services}");
             Ok(())
-        });
-        Some(took.as_secs_f64())
+        })
     };
     let drop_all =
         "nft 'table inet cut { chain input { type filter hook input priority -300; iifname to-london drop; }; }'";
@@ -40,10 +49,10 @@ pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
         ("the link is down", "ip link set to-london down", "ip link set to-london up"),
     ] {
         world.sites.tokyo.sh(cut)?;
-        verdicts.at_most(format!("{what}: until the outage is reported, s"), wait_for_state(false), 5.0);
+        verdicts.at_most(format!("{what}: until the outage is reported, s"), Some(wait_for_state(false)?), 5.0);
         thread::sleep(BACK_OFF);
         world.sites.tokyo.sh(mend)?;
-        verdicts.at_most(format!("{what}: until the recovery is reported, s"), wait_for_state(true), 5.0);
+        verdicts.at_most(format!("{what}: until the recovery is reported, s"), Some(wait_for_state(true)?), 5.0);
     }
     Ok(())
 }
@@ -68,7 +77,7 @@ pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
         serve_with(&operator, &["--or", "oslo", "--transport", transport], &[&format!("{address}/32")])?;
     }
     let wait_for_exit = |exit: IpAddr| {
-        wait(&format!("all traffic exits at {exit}"), PATIENCE, || {
+        seconds_until(&format!("all traffic exits at {exit}"), || {
             servers.iter().try_for_each(|(server, ..)| {
                 let by_tcp = seen_from_within(&sites.london, at(*server, MIRROR_PORT), SHORT)?;
                 let by_udp = ask_udp(&sites.london, at(*server, DNS), b"who asks", SHORT)?;
@@ -77,9 +86,9 @@ pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
             })
         })
     };
-    wait_for_exit(ThreeSites::TOKYO);
+    wait_for_exit(ThreeSites::TOKYO)?;
     tokyo.kill()?;
-    let took = wait_for_exit(ThreeSites::OSLO).as_secs_f64();
+    let took = wait_for_exit(ThreeSites::OSLO)?;
     verdicts.at_most("from the first target's death until all traffic uses the second, s", Some(took), 2.0);
     let switches = || operator.ok(&["events"]).map_or(0, |events| events.matches("service.switched").count());
     eventually("both services report the switch", PATIENCE, || switches() >= 2);
@@ -119,7 +128,13 @@ pub fn drift(verdicts: &mut Verdicts) -> Result<()> {
     fs::write(&path, file)?;
     cluster.operator.ok(&["compose", "apply", path.to_str().context("the path is not UTF-8")?, "--yes", "--wait"])?;
 
-    let repairs = || metric(&sites.london, "arctic_drift_repairs_total", &["firewall"]);
+    // This lists everything that the edits below change.
+    let state = || {
+        sites.london.sh("nft list tables | sort && nft -s list chain inet arctic output && \
+            nft -s list chain inet arctic input && \
+            for family in -4 -6; do ip $family rule | sort; ip $family route show table 610; done")
+    };
+    let before = state()?;
     for edit in [
         "nft flush ruleset",
         "nft flush chain inet arctic output",
@@ -130,9 +145,11 @@ pub fn drift(verdicts: &mut Verdicts) -> Result<()> {
         "ip route flush table 610",
         "ip -6 route flush table 610",
     ] {
-        let before = repairs();
         sites.london.sh(edit)?;
-        let took = eventually(&format!("`{edit}` is repaired"), PATIENCE, || repairs() > before).as_secs_f64();
+        let took = seconds_until(&format!("`{edit}` is repaired"), || {
+            ensure!(state()? == before, "the kernel's state still differs");
+            Ok(())
+        })?;
         verdicts.at_most(format!("with 1,000 services, until `{edit}` is repaired, s"), Some(took), 5.0);
     }
     Ok(())
