@@ -1,12 +1,14 @@
-//! `arctic agent run`: the node on the real operating system.
+//! `arctic agent run`: the node on the real operating system. [`arctic_agent::node::handover`] shows the sequence of a
+//! reload.
 
 pub mod ports;
 pub mod preflight;
 pub mod settings_file;
 
 use arctic_agent::node::{
-    Config, ConfigError, DataDirError, LogFormat, Node, RunError, StartError, data_dir, handover::Other, kernel::clear,
-    recovery, supervisor,
+    Config, ConfigError, DataDirError, LogFormat, Node, RecoveryToken, RunError, StartError, clear_kernel_state,
+    handover::{NewProcess, Other},
+    lock_data_dir, notify_stopping,
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::{Finding, Findings};
@@ -17,7 +19,6 @@ use arctic_host::{
     log, recent,
 };
 use arctic_linux::{HostClaim, LinuxKernel, net::TokioNet};
-use sd_notify::NotifyState;
 use settings_file::{Problem, SettingsFile};
 use std::{io::IsTerminal, os::unix::process::CommandExt, path::Path, process::Command, sync::Arc, time::Duration};
 use tokio::{
@@ -70,9 +71,9 @@ pub async fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), D
     if config.default_name.is_empty() {
         config.default_name = host_name();
     }
-    let (predecessor, retired) = match replaces {
-        Some(pid) => retire(pid, &config, &trust_roots).await?,
-        None => (None, vec![]),
+    let takeover = match replaces {
+        Some(pid) => Some(take_over(pid, &config, &trust_roots).await?),
+        None => None,
     };
     // Before anything is read or written: two agents would take the tables from each other for ever.
     let claim = claim()?;
@@ -84,46 +85,37 @@ pub async fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), D
         Arc::new(LinuxEngines::beside_the_api(streams)),
         Randomness::system().map_err(DaemonError::Randomness)?,
     );
-    data_dir::create(&config.data_dir)?;
-    let held = data_dir::lock_file(&config.data_dir)?;
+    let held = lock_data_dir(&config.data_dir)?;
     let stop = CancellationToken::new();
     let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
-    let token = recovery::renew(&config.recovery_token_path, &mut env.rng("recovery"));
+    let token = RecoveryToken::renew(&config.recovery_token_path, &mut env.rng("recovery"));
     let node = Node::start(env, config, trust_roots).await?;
     if node.identity().is_none() {
         tracing::info!("this agent is no member of a cluster yet, and waits for: arctic up --name NAME");
     }
     node.findings().set("recovery", token.as_ref().err().cloned().into_iter().collect());
     let checking = tokio::spawn(report_settings(node.findings().clone()));
-    let handover = node.handover();
-    handover.describes(&node);
-    handover.follows(retired);
-    if let Err(e) = handover.listen() {
-        tracing::warn!(error = %e, "no other agent can take over from this one without an end of its connections");
-    }
-    let reporting = tokio::spawn(supervisor::report(node.config().api_bind, handover.clone(), predecessor));
+    let handover = node.start_handover(takeover);
     let outcome = node.run(token.ok(), stop.clone()).await;
     checking.abort();
-    if outcome.is_ok() && handover.asked.is_cancelled() {
+    if outcome.is_ok() && handover.is_retiring() {
         // The data, the name and the kernel state of this host are the successor's from here on.
         drop((held, claim));
         tracing::info!("retired: connections that are open go on until they end");
-        if !handover.finish(stop).await {
+        if handover.drain(stop).await.is_err() {
             return Err(DaemonError::NoSuccessor(start_again()));
         }
     }
-    reporting.abort();
     signals.abort();
     Ok(outcome?)
 }
 
-/// The process that has retired, and all that have and can be reached.
-async fn retire(pid: u32, config: &Config, roots: &TrustRoots) -> Result<(Option<Other>, Vec<u32>), DaemonError> {
+/// Retires the agent that runs as process `pid`, unless this process could not start in its place.
+async fn take_over(pid: u32, config: &Config, roots: &TrustRoots) -> Result<NewProcess, DaemonError> {
     let failed = |source| DaemonError::Predecessor { pid, source };
     let mut other = Other::reach(pid).map_err(failed)?;
     preflight::check(config, &other.state().await.map_err(failed)?, roots).await?;
-    let retired = other.retire_and_stay(pid).await.map_err(failed)?;
-    Ok((Some(other), retired))
+    NewProcess::take_over(other, pid).await.map_err(failed)
 }
 
 /// Replaces this process by a fresh start of the same program with the same settings, and returns only if that fails. A
@@ -174,7 +166,7 @@ pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
 pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
     let kernel = LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"));
-    Ok(clear(&kernel, config.fwmark_mask).await?)
+    Ok(clear_kernel_state(&kernel, config.fwmark_mask).await?)
 }
 
 /// Held by who changes kernel state; one at a time.
@@ -207,7 +199,7 @@ fn stop_on_signal(stop: CancellationToken) -> std::io::Result<tokio::task::JoinH
             tracing::info!("{passed}: there is nothing to read anew, the agent goes on");
         };
         tracing::info!("{ended_by}: stopping");
-        supervisor::tell(NotifyState::Stopping);
+        notify_stopping();
         stop.cancel();
     }))
 }

@@ -7,11 +7,11 @@ use arctic_cluster::{
     membership::Detour,
 };
 use arctic_core::{
-    model::{ClientId, Code, CustomerId, Endpoint, LicenseId, PeerId, Rng, ScopeSet, SigningKey, UnixTime},
+    model::{ClientId, Code, CustomerId, Endpoint, LicenseId, Mono, PeerId, Rng, ScopeSet, SigningKey, UnixTime},
     wire::request::OnBehalf,
 };
 use arctic_host::{
-    env::{BoxFuture, BoxListener, BoxStream, Env, Net, SystemClock},
+    env::{BoxFuture, BoxListener, BoxStream, Clock, Engines, Env, Listener, Net},
     kernel::FakeKernel,
 };
 use serde_json::{Value, json};
@@ -24,8 +24,34 @@ use std::{
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, duplex},
-    time::sleep,
+    time::{Instant, sleep},
 };
+
+/// Follows tokio's clock. The tests pause that clock, so no timeout depends on the speed of the machine.
+pub(super) struct VirtualClock(Instant);
+
+impl VirtualClock {
+    pub(super) fn start() -> Self {
+        Self(Instant::now())
+    }
+}
+
+impl Clock for VirtualClock {
+    fn mono(&self) -> Mono {
+        Mono::from_duration(self.0.elapsed())
+    }
+    fn unix(&self) -> UnixTime {
+        UnixTime::from_secs(1_800_000_000).plus(self.0.elapsed())
+    }
+}
+
+struct NoCallers;
+
+impl Listener for NoCallers {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
+        Box::pin(std::future::pending())
+    }
+}
 
 /// What a connection to an endpoint leads to.
 pub(super) struct Played<F>(pub F);
@@ -35,7 +61,7 @@ where
     F: Fn(&Endpoint) -> BoxFuture<'static, io::Result<BoxStream>> + Send + Sync + 'static,
 {
     fn listen(&self, _addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>> {
-        Box::pin(async { Err(io::ErrorKind::AddrInUse.into()) })
+        Box::pin(async { Ok(Box::new(NoCallers) as BoxListener) })
     }
     fn resolve<'a>(&'a self, _host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
@@ -52,9 +78,23 @@ pub(super) async fn node_on(net: impl Net) -> (Node, TempDir) {
 }
 
 pub(super) async fn start(net: impl Net, kernel: FakeKernel, config: Config) -> Node {
-    let (vendor, clock) = (SigningKey::from_seed([42; 32]), Arc::new(SystemClock::new()));
-    let env = Env::new(Arc::new(net), Arc::new(kernel), clock, Arc::new(crate::api::tests::agent::Idle), [1; 32]);
+    start_with(net, kernel, crate::api::tests::agent::Idle, config).await
+}
+
+async fn start_with(net: impl Net, kernel: FakeKernel, engines: impl Engines, config: Config) -> Node {
+    let (vendor, clock) = (SigningKey::from_seed([42; 32]), Arc::new(VirtualClock::start()));
+    let env = Env::new(Arc::new(net), Arc::new(kernel), clock, Arc::new(engines), [1; 32]);
     Node::start(env, config, TrustRoots::from_keys([vendor.public()])).await.unwrap()
+}
+
+/// A member of a cluster that can run. Nobody calls its API, and it reaches nobody.
+pub(super) async fn member_with_engines(engines: impl Engines) -> (Node, TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
+    let net = Played(|_: &Endpoint| Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }) as BoxFuture<_>);
+    let node = start_with(net, FakeKernel::default(), engines, config).await;
+    bootstrap(&node, vec![]).await;
+    (node, dir)
 }
 
 async fn member_on(net: impl Net) -> (Node, TempDir) {
@@ -104,7 +144,7 @@ pub(super) fn identity(seed: u8) -> Value {
     })
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_look_passes_over_an_endpoint_that_leads_to_another_agent() {
     let net = Played(|to: &Endpoint| {
         let found = agent(&identity(if to.host() == "tokyo" { 2 } else { 3 }), Duration::ZERO);
@@ -122,7 +162,7 @@ async fn a_look_passes_over_an_endpoint_that_leads_to_another_agent() {
     assert_eq!((refused.code, refused.text.as_str()), (Code::HandshakeFailed, "handshake failed: invalid signature"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_trusted_peer_is_refused_only_where_it_is_known_to_be() {
     let net = Played(|_: &Endpoint| {
         let found = agent(&identity(2), Duration::ZERO);
@@ -141,7 +181,7 @@ async fn a_trusted_peer_is_refused_only_where_it_is_known_to_be() {
     assert_eq!(look("10.0.0.3").await, Ok(peer));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stream_to_a_peer_that_is_called_around_does_not_try_its_endpoints() {
     let called = Arc::new(Mutex::new(0));
     let count = called.clone();
@@ -158,8 +198,8 @@ async fn a_stream_to_a_peer_that_is_called_around_does_not_try_its_endpoints() {
     let open =
         async || node.open_stream(peer, &PeerCall::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
 
-    node.reached().handle_silence(peer, node.env().clock.mono());
-    node.reached().handle_detour(peer, Some((Detour::Reverse, None)));
+    node.inner.reachability.reached().handle_silence(peer, node.env().clock.mono());
+    node.inner.reachability.reached().handle_detour(peer, Some((Detour::Reverse, None)));
     assert_eq!(open().await.unwrap_err().code, Code::PeerUnreachable);
     assert_eq!(*called.lock().unwrap(), 0);
     open().await.unwrap_err();

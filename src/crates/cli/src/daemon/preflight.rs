@@ -1,16 +1,15 @@
 //! What is checked before a running agent retires, so that a successor that cannot start costs no connection. Nothing here
 //! changes the host.
 
+pub use arctic_agent::node::stored_membership;
+
 use super::ports::Port;
-use arctic_agent::{
-    node::{Config, StartError, check_data_dir, handover::State, identity},
-    store::{Store, StoreError},
-};
-use arctic_cluster::license::{LicenseDocument, LicenseError, TrustRoots};
+use arctic_agent::node::{Config, StartError, check_data_dir, handover::State};
+use arctic_cluster::license::TrustRoots;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 /// Why another agent could not take over.
@@ -56,31 +55,4 @@ pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result
         }
     }
     Ok(())
-}
-
-/// Whether the data directory holds a cluster membership, or `None` if its database cannot be read now. Fails if this
-/// program would refuse to start with the key, the schema or the license that is stored there.
-pub fn stored_membership(data_dir: &Path, roots: &TrustRoots) -> Result<Option<bool>, StartError> {
-    let identity = identity::load(data_dir)?;
-    let database = data_dir.join("arctic.db");
-    if !database.exists() {
-        return Ok(Some(false));
-    }
-    let stored = Store::peek(&database, |v| Ok((v.cluster()?.is_some() && !v.is_leaving()?, v.license()?)));
-    let document = match stored {
-        Ok((true, license)) => license.ok_or(StartError::LicenseMissing)?,
-        Ok((false, _)) => return Ok(Some(false)),
-        Err(e @ (StoreError::NewerSchema { .. } | StoreError::NewerFact { .. })) => return Err(e.into()),
-        // A real start copes with a locked database and a failing disk, so neither is a reason to refuse.
-        Err(_) => return Ok(None),
-    };
-    identity.ok_or(StartError::IdentityMissing)?;
-    let field = |name: &str| document[name].as_str().unwrap_or("unknown").to_owned();
-    let refused = |e: LicenseError| StartError::License {
-        license_id: field("license_id"),
-        key_id: field("key_id"),
-        reason: e.reason(),
-    };
-    LicenseDocument::from_value(&document).map_err(refused)?.verify(roots).map_err(refused)?;
-    Ok(Some(true))
 }

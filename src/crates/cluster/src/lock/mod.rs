@@ -1,4 +1,4 @@
-//! The cluster lock (cluster.md §9): a lease that its holder signs and gossip spreads. Sans-IO; `node/lock.rs` asks the
+//! The cluster lock (cluster.md §9): a lease that its holder signs and gossip spreads. Sans-IO; `node/cluster/lock.rs` asks the
 //! peers.
 //!
 //! What holds: a lease is held once every healthy peer has granted it. A peer grants one at a time; only what it asks for

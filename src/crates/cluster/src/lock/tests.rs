@@ -253,7 +253,7 @@ fn a_renewal_that_is_written_too_late_renews_nothing() {
 /// How long connected agents may both believe to hold the lock after they were split: one round of gossip.
 const MEETING: Duration = Duration::from_secs(15);
 const ROUND: Duration = Duration::from_secs(10);
-/// As `node/lock.rs` has them.
+/// As `node/cluster/lock.rs` has them.
 const RETRY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(5);
 

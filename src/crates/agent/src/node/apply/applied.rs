@@ -1,19 +1,22 @@
 //! Waiting until the reconcilers have applied a change: here, and at other peers (api.md §2, `?wait=applied`).
 
-use super::{Node, PeerCall};
 use crate::{
+    node::{
+        reachability::{Reachability, peer_client::PeerCall},
+        state::{LocalPeer, Shared, SharedMember},
+    },
     reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status},
-    store::Revision,
+    store::{Revision, Store},
 };
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::{
-    model::{PeerId, PeerStatus, Refused, ServiceId},
+    model::{PeerId, Refused, ServiceId},
     wire::applied::{AppliedReply, AppliedRequest, PATH, Unapplied, WAIT_MAX_S},
 };
-use arctic_host::kernel::HostSetting;
+use arctic_host::kernel::{HostSetting, Kernel};
 use serde_json::json;
-use std::time::Duration;
-use tokio::time::timeout;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::watch, time::timeout};
 
 /// Reasons of failed conditions that no retry cures.
 const LASTING_REASONS: [&str; 4] =
@@ -23,7 +26,28 @@ const ANSWER_MARGIN: Duration = Duration::from_secs(3);
 /// How long the creation of a service waits for a target to say whether it forwards.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Node {
+/// Reports which changes have not been applied yet, here or at a peer.
+pub struct ApplyProgress {
+    kernel: Arc<dyn Kernel>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    status: Arc<watch::Sender<Status>>,
+    reachability: Arc<Reachability>,
+}
+
+impl ApplyProgress {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+        Arc::new(Self {
+            kernel: shared.env.kernel.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            status: shared.status.clone(),
+            reachability: reachability.clone(),
+        })
+    }
+
     /// What the reconcilers of this host have not applied of a service when it is so, or when `within` is over.
     pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
         let within = Duration::from_millis(wish.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
@@ -35,8 +59,8 @@ impl Node {
     /// Tells the operator on which hosts a new service from here to `targets` turns on IP forwarding. Call it before
     /// the service is written, because afterwards forwarding is on.
     pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
-        let Some(own) = self.identity().map(|identity| identity.peer_id) else { return vec![] };
-        let read = self.store().read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
+        let Some(own) = self.local.identity().map(|identity| identity.peer_id) else { return vec![] };
+        let read = self.store.read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
         let Ok((peers, services)) = read else { return vec![] };
         let ends: Vec<PeerId> = targets.into_iter().chain([own]).collect();
         // A host that already has a service already forwards.
@@ -46,7 +70,7 @@ impl Node {
         for peer in peers.iter().filter(|peer| is_first(peer.peer_id)) {
             let settings = if peer.peer_id == own {
                 self.forwarding_to_turn_on().await
-            } else if self.peer_health(peer.peer_id).status == PeerStatus::Healthy {
+            } else if self.member.is_healthy(peer.peer_id) {
                 let reply = timeout(NOTICE_TIMEOUT, self.applied_at(peer.peer_id, &question)).await;
                 reply.unwrap_or_default().forwarding_to_turn_on
             } else {
@@ -65,16 +89,16 @@ impl Node {
     }
 
     async fn forwarding_to_turn_on(&self) -> Vec<String> {
-        if !self.entitlement().is_some_and(|e| e.document.features().allows(IP_TUNNEL)) {
+        if !self.local.entitlement().is_some_and(|e| e.document.features().allows(IP_TUNNEL)) {
             return vec![];
         }
-        let off = self.env().kernel.read_ip_forwarding().await.unwrap_or_default().off;
+        let off = self.kernel.read_ip_forwarding().await.unwrap_or_default().off;
         off.into_iter().map(|family| HostSetting::forwarding(family).assignment()).collect()
     }
 
     /// The same for everything that the store holds now.
     pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
-        let Revision(wanted) = *self.store().revision().borrow();
+        let Revision(wanted) = *self.store.revision().borrow();
         let late = |status: &Status| {
             let done = status.applied_revision >= wanted;
             (!done).then(|| pending(Some(Reconciler::Firewall), "OLD_REVISION", "the last change was not applied yet"))
@@ -90,7 +114,7 @@ impl Node {
             waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)],
             ..AppliedReply::default()
         };
-        match self.call_peer(peer, &call, None).await {
+        match self.reachability.call_peer(peer, &call, None).await {
             Ok(answer) if answer.status == 200 => {
                 serde_json::from_slice(&answer.body).unwrap_or_else(|e| silent(format!("malformed answer: {e}")))
             }
@@ -100,14 +124,14 @@ impl Node {
     }
 
     fn is_source_of(&self, wish: &AppliedRequest) -> bool {
-        let service = self.store().read(|v| v.service(wish.service));
-        let own = self.identity().map(|i| i.peer_id);
+        let service = self.store.read(|v| v.service(wish.service));
+        let own = self.local.identity().map(|i| i.peer_id);
         service.ok().flatten().is_some_and(|s| Some(s.body.source_peer_id) == own)
     }
 
     /// Waits until nothing is unapplied, until what is has failed for good, or for the whole time.
     async fn wait_for_status(&self, within: Duration, judge: impl Fn(&Status) -> Vec<Unapplied>) -> AppliedReply {
-        let mut status = self.inner.reconciling.status.subscribe();
+        let mut status = self.status.subscribe();
         // On time-out the last state is judged.
         let is_settled = |now: &Status| {
             let left = judge(now);

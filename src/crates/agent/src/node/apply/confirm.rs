@@ -1,10 +1,13 @@
 //! Undoes what was not confirmed in time (compose.md §5), also after a restart.
 
-use super::{Node, STORE_RETRY};
-use crate::store::StoreError;
+use crate::{
+    node::state::{LocalPeer, STORE_RETRY, Shared},
+    store::{Store, StoreError},
+};
 use arctic_cluster::membership::{self, PendingConfirm};
 use arctic_core::model::Mono;
-use std::time::Duration;
+use arctic_host::env::Clock;
+use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// Shortest and longest time to a deadline.
@@ -12,11 +15,22 @@ pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
 pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
-impl Node {
+/// Rolls back a change whose deadline passes without a confirmation.
+pub struct ConfirmTimer {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    local: Arc<LocalPeer>,
+}
+
+impl ConfirmTimer {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self { clock: shared.env.clock.clone(), store: shared.store.clone(), local: shared.local.clone() })
+    }
+
     /// Runs while the node is a member of a cluster. A deadline is counted on the monotonic clock from the moment it is
     /// seen: a wall clock that is set moves none.
-    pub(super) async fn drive_confirm(self, stop: CancellationToken) {
-        let mut revision = self.store().revision();
+    pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
+        let mut revision = self.store.revision();
         let mut counted: Option<(PendingConfirm, Mono)> = None;
         loop {
             revision.borrow_and_update();
@@ -37,8 +51,8 @@ impl Node {
 
     /// Undoes what is due; how long until something may be.
     async fn tend_confirm(&self, counted: &mut Option<(PendingConfirm, Mono)>) -> Result<Duration, StoreError> {
-        let pending = self.store().read(|v| v.pending_confirm())?;
-        let clock = &self.env().clock;
+        let pending = self.store.read(|v| v.pending_confirm())?;
+        let clock = &self.clock;
         let now = clock.mono();
         *counted = pending.map(|pending| match counted.take() {
             Some((old, due)) if (&old.id, old.deadline) == (&pending.id, pending.deadline) => (pending, due),
@@ -57,10 +71,10 @@ impl Node {
     }
 
     async fn undo(&self, due: PendingConfirm) -> Result<(), StoreError> {
-        let Some(author) = self.identity() else { return Ok(()) };
-        let now = self.env().clock.unix();
+        let Some(author) = self.local.identity() else { return Ok(()) };
+        let now = self.clock.unix();
         let id = due.id.clone();
-        let write = self.store().write_as_member(move |tx| {
+        let write = self.store.write_as_member(move |tx| {
             // Whoever confirmed meanwhile was in time.
             let Some(pending) = tx.pending_confirm()?.filter(|p| (&p.id, p.deadline) == (&due.id, due.deadline)) else {
                 return Ok::<_, StoreError>(None);

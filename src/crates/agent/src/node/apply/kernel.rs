@@ -1,13 +1,25 @@
 //! Drives engines and reconcilers: what the store says becomes kernel state and forwarding.
 
-use super::{Config, Identity, Node, OnStop, RunError};
-use crate::reconcile::{EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces};
+use crate::{
+    node::{
+        process::{
+            config::{Config, OnStop},
+            handover::Predecessors,
+            identity::Identity,
+            lifecycle::{Exit, Lifecycle, Phase},
+        },
+        reachability::paths::PathWatcher,
+        state::{EngineHandle, LocalPeer, Shared},
+    },
+    reconcile::{EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces},
+    store::Store,
+};
 use arctic_core::{
     model::{Findings, PeerId, with_causes},
     routing::{Forwarding, Paths},
 };
 use arctic_host::{
-    env::{EngineSetup, InterceptPorts, RunningEngines, TunnelState},
+    env::{Detours, EngineSetup, Env, InterceptPorts, RunningEngines, TunnelState},
     kernel::{Intercept, Kernel, KernelError, MarkMask, PolicyRouting},
 };
 use std::{
@@ -17,13 +29,11 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Host names in endpoints are resolved again so often.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
-/// How long a stop waits for processes that retired at a reload. systemd stops them together with this one.
-const RETIRED_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pauses between tries to start the engines (operations.md §2).
 const ENGINE_RETRY_FIRST: Duration = Duration::from_secs(1);
 const ENGINE_RETRY_LONGEST: Duration = Duration::from_secs(60);
@@ -31,19 +41,8 @@ const ENGINE_RETRY_LONGEST: Duration = Duration::from_secs(60);
 /// Addresses of the host names in endpoints of peers.
 type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
-#[derive(Default)]
-pub(super) struct Reconciling {
-    pub(super) wake: Notify,
-    /// How they are doing; the default before they run.
-    pub(super) status: Arc<watch::Sender<Status>>,
-    /// An orderly stop has begun.
-    stopping: CancellationToken,
-    /// The engines have nothing more to deliver, or have run out of time.
-    delivered: CancellationToken,
-}
-
 /// Removes all that is ours; what can be removed is, whatever fails.
-pub async fn clear(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelError> {
+pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelError> {
     let tables = kernel.remove_tables().await;
     let policy = kernel.set_policy(&PolicyRouting::default()).await;
     if let Err(e) = kernel.delete_flows(bound_to_tunnel(mask)).await {
@@ -55,38 +54,65 @@ pub async fn clear(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelErro
     tables.and(policy.map(drop)).and(interfaces).and(settings.map(drop)).and(forwarding.map(drop))
 }
 
-impl Node {
-    /// How the reconcilers are doing; the default before the node runs.
-    pub fn reconcile_status(&self) -> Status {
-        self.find_in_reconcile_status(Status::clone)
+/// Runs the reconcilers and the engines, and cleans up after them as the lifecycle requires.
+pub struct Applier {
+    env: Env,
+    config: Arc<Config>,
+    store: Store,
+    findings: Findings,
+    lifecycle: Arc<Lifecycle>,
+    local: Arc<LocalPeer>,
+    engines: Arc<EngineHandle>,
+    status: Arc<watch::Sender<Status>>,
+    detours: Arc<dyn Detours>,
+    paths: Arc<PathWatcher>,
+    predecessors: Arc<Predecessors>,
+    wake: Notify,
+}
+
+impl Applier {
+    pub fn new(
+        shared: &Shared,
+        detours: Arc<dyn Detours>,
+        paths: &Arc<PathWatcher>,
+        predecessors: &Arc<Predecessors>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            env: shared.env.clone(),
+            config: shared.config.clone(),
+            store: shared.store.clone(),
+            findings: shared.findings.clone(),
+            lifecycle: shared.lifecycle.clone(),
+            local: shared.local.clone(),
+            engines: shared.engines.clone(),
+            status: shared.status.clone(),
+            detours,
+            paths: paths.clone(),
+            predecessors: predecessors.clone(),
+            wake: Notify::default(),
+        })
     }
 
-    /// What `f` finds in it, without a copy of all.
-    pub fn find_in_reconcile_status<T>(&self, f: impl FnOnce(&Status) -> T) -> T {
-        f(&self.inner.reconciling.status.borrow())
-    }
-
-    /// The first step of an orderly stop. Kernel rules, relays and the other drivers must still run, because flows need them.
-    pub(super) async fn finish_deliveries(&self) {
-        self.inner.reconciling.stopping.cancel();
-        let retired = tokio::time::timeout(RETIRED_STOP_TIMEOUT, self.inner.handover.retired_processes_ended());
-        let _ = tokio::join!(self.inner.reconciling.delivered.cancelled(), retired);
+    /// Resolves the names of endpoints again, and wakes all reconcilers.
+    pub fn reconcile_now(&self) {
+        self.wake.notify_waiters();
     }
 
     /// From the start of the agent: the tables exist before the first service, and before there is a cluster.
-    pub(super) async fn drive_kernel(
-        self,
+    /// `delivering` is dropped once the engines have finished their deliveries in [`Phase::Delivering`], or when this returns.
+    pub async fn drive_kernel(
+        self: Arc<Self>,
         reserved: io::Result<Box<dyn Send>>,
+        delivering: oneshot::Sender<()>,
         stop: CancellationToken,
-    ) -> Result<(), RunError> {
-        let env = self.env();
-        let config = self.config();
+    ) {
+        let (env, config) = (&self.env, &self.config);
         let (addresses, resolved) = watch::channel(Addresses::new());
-        let (local, member) = watch::channel(self.identity().map(|identity| identity.peer_id));
+        let (local, member) = watch::channel(self.local.identity().map(|identity| identity.peer_id));
         let (state, engine_state) = watch::channel(EngineState::Off);
         let (paths, path_states) = watch::channel(Paths::new());
-        let entitlement = self.inner.licensing.entitlement.subscribe();
-        let source = StoreSource::new(self.store().clone(), member, entitlement, resolved, path_states);
+        let entitlement = self.local.entitlement_watch();
+        let source = StoreSource::new(self.store.clone(), member, entitlement, resolved, path_states);
         let (tunnel, tunnel_state) = watch::channel(TunnelState::Off);
         let (answers, engine_answers) = watch::channel(false);
         let settings = Settings {
@@ -94,11 +120,11 @@ impl Node {
             parent_interface: config.parent_interface.clone(),
             lease_rng: env.rng("leases"),
             clear_on_stop: config.on_stop == OnStop::Clear,
-            awaits_engines: self.identity().is_some(),
-            hands_over: self.inner.handover.asked.clone(),
-            findings: self.findings().clone(),
-            status: self.inner.reconciling.status.clone(),
-            forwarding: self.inner.handover.forwarding.clone(),
+            awaits_engines: self.local.identity().is_some(),
+            hands_over: self.lifecycle.retiring_token(),
+            findings: self.findings.clone(),
+            status: self.status.clone(),
+            forwarding: self.engines.forwarding.clone(),
             tunnel: tunnel_state,
             engine_answers,
             ..Settings::default()
@@ -107,8 +133,6 @@ impl Node {
         let (forwarding, forwarded) = (reconcile.forwarding(), reconcile.forwarding());
         let mut running = None;
         let engines = async {
-            let Reconciling { stopping, delivered, .. } = &self.inner.reconciling;
-            let delivering = delivered.drop_guard_ref();
             let serving = async {
                 let started = self.start_engines(reserved, forwarding, &answers, &state, &local).await;
                 let mut heard = started.tunnel();
@@ -121,7 +145,11 @@ impl Node {
                     }
                 }
             };
-            stopping.run_until_cancelled(serving).await;
+            tokio::select! {
+                biased;
+                _ = self.lifecycle.wait_for(|phase| matches!(phase, Phase::Delivering(_))) => {}
+                () = serving => {}
+            }
             if let Some(engines) = &running {
                 engines.finish_deliveries().await;
             }
@@ -132,24 +160,23 @@ impl Node {
             biased;
             () = reconcile.run(engine_state, stop.clone()) => {}
             () = self.resolve_endpoints(addresses) => {}
-            () = self.watch_paths(forwarded, paths) => {}
+            () = self.paths.watch_paths(forwarded, paths) => {}
             () = engines => {}
         }
-        if self.inner.leaving.ended.is_cancelled() {
+        if self.lifecycle.phase().exit() == Some(Exit::Leave) {
             // Nothing of a cluster that this host has left stays behind.
-            if let Err(e) = clear(&*env.kernel, config.fwmark_mask).await {
+            if let Err(e) = clear_kernel_state(&*env.kernel, config.fwmark_mask).await {
                 tracing::error!(error = %with_causes(&e), "kernel state of the left cluster was not removed");
             }
         }
         match running {
-            Some(engines) if self.inner.handover.asked.is_cancelled() => {
+            Some(engines) if self.lifecycle.phase().is_retiring() => {
                 engines.retire().await;
-                self.inner.handover.keep(engines);
+                self.engines.keep_retired(engines);
             }
             Some(engines) => engines.shutdown().await,
             None => {}
         }
-        Ok(())
     }
 
     /// Starts the engines once the node is a member, and again after a failure; services count from the first try on.
@@ -164,18 +191,18 @@ impl Node {
         if let Err(e) = &reserved {
             tracing::warn!(error = %with_causes(e), "the port of the IP tunnel cannot be bound yet");
         }
-        let mut known = self.inner.identity.subscribe();
+        let mut known = self.local.identity_watch();
         let identity = match known.wait_for(Option::is_some).await.map(|found| found.clone()) {
             Ok(Some(identity)) => identity,
             _ => return std::future::pending().await,
         };
         drop(reserved);
-        let setup = engine_setup(self.config(), &identity, self.findings().clone());
-        let retired = self.inner.handover.retired_engines();
-        let setup = EngineSetup { detours: self.detours(), retired, ..setup };
+        let setup = engine_setup(&self.config, &identity, self.findings.clone());
+        let retired = self.predecessors.engines();
+        let setup = EngineSetup { detours: self.detours.clone(), retired, ..setup };
         let mut pause = ENGINE_RETRY_FIRST;
         loop {
-            let started = self.env().engines.start(setup.clone(), forwarding.clone()).await;
+            let started = self.env.engines.start(setup.clone(), forwarding.clone()).await;
             answers.send_replace(started.as_ref().is_ok_and(|engines| engines.answers_clients()));
             let now = match &started {
                 Ok(engines) => EngineState::Ready(intercept(engines.intercept_ports())),
@@ -184,7 +211,7 @@ impl Node {
             state.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
             local.send_if_modified(|known| known.replace(identity.peer_id) != Some(identity.peer_id));
             if let Ok(engines) = started {
-                self.inner.handover.carries(&*engines);
+                self.engines.set_started(&*engines);
                 return engines;
             }
             tokio::time::sleep(pause).await;
@@ -192,10 +219,10 @@ impl Node {
         }
     }
 
-    /// Publishes the addresses behind endpoint names at each change of the store, each minute, and when a sync asks for
+    /// Publishes the addresses behind endpoint names at each change of the store, every 20 seconds, and when a sync asks for
     /// it; each publication wakes the reconcilers.
     async fn resolve_endpoints(&self, addresses: watch::Sender<Addresses>) {
-        let mut revision = self.store().revision();
+        let mut revision = self.store.revision();
         loop {
             let found = self.look_up_names().await;
             addresses.send_if_modified(|known| std::mem::replace(known, found.clone()) != found);
@@ -204,19 +231,19 @@ impl Node {
                 changed = revision.changed() => if changed.is_err() {
                     return std::future::pending().await;
                 },
-                () = self.inner.reconciling.wake.notified() => addresses.send_modify(|_| ()),
+                () = self.wake.notified() => addresses.send_modify(|_| ()),
                 () = tokio::time::sleep(RESOLVE_INTERVAL) => {}
             }
         }
     }
 
     async fn look_up_names(&self) -> Addresses {
-        let peers = self.store().read(|v| v.trusted_peers()).unwrap_or_default();
+        let peers = self.store.read(|v| v.trusted_peers()).unwrap_or_default();
         let endpoints = peers.iter().flat_map(|p| p.all_endpoints()).filter(|e| e.ip().is_none());
         let names: BTreeSet<String> = endpoints.map(|e| e.host().to_owned()).collect();
         let mut found = Addresses::new();
         for name in names {
-            match self.env().net.resolve(&name).await {
+            match self.env.net.resolve(&name).await {
                 Ok(ips) => drop(found.insert(name, ips.into_iter().collect())),
                 Err(e) => tracing::debug!(%name, error = %e, "endpoint name cannot be resolved"),
             }

@@ -1,12 +1,18 @@
 //! A host whose address or port changes tells its peers the new one at once, or with its next start (cluster.md §2): those
 //! who look for it find it again.
 
-use super::Node;
-use crate::store::{PeerRow, StoreError, Tx};
+use super::decisions::Decisions;
+use crate::{
+    node::state::{LocalPeer, Shared},
+    store::{PeerRow, Store, StoreError, Tx},
+};
 use arctic_cluster::membership::{self, Own, Whereabouts};
 use arctic_core::model::{Endpoint, UnixTime};
-use arctic_host::kernel::HostFacts;
-use std::{net::IpAddr, time::Duration};
+use arctic_host::{
+    env::Net,
+    kernel::{HostFacts, Kernel},
+};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// One change of an address is several to the kernel.
@@ -15,9 +21,28 @@ const COALESCE: Duration = Duration::from_millis(200);
 /// Until it is tried again to tell the peers, as where no way led to them.
 const RETRY: Duration = Duration::from_secs(20);
 
-impl Node {
-    pub(super) async fn drive_addresses(self, stop: CancellationToken) {
-        let mut hints = self.env().kernel.changes();
+/// Keeps the endpoints in this peer's record in line with the addresses of its host.
+pub struct AddressTracker {
+    net: Arc<dyn Net>,
+    kernel: Arc<dyn Kernel>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    decisions: Arc<Decisions>,
+}
+
+impl AddressTracker {
+    pub fn new(shared: &Shared, decisions: &Arc<Decisions>) -> Arc<Self> {
+        Arc::new(Self {
+            net: shared.env.net.clone(),
+            kernel: shared.env.kernel.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            decisions: decisions.clone(),
+        })
+    }
+
+    pub async fn drive_addresses(self: Arc<Self>, stop: CancellationToken) {
+        let mut hints = self.kernel.changes();
         loop {
             let links = hints.borrow_and_update().links;
             let Some(is_told) = stop.run_until_cancelled(self.follow_host(&[])).await else { return };
@@ -35,8 +60,8 @@ impl Node {
 
     /// Brings the own record to where the host is now, also as seen from `others`, who are no peers yet. Whether that is
     /// done; it is not while no way leads to any of them.
-    pub(super) async fn follow_host(&self, others: &[Endpoint]) -> bool {
-        let host = match self.env().kernel.read_host().await {
+    pub async fn follow_host(&self, others: &[Endpoint]) -> bool {
+        let host = match self.kernel.read_host().await {
             Ok(host) => host,
             Err(e) => {
                 tracing::debug!(error = %e, "the addresses of this host cannot be read");
@@ -49,22 +74,22 @@ impl Node {
     }
 
     async fn tell_where(&self, host: &HostFacts, others: &[Endpoint]) -> Result<bool, StoreError> {
-        let participant = self.participant()?;
-        if self.own(&participant).endpoints_are_set {
+        let participant = self.local.participant()?;
+        if self.local.own(&participant).endpoints_are_set {
             return Ok(true);
         }
         let own_id = participant.identity.peer_id;
-        let (own, places) = self.store().read::<_, StoreError>(|v| Ok((v.peer(own_id)?, v.places()?)))?;
+        let (own, places) = self.store.read::<_, StoreError>(|v| Ok((v.peer(own_id)?, v.places()?)))?;
         let Some(own) = own else { return Ok(true) };
         let listed = own.all_endpoints();
         let mut host = Whereabouts {
             addresses: host.addresses().filter(|ip| is_for_others(*ip)).collect(),
-            api_port: self.own(&participant).api_port,
+            api_port: self.local.own(&participant).api_port,
             towards_peers: vec![],
         };
         let mut is_told = true;
         if places.has_moved(&listed, &host) {
-            let peers = self.store().read(|v| v.trusted_peers())?;
+            let peers = self.store.read(|v| v.trusted_peers())?;
             // Both hosts may have a bridge with the same address, by which neither reaches the other.
             let elsewhere = |e: &Endpoint| e.ip().is_none_or(|ip| !host.addresses.contains(&ip));
             let peers = peers.iter().filter(|peer| peer.peer_id != own_id).map(PeerRow::all_endpoints);
@@ -72,7 +97,7 @@ impl Node {
             for known in &peers {
                 // The first one may be of a family that this host does not have.
                 for endpoint in known.iter().filter(|endpoint| elsewhere(endpoint)) {
-                    if let Some(ip) = self.env().net.own_address_towards(endpoint).await {
+                    if let Some(ip) = self.net.own_address_towards(endpoint).await {
                         host.towards_peers.push(ip);
                         break;
                     }
@@ -91,7 +116,7 @@ impl Node {
             tx.set_places(&membership::follow_host(tx, own, tx.places()?, &host)?)?;
             Ok::<_, StoreError>(vec![])
         };
-        self.decide(follow).await?;
+        self.decisions.decide(follow).await?;
         Ok(is_told)
     }
 }
@@ -107,7 +132,7 @@ fn is_for_others(ip: IpAddr) -> bool {
 mod tests {
     use super::*;
     use crate::node::{
-        AddPeer, Config,
+        AddPeer, Config, Node,
         tests::{bootstrap, start},
     };
     use arctic_core::model::{Code, PeerId, Rng, SigningKey};
@@ -154,7 +179,7 @@ mod tests {
     /// What the record of the agent lists once it has looked at its host.
     async fn listed(node: Node) -> Vec<String> {
         let own = node.identity().unwrap().peer_id;
-        assert!(node.follow_host(&[]).await);
+        assert!(node.inner.cluster.addresses.follow_host(&[]).await);
         let row = node.store().read(|v| v.peer(own)).unwrap().unwrap();
         let listed = row.body.as_ref().unwrap().endpoints.clone();
         assert_eq!(row.all_endpoints(), listed);
@@ -171,10 +196,10 @@ mod tests {
             membership::learn_own_endpoints(tx, own, &told, true)?;
             Ok::<_, StoreError>(vec![])
         };
-        node.decide(meet).await.unwrap();
+        node.inner.cluster.decisions.decide(meet).await.unwrap();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn after_a_start_elsewhere_the_record_says_where_the_host_is_now() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
@@ -196,7 +221,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_endpoint_that_an_operator_gave_stays_behind_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
@@ -209,7 +234,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_new_address_stands_where_the_old_one_did_and_few_old_ones_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
@@ -224,7 +249,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn while_no_way_leads_to_a_peer_it_is_not_told() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
@@ -232,12 +257,12 @@ mod tests {
         meet_a_peer(&node, &[]).await;
         assert_eq!(listed(node).await, ["10.0.0.1:8080"]);
         let node = boot_with(From(None), dir.path(), "10.0.0.2", 8080).await;
-        assert!(!node.follow_host(&[]).await, "is to be tried again");
+        assert!(!node.inner.cluster.addresses.follow_host(&[]).await, "is to be tried again");
         drop(node);
         assert_eq!(listed(boot(dir.path(), "10.0.0.2", 8080).await).await, ["10.0.0.2:8080", "10.0.0.1:8080"]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_host_without_peers_presents_its_new_address_to_the_first_one() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
@@ -255,7 +280,7 @@ mod tests {
         assert_eq!(listed(node).await, ["10.0.0.2:8080", "10.0.0.1:8080"]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_configured_address_stays_alone_when_it_moves_to_another_host() {
         let dir = tempfile::tempdir().unwrap();
         for address in ["10.0.0.1", "10.0.0.2"] {
@@ -270,7 +295,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_host_that_others_know_by_a_name_tells_its_new_port_too() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;

@@ -1,20 +1,30 @@
-//! Invitations (cluster.md §11): a member makes and redeems them, a new host asks with one for the license.
+//! Invitations (cluster.md §11): a member creates them, and gives the license to a new host that redeems one.
 
-use super::{Node, PeerCall};
+use super::{decisions::Decisions, join::malformed};
+use crate::{
+    node::{
+        process::config::Config,
+        state::{Ids, LocalPeer, Shared, not_bootstrapped},
+    },
+    store::Store,
+};
 use arctic_cluster::{
-    handshake::{Asking, INVITATION_LIFETIME, Inviter, Reason},
+    handshake::{INVITATION_LIFETIME, Invitations, Inviter, Reason},
     membership,
 };
 use arctic_core::{
-    model::{Code, Endpoint, Invitation, Refused, UnixTime},
-    wire::{
-        handshake::decode,
-        invitation::{REDEEM_PATH, Redeem, Redeemed},
-    },
+    model::{Code, Endpoint, Invitation, Refused, UnixTime, lock},
+    wire::{handshake::decode, invitation::Redeem},
 };
-use arctic_host::kernel::{DefaultRoute, HostFacts, Link};
-use serde_json::{Value, json};
-use std::net::IpAddr;
+use arctic_host::{
+    env::Clock,
+    kernel::{DefaultRoute, HostFacts, Kernel, Link},
+};
+use serde_json::Value;
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+};
 
 /// Each one that leads nowhere costs the new host 3 s, and a bootstrap has 30 s.
 const ENDPOINTS_MAX: usize = 6;
@@ -24,31 +34,56 @@ pub struct Invited {
     pub expires_at: UnixTime,
 }
 
-impl Node {
+/// The invitations that this member has created since it started.
+pub struct Invites {
+    clock: Arc<dyn Clock>,
+    kernel: Arc<dyn Kernel>,
+    config: Arc<Config>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    ids: Arc<Ids>,
+    decisions: Arc<Decisions>,
+    invitations: Mutex<Invitations>,
+}
+
+impl Invites {
+    pub fn new(shared: &Shared, decisions: &Arc<Decisions>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            kernel: shared.env.kernel.clone(),
+            config: shared.config.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            ids: shared.ids.clone(),
+            decisions: decisions.clone(),
+            invitations: Mutex::default(),
+        })
+    }
+
     /// Lets one more host in. It will look for this one where the operator called it, and where this one is known to be.
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
-        let identity = self.participant()?.identity;
-        let cluster = self.store().read(|v| v.cluster())?.ok_or_else(super::gossip::not_bootstrapped)?;
+        let identity = self.local.participant()?.identity;
+        let cluster = self.store.read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let endpoints = self.reached_at(called_at).await?;
-        let mut rng = self.fork_rng();
+        let mut rng = self.ids.fork_rng();
         let mut invitation = Invitation::mint(cluster.cluster_id, identity.key.public(), endpoints, &mut rng);
-        let clock = &self.env().clock;
+        let clock = &self.clock;
         self.invitations().add(&mut invitation, clock.mono());
         let expires_at = UnixTime::from_secs(clock.unix().plus(INVITATION_LIFETIME).as_secs());
         Ok(Invited { invitation, expires_at })
     }
 
     async fn reached_at(&self, called_at: Option<Endpoint>) -> Result<Vec<Endpoint>, Refused> {
-        let configured = self.config().advertise_endpoints.clone();
+        let configured = self.config.advertise_endpoints.clone();
         if !configured.is_empty() {
             return Ok(configured.into_iter().take(ENDPOINTS_MAX).collect());
         }
-        let own_id = self.participant()?.identity.peer_id;
-        let known = self.store().read(|v| v.peer(own_id))?.map(|own| own.all_endpoints()).unwrap_or_default();
-        let kernel = &self.env().kernel;
+        let own_id = self.local.participant()?.identity.peer_id;
+        let known = self.store.read(|v| v.peer(own_id))?.map(|own| own.all_endpoints()).unwrap_or_default();
+        let kernel = &self.kernel;
         let host = kernel.read_host().await.map_err(Refused::internal)?;
         let way_out = kernel.default_route().await.map_err(Refused::internal)?;
-        let port = self.config().api_bind.port();
+        let port = self.config.api_bind.port();
         let of_host = addresses(&host, way_out).into_iter().filter_map(|ip| Endpoint::new(&ip.to_string(), port).ok());
         let mut endpoints: Vec<Endpoint> = Vec::new();
         for endpoint in called_at.into_iter().chain(known).chain(of_host) {
@@ -65,73 +100,38 @@ impl Node {
 
     /// `POST /v1/handshake/invitation`.
     pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
-        let ask: Redeem = decode(body).map_err(super::join::malformed)?;
-        let participant = self.participant()?;
-        let (cluster, trusted) = self.store().read::<_, Refused>(|v| Ok((v.cluster()?, v.trusted_peers()?)))?;
-        let cluster = cluster.ok_or_else(super::gossip::not_bootstrapped)?;
+        let ask: Redeem = decode(body).map_err(malformed)?;
+        let participant = self.local.participant()?;
+        let (cluster, trusted) = self.store.read::<_, Refused>(|v| Ok((v.cluster()?, v.trusted_peers()?)))?;
+        let cluster = cluster.ok_or_else(not_bootstrapped)?;
         let license = &participant.entitlement.document;
         let is_known = trusted.iter().any(|peer| peer.public_key == ask.public_key);
         if !is_known && license.check_nodes(trusted.len() + 1).is_err() {
-            return Err(refused(Reason::NodeLimitExceeded));
+            return Err(invitation_refused(Reason::NodeLimitExceeded));
         }
         let inviter =
             Inviter { cluster_id: cluster.cluster_id, key: &participant.identity.key, license: license.as_value() };
-        let now = self.env().clock.mono();
+        let now = self.clock.mono();
         // A repeated request must not undo a rejection.
         let is_repeated = self.invitations().is_repeated(&ask);
-        let answer = self.invitations().redeem(&inviter, &ask, now, &mut self.fork_rng()).map_err(refused)?;
+        let answer =
+            self.invitations().redeem(&inviter, &ask, now, &mut self.ids.fork_rng()).map_err(invitation_refused)?;
         if !is_known && !is_repeated {
             let key = ask.public_key;
-            self.decide(move |tx, own, now| membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]))
+            self.decisions
+                .decide(move |tx, own, now| membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]))
                 .await?;
         }
         tracing::info!(key = %ask.public_key, "an invitation was redeemed");
         serde_json::to_value(answer).map_err(Refused::internal)
     }
 
-    /// Asks the member that made the invitation for the license of its cluster.
-    pub async fn license_by(&self, invitation: &Invitation) -> Result<Value, Refused> {
-        let own = {
-            let _turn = self.inner.membership_turn.lock().await;
-            self.check_unbootstrapped()?;
-            self.identity_or_mint(self.env().clock.unix())?
-        };
-        let mut rng = self.fork_rng();
-        let (mut refusal, mut tried) = (None, Vec::new());
-        for endpoint in &invitation.endpoints {
-            let asking = Asking::new(invitation, &own.key, &mut rng);
-            let call = PeerCall::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
-            let reason = match self.client().call(endpoint, &call).await {
-                Err(e) => super::join::dial_failure(e),
-                Ok(answer) => match decode::<Redeemed>(&answer.body) {
-                    Ok(redeemed) => match asking.license_in(&redeemed) {
-                        Some(license) => return Ok(license),
-                        None => Reason::InvalidSignature,
-                    },
-                    Err(_) => decode(&answer.body).map_or(Reason::UnexpectedAnswer, |body| Reason::of_answer(&body)),
-                },
-            };
-            tracing::info!(%endpoint, "an invitation was not redeemed: {reason}");
-            tried.push(format!("{endpoint}: {}", reason.short()));
-            // An address may lead to another cluster's agent, which knows no invitation of ours.
-            if reason.is_definite() && refusal.is_none_or(|known| known == Reason::InvitationUnknown) {
-                refusal = Some(reason);
-            }
-        }
-        let refused = match refusal {
-            Some(reason) => refused(reason),
-            None => Refused::new(Code::PeerUnreachable, "the member that made the invitation cannot be reached")
-                .with_hint("open its port to this host, or set ADVERTISE_ENDPOINTS there and make another invitation"),
-        };
-        Err(refused.with_details(json!({ "tried": tried })))
-    }
-
     fn invitations(&self) -> std::sync::MutexGuard<'_, arctic_cluster::handshake::Invitations> {
-        super::lock(&self.inner.handshakes.invitations)
+        lock(&self.invitations)
     }
 }
 
-fn refused(reason: Reason) -> Refused {
+pub fn invitation_refused(reason: Reason) -> Refused {
     let hint = match reason {
         Reason::NodeLimitExceeded => "arctic license status",
         _ => "make another one at a member: arctic peers invite",

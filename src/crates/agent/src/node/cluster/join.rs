@@ -1,32 +1,44 @@
 //! Drives the handshake machines: as initiator for `peers add` and for discovered peers, as responder for others.
 
 mod approval;
+pub mod examine;
 
-use super::{
-    CallError, Identity, Node, PeerAnswer, PeerCall,
-    peer_client::{Connection, PeerClient},
+use super::{addresses::AddressTracker, decisions::Decisions};
+use crate::{
+    node::{
+        compat,
+        events::{Events, audit::AuditLog},
+        process::config::Config,
+        reachability::{
+            Reachability,
+            peer_client::{CallError, Connection, PeerAnswer, PeerCall, PeerClient},
+        },
+        state::{Ids, LocalPeer, Participant, Shared, SharedMember, peers},
+    },
+    store::{PeerRow, Revision, Store, StoreError},
 };
-use crate::store::{PeerRow, Revision, StoreError};
 use arctic_cluster::{
     handshake::{
-        self, Accepted, Event, Ground, Initiator, Invitations, PendingReverse, Purpose, REVERSE_BUDGET, Reason, Reply,
-        Request, Responder, ReverseAnswer, Target,
+        self, Accepted, Event, Ground, Initiator, PendingReverse, Purpose, REVERSE_BUDGET, Reason, Reply, Request,
+        Responder, ReverseAnswer, Target,
     },
     license::Entitlement,
-    membership::{self, Acceptance, By, HandshakeContext, Member, Own, Then, VOUCHER_CHECK_INTERVAL},
+    membership::{self, Acceptance, By, HandshakeContext, Member, Then},
 };
 use arctic_core::{
-    model::{Code, Endpoint, PeerId, PublicKey, Refused, Rng},
-    wire::handshake::{
-        Finish, IDENTITY_PATH, Identity as PeerIdentity, Init, MessageError, SessionId, decode, default_api_port,
-    },
+    model::{Code, Endpoint, Mono, PeerId, PublicKey, Refused, Rng, lock},
+    wire::handshake::{Finish, IDENTITY_PATH, Identity as PeerIdentity, Init, MessageError, SessionId, decode},
 };
-use arctic_host::env::Env;
+use arctic_host::{
+    env::{Clock, Net},
+    kernel::Kernel,
+};
+use hyper::upgrade::OnUpgrade;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::time::timeout;
@@ -34,9 +46,6 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// Of [`REVERSE_BUDGET`], for the address of one name.
 const NAME_WITHIN: Duration = Duration::from_secs(1);
-
-const LICENSE_REVEALED: &str = "the peer answered like an older release, so it was sent the license before it had proved its \
-    own. This was allowed because it is on a private network. Use --public-key to be sure which host receives it.";
 
 /// An operator's wish to join another agent to the cluster.
 #[derive(Debug, Clone)]
@@ -56,15 +65,9 @@ pub struct Added {
     pub warnings: Vec<String>,
 }
 
-/// What makes this node a member of a cluster, beside the store.
-pub(super) struct Participant {
-    pub(super) identity: Arc<Identity>,
-    pub(super) entitlement: Arc<Entitlement>,
-}
-
 /// This side of a handshake as of one state of the store and one of the license.
 #[derive(Clone)]
-pub(super) struct CachedContext {
+struct CachedContext {
     revision: Revision,
     entitlement: Arc<Entitlement>,
     context: Arc<HandshakeContext>,
@@ -76,37 +79,102 @@ impl CachedContext {
     }
 }
 
-/// Those that others begin, and by what they are judged.
-#[derive(Default)]
-pub(super) struct Handshakes {
-    pub(super) responder: Mutex<Responder>,
-    pub(super) invitations: Mutex<Invitations>,
-    /// What handshakes were judged against last.
-    pub(super) context: Mutex<Option<CachedContext>>,
+/// Both roles of the handshake with which two agents come to trust each other.
+pub struct Handshakes {
+    clock: Arc<dyn Clock>,
+    net: Arc<dyn Net>,
+    kernel: Arc<dyn Kernel>,
+    config: Arc<Config>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    ids: Arc<Ids>,
+    events: Arc<Events>,
+    audit: Arc<AuditLog>,
+    reachability: Arc<Reachability>,
+    decisions: Arc<Decisions>,
+    addresses: Arc<AddressTracker>,
+    /// The handshakes that other hosts have begun.
+    responder: Mutex<Responder>,
+    /// What the last handshake was judged against.
+    context: Mutex<Option<CachedContext>>,
 }
 
-impl Node {
+impl Handshakes {
+    pub fn new(
+        shared: &Shared,
+        reachability: &Arc<Reachability>,
+        decisions: &Arc<Decisions>,
+        addresses: &Arc<AddressTracker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            net: shared.env.net.clone(),
+            kernel: shared.env.kernel.clone(),
+            config: shared.config.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            ids: shared.ids.clone(),
+            events: shared.events.clone(),
+            audit: shared.audit.clone(),
+            reachability: reachability.clone(),
+            decisions: decisions.clone(),
+            addresses: addresses.clone(),
+            responder: Mutex::default(),
+            context: Mutex::default(),
+        })
+    }
+
+    /// Wipes the keys of handshakes that are over; when the next ones have to go.
+    pub fn expire_handshakes(&self, now: Mono) -> Option<Mono> {
+        let mut responder = self.responder();
+        responder.handle_timeout(now);
+        responder.poll_timeout().map(|(due, _)| due)
+    }
+
+    /// `POST /v1/handshake/reverse`: holds a connection for the callback of a handshake that is in progress.
+    pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
+        let responder = self.responder();
+        self.reachability.hold_call_back(session, switched, |session| responder.knows(session))
+    }
+
+    /// The number of handshakes that other hosts have begun and not finished.
+    #[cfg(test)]
+    pub fn open_handshakes(&self) -> usize {
+        self.responder().open_sessions()
+    }
+
+    /// Drops the cached context, which holds the key and the license, when this peer leaves its cluster.
+    pub fn forget_context(&self) {
+        *self.cached_context() = None;
+    }
+
+    fn responder(&self) -> MutexGuard<'_, Responder> {
+        lock(&self.responder)
+    }
+
     /// `peers add`: returns when the handshake succeeded or finally failed.
-    pub async fn add_peer(&self, wish: AddPeer) -> Result<Added, Refused> {
+    pub async fn add_peer(self: &Arc<Self>, wish: AddPeer) -> Result<Added, Refused> {
         self.add_peer_with(wish, false).await
     }
 
     /// As [`Self::add_peer`]. `may_reveal_license`: the caller may read the license, so this agent may also send it to an
     /// agent of an older release (cluster.md §4).
-    pub async fn add_peer_with(&self, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
+    pub async fn add_peer_with(self: &Arc<Self>, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         let target = self.wished(&wish, Purpose::Add).await?;
         // Who had no peers yet told nobody that it has moved.
-        self.follow_host(&wish.endpoints).await;
+        self.addresses.follow_host(&wish.endpoints).await;
         self.handshake(target, wish.name, may_reveal_license).await
     }
 
     /// Whom an operator named; this agent itself is refused.
-    pub(super) async fn wished(&self, wish: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
-        let context = self.handshake_context(&self.participant()?)?;
-        let places = self.store().read(|v| v.places())?;
+    pub async fn wished(&self, wish: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
+        let context = self.handshake_context(&self.local.participant()?)?;
+        let places = self.store.read(|v| v.places())?;
         let here: BTreeSet<IpAddr> =
-            self.env().kernel.read_host().await.map(|host| host.addresses().collect()).unwrap_or_default();
-        let api_port = self.config().api_bind.port();
+            self.kernel.read_host().await.map(|host| host.addresses().collect()).unwrap_or_default();
+        let api_port = self.config.api_bind.port();
         let is_own = |e: &&Endpoint| {
             let is_loopback = e.host() == "localhost" || e.ip().is_some_and(|ip| ip.is_loopback());
             // An address that this host had may be another's now.
@@ -119,67 +187,50 @@ impl Node {
         Ok(Target { endpoints: wish.endpoints.clone(), pinned_key: wish.public_key, expected_peer: None, purpose })
     }
 
-    pub(super) fn initiator(&self, target: Target) -> Result<Initiator, StoreError> {
+    pub fn initiator(&self, target: Target) -> Result<Initiator, StoreError> {
         let mut moved = BTreeSet::new();
         if target.purpose != Purpose::Join {
-            let peers = self.store().read(|v| v.trusted_peers())?;
+            let peers = self.store.read(|v| v.trusted_peers())?;
             let is_elsewhere = |peer: &&PeerRow| {
                 let known = peer.all_endpoints();
                 target.endpoints.iter().any(|endpoint| !known.contains(endpoint))
             };
             moved.extend(peers.iter().filter(is_elsewhere).map(|peer| peer.peer_id));
         }
-        Ok(Initiator::new(target, self.env().clock.mono()).with_moved(moved))
-    }
-
-    /// Keeps what this agent says of its peers valid, and what others say of strangers (cluster.md §4).
-    pub(super) async fn drive_vouchers(self, stop: CancellationToken) {
-        loop {
-            match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {
-                Ok(()) | Err(StoreError::NotAMember) => {}
-                Err(e) => {
-                    tracing::error!(error = %e, "vouchers were not looked after; it is tried again within the hour")
-                }
-            }
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(VOUCHER_CHECK_INTERVAL) => {}
-            }
-        }
+        Ok(Initiator::new(target, self.clock.mono()).with_moved(moved))
     }
 
     /// A handshake of the agent's own accord with a peer whose key is held from a voucher.
-    pub(super) async fn join_once(&self, peer: PeerId, endpoints: Vec<Endpoint>) {
+    pub async fn join_once(self: &Arc<Self>, peer: PeerId, endpoints: Vec<Endpoint>) {
         let target = Target { endpoints, pinned_key: None, expected_peer: Some(peer), purpose: Purpose::Join };
-        let node = self.clone();
+        let this = self.clone();
         // Its end is noted also where it ends by a defect of ours: otherwise it would run for ever.
-        let handshake = AbortOnDropHandle::new(tokio::spawn(async move { node.handshake(target, None, false).await }));
+        let handshake = AbortOnDropHandle::new(tokio::spawn(async move { this.handshake(target, None, false).await }));
         let outcome = handshake.await.map_err(Refused::internal).and_then(|ended| ended);
         // The peer may have begun one as well, which succeeded.
-        let failed = outcome.is_err() && !self.trusts(peer);
-        self.with_member(|member, now| member.attempts.handle_end(peer, failed, now));
-        self.look_for_events();
-        self.inner.gossip.wake.notify_one();
+        let failed = outcome.is_err() && !peers::is_trusted(&self.store, peer);
+        self.member.with(|member, now| member.attempts.handle_end(peer, failed, now));
+        self.events.wake_observer();
+        self.member.wake_driver();
     }
 
     async fn handshake(
-        &self,
+        self: &Arc<Self>,
         target: Target,
         name: Option<String>,
         may_reveal_license: bool,
     ) -> Result<Added, Refused> {
-        let clock = &self.env().clock;
-        let mut rng = self.fork_rng();
-        let initiator_id = self.participant()?.identity.peer_id;
+        let clock = &self.clock;
+        let mut rng = self.ids.fork_rng();
+        let initiator_id = self.local.participant()?.identity.peer_id;
         let joined = target.expected_peer.filter(|_| target.purpose == Purpose::Join);
         let mut machine = self.initiator(target)?.with_license_fallback(may_reveal_license);
         let mut called_host = String::new();
         loop {
             if let Some(event) = machine.poll_event() {
-                let revealed = machine.has_revealed_license_blindly().then(|| LICENSE_REVEALED.to_owned());
+                let revealed = machine.has_revealed_license_blindly().then(|| compat::LICENSE_REVEALED.to_owned());
                 if revealed.is_some() {
-                    tracing::warn!(host = called_host, "{LICENSE_REVEALED}");
+                    tracing::warn!(host = called_host, "{}", compat::LICENSE_REVEALED);
                 }
                 return match event {
                     Event::Done(accepted) => {
@@ -193,10 +244,12 @@ impl Node {
                         tracing::warn!(initiator = %initiator_id, attempts = failure.attempts, details = %failure.details(),
                             tried = ?failure.tried, "{failure}");
                         let ends_trust = |peer: &PeerId| {
-                            self.with_member(|member, _| member.ends_trust(*peer, &failure)) == Some(true)
+                            self.member.with(|member, _| member.ends_trust(*peer, &failure)) == Some(true)
                         };
                         if let Some(peer) = joined.filter(ends_trust) {
-                            self.decide(move |tx, own, now| Member::withdraw_trust(tx, own, peer, now)).await?;
+                            self.decisions
+                                .decide(move |tx, own, now| Member::withdraw_trust(tx, own, peer, now))
+                                .await?;
                         }
                         let refused = Refused::from(&failure);
                         let hints =
@@ -209,10 +262,10 @@ impl Node {
                 let reply = match &call.request {
                     // Who is meant is known: then it is enough that this host reaches it.
                     Request::Finish(finish) if machine.knows_responder() => {
-                        let (node, endpoint, session) = (self.clone(), call.endpoint.clone(), finish.session);
+                        let (this, endpoint, session) = (self.clone(), call.endpoint.clone(), finish.session);
                         let _call_back = AbortOnDropHandle::new(tokio::spawn(async move {
-                            let connected = node.connect_for_handshake(&endpoint, joined).await;
-                            let offered = async { node.offer_call_back(connected?, session).await };
+                            let connected = this.connect_for_handshake(&endpoint, joined).await;
+                            let offered = async { this.reachability.offer_call_back(connected?, session).await };
                             if let Err(e) = offered.await {
                                 tracing::debug!(%endpoint, error = %e, "no call back by a connection from here");
                             }
@@ -222,7 +275,8 @@ impl Node {
                     _ => self.make_call(&call, joined).await,
                 };
                 if matches!((&call.request, &reply), (Request::Finish(_), Ok(Reply::Refused(_)))) {
-                    machine.set_private_network(is_on_private_network(self.env(), &call.endpoint).await);
+                    let is_private = compat::is_on_private_network(&*self.net, &call.endpoint, NAME_WITHIN).await;
+                    machine.set_private_network(is_private);
                 }
                 call.endpoint.host().clone_into(&mut called_host);
                 self.take_handshake_reply(&mut machine, reply, &mut rng)?;
@@ -233,20 +287,20 @@ impl Node {
         }
     }
 
-    pub(super) fn take_handshake_reply(
+    pub fn take_handshake_reply(
         &self,
         machine: &mut Initiator,
         reply: Result<Reply, Reason>,
         rng: &mut Rng,
     ) -> Result<(), Refused> {
-        let participant = self.participant()?;
+        let participant = self.local.participant()?;
         let context = self.handshake_context(&participant)?;
-        machine.handle_reply(context.here(self.own(&participant)), reply, self.env().clock.mono(), rng);
+        machine.handle_reply(context.here(self.local.own(&participant)), reply, self.clock.mono(), rng);
         Ok(())
     }
 
     fn warnings(&self, accepted: &Accepted) -> Vec<String> {
-        let own = self.entitlement().filter(|_| accepted.license_differs);
+        let own = self.local.entitlement().filter(|_| accepted.license_differs);
         let text = |own: Arc<Entitlement>| {
             let (own, other) = (own.document.license_id(), accepted.license_id);
             format!("the licenses differ: {own} here, {other} on the peer; each agent enforces the limits of its own")
@@ -256,73 +310,70 @@ impl Node {
 
     /// To the endpoint; a peer that is meant by its id may be reached otherwise.
     async fn connect_for_handshake(&self, endpoint: &Endpoint, meant: Option<PeerId>) -> Result<Connection, CallError> {
-        let Some(peer) = meant else { return self.client().connect(endpoint).await };
-        let clock = &self.env().clock;
+        let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
+        let clock = &self.clock;
         let mut failed = None;
-        if !self.reached().is_called_around(peer, clock.mono()) {
-            match self.client().connect(endpoint).await {
+        if !self.reachability.reached().is_called_around(peer, clock.mono()) {
+            match self.reachability.client().connect(endpoint).await {
                 Ok(connection) => return Ok(connection),
                 Err(e) => failed = Some(e),
             }
-            self.reached().handle_silence(peer, clock.mono());
+            self.reachability.reached().handle_silence(peer, clock.mono());
         }
-        let connected = self.connect_around(peer).await;
-        self.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| (*detour, None)));
+        let connected = self.reachability.connect_around(peer).await;
+        self.reachability.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| (*detour, None)));
         connected.map(|(connection, _)| connection).map_err(|e| failed.unwrap_or(e))
     }
 
-    pub(super) async fn make_call(
-        &self,
-        call: &handshake::HandshakeCall,
-        meant: Option<PeerId>,
-    ) -> Result<Reply, Reason> {
+    pub async fn make_call(&self, call: &handshake::HandshakeCall, meant: Option<PeerId>) -> Result<Reply, Reason> {
         let http = match &call.request {
             Request::Identity => PeerCall::get(IDENTITY_PATH),
             other => PeerCall::post(other.path(), other.body()),
         };
         tracing::debug!(endpoint = %call.endpoint, path = call.request.path(), "handshake call");
         let connection = self.connect_for_handshake(&call.endpoint, meant).await.map_err(dial_failure)?;
-        let answer = self.client().call_over(connection, &http).await.map_err(dial_failure)?;
+        let answer = self.reachability.client().call_over(connection, &http).await.map_err(dial_failure)?;
         Ok(Reply::decode(&call.request, answer.status, &answer.body))
     }
 
     /// `POST /v1/handshake/init`; `source` is the address of the caller.
     pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let init: Init = decode(body).map_err(malformed)?;
-        let participant = self.participant()?;
+        let participant = self.local.participant()?;
         let context = self.handshake_context(&participant)?;
-        let mut rng = self.fork_rng();
-        let now = self.env().clock.mono();
-        let response = self.responder().handle_init(context.here(self.own(&participant)), source, &init, now, &mut rng);
+        let mut rng = self.ids.fork_rng();
+        let now = self.clock.mono();
+        let response =
+            self.responder().handle_init(context.here(self.local.own(&participant)), source, &init, now, &mut rng);
         let response = response.inspect_err(|refusal| {
             tracing::info!(initiator = %init.peer_id, responder = %context.local.peer_id, %source,
                 cause = refusal.cause, "{refusal}");
         })?;
         // Its keys have to go with it.
-        self.inner.gossip.wake.notify_one();
-        self.follow(vec![Then::Contacted(init.peer_id)])?;
+        self.member.wake_driver();
+        self.decisions.follow(vec![Then::Contacted(init.peer_id)])?;
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
     /// `POST /v1/handshake/finish`: proves the initiator, calls it back, and stores it.
-    pub async fn handshake_finish(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
+    pub async fn handshake_finish(self: &Arc<Self>, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let finish: Finish = decode(body).map_err(malformed)?;
-        let participant = self.participant()?;
+        let participant = self.local.participant()?;
         let context = self.handshake_context(&participant)?;
-        let clock = &self.env().clock;
+        let clock = &self.clock;
         let log = |refusal: &handshake::Refusal| {
             tracing::warn!(responder = %context.local.peer_id, %source, cause = refusal.cause, "{refusal}");
         };
-        let here = context.here(self.own(&participant));
+        let here = context.here(self.local.own(&participant));
         let pending = self.responder().handle_finish(here, &finish, clock.mono()).inspect_err(log)?;
         let (answer, is_reverse) = self.call_back(&pending).await;
         // The store may have moved on during the call back.
         let context = self.handshake_context(&participant)?;
-        let mut rng = self.fork_rng();
+        let mut rng = self.ids.fork_rng();
         let (response, accepted) = self
             .responder()
             .confirm_reverse(
-                context.here(self.own(&participant)),
+                context.here(self.local.own(&participant)),
                 &pending.session,
                 &answer,
                 clock.mono(),
@@ -334,19 +385,19 @@ impl Node {
         self.accept(accepted, By::Peer, source.to_string()).await?;
         if is_reverse {
             // From the next answer on it opens connections to this host.
-            self.reached().handle_silence(peer, clock.mono());
+            self.reachability.reached().handle_silence(peer, clock.mono());
         }
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
     /// Calls a proven initiator where it can be reached; where that leads nowhere, by a connection that it opens for this.
     /// Whether that was what served.
-    pub(super) async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
+    pub async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
         let (mut answers, mut by_reverse) = (Vec::new(), None);
         let have_failed = CancellationToken::new();
         // The first that is answered by the right peer ends both: an error to them.
         let at_endpoints = async {
-            call_back_at(self.env(), self.client(), pending, &mut answers).await;
+            call_back_at(&*self.net, self.reachability.client(), pending, &mut answers).await;
             if answers.last().is_some_and(|last| pending.is_decided_by(last)) {
                 return Err(());
             }
@@ -376,34 +427,19 @@ impl Node {
     }
 
     async fn ask_by_reverse(&self, session: SessionId) -> Option<Result<PeerIdentity, Reason>> {
-        let connection = self.take_call_back(session).await?;
-        Some(identity_in(self.client().call_over(connection, &PeerCall::get(IDENTITY_PATH)).await))
-    }
-
-    pub(super) fn participant(&self) -> Result<Participant, StoreError> {
-        let both = self.identity().zip(self.entitlement()).filter(|_| !self.inner.leaving.begun.load(Ordering::SeqCst));
-        both.map(|(identity, entitlement)| Participant { identity, entitlement }).ok_or(StoreError::NotAMember)
-    }
-
-    pub(super) fn own<'a>(&'a self, participant: &'a Participant) -> Own<'a> {
-        Own {
-            author: &participant.identity,
-            entitlement: &participant.entitlement,
-            licenses: self.trust_roots(),
-            api_port: self.config().api_bind.port().try_into().unwrap_or(default_api_port()),
-            endpoints_are_set: !self.config().advertise_endpoints.is_empty(),
-        }
+        let connection = self.reachability.take_call_back(session).await?;
+        Some(identity_in(self.reachability.client().call_over(connection, &PeerCall::get(IDENTITY_PATH)).await))
     }
 
     /// Read anew only where something has changed: strangers make an agent ask for it.
     fn handshake_context(&self, participant: &Participant) -> Result<Arc<HandshakeContext>, StoreError> {
         // Before the store is read: what is committed meanwhile makes it out of date.
-        let revision = *self.store().revision().borrow();
+        let revision = *self.store.revision().borrow();
         let known = self.cached_context().clone();
         if let Some(known) = known.filter(|known| known.is_of(revision, &participant.entitlement)) {
             return Ok(known.context);
         }
-        let context = self.store().read(|v| membership::handshake_context(v, self.own(participant)))?;
+        let context = self.store.read(|v| membership::handshake_context(v, self.local.own(participant)))?;
         let context = Arc::new(context.ok_or(StoreError::NotAMember)?);
         let entitlement = participant.entitlement.clone();
         *self.cached_context() = Some(CachedContext { revision, entitlement, context: context.clone() });
@@ -411,41 +447,41 @@ impl Node {
     }
 
     fn cached_context(&self) -> MutexGuard<'_, Option<CachedContext>> {
-        super::lock(&self.inner.handshakes.context)
+        lock(&self.context)
     }
 
     /// Takes a proven peer in. `address` is the other end of the handshake.
-    async fn accept(&self, accepted: Accepted, begun: By, address: String) -> Result<(), Refused> {
-        let (own_id, peer) = (self.participant()?.identity.peer_id, accepted.peer_id);
+    async fn accept(self: &Arc<Self>, accepted: Accepted, begun: By, address: String) -> Result<(), Refused> {
+        let (own_id, peer) = (self.local.participant()?.identity.peer_id, accepted.peer_id);
         let (initiator, responder) = if begun == By::Peer { (peer, own_id) } else { (own_id, peer) };
         if accepted.license_differs {
             tracing::warn!(%peer, license = %accepted.license_id, "peer runs on another issue of the license");
         }
-        let (node, participant, now) = (self.clone(), self.participant()?, self.env().clock.unix());
+        let (this, participant, now) = (self.clone(), self.local.participant()?, self.clock.unix());
         let known = self.handshake_context(&participant)?.held.ground_for(&peer, &accepted.public_key);
         let ground = match begun {
             By::Peer => known.unwrap_or(Ground::License),
             By::Operator(_) => known.filter(|ground| *ground == Ground::Approval).unwrap_or(Ground::Operator),
             By::Agent => Ground::Voucher,
         };
-        let accepting = self.store().write_as_member(move |tx| -> Result<_, Refused> {
+        let accepting = self.store.write_as_member(move |tx| -> Result<_, Refused> {
             let is_renewal = tx.peer(peer)?.is_some_and(|row| row.trusted);
-            Ok((is_renewal, Member::accept(tx, node.own(&participant), &Acceptance { accepted, begun, now })?))
+            Ok((is_renewal, Member::accept(tx, this.local.own(&participant), &Acceptance { accepted, begun, now })?))
         });
         let (is_renewal, steps) = accepting.await?;
         self.responder().waiting.forget(peer);
         if !is_renewal {
             self.audit_join(peer, ground, address);
         }
-        self.follow(steps)?;
+        self.decisions.follow(steps)?;
         tracing::info!(%initiator, %responder, "handshake succeeded");
         Ok(())
     }
 }
 
-async fn call_back_at(env: &Env, client: &PeerClient, pending: &PendingReverse, answers: &mut Vec<ReverseAnswer>) {
+async fn call_back_at(net: &dyn Net, client: &PeerClient, pending: &PendingReverse, answers: &mut Vec<ReverseAnswer>) {
     while let Some(endpoint) = pending.next(answers) {
-        let result = if has_address(env, endpoint).await {
+        let result = if has_address(net, endpoint).await {
             identity_in(client.call(endpoint, &PeerCall::get(IDENTITY_PATH)).await)
         } else {
             Err(Reason::NameNotFound)
@@ -455,36 +491,23 @@ async fn call_back_at(env: &Env, client: &PeerClient, pending: &PendingReverse, 
 }
 
 /// A name server that does not answer leaves time for the next endpoint.
-async fn has_address(env: &Env, endpoint: &Endpoint) -> bool {
+async fn has_address(net: &dyn Net, endpoint: &Endpoint) -> bool {
     if endpoint.ip().is_some() {
         return true;
     }
-    let found = timeout(NAME_WITHIN, env.net.resolve(endpoint.host())).await;
+    let found = timeout(NAME_WITHIN, net.resolve(endpoint.host())).await;
     found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty()))
-}
-
-/// Whether every address of the endpoint is a private or loopback address.
-async fn is_on_private_network(env: &Env, endpoint: &Endpoint) -> bool {
-    let is_private = |ip: &IpAddr| match ip.to_canonical() {
-        IpAddr::V4(ip) => ip.is_private() || ip.is_loopback(),
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_loopback(),
-    };
-    if let Some(ip) = endpoint.ip() {
-        return is_private(&ip);
-    }
-    let found = timeout(NAME_WITHIN, env.net.resolve(endpoint.host())).await;
-    found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty() && addresses.iter().all(is_private)))
 }
 
 fn identity_in(answer: Result<PeerAnswer, CallError>) -> Result<PeerIdentity, Reason> {
     decode_identity(&answer.map_err(dial_failure)?.body)
 }
 
-pub(super) fn decode_identity(body: &[u8]) -> Result<PeerIdentity, Reason> {
+pub fn decode_identity(body: &[u8]) -> Result<PeerIdentity, Reason> {
     decode(body).map_err(|_| Reason::ConnectionFailed)
 }
 
-pub(super) fn dial_failure(e: CallError) -> Reason {
+pub fn dial_failure(e: CallError) -> Reason {
     match e {
         CallError::Refused => Reason::ConnectionRefused,
         CallError::Timeout | CallError::NoAnswer => Reason::ConnectionTimeout,
@@ -496,6 +519,6 @@ pub(super) fn dial_failure(e: CallError) -> Reason {
     }
 }
 
-pub(super) fn malformed(e: MessageError) -> Refused {
+pub fn malformed(e: MessageError) -> Refused {
     handshake::Refusal::from(e).into()
 }

@@ -1,8 +1,10 @@
 //! Keeps the license and its effective time, takes renewals, and publishes what the agent is entitled to
 //! (licensing.md §3-5).
 
-use super::{Identity, Node};
-use crate::store::StoreError;
+use crate::{
+    node::state::{LocalPeer, Shared, SharedMember},
+    store::{Store, StoreError},
+};
 use arctic_cluster::{
     license::{
         ClockSnapshot, EffectiveClock, Entitlement, LicenseDocument, MARK_PERSIST_INTERVAL, State, TICK_INTERVAL,
@@ -10,14 +12,14 @@ use arctic_cluster::{
     },
     membership,
 };
-use arctic_core::model::{Code, Refused, UnixTime};
+use arctic_core::model::{Code, Refused, UnixTime, lock};
+use arctic_host::env::Clock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How often the log repeats the warnings of a license that should be renewed (licensing.md §3).
@@ -26,7 +28,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const TICK_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The license of this node and the clock that it goes by.
-pub(super) struct Licensed {
+pub struct Licensed {
     document: Arc<LicenseDocument>,
     clock: EffectiveClock,
     /// The effective time at which the log had the warnings last.
@@ -35,7 +37,7 @@ pub(super) struct Licensed {
 
 /// What a restart continues from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KeptLicensing {
+pub struct KeptLicensing {
     #[serde(flatten)]
     clock: ClockSnapshot,
     #[serde(default)]
@@ -44,7 +46,7 @@ pub(super) struct KeptLicensing {
 
 impl Licensed {
     /// At bootstrap: the wall clock is taken as it is.
-    pub(super) fn new(document: Arc<LicenseDocument>, clock: EffectiveClock) -> Self {
+    pub fn new(document: Arc<LicenseDocument>, clock: EffectiveClock) -> Self {
         Self { document, clock, warned_at: None }
     }
 
@@ -52,11 +54,11 @@ impl Licensed {
         Arc::new(Entitlement::new(self.document.clone(), &self.clock))
     }
 
-    pub(super) fn document(&self) -> Arc<LicenseDocument> {
+    pub fn document(&self) -> Arc<LicenseDocument> {
         self.document.clone()
     }
 
-    pub(super) fn kept(&self) -> KeptLicensing {
+    pub fn kept(&self) -> KeptLicensing {
         KeptLicensing { clock: self.clock.snapshot(), warned_at: self.warned_at }
     }
 
@@ -75,17 +77,30 @@ impl Licensed {
     }
 }
 
-/// What the license allows, as everybody here reads it, and what that is judged by.
-#[derive(Default)]
-pub(super) struct Licensing {
-    pub(super) entitlement: watch::Sender<Option<Arc<Entitlement>>>,
-    pub(super) licensed: Mutex<Option<Licensed>>,
+/// Owns the license and its clock, and publishes the entitlement in [`LocalPeer`].
+pub struct Licensing {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    /// Absent while this peer belongs to no cluster.
+    licensed: Mutex<Option<Licensed>>,
 }
 
-impl Node {
+impl Licensing {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            licensed: Mutex::default(),
+        })
+    }
+
     /// The license of a restarted node, in the state that was reached.
-    pub(super) fn resumed(&self, document: Arc<LicenseDocument>, kept: Option<KeptLicensing>) -> Licensed {
-        let (now, mono) = (self.env().clock.unix(), self.env().clock.mono());
+    pub fn resumed(&self, document: Arc<LicenseDocument>, kept: Option<KeptLicensing>) -> Licensed {
+        let (now, mono) = (self.clock.unix(), self.clock.mono());
         match kept {
             Some(KeptLicensing { clock, warned_at }) => {
                 Licensed { document, clock: EffectiveClock::resume(&clock, now, mono), warned_at }
@@ -94,48 +109,55 @@ impl Node {
         }
     }
 
-    /// From here on the node is a member of a cluster.
-    pub(super) fn begin_membership(&self, identity: Arc<Identity>, licensed: Licensed) {
+    /// Puts the license into force when the membership begins.
+    pub fn begin_license(&self, licensed: Licensed) {
         let entitlement = licensed.entitlement();
         tracing::info!(license = %entitlement.document.license_id(), state = %entitlement.state,
             since = %entitlement.state_since, "license state");
-        self.inner.licensing.entitlement.send_replace(Some(entitlement));
+        self.local.set_entitlement(Some(entitlement));
         *self.licensed() = Some(licensed);
-        self.begin_lock(identity.peer_id);
-        self.inner.identity.send_replace(Some(identity));
+    }
+
+    pub fn end_license(&self) {
+        *self.licensed() = None;
+        self.local.set_entitlement(None);
     }
 
     fn licensed(&self) -> MutexGuard<'_, Option<Licensed>> {
-        super::lock(&self.inner.licensing.licensed)
+        lock(&self.licensed)
     }
 
     /// Takes another license of the same customer, at once (licensing.md §5). A dry run only judges it, and gives what
     /// the agent would be entitled to.
-    pub async fn update_license(&self, document: &Value, dry_run: bool) -> Result<Arc<Entitlement>, Refused> {
-        let _turn = self.inner.membership_turn.lock().await;
+    pub async fn update_license(
+        self: &Arc<Self>,
+        document: &Value,
+        dry_run: bool,
+    ) -> Result<Arc<Entitlement>, Refused> {
+        let _turn = self.local.membership_turn().await;
         self.tick_license().await;
         let offered = Arc::new(LicenseDocument::from_value(document)?);
         let (identity, customer, clock) = {
             let licensed = self.licensed();
-            let current = self.identity().zip(licensed.as_ref());
+            let current = self.local.identity().zip(licensed.as_ref());
             let (identity, current) = current.ok_or_else(|| {
                 Refused::new(Code::NotBootstrapped, "a license is renewed once the agent is bootstrapped")
             })?;
             (identity, current.document.customer_id(), current.clock.clone())
         };
-        check_admission(&offered, self.trust_roots(), Some(customer), &clock)?;
+        check_admission(&offered, self.local.trust_roots(), Some(customer), &clock)?;
         if dry_run {
             return Ok(Arc::new(Entitlement::new(offered, &clock)));
         }
-        let (node, license) = (self.clone(), offered.clone());
-        self.store()
+        let (this, license) = (self.clone(), offered.clone());
+        self.store
             .write_as_member(move |tx| -> Result<(), StoreError> {
                 tx.set_license(license.as_value())?;
-                node.write_kept(tx)?;
+                this.write_kept(tx)?;
                 let Some(mut own) = tx.peer(identity.peer_id)? else { return Ok(()) };
                 own.license_id = Some(license.license_id());
                 tx.put_peer(&own)?;
-                membership::publish_settings(tx, &identity, own, &node.own_settings(), license.license_id())
+                membership::publish_settings(tx, &identity, own, &this.local.own_settings(), license.license_id())
             })
             .await?;
         let entitlement = self.adopt(offered)?;
@@ -151,13 +173,13 @@ impl Node {
             licensed.as_mut().ok_or_else(|| Refused::new(Code::NotBootstrapped, "the agent left its cluster"))?;
         licensed.document = document;
         let entitlement = licensed.entitlement();
-        self.inner.licensing.entitlement.send_replace(Some(entitlement.clone()));
+        self.local.set_entitlement(Some(entitlement.clone()));
         Ok(entitlement)
     }
 
     /// Brings the effective time and the entitlement up to date. What a restart must not forget is persisted at once:
     /// a new state, a clock that fell into doubt or came out of it, and the day of the last warning.
-    pub(crate) async fn tick_license(&self) {
+    pub async fn tick_license(self: &Arc<Self>) {
         if self.tick_clock() {
             self.persist_license_clock().await;
         }
@@ -165,14 +187,14 @@ impl Node {
 
     /// Says whether anything has to be persisted.
     fn tick_clock(&self) -> bool {
-        let (now, mono) = (self.env().clock.unix(), self.env().clock.mono());
-        let median = self.member().as_ref().and_then(|member| member.median_peer_time(mono));
+        let (now, mono) = (self.clock.unix(), self.clock.mono());
+        let median = self.member.lock().as_ref().and_then(|member| member.median_peer_time(mono));
         let mut licensed = self.licensed();
         let Some(licensed) = licensed.as_mut() else { return false };
         let (was_suspect, warned_at) = (licensed.clock.is_suspect(), licensed.warned_at);
         licensed.clock.handle_tick(now, mono, median);
         let entitlement = licensed.entitlement();
-        let before = self.inner.licensing.entitlement.send_replace(Some(entitlement.clone()));
+        let before = self.local.set_entitlement(Some(entitlement.clone()));
         let before = before.map_or(State::Valid, |b| b.state);
         let changed = before != entitlement.state;
         if changed {
@@ -183,9 +205,9 @@ impl Node {
         changed || was_suspect != entitlement.clock_suspect || warned_at != licensed.warned_at
     }
 
-    pub(crate) async fn persist_license_clock(&self) {
-        let node = self.clone();
-        if let Err(e) = self.store().write(move |tx| node.write_kept(tx)).await {
+    pub async fn persist_license_clock(self: &Arc<Self>) {
+        let this = self.clone();
+        if let Err(e) = self.store.write(move |tx| this.write_kept(tx)).await {
             tracing::error!(error = %e, "license clock was not persisted; it is tried again within the hour");
         }
     }
@@ -196,13 +218,13 @@ impl Node {
         kept.map_or(Ok(()), |kept| tx.set_license_clock(&kept))
     }
 
-    pub(super) async fn drive_license(self, stop: CancellationToken) {
-        let mut entitlement = self.inner.licensing.entitlement.subscribe();
-        let mut persisted = self.env().clock.mono();
+    pub async fn drive_license(self: Arc<Self>, stop: CancellationToken) {
+        let mut entitlement = self.local.entitlement_watch();
+        let mut persisted = self.clock.mono();
         loop {
             self.tick_license().await;
-            if self.env().clock.mono() - persisted >= MARK_PERSIST_INTERVAL {
-                persisted = self.env().clock.mono();
+            if self.clock.mono() - persisted >= MARK_PERSIST_INTERVAL {
+                persisted = self.clock.mono();
                 self.persist_license_clock().await;
             }
             let next_state = entitlement.borrow_and_update().as_ref().and_then(|e| e.until_next_state());

@@ -1,23 +1,32 @@
 //! Takes and gives back the cluster lock (cluster.md §9): asks the peers, publishes the lease, follows what the store holds.
 
-use super::{Identity, Node, PeerCall, STORE_RETRY};
-use crate::store::{StoreError, Tx};
+use super::gossip::GossipDriver;
+use crate::{
+    node::{
+        events::Events,
+        process::identity::Identity,
+        reachability::{Reachability, peer_client::PeerCall},
+        state::{Ids, LocalPeer, STORE_RETRY, Shared, SharedMember, not_bootstrapped, peers},
+    },
+    store::{Store, StoreError, Tx},
+};
 use arctic_cluster::{
     lock::{ActiveLease, Lock},
     membership::Author,
 };
 use arctic_core::{
-    model::{ClientId, Code, Mono, PeerId, PeerStatus, Refused, Secret, UnixTime},
+    model::{ClientId, Code, Mono, PeerId, Refused, Secret, UnixTime},
     wire::{
         gossip::Digest,
         lock::{self, CLEARING_ID, LEASE_ID, Lease, LockBody, LockReply, LockRequest},
         record::{Record, RecordKey, kind},
     },
 };
+use arctic_host::env::Clock;
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::{sync::oneshot, task::JoinSet};
@@ -65,7 +74,35 @@ impl LockView {
     }
 }
 
-impl Node {
+/// This agent's part in the cluster lock.
+pub struct ClusterLock {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    ids: Arc<Ids>,
+    events: Arc<Events>,
+    reachability: Arc<Reachability>,
+    gossip: Arc<GossipDriver>,
+    /// Absent while this peer belongs to no cluster.
+    machine: Mutex<Option<Lock>>,
+}
+
+impl ClusterLock {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, gossip: &Arc<GossipDriver>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            ids: shared.ids.clone(),
+            events: shared.events.clone(),
+            reachability: reachability.clone(),
+            gossip: gossip.clone(),
+            machine: Mutex::default(),
+        })
+    }
+
     /// The lease that stands now.
     pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
         let standing = self.with_lock(|lock, now| lock.standing(now).cloned()).ok().flatten();
@@ -73,8 +110,8 @@ impl Node {
     }
 
     fn shown(&self, ActiveLease { lease, until, .. }: ActiveLease) -> Result<LockView, Refused> {
-        let clock = &self.env().clock;
-        let holder = self.store().read(|v| v.peer(lease.holder_peer))?;
+        let clock = &self.clock;
+        let holder = self.store.read(|v| v.peer(lease.holder_peer))?;
         let holder_name = holder.map_or_else(|| lease.holder_peer.to_string(), |row| row.display_name());
         Ok(LockView { holder_name, expires_at: clock.unix().plus(until - clock.mono()), lease })
     }
@@ -92,12 +129,12 @@ impl Node {
 
     /// Takes the lock; gives its token, which nobody else ever learns. Goes on if the caller hangs up, and gives back
     /// then what it has taken.
-    pub async fn take_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
-        let (node, (done, outcome)) = (self.clone(), oneshot::channel());
+    pub async fn take_lock(self: &Arc<Self>, options: LockOptions) -> Result<(LockView, Secret), Refused> {
+        let (this, (done, outcome)) = (self.clone(), oneshot::channel());
         tokio::spawn(async move {
-            let taken = node.claim_lock(options).await;
+            let taken = this.claim_lock(options).await;
             if let Err(Ok((view, _))) = done.send(taken)
-                && let Err(e) = node.clear_lock(&view).await
+                && let Err(e) = this.clear_lock(&view).await
             {
                 tracing::error!(error = %e, "a lease that nobody waits for was not withdrawn; it expires");
             }
@@ -105,32 +142,32 @@ impl Node {
         outcome.await.map_err(Refused::internal)?
     }
 
-    async fn claim_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
-        let identity = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
-        let token = Secret::mint(&mut self.fork_rng());
+    async fn claim_lock(self: &Arc<Self>, options: LockOptions) -> Result<(LockView, Secret), Refused> {
+        let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
+        let token = Secret::mint(&mut self.ids.fork_rng());
         let lease = Lease {
             holder_peer: identity.peer_id,
             client_id: options.client_id,
             purpose: options.purpose,
             token: Digest(token.digest()),
-            acquired_at: self.env().clock.unix(),
+            acquired_at: self.clock.unix(),
             ttl_s: options.ttl_s,
         };
         self.with_lock(|lock, now| lock.ask(lease.clone(), now))?.map_err(|standing| self.locked(*standing))?;
         let won = self.win(identity.clone(), &lease).await;
         if won.is_err() {
             self.with_lock(|lock, _| lock.end(identity.peer_id, lease.token))?;
-            let (node, peers) = (self.clone(), self.healthy_peers()?);
+            let (this, peers) = (self.clone(), self.healthy_peers()?);
             // What was granted ends by itself too; telling the peers is faster.
-            tokio::spawn(async move { node.ask_all(peers, LockRequest::Withdraw(lease.token), CLAIM_TIMEOUT).await });
+            tokio::spawn(async move { this.ask_all(peers, LockRequest::Withdraw(lease.token), CLAIM_TIMEOUT).await });
         }
         Ok((won?, token))
     }
 
     /// Publishes a lease once every healthy peer has granted it, those included that come back meanwhile: they may know
     /// of another one.
-    async fn win(&self, author: Arc<Identity>, lease: &Lease) -> Result<LockView, Refused> {
-        let clock = &self.env().clock;
+    async fn win(self: &Arc<Self>, author: Arc<Identity>, lease: &Lease) -> Result<LockView, Refused> {
+        let clock = &self.clock;
         let deadline = clock.mono() + CLAIM_TIMEOUT;
         let (mut granted, mut refused_by) = (BTreeSet::new(), BTreeMap::new());
         loop {
@@ -177,7 +214,7 @@ impl Node {
 
     /// Each peer's answer, if it gave one in this time.
     async fn ask_all(
-        &self,
+        self: &Arc<Self>,
         peers: BTreeSet<PeerId>,
         question: LockRequest,
         within: Duration,
@@ -185,9 +222,9 @@ impl Node {
         let call =
             PeerCall { answer_timeout: GRANT_TIMEOUT, ..PeerCall::post(lock::PATH, json!(question).to_string()) };
         let ask = |peer: PeerId| {
-            let (node, call) = (self.clone(), call.clone());
+            let (this, call) = (self.clone(), call.clone());
             async move {
-                let answer = tokio::time::timeout(within, node.call_peer(peer, &call, None)).await;
+                let answer = tokio::time::timeout(within, this.reachability.call_peer(peer, &call, None)).await;
                 let refused = match &answer {
                     Ok(answer) => answer.as_ref().err().map(ToString::to_string),
                     Err(_) => Some("no answer in time".to_owned()),
@@ -201,7 +238,7 @@ impl Node {
     }
 
     fn unanswered(&self, peers: &BTreeSet<PeerId>) -> Refused {
-        let names: Vec<String> = peers.iter().map(|peer| self.name_of(*peer)).collect();
+        let names: Vec<String> = peers.iter().map(|peer| peers::name_of(&self.store, *peer)).collect();
         let text = format!("the lock was not acknowledged within 5 s by {}", names.join(", "));
         Refused::new(Code::PeerUnreachable, text)
             .with_details(json!({ "peers": peers }))
@@ -214,15 +251,15 @@ impl Node {
     }
 
     /// Renews the lease of this agent under `token`.
-    pub async fn renew_lock(&self, token: &Secret, ttl_s: Option<u32>) -> Result<LockView, Refused> {
-        let author = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
+    pub async fn renew_lock(self: &Arc<Self>, token: &Secret, ttl_s: Option<u32>) -> Result<LockView, Refused> {
+        let author = self.local.identity().ok_or_else(not_bootstrapped)?;
         let (local, digest) = (author.peer_id, Digest(token.digest()));
         let mut lease = self.with_lock(|lock, now| lock.renewable(digest, now))?.map_err(|other| self.lost(other))?;
         lease.ttl_s = ttl_s.unwrap_or(lease.ttl_s);
-        let node = self.clone();
-        let write = self.store().write_as_member(move |tx| {
+        let this = self.clone();
+        let write = self.store.write_as_member(move |tx| {
             // A slow disk may have kept this waiting for longer than the lease lasted.
-            let stands = node.with_lock(|lock, now| lock.renewable(digest, now)).is_ok_and(|lease| lease.is_ok());
+            let stands = this.with_lock(|lock, now| lock.renewable(digest, now)).is_ok_and(|lease| lease.is_ok());
             if !stands || !is_published(tx, &author, LEASE_ID, digest)? {
                 return Ok::<_, StoreError>(false);
             }
@@ -238,8 +275,8 @@ impl Node {
 
     /// Ends the lease that stands: the record of an own one goes, a clearing ends any other. The healthy peers have heard
     /// of it then, so that a write which follows elsewhere does not meet the lock.
-    pub async fn clear_lock(&self, view: &LockView) -> Result<(), Refused> {
-        let author = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
+    pub async fn clear_lock(self: &Arc<Self>, view: &LockView) -> Result<(), Refused> {
+        let author = self.local.identity().ok_or_else(not_bootstrapped)?;
         let (token, peers) = (view.lease.token, self.healthy_peers()?);
         let is_own = view.lease.holder_peer == author.peer_id;
         if is_own {
@@ -254,21 +291,21 @@ impl Node {
                 self.ask_all(peers, LockRequest::Withdraw(token), CLEARED_TOLD_WITHIN).await;
             }
         };
-        tokio::join!(withdrawn, self.gossip_round(&others, CLEARED_TOLD_WITHIN));
+        tokio::join!(withdrawn, self.gossip.gossip_round(&others, CLEARED_TOLD_WITHIN));
         Ok(())
     }
 
     async fn publish(&self, author: Arc<Identity>, id: &'static str, body: LockBody) -> Result<(), Refused> {
-        let write = self.store().write_as_member(move |tx| tx.put_own(&author, kind::LOCK, id, &body).map(drop));
+        let write = self.store.write_as_member(move |tx| tx.put_own(&author, kind::LOCK, id, &body).map(drop));
         write.await.map_err(|e: StoreError| Refused::from(e))?;
         Ok(self.refresh_lock()?)
     }
 
     /// The own lease ends, if it is still the one with this token.
     async fn withdraw_lease(&self, token: Digest) -> Result<(), Refused> {
-        let Some(author) = self.identity() else { return Ok(()) };
+        let Some(author) = self.local.identity() else { return Ok(()) };
         let local = author.peer_id;
-        self.store().write(move |tx| withdraw(tx, &author, LEASE_ID, token)).await?;
+        self.store.write(move |tx| withdraw(tx, &author, LEASE_ID, token)).await?;
         self.with_lock(|lock, _| lock.end(local, token))?;
         Ok(self.refresh_lock()?)
     }
@@ -280,16 +317,16 @@ impl Node {
         self.with_lock(|lock, now| lock.handle_request(from, &request, now))?.map_err(|e| invalid(e.to_string()))
     }
 
-    pub(super) async fn drive_lock(self, stop: CancellationToken) {
-        let mut revision = self.store().revision();
-        let clock = self.env().clock.clone();
+    pub async fn drive_lock(self: Arc<Self>, stop: CancellationToken) {
+        let mut revision = self.store.revision();
+        let clock = self.clock.clone();
         loop {
             revision.borrow_and_update();
             let retry = self.retire_lock_records().await.err().map(|e| {
                 tracing::error!(error = %e, "the cluster lock was not brought up to date; it is tried again");
                 STORE_RETRY
             });
-            self.look_for_events();
+            self.events.wake_observer();
             let due = self.with_lock(|lock, now| lock.poll_timeout(now)).ok().flatten();
             let wait = due.map(|due| due - clock.mono()).into_iter().chain(retry).min();
             tokio::select! {
@@ -307,49 +344,51 @@ impl Node {
     /// leaves them until it is heard again.
     async fn retire_lock_records(&self) -> Result<(), StoreError> {
         self.refresh_lock()?;
-        let Some(author) = self.identity() else { return Ok(()) };
+        let Some(author) = self.local.identity() else { return Ok(()) };
         let (records, is_contested) =
-            self.store().read::<_, StoreError>(|v| Ok((v.records_of(kind::LOCK)?, v.is_contested()?)))?;
+            self.store.read::<_, StoreError>(|v| Ok((v.records_of(kind::LOCK)?, v.is_contested()?)))?;
         let stale = self.with_lock(|lock, now| lock.stale(&records, now)).unwrap_or_default();
         if is_contested || stale.is_empty() {
             return Ok(());
         }
         let (local, over) = (author.peer_id, stale.clone());
-        self.store()
-            .write(move |tx| stale.iter().try_for_each(|(id, token)| withdraw(tx, &author, id, *token)))
-            .await?;
+        self.store.write(move |tx| stale.iter().try_for_each(|(id, token)| withdraw(tx, &author, id, *token))).await?;
         // Or an own lease that lost would stand again once the other one ends.
         let _ = self.with_lock(|lock, _| over.iter().for_each(|(_, token)| lock.end(local, *token)));
         self.refresh_lock()
     }
 
     /// Brings the lock to what the store holds.
-    pub(super) fn refresh_lock(&self) -> Result<(), StoreError> {
+    pub fn refresh_lock(&self) -> Result<(), StoreError> {
         // The lock comes first: of two refreshes at once, the one told last has read the later state.
-        let mut lock = super::lock(&self.inner.lock);
-        let records = self.store().read(|v| v.records_of(kind::LOCK))?;
+        let mut lock = arctic_core::model::lock(&self.machine);
+        let records = self.store.read(|v| v.records_of(kind::LOCK))?;
         if let Some(lock) = lock.as_mut() {
-            lock.handle_records(&records, self.env().clock.mono());
+            lock.handle_records(&records, self.clock.mono());
         }
         Ok(())
     }
 
-    pub(super) fn begin_lock(&self, local: PeerId) {
-        *super::lock(&self.inner.lock) = Some(Lock::new(local));
+    pub fn begin_lock(&self, local: PeerId) {
+        *arctic_core::model::lock(&self.machine) = Some(Lock::new(local));
         if let Err(e) = self.refresh_lock() {
             tracing::error!(error = %e, "the cluster lock was not read; the driver reads it again");
         }
     }
 
+    pub fn end_lock(&self) {
+        *arctic_core::model::lock(&self.machine) = None;
+    }
+
     fn with_lock<T>(&self, f: impl FnOnce(&mut Lock, Mono) -> T) -> Result<T, Refused> {
-        let now = self.env().clock.mono();
-        super::lock(&self.inner.lock).as_mut().map(|lock| f(lock, now)).ok_or_else(super::gossip::not_bootstrapped)
+        let now = self.clock.mono();
+        arctic_core::model::lock(&self.machine).as_mut().map(|lock| f(lock, now)).ok_or_else(not_bootstrapped)
     }
 
     /// Other peers that are healthy.
     fn healthy_peers(&self) -> Result<BTreeSet<PeerId>, StoreError> {
-        let (peers, own) = (self.store().read(|v| v.trusted_peers())?, self.identity().map(|own| own.peer_id));
-        let healthy = |peer: &PeerId| self.peer_health(*peer).status == PeerStatus::Healthy;
+        let (peers, own) = (self.store.read(|v| v.trusted_peers())?, self.local.identity().map(|own| own.peer_id));
+        let healthy = |peer: &PeerId| self.member.is_healthy(*peer);
         Ok(peers.into_iter().map(|p| p.peer_id).filter(|peer| Some(*peer) != own && healthy(peer)).collect())
     }
 }

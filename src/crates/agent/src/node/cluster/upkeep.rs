@@ -1,11 +1,18 @@
 //! What a node does for its database beside the writes of others: the word of its start, and order after a while.
 
-use super::Node;
-use crate::store::StoreError;
+mod restored;
+
+use crate::{
+    node::state::{LocalPeer, Shared, SharedMember},
+    store::{Store, StoreError},
+};
 use arctic_cluster::membership::{self, Author};
-use arctic_core::model::LicenseId;
+use arctic_core::model::{Findings, LicenseId};
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
@@ -15,12 +22,32 @@ const QUIET: Duration = Duration::from_secs(2);
 /// How often a database that takes no writes is tried.
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
-impl Node {
+/// Records each start, checkpoints an idle database, and ends the restrictions after a restore.
+pub struct StoreUpkeep {
+    store: Store,
+    findings: Findings,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    /// The disk refused the write that records this start, so it must be repeated.
+    is_start_owed: AtomicBool,
+}
+
+impl StoreUpkeep {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self {
+            store: shared.store.clone(),
+            findings: shared.findings.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            is_start_owed: AtomicBool::default(),
+        })
+    }
+
     /// Counts the start, and publishes what this one was configured with. A disk that refuses does not keep the agent
     /// from carrying what the database holds: it is written later.
-    pub(super) async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
-        let (author, settings) = (author.clone(), self.own_settings());
-        let write = self.store().write(move |tx| -> Result<(), StoreError> {
+    pub async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
+        let (author, settings) = (author.clone(), self.local.own_settings());
+        let write = self.store.write(move |tx| -> Result<(), StoreError> {
             let was_contested = tx.is_contested()?;
             tx.count_start()?;
             if was_contested {
@@ -31,21 +58,21 @@ impl Node {
         });
         let written = write.await;
         let is_owed = written.as_ref().is_err_and(StoreError::is_passing);
-        self.inner.is_start_owed.store(is_owed, Ordering::SeqCst);
+        self.is_start_owed.store(is_owed, Ordering::SeqCst);
         if is_owed { Ok(()) } else { written }
     }
 
     /// Starts of this peer, this one included.
-    pub(super) fn count_of_starts(&self, written: u64) -> u64 {
-        written + u64::from(self.inner.is_start_owed.load(Ordering::SeqCst))
+    pub fn count_of_starts(&self, written: u64) -> u64 {
+        written + u64::from(self.is_start_owed.load(Ordering::SeqCst))
     }
 
-    pub(super) async fn drive_store(self, stop: CancellationToken) {
+    pub async fn drive_store(self: Arc<Self>, stop: CancellationToken) {
         tokio::join!(stop.run_until_cancelled(self.catch_up_after_restore()), self.settle_when_quiet(&stop));
     }
 
     async fn settle_when_quiet(&self, stop: &CancellationToken) {
-        let mut revision = self.store().revision();
+        let mut revision = self.store.revision();
         let mut is_settled = false;
         loop {
             let pause = if is_settled { REFUSED_RETRY } else { QUIET };
@@ -59,11 +86,11 @@ impl Node {
                     is_settled = false;
                 }
                 () = tokio::time::sleep(pause) => {
-                    let is_owed = self.inner.is_start_owed.load(Ordering::SeqCst);
-                    if !is_settled || is_owed || self.store().is_refused() {
-                        let is_empty = self.store().settle();
+                    let is_owed = self.is_start_owed.load(Ordering::SeqCst);
+                    if !is_settled || is_owed || self.store.is_refused() {
+                        let is_empty = self.store.settle();
                         self.write_owed_start().await;
-                        is_settled = is_empty || self.store().is_refused();
+                        is_settled = is_empty || self.store.is_refused();
                     }
                 }
             }
@@ -71,8 +98,8 @@ impl Node {
     }
 
     async fn write_owed_start(&self) {
-        if self.inner.is_start_owed.load(Ordering::SeqCst)
-            && let (Some(author), Some(entitlement)) = (self.identity(), self.entitlement())
+        if self.is_start_owed.load(Ordering::SeqCst)
+            && let (Some(author), Some(entitlement)) = (self.local.identity(), self.local.entitlement())
             && let Err(e) = self.write_start(&author, entitlement.document.license_id()).await
         {
             tracing::error!(error = %e, "the start was not written");

@@ -1,15 +1,22 @@
 //! The cluster as this node sees it, for `peers list` and `cluster status`.
 
-use super::Node;
+use crate::node::{
+    reachability::Reachability,
+    state::{LocalPeer, Shared, SharedMember},
+};
 use arctic_cluster::{
     gossip::{Gossip, SILENCE_LIMIT},
     membership::Detour,
 };
 use arctic_core::{
-    model::{Endpoint, Mono, PeerId, PeerStatus, UnixTime},
+    model::{Endpoint, Mono, PeerId, PeerStatus, UnixTime, lock},
     wire::{gossip::Registry, request::check_clock},
 };
-use std::collections::BTreeMap;
+use arctic_host::env::Clock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 /// What is known of the health of one peer.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,35 +47,52 @@ pub struct ClusterView {
     pub registries: BTreeMap<String, (usize, String)>,
 }
 
-impl Node {
+/// Combines what gossip and the last calls have shown about each peer.
+pub struct HealthView {
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    reachability: Arc<Reachability>,
+    /// When each peer signed its last request by its own clock, and when the request arrived by both of ours.
+    clocks: Mutex<BTreeMap<PeerId, (UnixTime, UnixTime, Mono)>>,
+}
+
+impl HealthView {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            reachability: reachability.clone(),
+            clocks: Mutex::default(),
+        })
+    }
+
     pub fn peer_health(&self, peer: PeerId) -> PeerHealth {
-        let (view, status) = match self.member().as_ref() {
-            Some(member) => (member.gossip.peer_view(peer), member.attempts.status(peer)),
-            None => (None, PeerStatus::Discovered),
-        };
+        let (status, view) = self.member.status_and_view(peer);
         let (endpoint, detour, round_trip) = {
-            let reached = self.reached();
+            let reached = self.reachability.reached();
             (reached.endpoint(peer), reached.detour(peer), reached.round_trip(peer))
         };
         let Some(view) = view else {
-            let local = self.identity().is_some_and(|i| i.peer_id == peer);
-            let now = self.env().clock.unix();
+            let local = self.local.identity().is_some_and(|i| i.peer_id == peer);
+            let now = self.clock.unix();
             return PeerHealth {
-                status: if local { PeerStatus::Healthy } else { status },
+                status,
                 reason: None,
                 last_seen: local.then_some(now),
                 rtt_ms: local.then_some(0.0),
                 endpoint,
                 detour,
                 version: local.then(|| arctic_core::model::VERSION.to_owned()),
-                license_state: self.entitlement().filter(|_| local).map(|e| e.state.to_string()),
+                license_state: self.local.entitlement().filter(|_| local).map(|e| e.state.to_string()),
                 registries: BTreeMap::new(),
                 has_two_copies: false,
             };
         };
         let digest = |r: Registry| view.registries.map(|d| (r.text().to_owned(), d.get(r).to_string()));
         PeerHealth {
-            status: view.status,
+            status,
             reason: match view.status {
                 PeerStatus::Unhealthy if view.has_stopped => Some("stopped".to_owned()),
                 PeerStatus::Unhealthy => self.clocks_apart(peer),
@@ -86,7 +110,7 @@ impl Node {
     }
 
     pub fn cluster_view(&self) -> ClusterView {
-        let member = self.member();
+        let member = self.member.lock();
         let gossip = member.as_ref().map(|member| &member.gossip);
         let registries = gossip.map(Gossip::registries).unwrap_or_default();
         ClusterView {
@@ -100,15 +124,15 @@ impl Node {
 
     /// A trusted peer has proven a request, also one that is refused for its clock.
     pub fn note_clock(&self, peer: PeerId, signed_at: UnixTime, now: UnixTime) {
-        let mut known = super::lock(&self.inner.gossip.clocks);
-        known.insert(peer, (signed_at, now, self.env().clock.mono()));
+        let mut known = lock(&self.clocks);
+        known.insert(peer, (signed_at, now, self.clock.mono()));
     }
 
     /// What a peer's clock and this one said when it was heard last, a moment ago.
-    pub(super) fn clocks(&self, peer: PeerId) -> Option<(UnixTime, UnixTime)> {
-        let known = super::lock(&self.inner.gossip.clocks);
+    pub fn clocks(&self, peer: PeerId) -> Option<(UnixTime, UnixTime)> {
+        let known = lock(&self.clocks);
         let (signed_at, now, at) = *known.get(&peer)?;
-        (self.env().clock.mono() - at < SILENCE_LIMIT).then_some((signed_at, now))
+        (self.clock.mono() - at < SILENCE_LIMIT).then_some((signed_at, now))
     }
 
     fn clocks_apart(&self, peer: PeerId) -> Option<String> {
@@ -118,7 +142,7 @@ impl Node {
     }
 
     fn wall_time_of(&self, at: Mono) -> UnixTime {
-        let clock = &self.env().clock;
+        let clock = &self.clock;
         clock.unix().minus(clock.mono() - at)
     }
 }

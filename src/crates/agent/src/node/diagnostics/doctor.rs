@@ -1,30 +1,43 @@
 //! `arctic doctor` at the agent: what it knows to be wrong with its host, its peers and its services (operations.md §4).
 
+mod bypass;
 mod firewall;
 
-use super::{Node, PeerHealth, identity::FILE_NAME as KEY_FILE, recovery::is_private};
-use crate::reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status, TARGET_UNREACHABLE};
+use crate::{
+    node::{
+        cluster::view::{HealthView, PeerHealth},
+        events::Events,
+        process::{config::Config, identity, recovery::is_private},
+        state::{EngineHandle, LocalPeer, Shared, SharedMember, peers},
+    },
+    reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status, TARGET_UNREACHABLE},
+    store::Store,
+};
 use arctic_cluster::{
     gossip::{HEARTBEAT_INTERVAL, SILENCE_LIMIT},
     license::{RENEWAL_COMMAND, State},
     membership::{IDENTITY_CONFLICT_HINT, PeerRow},
 };
 use arctic_core::{
-    model::{Check, Finding, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined, shell_word},
+    model::{
+        Check, Finding, Findings, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined,
+        shell_word,
+    },
     routing::{CompiledRoute, sort_routes},
 };
-use arctic_host::env::Net;
 use arctic_host::{
-    env::{Carried, Traffic},
+    env::{Carried, Clock, Net, Traffic},
+    kernel::Kernel,
     system::free_bytes,
 };
-use std::sync::Arc;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -46,31 +59,64 @@ const NEWS_UNDER_WAY: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const DUPLICATE_ADVICE: &str = "Check which hosts run with this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
 
-impl Node {
+/// Examines this host, its peers and its services. It changes nothing.
+pub struct Doctor {
+    clock: Arc<dyn Clock>,
+    net: Arc<dyn Net>,
+    kernel: Arc<dyn Kernel>,
+    config: Arc<Config>,
+    store: Store,
+    findings: Findings,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    engines: Arc<EngineHandle>,
+    status: Arc<watch::Sender<Status>>,
+    events: Arc<Events>,
+    health: Arc<HealthView>,
+}
+
+impl Doctor {
+    pub fn new(shared: &Shared, health: &Arc<HealthView>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            net: shared.env.net.clone(),
+            kernel: shared.env.kernel.clone(),
+            config: shared.config.clone(),
+            store: shared.store.clone(),
+            findings: shared.findings.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            engines: shared.engines.clone(),
+            status: shared.status.clone(),
+            events: shared.events.clone(),
+            health: health.clone(),
+        })
+    }
+
     /// A line for each check, worst first, with what the API has `seen`. It tells what is known, and asks no other host but
     /// name servers.
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
-        let (peers, services) = self.store().read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
-        let own = self.identity().map(|identity| identity.peer_id);
-        let mut found: Vec<Check> = self.findings().all().into_iter().chain(seen).map(Check::from).collect();
+        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
+        let own = self.local.identity().map(|identity| identity.peer_id);
+        let mut found: Vec<Check> = self.findings.all().into_iter().chain(seen).map(Check::from).collect();
         found.extend(self.license_checks(&peers, services.len()));
         found.extend(self.member_findings(&peers)?.into_iter().map(Check::from));
         found.extend(self.peer_checks(&peers));
         found.extend(self.convergence_check(&peers).await);
         found.extend(self.disk_check());
-        found.extend(loose_files([&self.config().data_dir.join(KEY_FILE), &self.config().recovery_token_path]));
-        found.extend(nameless(&self.env().net, &peers, own).await);
-        let status = self.reconcile_status();
+        found.extend(loose_files([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]));
+        found.extend(nameless(&self.net, &peers, own).await);
+        let status = self.status.borrow().clone();
         let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
         found.extend(route_checks(&ours));
-        found.extend(limit_checks(&ours, &self.traffic()));
+        found.extend(limit_checks(&ours, &self.engines.traffic()));
         found.extend(self.overlap_checks(&ours).await);
         found.extend(self.bypass_checks(&services).await);
         found.extend(self.kcp_checks(&status, &ours, &peers));
-        let conditions = Conditions { node: self, status: &status, services: &services, peers: &peers, own };
+        let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));
-        let revocations = self.store().read(|v| v.revocations())?;
+        let revocations = self.store.read(|v| v.revocations())?;
         let ends = services.iter().flat_map(|s| s.body.targets().chain([s.body.source_peer_id]));
         let departed = ends.filter(|peer| revocations.left_at(*peer).is_some()).collect();
         found.extend(orphan_checks(&services, &peers, &departed));
@@ -82,8 +128,8 @@ impl Node {
     /// What is wrong with this host as a member, and with the others; the causes are warnings of `cluster status` too.
     pub fn member_findings(&self, peers: &[PeerRow]) -> Result<Vec<Finding>, Refused> {
         let mut found = vec![];
-        let Some(own) = self.identity() else { return Ok(found) };
-        if self.store().read(|v| v.revoked_identities())?.contains(&(own.peer_id, own.key.public())) {
+        let Some(own) = self.local.identity() else { return Ok(found) };
+        if self.store.read(|v| v.revoked_identities())?.contains(&(own.peer_id, own.key.public())) {
             let cause = "another member has removed this peer from the cluster: `arctic peers add` there takes it back";
             // Of the others nothing is known any more.
             let here = peers.iter().find(|peer| peer.peer_id == own.peer_id).map(PeerRow::all_endpoints);
@@ -91,16 +137,16 @@ impl Node {
             let fix = format!("arctic peers add {here} --url http://MEMBER:8080");
             found.push(Finding::new("identity.removed", cause, fix));
         }
-        if self.is_contested() {
+        if peers::is_contested(&self.store) {
             let cause = format!(
                 "another live copy of this peer's identity is heard, and this one is refused: {IDENTITY_CONFLICT_HINT}"
             );
             found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
         }
         // Who has just started has heard nobody yet.
-        let has_listened = self.env().clock.mono().since_start() >= SILENCE_LIMIT;
+        let has_listened = self.clock.mono().since_start() >= SILENCE_LIMIT;
         for peer in peers {
-            let (health, name) = (self.peer_health(peer.peer_id), peer.display_name());
+            let (health, name) = (self.health.peer_health(peer.peer_id), peer.display_name());
             let is_silent = matches!(health.status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
             if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
@@ -116,7 +162,7 @@ impl Node {
     }
 
     fn license_checks(&self, peers: &[PeerRow], services: usize) -> Vec<Check> {
-        let Some(entitlement) = self.entitlement() else { return vec![] };
+        let Some(entitlement) = self.local.entitlement() else { return vec![] };
         let is_grave = entitlement.state >= State::ReadOnly;
         let grave =
             |check: Check| if is_grave && check.id == "license.state" { check.as_bad_as(Verdict::Fail) } else { check };
@@ -139,6 +185,7 @@ impl Node {
         for peer in peers {
             let name = peer.display_name();
             let clocks = self
+                .health
                 .clocks(peer.peer_id)
                 .map(|(theirs, ours)| (theirs, ours, theirs.saturating_since(ours).max(ours.saturating_since(theirs))));
             if let Some((theirs, ours, apart)) = clocks.filter(|(.., apart)| *apart > CLOCKS_APART) {
@@ -147,7 +194,7 @@ impl Node {
                 let status = if apart > CLOCKS_FAR_APART { Verdict::Fail } else { Verdict::Warn };
                 found.push(Check::from(Finding::new("clock.skew", cause, fix)).as_bad_as(status));
             }
-            let version = self.peer_health(peer.peer_id).version;
+            let version = self.health.peer_health(peer.peer_id).version;
             if let Some(version) = version.filter(|version| version != VERSION) {
                 let cause = format!("{name} runs {version}, and this host {VERSION}");
                 let (host, newer) =
@@ -163,11 +210,11 @@ impl Node {
     /// before the last event here, or from just after it, counts only once the next one is overdue.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
-            let ours = self.cluster_view().registries;
-            let settled_at = self.events().newest_at().map(|at| at.plus(SPREAD_WITHIN));
-            let is_overdue = settled_at.is_none_or(|at| self.env().clock.unix() > at.plus(HEARTBEAT_INTERVAL));
+            let ours = self.health.cluster_view().registries;
+            let settled_at = self.events.log().newest_at().map(|at| at.plus(SPREAD_WITHIN));
+            let is_overdue = settled_at.is_none_or(|at| self.clock.unix() > at.plus(HEARTBEAT_INTERVAL));
             let differs = |peer: &&PeerRow| {
-                let health = self.peer_health(peer.peer_id);
+                let health = self.health.peer_health(peer.peer_id);
                 let differs =
                     |(name, (_, digest)): (&String, &(usize, String))| health.registries.get(name) != Some(digest);
                 let is_current = health.status == PeerStatus::Healthy && (is_overdue || health.last_seen > settled_at);
@@ -191,7 +238,7 @@ impl Node {
 
     /// Routes whose destination is a network of this host: two sites with the same addresses, mostly.
     async fn overlap_checks(&self, ours: &[&Service]) -> Vec<Check> {
-        let networks = match self.env().kernel.read_host().await {
+        let networks = match self.kernel.read_host().await {
             Ok(host) => host.networks(),
             Err(e) => return vec![Check::skipped("route.overlap", e.to_string())],
         };
@@ -215,9 +262,9 @@ impl Node {
         let mut found = vec![];
         for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
             let target = status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
-            let is_silent = self.choice_for(target).is_some_and(|choice| choice.unanswered > UDP_SILENT);
+            let is_silent = self.engines.choice_for(target).is_some_and(|choice| choice.unanswered > UDP_SILENT);
             let Some(peer) = peers.iter().find(|peer| peer.peer_id == target).filter(|_| is_silent) else { continue };
-            if self.peer_health(target).status != PeerStatus::Healthy {
+            if !self.member.is_healthy(target) {
                 continue;
             }
             // kcp also uses the port of the IP tunnel, so that one is enough.
@@ -234,7 +281,7 @@ impl Node {
     }
 
     fn disk_check(&self) -> Option<Check> {
-        let directory = &self.config().data_dir;
+        let directory = &self.config.data_dir;
         match free_bytes(directory) {
             Ok(free) if free >= FREE_MIN_BYTES => None,
             Ok(free) => {
@@ -403,7 +450,7 @@ fn is_told(found: &[Check], message: &str) -> bool {
 
 /// What the reconcilers say of services.
 struct Conditions<'a> {
-    node: &'a Node,
+    health: &'a HealthView,
     status: &'a Status,
     services: &'a [Service],
     peers: &'a [PeerRow],
@@ -435,7 +482,7 @@ impl Conditions<'_> {
         let peer = self.peers.iter().find(|peer| peer.peer_id == other);
         match (condition.reason.as_str(), peer) {
             (TARGET_UNREACHABLE, Some(peer)) => {
-                let advice = silent_peer_advice(peer, &self.node.peer_health(other));
+                let advice = silent_peer_advice(peer, &self.health.peer_health(other));
                 Finding::new("path.api", format!("service {name}: {message}"), advice)
             }
             (PEER_UNREACHABLE, Some(peer)) => {

@@ -1,8 +1,20 @@
 //! How fast the path to a peer is (`arctic perf`): one transfer after the other, over a connection as applications have
 //! it, and by the ways that services take. One at a time at each agent, whoever asked for it.
 
-use super::{CallError, Node, ask::Way, peer_client::Connection, reverse::ready};
-use crate::node::PeerCall;
+use super::ping::{Pinger, Way};
+use crate::{
+    node::{
+        cluster::view::HealthView,
+        compat,
+        reachability::{
+            Reachability,
+            peer_client::{CallError, Connection, PeerCall},
+            reverse::ready,
+        },
+        state::{EngineHandle, LocalPeer, Shared, peers},
+    },
+    store::Store,
+};
 use arctic_core::{
     model::{Code, Mono, PeerId, Refused, Rng, Transport},
     wire::{
@@ -11,8 +23,7 @@ use arctic_core::{
         perf::{Arrived, BLOCK_BYTES, PERF_PATH, Perf, Sent},
     },
 };
-use arctic_host::env::MeasuredStream;
-use arctic_host::env::{BoxStream, Clock, EchoError};
+use arctic_host::env::{BoxStream, Clock, EchoError, Engines, MeasuredStream};
 use hyper::upgrade::OnUpgrade;
 use serde::Serialize;
 use std::{io, sync::Arc, time::Duration};
@@ -31,9 +42,6 @@ const CREDIT: Duration = Duration::from_millis(20);
 const IDLE_QUESTIONS: usize = 5;
 /// Between two questions.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Held while a path is measured.
-pub(super) type Turn = Arc<Mutex<()>>;
 
 /// What an operator asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,9 +177,42 @@ async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn 
     Ok((Arrived { bytes, micros }, heads.last))
 }
 
-impl Node {
+/// Both ends of a throughput measurement.
+pub struct PerfRunner {
+    clock: Arc<dyn Clock>,
+    data_plane: Arc<dyn Engines>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    engines: Arc<EngineHandle>,
+    reachability: Arc<Reachability>,
+    health: Arc<HealthView>,
+    pinger: Arc<Pinger>,
+    /// Held during a measurement, so that only one runs at a time.
+    measuring: Arc<Mutex<()>>,
+}
+
+impl PerfRunner {
+    pub fn new(
+        shared: &Shared,
+        reachability: &Arc<Reachability>,
+        health: &Arc<HealthView>,
+        pinger: &Arc<Pinger>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            data_plane: shared.env.engines.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            engines: shared.engines.clone(),
+            reachability: reachability.clone(),
+            health: health.clone(),
+            pinger: pinger.clone(),
+            measuring: Arc::default(),
+        })
+    }
+
     async fn turn_to_measure(&self) -> Result<OwnedMutexGuard<()>, Refused> {
-        let turn = timeout(TURN_WITHIN, self.inner.measuring.clone().lock_owned()).await;
+        let turn = timeout(TURN_WITHIN, self.measuring.clone().lock_owned()).await;
         turn.map_err(|_| {
             Refused::new(Code::Conflict, "a path is being measured here already")
                 .with_hint("one at a time: try again in a few seconds")
@@ -179,15 +220,15 @@ impl Node {
     }
 
     /// `POST /v1/gossip/perf`: uses the connection as the peer asks.
-    pub async fn serve_perf(&self, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
-        if asked.bbr && !self.env().engines.offers_bbr() {
+    pub async fn serve_perf(self: &Arc<Self>, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
+        if asked.bbr && !self.data_plane.offers_bbr() {
             return Err(Refused::new(Code::InvalidRequest, "this host has no BBR"));
         }
         let turn = self.turn_to_measure().await?;
-        let node = self.clone();
+        let this = self.clone();
         tokio::spawn(async move {
             let longest = Duration::from_millis(Perf::START_MS) + Duration::from_secs(asked.seconds.into());
-            let served = timeout(longest + 2 * SILENCE_MAX, node.take_part(&asked, switched)).await;
+            let served = timeout(longest + 2 * SILENCE_MAX, this.take_part(&asked, switched)).await;
             tracing::debug!(%from, ?served, "measured a path");
             drop(turn);
         });
@@ -195,8 +236,8 @@ impl Node {
     }
 
     async fn take_part(&self, asked: &Perf, switched: OnUpgrade) -> io::Result<()> {
-        let clock = &*self.env().clock;
-        let mut line = self.env().engines.prepare_measurement(ready(switched).await?, asked.bbr)?;
+        let clock = &*self.clock;
+        let mut line = self.data_plane.prepare_measurement(ready(switched).await?, asked.bbr)?;
         if asked.sends {
             return Err(send(&mut line.stream, &line.counters, asked.max_mbps, clock).await);
         }
@@ -217,7 +258,7 @@ impl Node {
         let _turn = self.turn_to_measure().await?;
         let mut idle = Vec::new();
         drop(timeout(SILENCE_MAX, self.watch_round_trip(peer, IDLE_QUESTIONS, &mut idle)).await);
-        let chosen = self.choice_for(peer).map_or(Transport::Tcp, |choice| choice.transport);
+        let chosen = self.engines.choice_for(peer).map_or(Transport::Tcp, |choice| choice.transport);
         let direct = |bbr| Over::Direct { bbr };
         let compared = [direct(false), direct(true), Over::Carrier(Transport::Tcp), Over::Carrier(Transport::Kcp)];
         let mut ways = Vec::<Measured>::new();
@@ -245,7 +286,7 @@ impl Node {
 
     /// Asks the API of the peer again and again, by a connection of its own.
     async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
-        let mut way = Way::to_api(self, peer);
+        let mut way = Way::to_api(&self.pinger, peer);
         for _ in 0..count {
             match way.ask_api().await {
                 Ok((round_trip, _)) => round_trips.push(round_trip),
@@ -258,25 +299,25 @@ impl Node {
     async fn measure(&self, peer: PeerId, over: Over, options: PerfOptions) -> Result<Measured, Failure> {
         let bbr = over == Over::Direct { bbr: true };
         let asked = Perf { sends: !options.reverse, bbr, seconds: options.seconds, max_mbps: options.max_mbps };
-        if bbr && options.reverse && !self.env().engines.offers_bbr() {
+        if bbr && options.reverse && !self.data_plane.offers_bbr() {
             return Err(Failure::Absent);
         }
         let connection = match over {
             Over::Direct { .. } => {
-                self.connect_to_endpoint(peer, true).await.map_err(|e| Failure::Way(e.to_string()))?
+                self.reachability.connect_to_endpoint(peer, true).await.map_err(|e| Failure::Way(e.to_string()))?
             }
             Over::Carrier(transport) => self.call_by(peer, transport).await?,
         };
-        let identity = self.identity().ok_or(Failure::Absent)?;
+        let identity = self.local.identity().ok_or(Failure::Absent)?;
         // The peer need not have BBR to take what is sent to it.
         let told = Perf { bbr: bbr && asked.sends, ..asked };
         let call = PeerCall::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
-        let switched = self.client().switch(Some((&identity, peer)), connection, &call).await;
+        let switched = self.reachability.client().switch(Some((&identity, peer)), connection, &call).await;
         let stream = switched.map_err(|e| match e {
             CallError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),
             CallError::Denied { status: 400, .. } if bbr => Failure::Absent,
             CallError::Denied { status: 409, text } => {
-                Failure::Refused(Refused::new(Code::Conflict, format!("{}: {text}", self.name_of(peer))))
+                Failure::Refused(Refused::new(Code::Conflict, format!("{}: {text}", peers::name_of(&self.store, peer))))
             }
             other => Failure::Way(other.to_string()),
         })?;
@@ -299,12 +340,12 @@ impl Node {
     }
 
     async fn transfer(&self, mut stream: BoxStream, asked: &Perf) -> io::Result<(Arrived, Sent)> {
-        let clock = &*self.env().clock;
+        let clock = &*self.clock;
         stream.write_all(&[READY]).await?;
         if asked.sends {
             return count(&mut stream, asked.seconds, clock).await;
         }
-        let MeasuredStream { mut stream, counters } = self.env().engines.prepare_measurement(stream, asked.bbr)?;
+        let MeasuredStream { mut stream, counters } = self.data_plane.prepare_measurement(stream, asked.bbr)?;
         timeout(SILENCE_MAX, stream.read_u8()).await??;
         let (mut from, mut to) = split(stream);
         let told = async {
@@ -322,7 +363,7 @@ impl Node {
     }
 
     async fn call_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
-        let questions = self.handover().questions().ok_or_else(|| Failure::Way("the engines do not run".to_owned()))?;
+        let questions = self.engines.questions().ok_or_else(|| Failure::Way("the engines do not run".to_owned()))?;
         match questions.call(peer, transport).await {
             Ok(stream) => Ok(Connection::to(peer, stream)),
             Err(EchoError::TooOld) => Err(Failure::Refused(self.too_old_to_measure(peer))),
@@ -330,15 +371,8 @@ impl Node {
         }
     }
 
-    pub(super) fn name_of(&self, peer: PeerId) -> String {
-        let row = self.store().read(|v| v.peer(peer)).ok().flatten();
-        row.map_or_else(|| peer.to_string(), |row| row.display_name())
-    }
-
     fn too_old_to_measure(&self, peer: PeerId) -> Refused {
-        let runs = self.peer_health(peer).version.map_or_else(String::new, |version| format!(" runs {version}, which"));
-        Refused::new(Code::Conflict, format!("{}{runs} cannot measure a path yet", self.name_of(peer)))
-            .with_hint("arctic agent upgrade --from ./arctic, on its host")
+        compat::too_old_to_measure(&peers::name_of(&self.store, peer), self.health.peer_health(peer).version)
     }
 }
 
@@ -351,7 +385,7 @@ fn median_ms(mut times: Vec<Duration>) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_host::env::SystemClock;
+    use crate::node::tests::VirtualClock;
     use tokio::io::duplex;
 
     #[test]
@@ -369,9 +403,9 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn nothing_is_sent_faster_than_was_asked_for() {
-        let clock = SystemClock::new();
+        let clock = VirtualClock::start();
         let (mut here, mut there) = duplex(BLOCK_BYTES);
         let ((arrived, sent), _) = tokio::join!(
             async {
@@ -382,15 +416,14 @@ mod tests {
             send(&mut there, &Sent::default, 20, &clock)
         );
         let mbps = arrived.bytes as f64 * 8.0 / arrived.micros as f64;
-        // A busy machine may make it slower.
-        assert!(mbps > 0.0 && mbps < 23.0, "{mbps}");
+        assert!((19.0..21.0).contains(&mbps), "{mbps}");
         assert_eq!(sent, Sent::default());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_sender_that_is_not_ahead_does_not_pause() {
         let room = 16 * BLOCK_BYTES;
-        let (clock, (mut here, mut there)) = (SystemClock::new(), duplex(room));
+        let (clock, (mut here, mut there)) = (VirtualClock::start(), duplex(room));
         tokio::select! {
             biased;
             e = send(&mut there, &Sent::default, u32::MAX, &clock) => panic!("{e}"),

@@ -1,13 +1,19 @@
-//! Asks a peer by every way that leads to it (`arctic ping`), and opens a connection as a client would (`arctic test`).
+//! Asks a peer by every way that leads to it (`arctic ping`).
 
-use super::{
-    Node,
-    paths::{Line, ask},
+use crate::{
+    node::{
+        reachability::{
+            Reachability,
+            paths::{self, Line},
+        },
+        state::{EngineHandle, Shared},
+    },
+    store::Store,
 };
 use arctic_core::model::{PeerId, Transport};
-use arctic_host::env::{Dialled, Echo, EchoError};
+use arctic_host::env::{Clock, Echo, EchoError};
 use serde::Serialize;
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// Between two questions by one way.
@@ -106,8 +112,8 @@ impl Answers {
 }
 
 /// One way to a peer.
-pub(super) struct Way<'a> {
-    node: &'a Node,
+pub struct Way<'a> {
+    pinger: &'a Pinger,
     peer: PeerId,
     by: By,
     /// Of the API.
@@ -122,8 +128,8 @@ enum By {
 }
 
 impl<'a> Way<'a> {
-    pub(super) fn to_api(node: &'a Node, peer: PeerId) -> Self {
-        Self { node, peer, by: By::Api, line: None }
+    pub fn to_api(pinger: &'a Pinger, peer: PeerId) -> Self {
+        Self { pinger, peer, by: By::Api, line: None }
     }
 
     async fn ask_often(mut self, count: u32) -> Answers {
@@ -154,21 +160,21 @@ impl<'a> Way<'a> {
             By::Transport(transport) => Some(transport),
             By::Tunnel => None,
         };
-        let questions = self.node.handover().questions().ok_or(EchoError::Off("the engines do not run"))?;
+        let questions = self.pinger.engines.questions().ok_or(EchoError::Off("the engines do not run"))?;
         let echo = questions.echo(self.peer, by).await?;
         let at = echo.at.map(|at| at.to_string());
         Ok((echo, at))
     }
 
     /// The round trip, and the endpoint that answered.
-    pub(super) async fn ask_api(&mut self) -> io::Result<(Duration, String)> {
-        let (node, peer) = (self.node, self.peer);
-        let known = node.store().read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
-        let endpoints = node.reached().in_order(peer, known.unwrap_or_default(), node.env().clock.mono());
+    pub async fn ask_api(&mut self) -> io::Result<(Duration, String)> {
+        let (Pinger { clock, store, reachability, .. }, peer) = (self.pinger, self.peer);
+        let known = store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
+        let endpoints = reachability.reached().in_order(peer, known.unwrap_or_default(), clock.mono());
         let mut last = io::ErrorKind::AddrNotAvailable.into();
         for endpoint in endpoints {
             // A connection that stands is used again, whatever the endpoint.
-            match ask(node.clone(), peer, self.line.take(), Some(endpoint)).await {
+            match paths::ask(reachability.clone(), peer, self.line.take(), Some(endpoint)).await {
                 Ok((line, round_trip)) => {
                     let host = self.line.insert(line).host.clone();
                     return Ok((round_trip, host));
@@ -180,10 +186,27 @@ impl<'a> Way<'a> {
     }
 }
 
-impl Node {
+/// Measures round-trip times to a peer over the API and over each transport.
+pub struct Pinger {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    engines: Arc<EngineHandle>,
+    reachability: Arc<Reachability>,
+}
+
+impl Pinger {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            engines: shared.engines.clone(),
+            reachability: reachability.clone(),
+        })
+    }
+
     /// Asks `count` times by each way, as far as 20 s suffice.
     pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
-        let by = |by| Way { node: self, peer, by, line: None }.ask_often(count);
+        let by = |by| Way { pinger: self, peer, by, line: None }.ask_often(count);
         let (api, tcp, kcp, tunnel) = tokio::join!(
             by(By::Api),
             by(By::Transport(Transport::Tcp)),
@@ -191,12 +214,6 @@ impl Node {
             by(By::Tunnel)
         );
         [api.plane("api"), tcp.plane("tcp"), kcp.plane("kcp"), tunnel.plane("tunnel")]
-    }
-
-    /// Opens a connection from `client` to `dest` by the service that its route names, and ends it. Absent where no route
-    /// takes it.
-    pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
-        self.handover().questions()?.dial(client, dest).await
     }
 }
 

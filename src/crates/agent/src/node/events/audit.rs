@@ -1,8 +1,12 @@
 //! The audit list of this agent (api.md §8): who changed what, and which hosts joined.
 
-use super::{History, Node};
+use super::history::History;
 use arctic_core::model::{RequestId, UnixTime};
 use serde::{Deserialize, Serialize};
+use std::{
+    path::{Path, PathBuf},
+    sync::OnceLock,
+};
 
 /// One write that somebody asked for, or one host that became a trusted peer.
 #[derive(Debug, Serialize, Deserialize)]
@@ -23,19 +27,28 @@ pub struct AuditEntry {
     pub request_id: RequestId,
 }
 
-impl Node {
+pub struct AuditLog {
+    path: PathBuf,
+    history: OnceLock<History<AuditEntry>>,
+}
+
+impl AuditLog {
+    pub fn new(data_dir: &Path) -> Self {
+        Self { path: data_dir.join("audit.jsonl"), history: OnceLock::new() }
+    }
+
     /// Includes the entries of earlier starts. The file is read on first use, because an agent that this one replaces
     /// still appends to it while this one starts.
-    pub fn audit_list(&self) -> &History<AuditEntry> {
-        self.inner.audit.get_or_init(|| History::open(self.config().data_dir.join("audit.jsonl")))
+    pub fn history(&self) -> &History<AuditEntry> {
+        self.history.get_or_init(|| History::open(self.path.clone()))
     }
 
     /// Adds an entry to the audit list and to the log.
-    pub fn audit(&self, entry: AuditEntry) {
+    pub fn record(&self, entry: AuditEntry) {
         tracing::info!(
             actor = entry.actor, source = %entry.source, verb = entry.verb, object = entry.object,
             result = entry.result, request_id = %entry.request_id, "audit"
         );
-        self.audit_list().record([entry]);
+        self.history().record([entry]);
     }
 }

@@ -3,6 +3,7 @@
 //! gets them later, as long as they are in memory.
 
 use crate::store::allowed_to_block;
+use arctic_core::model::lock;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::VecDeque,
@@ -130,7 +131,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
     }
 
     pub fn kept(&self) -> MutexGuard<'_, VecDeque<Arc<Numbered<T>>>> {
-        super::lock(&self.kept)
+        lock(&self.kept)
     }
 }
 

@@ -1,10 +1,17 @@
 //! Where events come from: this agent looks at what it holds whenever that may have changed, and tells the difference.
 //! So it does not matter by which way a change came: API, gossip, a handshake, the passing of time.
 
-use super::{Node, PeerHealth, STORE_RETRY, events::News};
+use super::{Events, log::News};
 use crate::{
-    reconcile::{Condition, ConditionStatus, Reconciler},
-    store::StoreError,
+    node::{
+        cluster::{
+            lock::ClusterLock,
+            view::{HealthView, PeerHealth},
+        },
+        state::{EngineHandle, LocalPeer, STORE_RETRY, Shared},
+    },
+    reconcile::{Condition, ConditionStatus, Reconciler, Status},
+    store::{Store, StoreError},
 };
 use arctic_cluster::license::State;
 use arctic_core::{
@@ -12,7 +19,7 @@ use arctic_core::{
     wire::gossip::Digest,
 };
 use arctic_host::{
-    env::Choice,
+    env::{Choice, Clock},
     kernel::{HostSetting, IpForwarding},
 };
 use serde_json::{Value, json};
@@ -21,7 +28,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 /// A peer's health is told again after this time at the earliest...
@@ -321,22 +331,38 @@ impl Healths {
     }
 }
 
-impl Node {
-    pub(super) fn tell(&self, news: impl IntoIterator<Item = News>) {
-        self.events().record(news, self.env().clock.unix());
-    }
+/// Compares the state of the agent with what it saw last, and records the differences as events.
+pub struct Observer {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    engines: Arc<EngineHandle>,
+    status: Arc<watch::Sender<Status>>,
+    events: Arc<Events>,
+    health: Arc<HealthView>,
+    cluster_lock: Arc<ClusterLock>,
+}
 
-    /// Something that no watch covers may have changed: the health of a peer, the lock.
-    pub(super) fn look_for_events(&self) {
-        self.inner.event_wake.notify_one();
+impl Observer {
+    pub fn new(shared: &Shared, health: &Arc<HealthView>, cluster_lock: &Arc<ClusterLock>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            engines: shared.engines.clone(),
+            status: shared.status.clone(),
+            events: shared.events.clone(),
+            health: health.clone(),
+            cluster_lock: cluster_lock.clone(),
+        })
     }
 
     /// Runs while the node is a member of a cluster. To one that `is_new` everything is news, to one that was started
     /// again nothing is that was there before.
-    pub(super) async fn drive_events(self, is_new: bool, stop: CancellationToken) {
-        let mut revision = self.store().revision();
-        let mut entitlement = self.inner.licensing.entitlement.subscribe();
-        let mut status = self.inner.reconciling.status.subscribe();
+    pub async fn drive_events(self: Arc<Self>, is_new: bool, stop: CancellationToken) {
+        let mut revision = self.store.revision();
+        let mut entitlement = self.local.entitlement_watch();
+        let mut status = self.status.subscribe();
         let mut seen = is_new.then(Seen::default);
         let mut healths = Healths::default();
         let mut is_stale = true;
@@ -370,7 +396,7 @@ impl Node {
                 }
                 _ = entitlement.changed() => {}
                 _ = status.changed() => {}
-                () = self.inner.event_wake.notified() => {}
+                () = self.events.wake.notified() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
@@ -395,19 +421,19 @@ impl Node {
         let now = self.look(held)?;
         let mut news = seen.as_ref().map(|before| now.news_since(before)).unwrap_or_default();
         news.extend(now.forwarding_news(seen.as_ref().map_or(0, |before| before.ip_forwarding.changes)));
-        let mono = self.env().clock.mono();
+        let mono = self.clock.mono();
         let (of_peers, next) = healths.news(mono, &self.healths(&now.held));
         news.extend(of_peers);
         if !news.is_empty() {
-            self.tell(news);
+            self.events.record(news);
         }
         *seen = Some(now);
         Ok(next.map_or(IDLE_WAIT, |due| due.saturating_since(mono)))
     }
 
     fn look_into_store(&self) -> Result<StoreSnapshot, StoreError> {
-        let own = self.identity().map(|i| i.peer_id);
-        self.store().read(|v| {
+        let own = self.local.identity().map(|i| i.peer_id);
+        self.store.read(|v| {
             let cluster = v.cluster()?;
             let trusted = v.trusted_peers()?.into_iter().map(|p| (p.peer_id, p.display_name()));
             let (own, others): (Vec<_>, Vec<_>) = trusted.partition(|(id, _)| Some(*id) == own);
@@ -430,16 +456,16 @@ impl Node {
     }
 
     fn look(&self, held: Arc<StoreSnapshot>) -> Result<Seen, StoreError> {
-        let status = self.reconcile_status();
-        let lock = self.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
+        let status = self.status.borrow().clone();
+        let lock = self.cluster_lock.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
         let left_open = held.services.iter().filter(|(_, service)| service.body.transport_type == Transport::Auto);
-        let choices = left_open.filter_map(|(id, _)| Some((*id, self.choice_for(*status.targets.get(id)?)?)));
+        let choices = left_open.filter_map(|(id, _)| Some((*id, self.engines.choice_for(*status.targets.get(id)?)?)));
         let drift_repairs = status.reconcilers().map(|(reconciler, status)| (reconciler, status.drift_repairs));
         Ok(Seen {
             choices: choices.collect(),
             held,
             lock,
-            license: self.entitlement().map(|e| (e.state, e.state_since)),
+            license: self.local.entitlement().map(|e| (e.state, e.state_since)),
             conditions: status.conditions,
             targets: status.targets,
             drift_repairs: drift_repairs.into(),
@@ -448,13 +474,13 @@ impl Node {
     }
 
     fn healths(&self, held: &StoreSnapshot) -> BTreeMap<PeerId, Health> {
-        let own = self.identity().map(|i| i.peer_id);
-        let others = self.store().read(|v| v.peers()).unwrap_or_default();
+        let own = self.local.identity().map(|i| i.peer_id);
+        let others = self.store.read(|v| v.peers()).unwrap_or_default();
         let others = others.into_iter().filter(|p| Some(p.peer_id) != own);
         others
             .map(|p| {
                 let name = held.peers.get(&p.peer_id).cloned().unwrap_or_else(|| p.display_name());
-                let PeerHealth { status, reason, .. } = self.peer_health(p.peer_id);
+                let PeerHealth { status, reason, .. } = self.health.peer_health(p.peer_id);
                 (p.peer_id, Health { name, status, reason })
             })
             .collect()

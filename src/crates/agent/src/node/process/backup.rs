@@ -213,7 +213,7 @@ const COMPLETION: [Step; 3] = [remove_replaced, place_database, place_key];
 type Step = fn(&Path) -> Result<(), HostBackupError>;
 
 /// Finishes a restore that was committed, if there is one. The caller holds the lock of the data directory.
-pub(super) fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
+pub(in crate::node) fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
     if !data_dir.join(STAGED_KEY).exists() {
         return Ok(());
     }
@@ -251,7 +251,7 @@ fn sync(path: &Path) -> io::Result<()> {
 
 /// Whether the database is that of this identity. Every member's database knows the keys of all members, but it has
 /// written only the `peer` record of its own host, and has taken the others from peers.
-pub(super) fn belongs_to(view: &View<'_>, identity: &Identity) -> Result<bool, StoreError> {
+pub(in crate::node) fn belongs_to(view: &View<'_>, identity: &Identity) -> Result<bool, StoreError> {
     let own = view.peer(identity.peer_id)?.filter(|row| row.public_key == identity.key.public());
     let Some(own) = own else { return Ok(false) };
     let wrote = |row: &PeerRow| -> Result<bool, StoreError> {

@@ -37,6 +37,12 @@ pub fn lock_file(path: &Path) -> Result<File, DataDirError> {
     }
 }
 
+/// Creates the directory if it is missing, and locks it for this agent until the returned file is dropped.
+pub fn lock_data_dir(path: &Path) -> Result<File, DataDirError> {
+    create(path)?;
+    lock_file(path)
+}
+
 /// Whether an agent could use the directory, or make it; makes nothing.
 pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
     let existing = path.ancestors().find(|above| above.exists()).unwrap_or(Path::new("."));

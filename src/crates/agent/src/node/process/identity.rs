@@ -15,11 +15,11 @@ use zeroize::Zeroizing;
 /// Who this host is, and how it signs.
 pub type Identity = Author;
 
-pub(super) const FILE_NAME: &str = "peer.key";
+pub const FILE_NAME: &str = "peer.key";
 const FILE_VERSION: u32 = 1;
 const FILE_MAX_BYTES: u64 = 4096;
 /// Permission bits of group and others.
-pub(super) const FOREIGN_BITS: u32 = 0o077;
+pub const FOREIGN_BITS: u32 = 0o077;
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
@@ -47,7 +47,7 @@ pub fn load(data_dir: &Path) -> Result<Option<Identity>, IdentityError> {
 }
 
 /// The key file as it is, if there is one.
-pub(super) fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
+pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
     let path = data_dir.join(FILE_NAME);
     let unreadable = |source| IdentityError::Unreadable { path: path.clone(), source };
     let meta = match fs::metadata(&path) {
@@ -66,7 +66,7 @@ pub(super) fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, Id
 }
 
 /// The identity in the text of a key file that is, or was, at `path`.
-pub(super) fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
+pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
     let malformed = |reason: String| IdentityError::Malformed { path: path.to_owned(), reason };
     let file: KeyFile = serde_json::from_str(text).map_err(|e| malformed(e.to_string()))?;
     if file.v != FILE_VERSION {
@@ -89,7 +89,7 @@ pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, I
 }
 
 /// Replaces the key file, for its owner's eyes only.
-pub(super) fn write_text(data_dir: &Path, text: &str) -> Result<(), IdentityError> {
+pub fn write_text(data_dir: &Path, text: &str) -> Result<(), IdentityError> {
     let path = data_dir.join(FILE_NAME);
     let partial = data_dir.join("peer.key.new");
     let write = || -> io::Result<()> {

@@ -4,8 +4,8 @@ use super::identity::FOREIGN_BITS;
 use arctic_core::model::{Finding, Rng};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use std::{
-    fs, io,
-    io::Write,
+    fs,
+    io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
     path::Path,
 };
@@ -18,6 +18,24 @@ const TOKEN_CHARS: usize = 43;
 pub struct RecoveryToken(Zeroizing<String>);
 
 impl RecoveryToken {
+    /// Mints a token and writes it with mode 0600; the one before is dead from here on. Where it cannot be written, the one
+    /// before lives on: it is the way back in on a host whose disk is full.
+    pub fn renew(path: &Path, rng: &mut Rng) -> Result<Self, Finding> {
+        let token = Zeroizing::new(URL_SAFE_NO_PAD.encode(rng.bytes::<32>()));
+        let Err(e) = write(path, &token) else { return Ok(Self(token)) };
+        let file = path.display();
+        if let Some(before) = read(path) {
+            tracing::warn!(%file, error = %e, "the recovery token cannot be renewed: the one before is still good");
+            return Ok(before);
+        }
+        let cause = format!("there is no recovery token: {file} cannot be written ({e})");
+        Err(Finding::new(
+            "recovery.token",
+            cause,
+            "Set RECOVERY_TOKEN_PATH to a file that the agent can write, and restart the agent.",
+        ))
+    }
+
     #[cfg(test)]
     pub fn of(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
@@ -27,24 +45,6 @@ impl RecoveryToken {
     pub fn matches(&self, presented: &str) -> bool {
         self.0.as_bytes().ct_eq(presented.as_bytes()).into()
     }
-}
-
-/// Mints a token and writes it with mode 0600; the one before is dead from here on. Where it cannot be written, the one
-/// before lives on: it is the way back in on a host whose disk is full.
-pub fn renew(path: &Path, rng: &mut Rng) -> Result<RecoveryToken, Finding> {
-    let token = Zeroizing::new(URL_SAFE_NO_PAD.encode(rng.bytes::<32>()));
-    let Err(e) = write(path, &token) else { return Ok(RecoveryToken(token)) };
-    let file = path.display();
-    if let Some(before) = read(path) {
-        tracing::warn!(%file, error = %e, "the recovery token cannot be renewed: the one before is still good");
-        return Ok(before);
-    }
-    let cause = format!("there is no recovery token: {file} cannot be written ({e})");
-    Err(Finding::new(
-        "recovery.token",
-        cause,
-        "Set RECOVERY_TOKEN_PATH to a file that the agent can write, and restart the agent.",
-    ))
 }
 
 fn write(path: &Path, token: &str) -> io::Result<()> {
@@ -98,10 +98,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etc/recovery.token");
         let mut rng = Rng::from_seed([1; 32]);
-        let first = renew(&path, &mut rng).unwrap();
+        let first = RecoveryToken::renew(&path, &mut rng).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         assert!(first.matches(text.trim()) && text.trim().len() == 43);
-        let second = renew(&path, &mut rng).unwrap();
+        let second = RecoveryToken::renew(&path, &mut rng).unwrap();
         assert!(!second.matches(text.trim()));
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
@@ -113,13 +113,13 @@ mod tests {
         let mut rng = Rng::from_seed([1; 32]);
         // Nothing can be written under this name.
         fs::create_dir_all(dir.path().join("recovery.new/taken")).unwrap();
-        let finding = renew(&path, &mut rng).err().unwrap();
+        let finding = RecoveryToken::renew(&path, &mut rng).err().unwrap();
         assert_eq!(finding.id, "recovery.token");
         let token = "t".repeat(TOKEN_CHARS);
         fs::write(&path, format!("{token}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(renew(&path, &mut rng).is_err(), "others may have read it");
+        assert!(RecoveryToken::renew(&path, &mut rng).is_err(), "others may have read it");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        assert!(renew(&path, &mut rng).unwrap().matches(&token));
+        assert!(RecoveryToken::renew(&path, &mut rng).unwrap().matches(&token));
     }
 }

@@ -1,10 +1,8 @@
 //! What systemd hears of the agent (operations.md §5): that it answers, that it still does, and that it stops.
 
-use super::handover::{Handover, Other};
 use sd_notify::NotifyState;
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -20,33 +18,39 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks until it answers for the first time.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Tells systemd, if it listens, as long as the agent's API at `bound` answers; and first the agent that this one replaces.
-pub async fn report(bound: SocketAddr, handover: Arc<Handover>, predecessor: Option<Other>) {
-    let api = address_of(bound);
-    while !answers(api).await {
+/// Returns once the API, which is bound to `bound`, has answered a request.
+pub async fn wait_for_api(bound: SocketAddr) {
+    while !answers(address_of(bound)).await {
         sleep(START_INTERVAL).await;
     }
-    if let Some(mut predecessor) = predecessor {
-        if let Err(e) = predecessor.succeed().await {
-            tracing::warn!(error = %e, "the agent before this one is gone, with its connections");
-        }
-        handover.tell_retired(predecessor);
-    }
-    handover.serves();
+}
+
+/// Tells systemd that the agent is ready, and then feeds its watchdog for as long as the API answers.
+pub async fn notify_ready_and_alive(bound: SocketAddr) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
-    tell(NotifyState::Ready);
-    let Some(patience) = sd_notify::watchdog_enabled() else { return };
+    notify(NotifyState::Ready);
+    let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else { return };
     loop {
-        sleep(patience / 3).await;
-        if answers(api).await {
-            tell(NotifyState::Watchdog);
+        sleep(watchdog_timeout / 3).await;
+        if answers(address_of(bound)).await {
+            notify(NotifyState::Watchdog);
         }
     }
 }
 
-pub fn tell(state: NotifyState<'_>) {
+/// Tells systemd that the process `pid` is the agent from now on.
+pub fn notify_main_pid(pid: u32) {
+    notify(NotifyState::MainPid(pid));
+}
+
+/// Tells systemd, if it runs the agent, that the agent has begun to stop.
+pub fn notify_stopping() {
+    notify(NotifyState::Stopping);
+}
+
+fn notify(state: NotifyState<'_>) {
     if let Err(e) = sd_notify::notify(&[state]) {
         tracing::warn!(error = %e, "systemd cannot be told how the agent is");
     }

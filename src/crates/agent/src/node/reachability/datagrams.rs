@@ -1,10 +1,11 @@
 //! Datagrams of the data planes between two hosts that reach each other only through a third (cluster.md §12). Here they go
 //! to a port of this host, from there over a connection, and there from a port of that host to the data plane.
 
-use super::{Node, PeerCall, lock};
+use super::{Reachability, peer_client::PeerCall};
+use crate::node::state::peers;
 use arctic_cluster::membership::Detour;
 use arctic_core::{
-    model::{Code, Mono, PeerId, Refused},
+    model::{Code, Mono, PeerId, Refused, lock},
     wire::detour::{DATAGRAMS_PATH, DatagramPort, Datagrams},
 };
 use arctic_host::env::BoxStream;
@@ -32,7 +33,7 @@ const DATAGRAM_MAX_BYTES: usize = 65_535;
 
 /// Where datagrams for a peer go, and which data plane asked.
 #[derive(Default)]
-pub(super) struct Bridges(Mutex<BTreeMap<(PeerId, DatagramPort), Bridge>>);
+pub struct Bridges(Mutex<BTreeMap<(PeerId, DatagramPort), Bridge>>);
 
 struct Bridge {
     at: SocketAddr,
@@ -40,12 +41,12 @@ struct Bridge {
     work: AbortOnDropHandle<()>,
 }
 
-impl Node {
+impl Reachability {
     /// Where datagrams for the peer are taken, while a relay is the only way to it.
-    pub(super) fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        let now = self.env().clock.mono();
+    pub fn bridge_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        let now = self.clock.mono();
         let is_relayed = matches!(self.reached().detour(peer), Some(Detour::Relay(_)));
-        let mut bridges = lock(&self.inner.ways.bridges.0);
+        let mut bridges = lock(&self.bridges.0);
         bridges.retain(|(to, _), bridge| {
             let is_wanted = now - bridge.asked < ASKED_WITHIN && (*to != peer || is_relayed);
             is_wanted && !bridge.work.is_finished()
@@ -59,13 +60,13 @@ impl Node {
         }
         let bound = bind().and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (at, socket) = bound.inspect_err(|e| tracing::warn!(%peer, "no port for its datagrams: {e}")).ok()?;
-        // The node has the task, so the task does not have the node.
-        let inner = Arc::downgrade(&self.inner);
-        let node = move || inner.upgrade().map(|inner| Node { inner }).filter(|node| node.trusts(peer));
+        // The bridge owns the task, so a strong reference in the task would form a cycle.
+        let weak = self.this.clone();
+        let if_trusted = move || weak.upgrade().filter(|this| peers::is_trusted(&this.store, peer));
         let work = tokio::spawn(async move {
-            while let Some(node) = node() {
-                let opened = node.open_datagrams(peer, port).await;
-                drop(node);
+            while let Some(this) = if_trusted() {
+                let opened = this.open_datagrams(peer, port).await;
+                drop(this);
                 let carried = match opened {
                     Ok(stream) => pass(stream, &socket, None).await,
                     Err(e) => Err(e),
@@ -80,8 +81,8 @@ impl Node {
         Some(at)
     }
 
-    async fn open_datagrams(&self, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
-        let identity = self.identity().ok_or(io::ErrorKind::NotConnected)?;
+    async fn open_datagrams(self: &Arc<Self>, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
+        let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let call = PeerCall::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
         let (connection, _) = self.connect_around(peer).await.map_err(io::Error::other)?;
         self.client().switch(Some((&identity, peer)), connection, &call).await.map_err(io::Error::other)
@@ -89,7 +90,7 @@ impl Node {
 
     /// `POST /v1/gossip/datagrams`: to the data plane of this host, and back.
     pub fn take_datagrams(&self, from: PeerId, port: DatagramPort, switched: OnUpgrade) -> Result<(), Refused> {
-        let ports = self.config().data_ports;
+        let ports = self.data_ports;
         let port = match port {
             DatagramPort::Iptun => ports.iptun,
             DatagramPort::Kcp => ports.kcp,

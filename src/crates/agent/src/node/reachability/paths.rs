@@ -1,14 +1,19 @@
 //! Asks the targets of outgoing services for a sign of life, so that a path that breaks is noticed within seconds.
 
 use super::{
-    Node,
+    Reachability,
     peer_client::{Connection, HttpConnection},
 };
+use crate::node::{
+    events::Events,
+    state::{EngineHandle, LocalPeer, Shared, SharedMember},
+};
 use arctic_core::{
-    model::{Endpoint, PeerId, PeerStatus},
+    model::{Endpoint, PeerId},
     routing::{Forwarding, PathMonitor, Paths},
     wire::request::HEADER_PEER,
 };
+use arctic_host::env::Clock;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, header::HOST};
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
@@ -29,22 +34,43 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const OPEN_MAX: usize = 3;
 
 /// A connection on which a peer has answered everything so far.
-pub(super) struct Line {
+pub struct Line {
     connection: HttpConnection,
     /// What its `Host` header names.
-    pub(super) host: String,
+    pub host: String,
 }
 
-impl Node {
+/// Monitors the path to each target of an outgoing service.
+pub struct PathWatcher {
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    engines: Arc<EngineHandle>,
+    events: Arc<Events>,
+    reachability: Arc<Reachability>,
+}
+
+impl PathWatcher {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            engines: shared.engines.clone(),
+            events: shared.events.clone(),
+            reachability: reachability.clone(),
+        })
+    }
+
     /// Publishes how the path to each target of an active outgoing service is.
-    pub(super) async fn watch_paths(
-        &self,
+    pub async fn watch_paths(
+        self: &Arc<Self>,
         mut forwarding: watch::Receiver<Arc<Forwarding>>,
         paths: watch::Sender<Paths>,
     ) {
         let mut watched: BTreeMap<PeerId, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
-            let targets = match self.identity() {
+            let targets = match self.local.identity() {
                 Some(own) => forwarding.borrow_and_update().targets_of(own.peer_id),
                 None => Default::default(),
             };
@@ -61,8 +87,13 @@ impl Node {
         }
     }
 
-    async fn watch_path(self, peer: PeerId, forwarding: watch::Receiver<Arc<Forwarding>>, paths: watch::Sender<Paths>) {
-        let clock = self.env().clock.clone();
+    async fn watch_path(
+        self: Arc<Self>,
+        peer: PeerId,
+        forwarding: watch::Receiver<Arc<Forwarding>>,
+        paths: watch::Sender<Paths>,
+    ) {
+        let clock = self.clock.clone();
         let mut path = PathMonitor::new(clock.mono());
         let (mut idle, mut open) = (Vec::<Line>::new(), JoinSet::new());
         // Connections begun since the last answer: each goes to the next endpoint.
@@ -70,9 +101,9 @@ impl Node {
         let mut chosen = None;
         let mut ran_at = clock.mono();
         loop {
-            let choice = self.choice_for(peer).map(|choice| choice.transport);
+            let choice = self.engines.choice_for(peer).map(|choice| choice.transport);
             if std::mem::replace(&mut chosen, choice) != choice {
-                self.look_for_events();
+                self.events.wake_observer();
             }
             let state = path.state();
             paths.send_if_modified(|known| known.insert(peer, state) != Some(state));
@@ -80,11 +111,12 @@ impl Node {
                 let line = std::iter::from_fn(|| idle.pop()).find(|line| !line.connection.requests.is_closed());
                 let to = line.is_none().then(|| {
                     let endpoints = forwarding.borrow().peers.get(&peer).map(|p| p.endpoints.clone());
-                    let endpoints = self.reached().in_order(peer, endpoints.unwrap_or_default(), clock.mono());
+                    let endpoints =
+                        self.reachability.reached().in_order(peer, endpoints.unwrap_or_default(), clock.mono());
                     begun += 1;
                     endpoints.get((begun - 1) % endpoints.len().max(1)).cloned()
                 });
-                open.spawn(timeout(path.patience(), ask(self.clone(), peer, line, to.flatten())));
+                open.spawn(timeout(path.patience(), ask(self.reachability.clone(), peer, line, to.flatten())));
             }
             let next_question = sleep(INTERVAL);
             tokio::pin!(next_question);
@@ -106,7 +138,7 @@ impl Node {
                     path.handle_pause(now);
                 }
                 if is_due {
-                    path.handle_timeout(self.peer_health(peer).status == PeerStatus::Healthy, now);
+                    path.handle_timeout(self.member.is_healthy(peer), now);
                 }
                 if is_next || path.state() != state {
                     break;
@@ -117,21 +149,23 @@ impl Node {
 }
 
 /// One question, on this line or a new one. Dropped before the answer, its connection ends.
-pub(super) async fn ask(
-    node: Node,
+pub async fn ask(
+    reachability: Arc<Reachability>,
     peer: PeerId,
     line: Option<Line>,
     to: Option<Endpoint>,
 ) -> io::Result<(Line, Duration)> {
-    let clock = &node.env().clock;
-    let is_called_around = node.reached().is_called_around(peer, clock.mono());
+    let clock = &reachability.clock;
+    let is_called_around = reachability.reached().is_called_around(peer, clock.mono());
     let mut line = match (line, to) {
         (Some(line), _) => line,
         (None, _) if is_called_around => {
-            let (connection, _) = node.connect_around(peer).await.map_err(io::Error::other)?;
+            let (connection, _) = reachability.connect_around(peer).await.map_err(io::Error::other)?;
             Line::open(connection).await?
         }
-        (None, Some(endpoint)) => Line::open(node.client().connect(&endpoint).await.map_err(io::Error::other)?).await?,
+        (None, Some(endpoint)) => {
+            Line::open(reachability.client().connect(&endpoint).await.map_err(io::Error::other)?).await?
+        }
         (None, None) => return Err(io::ErrorKind::AddrNotAvailable.into()),
     };
     line.connection.requests.ready().await.map_err(io::Error::other)?;

@@ -283,13 +283,13 @@ impl PeerClient {
 }
 
 /// Ends when it is dropped.
-pub(super) struct HttpConnection {
-    pub(super) requests: SendRequest<Full<Bytes>>,
+pub struct HttpConnection {
+    pub requests: SendRequest<Full<Bytes>>,
     _driver: AbortOnDropHandle<()>,
 }
 
 impl HttpConnection {
-    pub(super) async fn over(stream: BoxStream) -> hyper::Result<Self> {
+    pub async fn over(stream: BoxStream) -> hyper::Result<Self> {
         let (requests, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let driver = tokio::spawn(async move { drop(connection.with_upgrades().await) });
         Ok(Self { requests, _driver: AbortOnDropHandle::new(driver) })

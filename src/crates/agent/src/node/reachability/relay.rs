@@ -2,29 +2,22 @@
 //! reaches it. Who is relayed for proves itself to the far end; the relay only passes bytes on.
 
 use super::{
-    CallError, Inner, Node, PeerCall, datagrams::Bridges, gossip::not_bootstrapped, peer_client::Connection,
-    reverse::Reverse,
+    Reachability,
+    peer_client::{CallError, Connection, PeerCall},
 };
-use arctic_cluster::membership::{Detour, Reached};
+use crate::node::state::{not_bootstrapped, peers};
+use arctic_cluster::membership::Detour;
 use arctic_core::{
-    model::{Code, PeerId, PeerStatus, Refused},
-    wire::detour::{DatagramPort, HEADER_FOR_CALL, RELAY_PATH, Relay},
+    model::{Code, PeerId, Refused},
+    wire::detour::{HEADER_FOR_CALL, RELAY_PATH, Relay},
 };
-use arctic_host::{
-    env::{BoxFuture, BoxStream, Detours},
-    race::first,
-};
+use arctic_host::{env::BoxStream, race::first};
 use hyper::{
     header::{HeaderName, HeaderValue},
     upgrade::OnUpgrade,
 };
 use hyper_util::rt::TokioIo;
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, Weak},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 use tokio::{
     io::copy_bidirectional_with_sizes,
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -42,24 +35,15 @@ const RESERVED_FOR_CALLS: usize = 1024;
 const BUFFER_BYTES: usize = 128 << 10;
 const SWITCH_WITHIN: Duration = Duration::from_secs(5);
 
-/// How others are reached.
-#[derive(Default)]
-pub(super) struct Ways {
-    pub(super) reached: Mutex<Reached>,
-    pub(super) reverse: Reverse,
-    pub(super) relayed: Relayed,
-    pub(super) bridges: Bridges,
-}
-
 /// Connections that this host passes on.
-pub(super) struct Relayed {
+pub struct Relayed {
     shared: Arc<Semaphore>,
     reserved: Arc<Semaphore>,
 }
 
 /// What a connection to a peer is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+pub enum Purpose {
     Call,
     Flow,
 }
@@ -80,56 +64,11 @@ impl Default for Relayed {
     }
 }
 
-/// The node, as the data planes know it: they may outlive it.
-struct OfNode(Weak<Inner>);
-
-impl OfNode {
-    fn node(&self) -> Option<Node> {
-        self.0.upgrade().map(|inner| Node { inner })
-    }
-}
-
-impl Detours for OfNode {
-    fn serves(&self, peer: PeerId) -> bool {
-        self.node().is_some_and(|node| node.reached().is_called_around(peer, node.env().clock.mono()))
-    }
-
-    fn keeps_open(&self, peer: PeerId) -> bool {
-        self.node().is_some_and(|node| node.is_called_by_reverse(peer))
-    }
-
-    fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.node()?.datagrams_to(peer, port)
-    }
-
-    fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
-        Box::pin(async move {
-            let node = self.node().ok_or(io::ErrorKind::NotConnected)?;
-            let (connection, _) = node.connect_around_for(Purpose::Flow, peer).await.map_err(io::Error::other)?;
-            Ok(connection.stream)
-        })
-    }
-
-    fn take_call(&self, stream: BoxStream) {
-        if let Some(node) = self.node() {
-            node.inner.ways.reverse.take_call(stream);
-        }
-    }
-}
-
-impl Node {
-    pub(super) fn detours(&self) -> Arc<dyn Detours> {
-        Arc::new(OfNode(Arc::downgrade(&self.inner)))
-    }
-
-    pub(super) fn trusts(&self, peer: PeerId) -> bool {
-        self.store().read(|v| v.peer(peer)).is_ok_and(|row| row.is_some_and(|row| row.trusted))
-    }
-
+impl Reachability {
     /// By the first endpoint that takes it. `is_plain`: by a connection as applications have it.
-    pub(super) async fn connect_to_endpoint(&self, peer: PeerId, is_plain: bool) -> Result<Connection, CallError> {
-        let endpoints = self.store().read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
-        let endpoints = self.reached().in_order(peer, endpoints.unwrap_or_default(), self.env().clock.mono());
+    pub async fn connect_to_endpoint(&self, peer: PeerId, is_plain: bool) -> Result<Connection, CallError> {
+        let endpoints = self.store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
+        let endpoints = self.reached().in_order(peer, endpoints.unwrap_or_default(), self.clock.mono());
         let mut last = CallError::NoSuchHost;
         for endpoint in endpoints {
             let client = self.client();
@@ -145,7 +84,7 @@ impl Node {
 
     /// Not through another member.
     async fn connect_near(&self, peer: PeerId) -> Result<Connection, CallError> {
-        let is_around = self.reached().is_called_around(peer, self.env().clock.mono());
+        let is_around = self.reached().is_called_around(peer, self.clock.mono());
         if is_around && let Some(stream) = self.take_reverse(peer).await {
             return Ok(Connection::to(peer, stream));
         }
@@ -159,25 +98,29 @@ impl Node {
     }
 
     /// To a peer that answers at none of its endpoints.
-    pub(super) async fn connect_around(&self, peer: PeerId) -> Result<(Connection, Detour), CallError> {
+    pub async fn connect_around(self: &Arc<Self>, peer: PeerId) -> Result<(Connection, Detour), CallError> {
         self.connect_around_for(Purpose::Call, peer).await
     }
 
-    async fn connect_around_for(&self, purpose: Purpose, peer: PeerId) -> Result<(Connection, Detour), CallError> {
+    pub async fn connect_around_for(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        peer: PeerId,
+    ) -> Result<(Connection, Detour), CallError> {
         if let Some(stream) = self.take_reverse(peer).await {
             return Ok((Connection::to(peer, stream), Detour::Reverse));
         }
-        let identity = self.identity().ok_or(CallError::NotAnotherHost)?;
+        let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
         let body = serde_json::to_vec(&Relay { peer_id: peer }).expect("an id serializes");
         let mut call = PeerCall::post(RELAY_PATH, body);
         if purpose == Purpose::Call {
             call.passed_on.push((HeaderName::from_static(HEADER_FOR_CALL), HeaderValue::from_static("1")));
         }
         let lead = |relay| {
-            let (node, identity, call) = (self.clone(), identity.clone(), call.clone());
+            let (this, identity, call) = (self.clone(), identity.clone(), call.clone());
             async move {
-                let connection = node.connect_near(relay).await?;
-                let stream = node.client().switch(Some((&identity, relay)), connection, &call).await?;
+                let connection = this.connect_near(relay).await?;
+                let stream = this.client().switch(Some((&identity, relay)), connection, &call).await?;
                 Ok((Connection::to(peer, stream), Detour::Relay(relay)))
             }
         };
@@ -187,11 +130,11 @@ impl Node {
 
     /// The one that served last, then the nearest.
     fn relays_to(&self, peer: PeerId) -> Vec<PeerId> {
-        let own_id = self.identity().map(|identity| identity.peer_id);
-        let peers = self.store().read(|v| v.trusted_peers()).unwrap_or_default();
+        let own_id = self.local.identity().map(|identity| identity.peer_id);
+        let peers = self.store.read(|v| v.trusted_peers()).unwrap_or_default();
         let served = self.reached().detour(peer);
         let mut relays: Vec<PeerId> = peers.into_iter().map(|row| row.peer_id).collect();
-        relays.retain(|id| Some(*id) != own_id && *id != peer && self.peer_health(*id).status == PeerStatus::Healthy);
+        relays.retain(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id));
         let reached = self.reached();
         relays.retain(|id| !matches!(reached.detour(*id), Some(Detour::Relay(_))));
         relays.sort_by_key(|id| (served != Some(Detour::Relay(*id)), reached.round_trip(*id).unwrap_or(Duration::MAX)));
@@ -210,15 +153,15 @@ impl Node {
     }
 
     async fn relay_for(&self, purpose: Purpose, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
-        let own_id = self.identity().ok_or_else(not_bootstrapped)?.peer_id;
+        let own_id = self.local.identity().ok_or_else(not_bootstrapped)?.peer_id;
         let unreachable = |why: &str| Refused::new(Code::PeerUnreachable, format!("{to} cannot be reached: {why}"));
         if to == own_id || to == from {
             return Err(Refused::new(Code::InvalidRequest, "a relay leads to a third member"));
         }
-        if !self.trusts(to) || self.peer_health(to).status != PeerStatus::Healthy {
+        if !peers::is_trusted(&self.store, to) || !self.member.is_healthy(to) {
             return Err(unreachable("it is no healthy member"));
         }
-        let room = self.inner.ways.relayed.take(purpose)?;
+        let room = self.relayed.take(purpose)?;
         let onward = self.connect_near(to).await.map_err(|e| unreachable(&e.to_string()))?;
         tokio::spawn(async move {
             if let Err(e) = pass_on(switched, onward.stream).await {
@@ -229,8 +172,8 @@ impl Node {
         Ok(())
     }
 
-    pub(super) fn room_for_relayed(&self) -> Result<OwnedSemaphorePermit, Refused> {
-        self.inner.ways.relayed.take(Purpose::Flow)
+    pub fn room_for_relayed(&self) -> Result<OwnedSemaphorePermit, Refused> {
+        self.relayed.take(Purpose::Flow)
     }
 }
 

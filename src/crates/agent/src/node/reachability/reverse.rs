@@ -1,10 +1,14 @@
 //! Reverse connections (cluster.md §12): a host that others cannot call opens some to them, and they make their calls by
 //! these as if they had begun them.
 
-use super::{CallError, Node, PeerAnswer, PeerCall, lock, peer_client::Connection};
+use super::{
+    Reachability,
+    peer_client::{CallError, Connection, PeerAnswer, PeerCall},
+};
+use crate::node::state::peers;
 use arctic_cluster::handshake::{Reason, Refusal};
 use arctic_core::{
-    model::{Mono, PeerId, Refused},
+    model::{Mono, PeerId, Refused, lock},
     wire::{
         detour::{HANDSHAKE_REVERSE_PATH, HEADER_CALL_BACK, HandshakeReverse, READY, REVERSE_PATH},
         handshake::SessionId,
@@ -18,7 +22,7 @@ use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
     pin::{Pin, pin},
-    sync::Mutex,
+    sync::{Arc, Mutex},
     task::{Context, Waker},
     time::Duration,
 };
@@ -50,7 +54,7 @@ const OPENED_WITHIN: Duration = Duration::from_millis(300);
 type Used = (BoxStream, SocketAddr);
 
 /// Both ends of reverse connections.
-pub(super) struct Reverse {
+pub struct Reverse {
     /// Opened by peers, for calls to them.
     held: Mutex<BTreeMap<PeerId, IdleStreams>>,
     /// For the call back of a handshake, as soon as they are ready.
@@ -83,7 +87,7 @@ impl Default for Reverse {
 
 impl Reverse {
     /// A call that came by a data plane; with too many that wait, the connection ends.
-    pub(super) fn take_call(&self, stream: BoxStream) {
+    pub fn take_call(&self, stream: BoxStream) {
         let _ = self.used.try_send((stream, (Ipv4Addr::UNSPECIFIED, 0).into()));
     }
 
@@ -138,7 +142,7 @@ fn has_ended(stream: &mut BoxStream) -> bool {
 }
 
 /// The port of the API, and the connections of this host that others use to call it.
-pub(super) struct BothWays {
+pub struct BothWays {
     port: BoxListener,
     used: mpsc::Receiver<Used>,
 }
@@ -155,41 +159,45 @@ impl Listener for BothWays {
     }
 }
 
-impl Node {
-    pub(super) fn listen_both_ways(&self, port: BoxListener) -> BoxListener {
-        match lock(&self.inner.ways.reverse.arrivals).take() {
+impl Reachability {
+    pub fn listen_both_ways(&self, port: BoxListener) -> BoxListener {
+        match lock(&self.reverse.arrivals).take() {
             Some(used) => Box::new(BothWays { port, used }),
             None => port,
         }
     }
 
     /// `POST /v1/gossip/reverse`: a connection for calls to that peer.
-    pub fn hold_reverse(&self, peer: PeerId, switched: OnUpgrade) {
-        let node = self.clone();
+    pub fn hold_reverse(self: &Arc<Self>, peer: PeerId, switched: OnUpgrade) {
+        let this = self.clone();
         tokio::spawn(async move {
             match ready(switched).await {
-                Ok(stream) => node.inner.ways.reverse.put(peer, stream, node.env().clock.mono()),
+                Ok(stream) => this.reverse.put(peer, stream, this.clock.mono()),
                 Err(e) => tracing::debug!(%peer, error = %e, "a reverse connection was not opened"),
             }
         });
     }
 
     /// `POST /v1/handshake/reverse`: the same for the call back of a handshake that is under way.
-    pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
+    pub fn hold_call_back(
+        self: &Arc<Self>,
+        session: SessionId,
+        switched: OnUpgrade,
+        is_open: impl Fn(&SessionId) -> bool,
+    ) -> Result<(), Refused> {
         {
-            let responder = self.responder();
-            if !responder.knows(&session) {
+            if !is_open(&session) {
                 return Err(Refusal::from(Reason::SessionExpired).into());
             }
-            let mut call_backs = lock(&self.inner.ways.reverse.call_backs);
-            call_backs.retain(|(of, _)| *of != session && responder.knows(of));
+            let mut call_backs = lock(&self.reverse.call_backs);
+            call_backs.retain(|(of, _)| *of != session && is_open(of));
             call_backs.push((session, None));
         }
-        self.inner.ways.reverse.came.notify_waiters();
-        let node = self.clone();
+        self.reverse.came.notify_waiters();
+        let this = self.clone();
         tokio::spawn(async move {
             let opened = ready(switched).await;
-            let reverse = &node.inner.ways.reverse;
+            let reverse = &this.reverse;
             let mut call_backs = lock(&reverse.call_backs);
             match (opened, call_backs.iter().position(|(of, _)| *of == session)) {
                 (Ok(stream), Some(at)) => call_backs[at].1 = Some(stream),
@@ -202,8 +210,8 @@ impl Node {
     }
 
     /// A connection that the initiator has opened for the call back, or is about to.
-    pub(super) async fn take_call_back(&self, session: SessionId) -> Option<Connection> {
-        let reverse = &self.inner.ways.reverse;
+    pub async fn take_call_back(&self, session: SessionId) -> Option<Connection> {
+        let reverse = &self.reverse;
         let is_coming = || lock(&reverse.call_backs).iter().any(|(of, _)| *of == session).then_some(());
         timeout(OPENED_WITHIN, reverse.until(is_coming)).await.ok()?;
         let ready = || match lock(&reverse.call_backs).iter_mut().find(|(of, _)| *of == session) {
@@ -214,8 +222,8 @@ impl Node {
     }
 
     /// By a connection that the peer keeps open for this host.
-    pub(super) async fn take_reverse(&self, peer: PeerId) -> Option<BoxStream> {
-        let (reverse, clock) = (&self.inner.ways.reverse, &self.env().clock);
+    pub async fn take_reverse(&self, peer: PeerId) -> Option<BoxStream> {
+        let (reverse, clock) = (&self.reverse, &self.clock);
         let next = || {
             let now = clock.mono();
             let taken = reverse.take(peer, now);
@@ -230,22 +238,22 @@ impl Node {
     }
 
     /// Whether `peer` can call this host only by connections that it opens.
-    pub(super) fn is_called_by_reverse(&self, peer: PeerId) -> bool {
-        self.inner.ways.reverse.wished.borrow().contains(&peer)
+    pub fn is_called_by_reverse(&self, peer: PeerId) -> bool {
+        self.reverse.wished.borrow().contains(&peer)
     }
 
     /// Goes by what a peer said of that with its answer.
-    pub(super) fn note_call_back(&self, peer: PeerId, answer: &PeerAnswer) {
+    pub fn note_call_back(&self, peer: PeerId, answer: &PeerAnswer) {
         let is_wished = answer.headers.contains_key(HEADER_CALL_BACK);
-        self.inner.ways.reverse.wished.send_if_modified(|wished| match is_wished {
+        self.reverse.wished.send_if_modified(|wished| match is_wished {
             true => wished.insert(peer),
             false => wished.remove(&peer),
         });
     }
 
     /// Keeps connections open to those who cannot call this host.
-    pub(super) async fn drive_reverse(self, stop: CancellationToken) {
-        let mut wished = self.inner.ways.reverse.wished.subscribe();
+    pub async fn drive_reverse(self: Arc<Self>, stop: CancellationToken) {
+        let mut wished = self.reverse.wished.subscribe();
         let mut keeping: BTreeMap<PeerId, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
             let now = wished.borrow_and_update().clone();
@@ -264,8 +272,8 @@ impl Node {
         }
     }
 
-    async fn keep_open(self, peer: PeerId) {
-        let clock = self.env().clock.clone();
+    async fn keep_open(self: Arc<Self>, peer: PeerId) {
+        let clock = self.clock.clone();
         let mut opened: JoinSet<Result<bool, CallError>> = JoinSet::new();
         let (mut used, mut pause) = (VecDeque::new(), None);
         loop {
@@ -275,8 +283,8 @@ impl Node {
             // After a failure one at a time asks whether the peer is back.
             let wanted = if pause.is_some() { 1 } else { (2 * used.len()).clamp(SPARE_MIN, SPARE_MAX) };
             while opened.len() < wanted {
-                let node = self.clone();
-                opened.spawn(async move { node.open_reverse(peer).await });
+                let this = self.clone();
+                opened.spawn(async move { this.open_reverse(peer).await });
             }
             match opened.join_next().await {
                 Some(Ok(Ok(was_used))) => {
@@ -285,8 +293,8 @@ impl Node {
                 }
                 Some(Ok(Err(e))) => {
                     tracing::debug!(%peer, error = %e, "a reverse connection was not opened");
-                    if !self.trusts(peer) {
-                        self.inner.ways.reverse.wished.send_if_modified(|wished| wished.remove(&peer));
+                    if !peers::is_trusted(&self.store, peer) {
+                        self.reverse.wished.send_if_modified(|wished| wished.remove(&peer));
                         return;
                     }
                     let now = pause.map_or(RETRY_FIRST, |pause: Duration| (2 * pause).min(RETRY_LONGEST));
@@ -301,7 +309,7 @@ impl Node {
 
     /// Ends once the peer has begun to use it, or nobody did.
     async fn open_reverse(&self, peer: PeerId) -> Result<bool, CallError> {
-        let identity = self.identity().ok_or(CallError::NotAnotherHost)?;
+        let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
         let connection = self.connect_to_endpoint(peer, false).await?;
         let call = PeerCall::post(REVERSE_PATH, "");
         let switched = self.client().switch(Some((&identity, peer)), connection, &call).await?;
@@ -310,9 +318,9 @@ impl Node {
 
     async fn serve_reverse(&self, mut stream: BoxStream, within: Duration) -> Result<bool, CallError> {
         stream.write_all(&[READY]).await.map_err(CallError::Io)?;
-        match timeout(within, self.env().net.turn_around(stream)).await {
+        match timeout(within, self.net.turn_around(stream)).await {
             Ok(used) => {
-                let _ = self.inner.ways.reverse.used.send(used.map_err(CallError::Io)?).await;
+                let _ = self.reverse.used.send(used.map_err(CallError::Io)?).await;
                 Ok(true)
             }
             Err(_) => Ok(false),
@@ -320,7 +328,7 @@ impl Node {
     }
 
     /// Lets the responder of a handshake call back by a connection from here.
-    pub(super) async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), CallError> {
+    pub async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), CallError> {
         let body = serde_json::to_vec(&HandshakeReverse { session }).expect("a session number serializes");
         let switched = self.client().switch(None, connection, &PeerCall::post(HANDSHAKE_REVERSE_PATH, body)).await?;
         self.serve_reverse(switched, SWITCH_WITHIN).await.map(drop)
@@ -328,7 +336,7 @@ impl Node {
 }
 
 /// The connection below HTTP, once the other end is ready to be called.
-pub(super) async fn ready(switched: OnUpgrade) -> io::Result<BoxStream> {
+pub async fn ready(switched: OnUpgrade) -> io::Result<BoxStream> {
     let switch = async {
         let mut upgraded = TokioIo::new(switched.await.map_err(io::Error::other)?);
         if upgraded.read_u8().await? != READY {
@@ -344,10 +352,8 @@ pub(super) async fn ready(switched: OnUpgrade) -> io::Result<BoxStream> {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        super::tests::{Played, agent, identity, node_on},
-        *,
-    };
+    use super::*;
+    use crate::node::tests::{Played, agent, identity, node_on};
     use arctic_cluster::handshake::{PendingReverse, REVERSE_BUDGET};
     use arctic_core::model::{Endpoint, Rng, UnixTime};
     use serde_json::from_value;
@@ -375,7 +381,7 @@ mod tests {
         assert!(reverse.take(peer, start + USED_WITHIN).is_none(), "a firewall may have forgotten it");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_call_back_that_is_under_way_outlives_those_to_endpoints() {
         let refused = |_: &Endpoint| {
             Box::pin(async {
@@ -393,8 +399,8 @@ mod tests {
             seen_at: endpoint,
         };
         let opened = agent(&identity, Duration::from_millis(600));
-        lock(&node.inner.ways.reverse.call_backs).push((pending.session, Some(opened)));
-        let (answer, by_reverse) = node.call_back(&pending).await;
+        lock(&node.inner.reachability.reverse.call_backs).push((pending.session, Some(opened)));
+        let (answer, by_reverse) = node.inner.cluster.handshakes.call_back(&pending).await;
         assert!(by_reverse && pending.is_decided_by(&answer), "{answer:?}");
     }
 }

@@ -25,7 +25,7 @@ struct Tally {
     bytes: usize,
 }
 
-/// Lines of a request and its answer besides the bodies, as `node::peer_client` and `api` write them.
+/// Lines of a request and its answer besides the bodies, as `node::reachability` and `api` write them.
 fn header_bytes(from: &Identity, to: PeerId, op: Op, body: &[u8]) -> usize {
     let time = facts().time;
     let signed = SignedRequest {

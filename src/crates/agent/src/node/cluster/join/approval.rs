@@ -1,8 +1,8 @@
 //! What an operator decides about hosts that call in, and the audit entry of each join (cluster.md §13).
 
-use super::AddPeer;
+use super::{AddPeer, Handshakes};
 use crate::{
-    node::{AuditEntry, Node},
+    node::{events::audit::AuditEntry, state::peers},
     store::StoreError,
 };
 use arctic_cluster::{
@@ -10,12 +10,13 @@ use arctic_cluster::{
     membership,
 };
 use arctic_core::model::{Code, PeerId, Refused, RequestId};
+use std::sync::Arc;
 
-impl Node {
+impl Handshakes {
     /// The hosts that called this agent and were not let in, each with whether an operator has approved it since.
     pub fn waiting_hosts(&self) -> Result<Vec<(WaitingHost, bool)>, StoreError> {
-        let context = self.handshake_context(&self.participant()?)?;
-        let hosts = self.responder().waiting.list(self.env().clock.mono());
+        let context = self.handshake_context(&self.local.participant()?)?;
+        let hosts = self.responder().waiting.list(self.clock.mono());
         let with_approval = |host: WaitingHost| match context.held.ground_for(&host.peer_id, &host.public_key) {
             // A newcomer can call before the voucher for it has arrived. It needs no operator.
             Some(Ground::Voucher) => None,
@@ -26,38 +27,40 @@ impl Node {
     }
 
     /// Lets a waiting host in and calls it. The inner error says why it has not joined yet; the approval stands then.
-    pub async fn approve_host(&self, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
+    pub async fn approve_host(self: &Arc<Self>, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
         let key = host.public_key;
-        self.decide(move |tx, own, now| membership::approve_key(tx, own.author, key, false, now).map(|()| vec![]))
+        self.decisions
+            .decide(move |tx, own, now| membership::approve_key(tx, own.author, key, false, now).map(|()| vec![]))
             .await?;
         self.responder().waiting.set_rejected(host.peer_id, false);
         let wish = AddPeer { endpoints: host.endpoints.clone(), name: None, public_key: Some(key) };
         // The holder of this key proved its license when it called.
         let added = self.add_peer_with(wish, true).await;
-        Ok(if self.trusts(host.peer_id) { Ok(()) } else { added.map(drop) })
+        Ok(if peers::is_trusted(&self.store, host.peer_id) { Ok(()) } else { added.map(drop) })
     }
 
     /// Refuses a waiting host, and withdraws an approval that it has not used.
     pub async fn reject_host(&self, host: &WaitingHost) -> Result<(), Refused> {
         let (peer, key) = (host.peer_id, host.public_key);
-        self.decide(move |tx, own, _| {
-            if tx.peer(peer)?.is_some_and(|row| row.trusted) {
-                let refused = Refused::new(Code::Conflict, format!("host {peer} has joined in the meantime"));
-                return Err(refused.with_hint(format!("arctic peers delete {peer}")));
-            }
-            membership::end_approval(tx, own.author, key)?;
-            Ok(vec![])
-        })
-        .await?;
+        self.decisions
+            .decide(move |tx, own, _| {
+                if tx.peer(peer)?.is_some_and(|row| row.trusted) {
+                    let refused = Refused::new(Code::Conflict, format!("host {peer} has joined in the meantime"));
+                    return Err(refused.with_hint(format!("arctic peers delete {peer}")));
+                }
+                membership::end_approval(tx, own.author, key)?;
+                Ok(vec![])
+            })
+            .await?;
         self.responder().waiting.set_rejected(peer, true);
         Ok(())
     }
 
     /// Records that `peer` became a trusted peer of this agent. `source` is the other end of the handshake.
-    pub(super) fn audit_join(&self, peer: PeerId, ground: Ground, source: String) {
-        let name = self.store().read(|v| v.peer(peer)).ok().flatten().map(|row| row.display_name());
-        let time = self.env().clock.unix();
-        self.audit(AuditEntry {
+    pub fn audit_join(&self, peer: PeerId, ground: Ground, source: String) {
+        let name = self.store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.display_name());
+        let time = self.clock.unix();
+        self.audit.record(AuditEntry {
             time,
             actor: peer.to_string(),
             actor_name: name.clone(),
@@ -66,7 +69,7 @@ impl Node {
             object: format!("/v1/peers/{peer}"),
             object_name: name,
             result: "ok".to_owned(),
-            request_id: RequestId::mint(time, &mut self.fork_rng()),
+            request_id: RequestId::mint(time, &mut self.ids.fork_rng()),
         });
     }
 }

@@ -1,6 +1,6 @@
 //! What `peers add` would meet: a look at the other agent that changes nothing anywhere.
 
-use super::{AddPeer, Node};
+use super::{AddPeer, Handshakes};
 use arctic_cluster::handshake::{Event, Purpose, Reason, Refusal, Reply, Request};
 use arctic_core::{
     model::{Endpoint, LicenseId, PeerId, PublicKey, Refused},
@@ -19,10 +19,10 @@ pub struct Examined {
     pub warnings: Vec<String>,
 }
 
-impl Node {
+impl Handshakes {
     /// The first step of a handshake, by which it is known whether the others could follow.
     pub async fn examine_peer(&self, wish: &AddPeer) -> Result<Examined, Refused> {
-        let mut rng = self.fork_rng();
+        let mut rng = self.ids.fork_rng();
         let mut machine = self.initiator(self.wished(wish, Purpose::Look).await?)?;
         let mut found = None;
         while let Some(call) = machine.poll_transmit().filter(|call| call.request == Request::Identity) {
@@ -40,7 +40,7 @@ impl Node {
     }
 
     fn examined(&self, endpoint: Endpoint, identity: Identity) -> Option<Examined> {
-        let own_license = self.entitlement()?.document.license_id();
+        let own_license = self.local.entitlement()?.document.license_id();
         let differs = identity.license_id.filter(|id| *id != own_license);
         let warning = |id| format!("the licenses differ: {own_license} here, {id} on the peer");
         Some(Examined {

@@ -1,15 +1,27 @@
 //! First start of a peer: license stored, identity and credential made (cluster.md §2).
 
-use super::{Identity, Node, identity, licensing::Licensed};
-use crate::store::StoreError;
+use super::Membership;
+use crate::{
+    node::{
+        cluster::{invite::invitation_refused, join::dial_failure, licensing::Licensed},
+        process::identity::{self, Identity},
+        reachability::peer_client::PeerCall,
+    },
+    store::StoreError,
+};
 use arctic_cluster::{
+    handshake::{Asking, Reason},
     license::{EffectiveClock, LicenseDocument, check_admission},
     membership::{Birth, FirstWords, OwnSettings},
 };
-use arctic_core::model::{
-    ClientId, ClusterId, Code, Endpoint, LicenseId, PeerId, PublicKey, Refused, Secret, UnixTime,
+use arctic_core::{
+    model::{ClientId, ClusterId, Code, Endpoint, Invitation, LicenseId, PeerId, PublicKey, Refused, Secret, UnixTime},
+    wire::{
+        handshake::decode,
+        invitation::{REDEEM_PATH, Redeemed},
+    },
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// What the operator gives.
@@ -36,22 +48,22 @@ pub struct Bootstrapped {
     pub max_services: u32,
 }
 
-impl Node {
+impl Membership {
     /// Exactly one of several concurrent calls wins; the others are ALREADY_BOOTSTRAPPED.
     pub async fn bootstrap(&self, request: BootstrapRequest) -> Result<Bootstrapped, Refused> {
-        let _turn = self.inner.membership_turn.lock().await;
+        let _turn = self.local.membership_turn().await;
         let license = Arc::new(self.check_bootstrap(&request)?);
-        let now = self.env().clock.unix();
-        let clock = EffectiveClock::start(now, self.env().clock.mono());
+        let now = self.env.clock.unix();
+        let clock = EffectiveClock::start(now, self.env.clock.mono());
 
         let identity = self.identity_or_mint(now)?;
-        let mut rng = self.fork_rng();
+        let mut rng = self.ids.fork_rng();
         let secret = Secret::mint(&mut rng);
         let words = FirstWords {
-            name: request.name.clone().unwrap_or_else(|| self.config().default_name.clone()),
+            name: request.name.clone().unwrap_or_else(|| self.config.default_name.clone()),
             description: request.description.clone().unwrap_or_default(),
         };
-        let settings = OwnSettings { endpoints: self.first_endpoints(&request), ..self.own_settings() };
+        let settings = OwnSettings { endpoints: self.first_endpoints(&request), ..self.local.own_settings() };
         let birth = Birth::new(&identity, words, settings, &license, &secret, now, &mut rng);
         let answer = Bootstrapped {
             peer_id: identity.peer_id,
@@ -66,7 +78,7 @@ impl Node {
         };
         let licensed = Licensed::new(license, clock);
         let (author, document, kept) = (identity.clone(), licensed.document(), licensed.kept());
-        self.store()
+        self.store
             .write(move |tx| -> Result<(), StoreError> {
                 birth.write(tx, &author)?;
                 tx.set_license(document.as_value())?;
@@ -82,30 +94,30 @@ impl Node {
     pub fn check_bootstrap(&self, request: &BootstrapRequest) -> Result<LicenseDocument, Refused> {
         self.check_unbootstrapped()?;
         let license = LicenseDocument::from_value(&request.license)?;
-        let clock = EffectiveClock::start(self.env().clock.unix(), self.env().clock.mono());
-        check_admission(&license, self.trust_roots(), None, &clock)?;
+        let clock = EffectiveClock::start(self.env.clock.unix(), self.env.clock.mono());
+        check_admission(&license, self.local.trust_roots(), None, &clock)?;
         Ok(license)
     }
 
-    pub(crate) fn check_unbootstrapped(&self) -> Result<(), Refused> {
-        match self.store().read(|v| v.cluster())? {
+    pub fn check_unbootstrapped(&self) -> Result<(), Refused> {
+        match self.store.read(|v| v.cluster())? {
             Some(_) => Err(Refused::new(Code::AlreadyBootstrapped, "agent is already bootstrapped")),
             None => Ok(()),
         }
     }
 
-    pub(super) fn identity_or_mint(&self, now: UnixTime) -> Result<Arc<Identity>, Refused> {
-        if let Some(identity) = identity::load(&self.config().data_dir).map_err(Refused::internal)? {
+    pub fn identity_or_mint(&self, now: UnixTime) -> Result<Arc<Identity>, Refused> {
+        if let Some(identity) = identity::load(&self.config.data_dir).map_err(Refused::internal)? {
             return Ok(Arc::new(identity));
         }
-        let mut rng = self.env().rng("identity");
-        let minted = identity::mint(&self.config().data_dir, now, &mut rng).map_err(Refused::internal)?;
+        let mut rng = self.env.rng("identity");
+        let minted = identity::mint(&self.config.data_dir, now, &mut rng).map_err(Refused::internal)?;
         Ok(Arc::new(minted))
     }
 
     /// The first that exists (cluster.md §2); a later handshake may tell us more.
     fn first_endpoints(&self, request: &BootstrapRequest) -> Vec<Endpoint> {
-        let configured = &self.config().advertise_endpoints;
+        let configured = &self.config.advertise_endpoints;
         if !configured.is_empty() {
             return configured.clone();
         }
@@ -114,5 +126,42 @@ impl Node {
         }
         let usable = |e: &&Endpoint| e.host() != "localhost" && !e.ip().is_some_and(|ip| ip.is_loopback());
         request.called_at.iter().filter(usable).cloned().collect()
+    }
+
+    /// Asks the member that made the invitation for the license of its cluster.
+    pub async fn license_by(&self, invitation: &Invitation) -> Result<Value, Refused> {
+        let own = {
+            let _turn = self.local.membership_turn().await;
+            self.check_unbootstrapped()?;
+            self.identity_or_mint(self.env.clock.unix())?
+        };
+        let mut rng = self.ids.fork_rng();
+        let (mut refusal, mut tried) = (None, Vec::new());
+        for endpoint in &invitation.endpoints {
+            let asking = Asking::new(invitation, &own.key, &mut rng);
+            let call = PeerCall::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
+            let reason = match self.reachability.client().call(endpoint, &call).await {
+                Err(e) => dial_failure(e),
+                Ok(answer) => match decode::<Redeemed>(&answer.body) {
+                    Ok(redeemed) => match asking.license_in(&redeemed) {
+                        Some(license) => return Ok(license),
+                        None => Reason::InvalidSignature,
+                    },
+                    Err(_) => decode(&answer.body).map_or(Reason::UnexpectedAnswer, |body| Reason::of_answer(&body)),
+                },
+            };
+            tracing::info!(%endpoint, "an invitation was not redeemed: {reason}");
+            tried.push(format!("{endpoint}: {}", reason.short()));
+            // An address may lead to another cluster's agent, which knows no invitation of ours.
+            if reason.is_definite() && refusal.is_none_or(|known| known == Reason::InvitationUnknown) {
+                refusal = Some(reason);
+            }
+        }
+        let refused = match refusal {
+            Some(reason) => invitation_refused(reason),
+            None => Refused::new(Code::PeerUnreachable, "the member that made the invitation cannot be reached")
+                .with_hint("open its port to this host, or set ADVERTISE_ENDPOINTS there and make another invitation"),
+        };
+        Err(refused.with_details(json!({ "tried": tried })))
     }
 }

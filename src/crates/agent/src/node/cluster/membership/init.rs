@@ -1,10 +1,13 @@
 //! `POST /v1/cluster/init` (api.md §8).
 
-use super::{Identity, Node};
-use crate::store::StoreError;
+use super::Membership;
+use crate::{
+    node::{process::identity::Identity, state::not_bootstrapped},
+    store::StoreError,
+};
 use arctic_cluster::membership::{self, Reached};
 use arctic_core::{
-    model::{ClusterId, Code, PeerId, PeerStatus, Refused},
+    model::{ClusterId, Code, PeerId, Refused},
     wire::record::{RecordKey, kind},
 };
 use serde_json::json;
@@ -20,23 +23,23 @@ pub struct ClusterInit {
     pub was_created: bool,
 }
 
-impl Node {
+impl Membership {
     /// What is there; with `force` a new cluster of this agent alone, which healthy peers would undo: they trust it still,
     /// and merge again with whoever they trust. A dry run names the cluster that there is.
     pub async fn init_cluster(&self, force: bool, dry_run: bool) -> Result<ClusterInit, Refused> {
-        let identity = self.identity().ok_or_else(super::gossip::not_bootstrapped)?;
+        let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         if force {
             self.refuse_while_peers_are_healthy(identity.peer_id)?;
         }
         if force && !dry_run {
             self.begin_anew(identity.clone()).await?;
-            *self.reached() = Reached::default();
-            self.refresh_lock()?;
+            *self.reachability.reached() = Reached::default();
+            self.cluster_lock.refresh_lock()?;
         }
         let (facts, records, peers) = self
-            .store()
+            .store
             .read::<_, StoreError>(|v| Ok((v.cluster()?, v.records_of(kind::CLUSTER)?, v.trusted_peers()?)))?;
-        let cluster_id = facts.ok_or_else(super::gossip::not_bootstrapped)?.cluster_id;
+        let cluster_id = facts.ok_or_else(not_bootstrapped)?.cluster_id;
         Ok(ClusterInit {
             cluster_id,
             created_by: membership::creator_of(&records, cluster_id),
@@ -46,12 +49,12 @@ impl Node {
     }
 
     async fn begin_anew(&self, author: Arc<Identity>) -> Result<(), StoreError> {
-        let _turn = self.inner.membership_turn.lock().await;
+        let _turn = self.local.membership_turn().await;
         // What the old machine decided is about the old cluster, and is committed before or never.
-        let _commits = self.inner.gossip.commit_turn.lock().await;
-        let now = self.env().clock.unix();
-        let id = ClusterId::mint(now, &mut self.fork_rng());
-        self.store()
+        let _commits = self.member.commit_turn().await;
+        let now = self.env.clock.unix();
+        let id = ClusterId::mint(now, &mut self.ids.fork_rng());
+        self.store
             .write_as_member(move |tx| -> Result<(), StoreError> {
                 let foreign = tx.all_records()?.into_iter().map(|r| r.key).filter(|k| k.owner != author.peer_id);
                 let foreign: Vec<RecordKey> = foreign.collect();
@@ -61,12 +64,12 @@ impl Node {
             })
             .await?;
         tracing::warn!(cluster = %id, "this agent is a cluster of its own now; all state of other peers was dropped");
-        self.start_member()
+        self.gossip.start_member()
     }
 
     fn refuse_while_peers_are_healthy(&self, own: PeerId) -> Result<(), Refused> {
-        let others = self.store().read(|v| v.trusted_peers())?.into_iter().filter(|p| p.peer_id != own);
-        let healthy: Vec<_> = others.filter(|p| self.peer_health(p.peer_id).status == PeerStatus::Healthy).collect();
+        let others = self.store.read(|v| v.trusted_peers())?.into_iter().filter(|p| p.peer_id != own);
+        let healthy: Vec<_> = others.filter(|p| self.member.is_healthy(p.peer_id)).collect();
         if healthy.is_empty() {
             return Ok(());
         }

@@ -2,8 +2,11 @@
 //! one of its services would replace the newer version on every member, so the store refuses it until then
 //! (operations.md §6).
 
-use super::{Node, STORE_RETRY};
-use crate::store::{BEHIND_HINT, StoreError};
+use super::StoreUpkeep;
+use crate::{
+    node::state::STORE_RETRY,
+    store::{BEHIND_HINT, StoreError},
+};
 use arctic_cluster::membership;
 use arctic_core::model::Finding;
 use std::time::Duration;
@@ -11,10 +14,10 @@ use std::time::Duration;
 /// How often the progress of gossip is checked while the database is behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Node {
+impl StoreUpkeep {
     /// Shows in `status` and `doctor` whether the database is behind, and returns that.
-    pub(super) fn report_behind(&self) -> Result<bool, StoreError> {
-        let restored_from = self.store().read(|v| v.restored_from())?;
+    pub fn report_behind(&self) -> Result<bool, StoreError> {
+        let restored_from = self.store.read(|v| v.restored_from())?;
         let finding = restored_from.map(|saved_at| {
             let cause = format!(
                 "this host was restored from a backup of {saved_at} and is behind the cluster until it reaches a peer: \
@@ -22,12 +25,12 @@ impl Node {
             );
             Finding::new("database.behind", cause, BEHIND_HINT)
         });
-        self.findings().set("restore", finding.into_iter().collect());
+        self.findings.set("restore", finding.into_iter().collect());
         Ok(restored_from.is_some())
     }
 
     /// Returns when the database is not behind, which is at once unless it was restored.
-    pub(super) async fn catch_up_after_restore(&self) {
+    pub async fn catch_up_after_restore(&self) {
         loop {
             let pause = match self.end_restore_if_caught_up().await.and_then(|()| self.report_behind()) {
                 Ok(false) | Err(StoreError::NotAMember) => return,
@@ -42,19 +45,19 @@ impl Node {
     }
 
     async fn end_restore_if_caught_up(&self) -> Result<(), StoreError> {
-        if !self.store().read(|v| v.is_behind())? {
+        if !self.store.read(|v| v.is_behind())? {
             return Ok(());
         }
-        let author = self.identity().ok_or(StoreError::NotAMember)?;
+        let author = self.local.identity().ok_or(StoreError::NotAMember)?;
         // What gossip has taken counts only once it is in the store.
-        let _commits = self.inner.gossip.commit_turn.lock().await;
+        let _commits = self.member.commit_turn().await;
         let has_caught_up =
-            self.with_member(|member, _| member.gossip.has_caught_up() && member.next_event().is_none());
-        let is_alone = self.store().read(|v| v.trusted_peers())?.iter().all(|peer| peer.peer_id == author.peer_id);
+            self.member.with(|member, _| member.gossip.has_caught_up() && member.next_event().is_none());
+        let is_alone = self.store.read(|v| v.trusted_peers())?.iter().all(|peer| peer.peer_id == author.peer_id);
         if has_caught_up != Some(true) && !is_alone {
             return Ok(());
         }
-        let write = self.store().write_as_member(move |tx| {
+        let write = self.store.write_as_member(move |tx| {
             tx.set_restored_from(None)?;
             membership::resume_writing(tx, &author)
         });

@@ -1,6 +1,6 @@
 //! The check for traffic that leaves this exit in clear although this host has a route for its destination.
 
-use super::Node;
+use super::Doctor;
 use arctic_core::{
     model::{Check, Finding, Service},
     routing::bypasses,
@@ -8,11 +8,11 @@ use arctic_core::{
 
 const MAX_FINDINGS: usize = 10;
 
-impl Node {
+impl Doctor {
     /// `services` are those of the whole cluster.
-    pub(super) async fn bypass_checks(&self, services: &[Service]) -> Vec<Check> {
-        let Some(own) = self.identity().map(|identity| identity.peer_id) else { return vec![] };
-        let attached = match self.env().kernel.read_host().await {
+    pub async fn bypass_checks(&self, services: &[Service]) -> Vec<Check> {
+        let Some(own) = self.local.identity().map(|identity| identity.peer_id) else { return vec![] };
+        let attached = match self.kernel.read_host().await {
             Ok(host) => host.networks(),
             Err(e) => return vec![Check::skipped("route.bypassed", e.to_string())],
         };

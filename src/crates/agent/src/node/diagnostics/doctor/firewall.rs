@@ -1,6 +1,7 @@
 //! Checks of the host's firewall: whether it drops Arctic's traffic, and whether it lets strangers use the host as a router.
 
-use crate::{node::Node, reconcile::Status};
+use super::Doctor;
+use crate::reconcile::Status;
 use arctic_core::{
     model::{Check, Finding, Service, ServiceId},
     wire::ip::{TCP, UDP},
@@ -28,11 +29,11 @@ const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x7
 
 type Interfaces = Vec<(u32, String)>;
 
-impl Node {
+impl Doctor {
     /// `incoming` are the services of which this host is a target.
-    pub(super) async fn firewall_checks(&self, status: &Status, incoming: &[&Service]) -> Vec<Check> {
+    pub async fn firewall_checks(&self, status: &Status, incoming: &[&Service]) -> Vec<Check> {
         let checked = async {
-            let host = self.env().kernel.read_host().await?;
+            let host = self.kernel.read_host().await?;
             self.findings_for(packets_of_services(status, incoming, &host)).await
         };
         let mut found: Vec<Check> = match checked.await {
@@ -48,8 +49,8 @@ impl Node {
 
     /// Why the host's firewall drops a connection of this client that `service` captures, if it does.
     pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
-        let mark = self.find_in_reconcile_status(|status| status.fwmarks.get(&service).copied())?;
-        let host = self.env().kernel.read_host().await.ok()?;
+        let mark = self.status.borrow().fwmarks.get(&service).copied()?;
+        let host = self.kernel.read_host().await.ok()?;
         let packet = SamplePacket { dest_port: dest.port(), ..captured(client.into(), dest.ip().into(), mark, &host) };
         self.findings_for(vec![packet]).await.ok()?.pop()
     }
@@ -59,15 +60,15 @@ impl Node {
             return Ok(vec![]);
         }
         let taken = Taken { packets };
-        let barriers = self.env().kernel.read_barriers(&taken).await?;
-        let mask = self.config().fwmark_mask.bits();
+        let barriers = self.kernel.read_barriers(&taken).await?;
+        let mask = self.config.fwmark_mask.bits();
         let findings = barriers.iter().map(|barrier| dropped_by(barrier, taken.packets[barrier.packet].hook, mask));
         Ok(findings.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     /// A host that forwarded before Arctic came is a router on purpose, and is not reported.
     async fn open_forwarding(&self) -> Result<Option<Finding>, KernelError> {
-        let kernel = &self.env().kernel;
+        let kernel = &self.kernel;
         let families = kernel.read_ip_forwarding().await?.turned_on;
         if families.is_empty() {
             return Ok(None);

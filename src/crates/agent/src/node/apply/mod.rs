@@ -1,0 +1,33 @@
+//! Applies what the store says to the kernel and the engines, reports how far that has got, and rolls back changes that
+//! were not confirmed.
+
+pub mod applied;
+pub mod confirm;
+pub mod kernel;
+
+use super::{
+    process::handover::Predecessors,
+    reachability::{Reachability, paths::PathWatcher},
+    state::Shared,
+};
+use applied::ApplyProgress;
+use confirm::ConfirmTimer;
+use kernel::Applier;
+use std::sync::Arc;
+
+pub struct Apply {
+    pub applier: Arc<Applier>,
+    pub progress: Arc<ApplyProgress>,
+    pub confirm: Arc<ConfirmTimer>,
+}
+
+impl Apply {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, predecessors: &Arc<Predecessors>) -> Self {
+        let paths = PathWatcher::new(shared, reachability);
+        Self {
+            applier: Applier::new(shared, reachability.detours(), &paths, predecessors),
+            progress: ApplyProgress::new(shared, reachability),
+            confirm: ConfirmTimer::new(shared),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Commits the decisions of this member, and tells the gossip state machine what follows from them.
+
+use crate::{
+    node::state::{LocalPeer, Shared, SharedMember},
+    store::{Store, StoreError, Tx},
+};
+use arctic_cluster::membership::{self, Member, Own, Then, VOUCHER_CHECK_INTERVAL};
+use arctic_core::{
+    model::{Code, PeerId, Refused, UnixTime},
+    wire::record::Record,
+};
+use arctic_host::env::Clock;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// Changes the membership records of this peer, one transaction for each decision.
+pub struct Decisions {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+}
+
+impl Decisions {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+        })
+    }
+
+    /// Runs a decision of this member as one transaction, and does what follows from it.
+    pub async fn decide<E, F>(self: &Arc<Self>, decision: F) -> Result<(), E>
+    where
+        E: From<StoreError> + Send + 'static,
+        F: FnOnce(&Tx<'_>, Own<'_>, UnixTime) -> Result<Vec<Then>, E> + Send + 'static,
+    {
+        let (this, participant, now) = (self.clone(), self.local.participant()?, self.clock.unix());
+        let steps = self.store.write_as_member(move |tx| decision(tx, this.local.own(&participant), now)).await?;
+        Ok(self.follow(steps)?)
+    }
+
+    /// Does what follows from a decision that is committed.
+    pub fn follow(&self, steps: Vec<Then>) -> Result<(), StoreError> {
+        if steps.is_empty() {
+            return Ok(());
+        }
+        // The lock comes first: of two changes at once, the one told last has read the later state.
+        let followed = self.member.with(|member, now| self.store.read(|v| member.follow(v, steps, now)));
+        self.member.wake_driver();
+        followed.map_or(Ok(()), |is_due| is_due.map(drop))
+    }
+
+    /// `peers delete` of a remote peer: a gossiped revocation, and no trust here from this moment.
+    pub async fn remove_peer(self: &Arc<Self>, peer: PeerId) -> Result<(), Refused> {
+        let not_found = move || Refused::new(Code::NotFound, format!("peer {peer} not found"));
+        let identity = self.local.identity().ok_or_else(not_found)?;
+        if peer == identity.peer_id {
+            let text = "cannot delete local peer (use 'arctic peers remove-self' instead)";
+            return Err(Refused::new(Code::InvalidRequest, text));
+        }
+        self.decide(move |tx, own, now| Member::remove_peer(tx, own, peer, now)?.ok_or_else(not_found)).await?;
+        tracing::info!(%peer, "peer removed from the cluster");
+        tracing::info!("the admission mode is now approval, because the removed host still has the license");
+        Ok(())
+    }
+
+    /// Why a peer that calls is not trusted here.
+    pub fn grounds_against(&self, peer: PeerId) -> Result<Vec<Record>, StoreError> {
+        self.store.read(|v| membership::grounds(v, peer))
+    }
+
+    /// Tells the others of the tombstone of a service whose owner has left; see
+    /// [`membership::delete_service_of_departed`], which wrote it.
+    pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
+        Ok(self.follow(vec![Then::Trust(vec![tombstone.clone()])])?)
+    }
+
+    /// Keeps what this agent says of its peers valid, and what others say of strangers (cluster.md §4).
+    pub async fn drive_vouchers(self: Arc<Self>, stop: CancellationToken) {
+        loop {
+            match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {
+                Ok(()) | Err(StoreError::NotAMember) => {}
+                Err(e) => {
+                    tracing::error!(error = %e, "vouchers were not looked after; it is tried again within the hour")
+                }
+            }
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(VOUCHER_CHECK_INTERVAL) => {}
+            }
+        }
+    }
+}

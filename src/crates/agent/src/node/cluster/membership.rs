@@ -1,0 +1,122 @@
+//! The beginning and the end of this peer's membership in a cluster.
+
+pub mod bootstrap;
+pub mod init;
+mod leave;
+
+use super::{
+    gossip::GossipDriver,
+    join::Handshakes,
+    licensing::{Licensed, Licensing},
+    lock::ClusterLock,
+    upkeep::StoreUpkeep,
+};
+use crate::{
+    node::{
+        process::{
+            backup,
+            config::Config,
+            identity::Identity,
+            lifecycle::Lifecycle,
+            startup::{StartError, verified_license},
+        },
+        reachability::Reachability,
+        state::{Ids, LocalPeer, Shared, SharedMember},
+    },
+    store::{Store, StoreError},
+};
+use arctic_host::env::Env;
+use std::sync::Arc;
+
+/// Bootstraps this peer, resumes its membership after a restart, starts a new cluster, and leaves one.
+pub struct Membership {
+    env: Env,
+    config: Arc<Config>,
+    store: Store,
+    lifecycle: Arc<Lifecycle>,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    ids: Arc<Ids>,
+    reachability: Arc<Reachability>,
+    licensing: Arc<Licensing>,
+    upkeep: Arc<StoreUpkeep>,
+    handshakes: Arc<Handshakes>,
+    gossip: Arc<GossipDriver>,
+    cluster_lock: Arc<ClusterLock>,
+}
+
+impl Membership {
+    pub fn new(
+        shared: &Shared,
+        reachability: &Arc<Reachability>,
+        licensing: &Arc<Licensing>,
+        upkeep: &Arc<StoreUpkeep>,
+        handshakes: &Arc<Handshakes>,
+        gossip: &Arc<GossipDriver>,
+        cluster_lock: &Arc<ClusterLock>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            env: shared.env.clone(),
+            config: shared.config.clone(),
+            store: shared.store.clone(),
+            lifecycle: shared.lifecycle.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            ids: shared.ids.clone(),
+            reachability: reachability.clone(),
+            licensing: licensing.clone(),
+            upkeep: upkeep.clone(),
+            handshakes: handshakes.clone(),
+            gossip: gossip.clone(),
+            cluster_lock: cluster_lock.clone(),
+        })
+    }
+
+    /// A peer that was stopped while it left has left.
+    async fn finish_leaving(&self) -> Result<(), StoreError> {
+        if self.store.read(|v| v.is_leaving())? {
+            tracing::warn!("this peer was leaving its cluster when it was stopped; it has left");
+            self.store.write(|tx| tx.clear_membership()).await?;
+        }
+        Ok(())
+    }
+
+    /// Continues the membership that the store holds, if it holds one.
+    pub async fn resume(&self, identity: Option<Identity>) -> Result<(), StartError> {
+        self.finish_leaving().await?;
+        let (cluster, license, kept) =
+            self.store.read::<_, StoreError>(|v| Ok((v.cluster()?, v.license()?, v.license_clock()?)))?;
+        if cluster.is_none() {
+            return Ok(());
+        }
+        let identity = Arc::new(identity.ok_or(StartError::IdentityMissing)?);
+        let license = verified_license(&license.ok_or(StartError::LicenseMissing)?, self.local.trust_roots());
+        if let Err(StartError::License { license_id, key_id, reason }) = &license {
+            tracing::error!(license = license_id, key = key_id, reason, "the stored license is refused: no start");
+        }
+        let license = Arc::new(license?);
+        if !self.store.read(|v| backup::belongs_to(v, &identity))? {
+            return Err(StartError::IdentityOfAnother { peer_id: identity.peer_id });
+        }
+        self.upkeep.write_start(&identity, license.license_id()).await?;
+        self.upkeep.report_behind()?;
+        let licensed = self.licensing.resumed(license, kept);
+        self.begin_membership(identity, licensed);
+        Ok(())
+    }
+
+    /// The identity is published last, because the drivers of a member start as soon as they see it.
+    fn begin_membership(&self, identity: Arc<Identity>, licensed: Licensed) {
+        self.licensing.begin_license(licensed);
+        self.cluster_lock.begin_lock(identity.peer_id);
+        self.local.set_identity(Some(identity));
+    }
+
+    /// Clears the state in memory after the database has been emptied.
+    fn end_membership(&self) {
+        self.handshakes.forget_context();
+        self.cluster_lock.end_lock();
+        self.licensing.end_license();
+        self.local.set_identity(None);
+    }
+}

@@ -1,0 +1,56 @@
+//! Drives the state machines of `arctic_cluster`: membership, handshakes, gossip, the license and the cluster lock.
+
+pub mod addresses;
+pub mod decisions;
+pub mod gossip;
+pub mod invite;
+pub mod join;
+pub mod licensing;
+pub mod lock;
+pub mod membership;
+pub mod upkeep;
+pub mod view;
+
+use super::{reachability::Reachability, state::Shared};
+use addresses::AddressTracker;
+use decisions::Decisions;
+use gossip::GossipDriver;
+use invite::Invites;
+use join::Handshakes;
+use licensing::Licensing;
+use lock::ClusterLock;
+use membership::Membership;
+use std::sync::Arc;
+use upkeep::StoreUpkeep;
+use view::HealthView;
+
+/// Each part uses only parts that are listed before it.
+pub struct Cluster {
+    pub health: Arc<HealthView>,
+    pub licensing: Arc<Licensing>,
+    pub upkeep: Arc<StoreUpkeep>,
+    pub decisions: Arc<Decisions>,
+    pub addresses: Arc<AddressTracker>,
+    pub invites: Arc<Invites>,
+    pub handshakes: Arc<Handshakes>,
+    pub gossip: Arc<GossipDriver>,
+    pub cluster_lock: Arc<ClusterLock>,
+    pub membership: Arc<Membership>,
+}
+
+impl Cluster {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Self {
+        let health = HealthView::new(shared, reachability);
+        let licensing = Licensing::new(shared);
+        let upkeep = StoreUpkeep::new(shared);
+        let decisions = Decisions::new(shared);
+        let addresses = AddressTracker::new(shared, &decisions);
+        let invites = Invites::new(shared, &decisions);
+        let handshakes = Handshakes::new(shared, reachability, &decisions, &addresses);
+        let gossip = GossipDriver::new(shared, reachability, &upkeep, &decisions, &handshakes);
+        let cluster_lock = ClusterLock::new(shared, reachability, &gossip);
+        let membership =
+            Membership::new(shared, reachability, &licensing, &upkeep, &handshakes, &gossip, &cluster_lock);
+        Self { health, licensing, upkeep, decisions, addresses, invites, handshakes, gossip, cluster_lock, membership }
+    }
+}

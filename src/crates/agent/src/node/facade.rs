@@ -1,0 +1,414 @@
+//! What the API, the CLI and the simulator can ask of a [`Node`]. Each method forwards to the part that does the work, and
+//! is documented there.
+
+use super::{
+    Node,
+    cluster::{
+        gossip::SyncOutcome,
+        invite::Invited,
+        join::{AddPeer, Added, examine::Examined},
+        lock::{LockOptions, LockView},
+        membership::{
+            bootstrap::{BootstrapRequest, Bootstrapped},
+            init::ClusterInit,
+        },
+        view::{ClusterView, PeerHealth},
+    },
+    diagnostics::{
+        perf::{PathPerf, PerfOptions},
+        ping::Plane,
+    },
+    events::{audit::AuditEntry, history::History, log::EventLog},
+    process::{config::Config, identity::Identity},
+    reachability::peer_client::{PeerAnswer, PeerCall},
+    state::peers,
+};
+use crate::{
+    reconcile::Status,
+    store::{PeerRow, Store, StoreError},
+};
+use arctic_cluster::{
+    handshake::WaitingHost,
+    license::{Entitlement, LicenseDocument, TrustRoots},
+};
+use arctic_core::{
+    model::{
+        Check, Endpoint, Finding, Findings, Invitation, PeerId, Refused, Rng, Secret, ServiceId, Transport, UnixTime,
+    },
+    wire::{
+        applied::{AppliedReply, AppliedRequest},
+        detour::DatagramPort,
+        gossip::Op,
+        handshake::SessionId,
+        lock::LockReply,
+        perf::Perf,
+        record::{Deactivation, Record, RecordKey},
+        request::OnBehalf,
+    },
+};
+use arctic_host::env::{Choice, Dialled, Env, FlowFilter, Flows, Traffic};
+use bytes::Bytes;
+use hyper::upgrade::OnUpgrade;
+use serde_json::Value;
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::sync::{mpsc, watch};
+
+/// The state of the node, its logs, and queries of the engines.
+impl Node {
+    pub fn is_contested(&self) -> bool {
+        peers::is_contested(self.store())
+    }
+
+    pub fn env(&self) -> &Env {
+        &self.inner.shared.env
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.inner.shared.config
+    }
+
+    pub fn store(&self) -> &Store {
+        &self.inner.shared.store
+    }
+
+    pub fn findings(&self) -> &Findings {
+        &self.inner.shared.findings
+    }
+
+    pub fn reconcile_status(&self) -> Status {
+        self.find_in_reconcile_status(Status::clone)
+    }
+
+    pub fn find_in_reconcile_status<T>(&self, f: impl FnOnce(&Status) -> T) -> T {
+        f(&self.inner.shared.status.borrow())
+    }
+
+    pub fn audit_list(&self) -> &History<AuditEntry> {
+        self.inner.shared.audit.history()
+    }
+
+    pub fn audit(&self, entry: AuditEntry) {
+        self.inner.shared.audit.record(entry);
+    }
+
+    pub fn traffic(&self) -> Traffic {
+        self.inner.shared.engines.traffic()
+    }
+
+    pub fn flows(&self, filter: &FlowFilter) -> Flows {
+        self.inner.shared.engines.flows(filter)
+    }
+
+    pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
+        self.inner.shared.engines.arrivals_of(peer)
+    }
+
+    pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
+        self.inner.shared.engines.choice_for(target)
+    }
+
+    pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
+        self.inner.shared.engines.dial_as_client(client, dest).await
+    }
+
+    pub fn events(&self) -> &EventLog {
+        self.inner.shared.events.log()
+    }
+
+    pub fn fork_rng(&self) -> Rng {
+        self.inner.shared.ids.fork_rng()
+    }
+
+    pub fn trust_roots(&self) -> &TrustRoots {
+        self.inner.shared.local.trust_roots()
+    }
+
+    pub fn start_id(&self) -> &str {
+        self.inner.shared.local.start_id()
+    }
+
+    pub fn identity(&self) -> Option<Arc<Identity>> {
+        self.inner.shared.local.identity()
+    }
+
+    pub fn entitlement(&self) -> Option<Arc<Entitlement>> {
+        self.inner.shared.local.entitlement()
+    }
+
+    pub fn entitlement_watch(&self) -> watch::Receiver<Option<Arc<Entitlement>>> {
+        self.inner.shared.local.entitlement_watch()
+    }
+}
+
+/// Calls to peers, and the connections that peers open or have relayed.
+impl Node {
+    pub async fn call_peer(
+        &self,
+        peer: PeerId,
+        call: &PeerCall,
+        who: Option<&OnBehalf>,
+    ) -> Result<PeerAnswer, Refused> {
+        self.inner.reachability.call_peer(peer, call, who).await
+    }
+
+    pub async fn open_stream(
+        &self,
+        peer: PeerId,
+        call: &PeerCall,
+        who: &OnBehalf,
+    ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), Refused> {
+        self.inner.reachability.open_stream(peer, call, who).await
+    }
+
+    pub async fn relay(&self, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
+        self.inner.reachability.relay(from, to, switched).await
+    }
+
+    pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
+        self.inner.reachability.relay_call(from, to, switched).await
+    }
+
+    pub fn take_datagrams(&self, from: PeerId, port: DatagramPort, switched: OnUpgrade) -> Result<(), Refused> {
+        self.inner.reachability.take_datagrams(from, port, switched)
+    }
+
+    pub fn hold_reverse(&self, peer: PeerId, switched: OnUpgrade) {
+        self.inner.reachability.hold_reverse(peer, switched);
+    }
+
+    pub fn must_call_back(&self, peer: PeerId) -> bool {
+        self.inner.reachability.must_call_back(peer)
+    }
+}
+
+/// Joining and leaving a cluster.
+impl Node {
+    pub async fn leave_cluster(&self) -> Result<Deactivation, Refused> {
+        self.inner.cluster.membership.leave_cluster().await
+    }
+
+    pub async fn license_by(&self, invitation: &Invitation) -> Result<Value, Refused> {
+        self.inner.cluster.membership.license_by(invitation).await
+    }
+
+    pub async fn bootstrap(&self, request: BootstrapRequest) -> Result<Bootstrapped, Refused> {
+        self.inner.cluster.membership.bootstrap(request).await
+    }
+
+    pub fn check_bootstrap(&self, request: &BootstrapRequest) -> Result<LicenseDocument, Refused> {
+        self.inner.cluster.membership.check_bootstrap(request)
+    }
+
+    pub(crate) fn check_unbootstrapped(&self) -> Result<(), Refused> {
+        self.inner.cluster.membership.check_unbootstrapped()
+    }
+
+    pub async fn init_cluster(&self, force: bool, dry_run: bool) -> Result<ClusterInit, Refused> {
+        self.inner.cluster.membership.init_cluster(force, dry_run).await
+    }
+}
+
+/// The license.
+impl Node {
+    pub async fn update_license(&self, document: &Value, dry_run: bool) -> Result<Arc<Entitlement>, Refused> {
+        self.inner.cluster.licensing.update_license(document, dry_run).await
+    }
+
+    #[cfg(test)]
+    pub(crate) async fn tick_license(&self) {
+        self.inner.cluster.licensing.tick_license().await;
+    }
+
+    #[cfg(test)]
+    pub(crate) async fn persist_license_clock(&self) {
+        self.inner.cluster.licensing.persist_license_clock().await;
+    }
+}
+
+/// Invitations.
+impl Node {
+    pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
+        self.inner.cluster.invites.invite(called_at).await
+    }
+
+    pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
+        self.inner.cluster.invites.redeem(body).await
+    }
+}
+
+/// Handshakes, and the approval of waiting hosts.
+impl Node {
+    pub async fn add_peer(&self, wish: AddPeer) -> Result<Added, Refused> {
+        self.inner.cluster.handshakes.add_peer(wish).await
+    }
+
+    pub async fn add_peer_with(&self, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
+        self.inner.cluster.handshakes.add_peer_with(wish, may_reveal_license).await
+    }
+
+    pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
+        self.inner.cluster.handshakes.handshake_init(source, body).await
+    }
+
+    pub async fn handshake_finish(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
+        self.inner.cluster.handshakes.handshake_finish(source, body).await
+    }
+
+    pub async fn examine_peer(&self, wish: &AddPeer) -> Result<Examined, Refused> {
+        self.inner.cluster.handshakes.examine_peer(wish).await
+    }
+
+    #[cfg(test)]
+    pub fn open_handshakes(&self) -> usize {
+        self.inner.cluster.handshakes.open_handshakes()
+    }
+
+    pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
+        self.inner.cluster.handshakes.hold_call_back(session, switched)
+    }
+
+    pub fn waiting_hosts(&self) -> Result<Vec<(WaitingHost, bool)>, StoreError> {
+        self.inner.cluster.handshakes.waiting_hosts()
+    }
+
+    pub async fn approve_host(&self, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
+        self.inner.cluster.handshakes.approve_host(host).await
+    }
+
+    pub async fn reject_host(&self, host: &WaitingHost) -> Result<(), Refused> {
+        self.inner.cluster.handshakes.reject_host(host).await
+    }
+}
+
+/// The removal of other peers.
+impl Node {
+    pub async fn remove_peer(&self, peer: PeerId) -> Result<(), Refused> {
+        self.inner.cluster.decisions.remove_peer(peer).await
+    }
+
+    pub(crate) fn grounds_against(&self, peer: PeerId) -> Result<Vec<Record>, StoreError> {
+        self.inner.cluster.decisions.grounds_against(peer)
+    }
+
+    pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
+        self.inner.cluster.decisions.tell_of_tombstone(tombstone)
+    }
+}
+
+/// Gossip.
+impl Node {
+    pub async fn gossip_message(&self, from: PeerId, op: Op, body: &[u8]) -> Result<Vec<u8>, Refused> {
+        self.inner.cluster.gossip.gossip_message(from, op, body).await
+    }
+
+    pub fn tell_who_waits(&self, peer: PeerId, key: &RecordKey) -> Result<(), StoreError> {
+        self.inner.cluster.gossip.tell_who_waits(peer, key)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
+        self.inner.cluster.gossip.believes(peer, request, answer, instance)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_signed_conflict(&self, peer: PeerId, request: &[u8], answer: &[u8]) -> bool {
+        self.inner.cluster.gossip.is_signed_conflict(peer, request, answer)
+    }
+
+    pub async fn sync(&self) -> SyncOutcome {
+        self.inner.apply.applier.reconcile_now();
+        self.inner.cluster.gossip.sync().await
+    }
+}
+
+/// The health of the peers.
+impl Node {
+    pub fn peer_health(&self, peer: PeerId) -> PeerHealth {
+        self.inner.cluster.health.peer_health(peer)
+    }
+
+    pub fn cluster_view(&self) -> ClusterView {
+        self.inner.cluster.health.cluster_view()
+    }
+
+    pub fn note_clock(&self, peer: PeerId, signed_at: UnixTime, now: UnixTime) {
+        self.inner.cluster.health.note_clock(peer, signed_at, now);
+    }
+}
+
+/// The cluster lock.
+impl Node {
+    pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
+        self.inner.cluster.cluster_lock.lock_view()
+    }
+
+    pub fn check_lock(&self, token: Option<&Secret>) -> Result<(), Refused> {
+        self.inner.cluster.cluster_lock.check_lock(token)
+    }
+
+    pub async fn take_lock(&self, options: LockOptions) -> Result<(LockView, Secret), Refused> {
+        self.inner.cluster.cluster_lock.take_lock(options).await
+    }
+
+    pub async fn renew_lock(&self, token: &Secret, ttl_s: Option<u32>) -> Result<LockView, Refused> {
+        self.inner.cluster.cluster_lock.renew_lock(token, ttl_s).await
+    }
+
+    pub async fn clear_lock(&self, view: &LockView) -> Result<(), Refused> {
+        self.inner.cluster.cluster_lock.clear_lock(view).await
+    }
+
+    pub fn lock_message(&self, from: PeerId, body: &[u8]) -> Result<LockReply, Refused> {
+        self.inner.cluster.cluster_lock.lock_message(from, body)
+    }
+}
+
+/// Waiting until a change has been applied.
+impl Node {
+    pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
+        self.inner.apply.progress.applied_here(wish).await
+    }
+
+    pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
+        self.inner.apply.progress.forwarding_notices(targets).await
+    }
+
+    pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
+        self.inner.apply.progress.applied_all_here(within).await
+    }
+
+    pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
+        self.inner.apply.progress.applied_at(peer, wish).await
+    }
+}
+
+/// Diagnostics.
+impl Node {
+    pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
+        self.inner.diagnostics.doctor.examine(seen).await
+    }
+
+    pub fn member_findings(&self, peers: &[PeerRow]) -> Result<Vec<Finding>, Refused> {
+        self.inner.diagnostics.doctor.member_findings(peers)
+    }
+
+    pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
+        self.inner.diagnostics.doctor.firewall_against(service, client, dest).await
+    }
+
+    pub async fn serve_perf(&self, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
+        self.inner.diagnostics.perf.serve_perf(from, asked, switched).await
+    }
+
+    pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
+        self.inner.diagnostics.perf.perf(peer, options).await
+    }
+
+    pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
+        self.inner.diagnostics.pinger.ping(peer, count).await
+    }
+}

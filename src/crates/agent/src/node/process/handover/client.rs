@@ -1,0 +1,93 @@
+//! The calling end of an agent's socket. A successor uses it, and so do the commands of the CLI.
+
+use super::messages::{Request, SOCKET_PREFIX, State, line_of, read_message, socket_of, write_message};
+use arctic_host::env::BoxStream;
+use serde::de::DeserializeOwned;
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncBufReadExt, BufStream},
+    net::UnixStream,
+    time::timeout,
+};
+
+/// Longer than an agent takes to shut down.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A connection to another agent process on this host.
+pub struct Other(pub(super) BufStream<UnixStream>);
+
+impl Other {
+    /// Connects to the agent that runs as process `pid`. This fails for release 963e031, which has no such socket.
+    pub fn reach(pid: u32) -> io::Result<Self> {
+        Ok(Self(BufStream::new(connect(pid, None)?)))
+    }
+
+    /// Connects to the engines of a retired process.
+    pub(super) fn reach_engines(pid: u32) -> io::Result<BoxStream> {
+        Ok(Box::new(connect(pid, Some(&Request::Reach))?))
+    }
+
+    /// Whether root or the user of this process runs it. Any user can pose as an agent under their own process ID.
+    pub fn is_of_root_or_own_user(&self) -> bool {
+        self.0.get_ref().peer_cred().is_ok_and(|other| is_root_or_own_user(other.uid()))
+    }
+
+    pub async fn state(&mut self) -> io::Result<State> {
+        self.call(&Request::State).await
+    }
+
+    /// Returns once the agent has released its ports, its data directory and the kernel state.
+    pub async fn retire(&mut self) -> io::Result<()> {
+        self.call(&Request::Retire).await
+    }
+
+    /// Waits until the process has exited.
+    pub(super) async fn exited(mut self) {
+        // An agent sends nothing unless it is asked, so this returns when the connection closes.
+        let _ = self.0.fill_buf().await;
+    }
+
+    /// Sends a request that has no answer.
+    pub(super) async fn send(&mut self, request: &Request) -> io::Result<()> {
+        write_message(&mut self.0, request).await
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(&mut self, request: &Request) -> io::Result<T> {
+        let answer = async {
+            self.send(request).await?;
+            read_message(&mut self.0).await
+        };
+        timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+pub fn is_root_or_own_user(uid: u32) -> bool {
+    [0, arctic_host::system::own_user()].contains(&uid)
+}
+
+/// Connects to the agent that runs as process `pid`, and sends `first` if it is given.
+fn connect(pid: u32, first: Option<&Request>) -> io::Result<UnixStream> {
+    let mut stream = std::os::unix::net::UnixStream::connect_addr(&socket_of(pid)?)?;
+    if let Some(first) = first {
+        stream.write_all(&line_of(first)?)?;
+    }
+    stream.set_nonblocking(true)?;
+    let stream = UnixStream::from_std(stream)?;
+    // Any user may have taken the name.
+    match stream.peer_cred()?.pid() {
+        Some(found) if found.cast_unsigned() == pid => Ok(stream),
+        _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, "another process answers for the agent")),
+    }
+}
+
+/// The process IDs of the agents in this network namespace, retired ones included.
+pub fn agent_processes() -> BTreeSet<u32> {
+    let sockets = std::fs::read("/proc/net/unix").unwrap_or_default();
+    let (sockets, prefix) = (String::from_utf8_lossy(&sockets), format!(" @{SOCKET_PREFIX}"));
+    let named: BTreeSet<u32> = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.parse().ok()).collect();
+    named.into_iter().filter(|pid| Other::reach(*pid).is_ok()).collect()
+}

@@ -1,0 +1,116 @@
+//! The messages on an agent's socket. Release 867fc11 sends and reads them too, so their serialized form must not change.
+
+use arctic_core::{
+    model::{DataPorts, PeerId, PublicKey, ServiceId},
+    routing::Forwarding,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    os::linux::net::SocketAddrExt,
+    path::PathBuf,
+};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufStream},
+    net::UnixStream,
+};
+
+/// The abstract socket of an agent has this name, followed by its process ID.
+pub const SOCKET_PREFIX: &str = "arctic/agent/";
+
+/// A request is answered with `null` unless it says otherwise.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Answered with a [`State`].
+    State,
+    /// Answered once the ports, the data directory and the kernel state are free.
+    Retire,
+    /// The sender will pass on the datagrams of the receiver's sessions after it has taken over.
+    WillReach,
+    /// Not answered. The rest of this connection belongs to the engines of the two processes.
+    Reach,
+    /// The API of the sender answers.
+    Serves,
+    /// Not answered.
+    Trusts(Trusted),
+}
+
+/// What an agent reports about itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct State {
+    /// The agent has started successfully.
+    pub serves: bool,
+    /// The number of connections that would not survive a reload.
+    pub ending: u64,
+    /// The environment variables that the agent got from systemd, and that its successor needs.
+    pub of_systemd: BTreeMap<String, String>,
+    /// The processes that retired before this one and are still running. An agent that omits this does not accept
+    /// [`Request::WillReach`].
+    #[serde(default)]
+    pub(super) retired_before: Option<Vec<u32>>,
+    /// Release 867fc11 does not report this.
+    #[serde(default)]
+    pub running: Option<Running>,
+}
+
+/// What a successor and the commands of this host need to know about a running agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Running {
+    pub api_bind: SocketAddr,
+    pub data_ports: DataPorts,
+    pub recovery_token_path: PathBuf,
+    pub is_member: bool,
+    pub is_retired: bool,
+}
+
+/// The peers and the services whose connections a retired process may keep carrying.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trusted {
+    pub peers: BTreeMap<PeerId, PublicKey>,
+    services: BTreeSet<ServiceId>,
+    /// The bandwidth limit of each service in Mbit/s. A service that is not listed keeps its limit.
+    #[serde(default)]
+    limits: BTreeMap<ServiceId, u32>,
+}
+
+impl Trusted {
+    pub fn of(forwarding: &Forwarding) -> Self {
+        let peers = forwarding.peers.iter().map(|(id, path)| (*id, path.public_key)).collect();
+        let limits = forwarding.services.iter().map(|(id, service)| (*id, service.limit_mbps)).collect();
+        Self { peers, services: forwarding.services.keys().copied().collect(), limits }
+    }
+
+    pub fn restrict(&self, forwarding: &mut Forwarding) {
+        forwarding.peers.retain(|id, path| self.peers.get(id) == Some(&path.public_key));
+        forwarding.services.retain(|id, _| self.services.contains(id));
+        for (id, service) in &mut forwarding.services {
+            service.limit_mbps = self.limits.get(id).copied().unwrap_or(service.limit_mbps);
+        }
+    }
+}
+
+pub fn socket_of(pid: u32) -> io::Result<std::os::unix::net::SocketAddr> {
+    std::os::unix::net::SocketAddr::from_abstract_name(format!("{SOCKET_PREFIX}{pid}"))
+}
+
+pub async fn read_message<T: DeserializeOwned>(stream: &mut BufStream<UnixStream>) -> io::Result<T> {
+    let mut line = String::new();
+    if stream.read_line(&mut line).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(serde_json::from_str(&line)?)
+}
+
+pub async fn write_message(stream: &mut BufStream<UnixStream>, message: &impl Serialize) -> io::Result<()> {
+    stream.write_all(&line_of(message)?).await?;
+    stream.flush().await
+}
+
+pub fn line_of(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    Ok(line)
+}

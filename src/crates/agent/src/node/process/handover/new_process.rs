@@ -1,0 +1,93 @@
+//! The new process of a reload: it retires the old one, and then looks after every retired process of the host.
+
+use super::{
+    client::Other,
+    messages::{Request, Trusted},
+};
+use crate::reconcile::Publisher;
+use arctic_host::env::ReachRetired;
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
+
+/// This process, from the moment at which its predecessor has retired until its own API answers.
+pub struct NewProcess {
+    predecessor: Other,
+    /// The retired processes whose engines can be reached. The direct predecessor comes first.
+    retired: Vec<u32>,
+}
+
+impl NewProcess {
+    /// Asks `predecessor`, which runs as process `pid`, to retire. Returns once this process can start its node.
+    pub async fn take_over(mut predecessor: Other, pid: u32) -> io::Result<Self> {
+        let earlier = predecessor.state().await?.retired_before;
+        if earlier.is_some() {
+            predecessor.call::<()>(&Request::WillReach).await?;
+        }
+        predecessor.retire().await?;
+        let retired = earlier.map(|earlier| [vec![pid], earlier].concat()).unwrap_or_default();
+        Ok(Self { predecessor, retired })
+    }
+
+    /// Tells the predecessor that this process serves, and starts to send changes of trust to all retired processes.
+    pub(super) async fn complete(mut self, forwarding: &Publisher) {
+        if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
+            tracing::warn!(error = %e, "the agent before this one is gone, with its connections");
+        }
+        let earlier = self.retired.iter().skip(1).filter_map(|pid| Other::reach(*pid).ok());
+        for process in std::iter::once(self.predecessor).chain(earlier) {
+            tokio::spawn(send_trust(process, forwarding.clone()));
+        }
+    }
+}
+
+/// Sends the trusted peers, the services and their limits whenever they change, until the retired process has exited.
+pub async fn send_trust(mut process: Other, forwarding: Publisher) {
+    let mut forwarding = forwarding.subscribe();
+    let mut sent = None;
+    loop {
+        let current = Trusted::of(&forwarding.borrow_and_update());
+        // The table is empty before the first pass of the reconcilers. Sending it would end every connection.
+        if (sent.is_some() || !current.peers.is_empty()) && sent.as_ref() != Some(&current) {
+            if process.send(&Request::Trusts(current.clone())).await.is_err() {
+                return;
+            }
+            sent = Some(current);
+        }
+        if forwarding.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The processes that had retired when this one started. There are none unless it started by a reload.
+#[derive(Default)]
+pub struct Predecessors(OnceLock<Vec<u32>>);
+
+impl Predecessors {
+    pub(super) fn set(&self, takeover: &NewProcess) {
+        self.0.get_or_init(|| takeover.retired.clone());
+    }
+
+    fn pids(&self) -> impl Iterator<Item = u32> {
+        self.0.get().into_iter().flatten().copied()
+    }
+
+    pub(super) fn still_running(&self) -> Vec<u32> {
+        self.pids().filter(|pid| Other::reach(*pid).is_ok()).collect()
+    }
+
+    /// Waits until all of them have exited. They need this agent's kernel rules to deliver their data.
+    pub async fn exited(&self) {
+        for process in self.pids().filter_map(|pid| Other::reach(pid).ok()) {
+            process.exited().await;
+        }
+    }
+
+    /// The function with which the engines of this process connect to the retired engines.
+    pub fn engines(&self) -> ReachRetired {
+        let pids: Vec<u32> = self.pids().collect();
+        Arc::new(move || pids.iter().filter_map(|pid| Other::reach_engines(*pid).ok()).collect())
+    }
+}

@@ -1,0 +1,182 @@
+//! The old process of a reload: it answers on its socket, retires when it is asked to, and drains its connections.
+
+use super::{
+    Predecessors,
+    client::is_root_or_own_user,
+    messages::{Request, Running, State, read_message, socket_of, write_message},
+};
+use crate::node::{
+    process::{
+        config::Config,
+        lifecycle::{Event, Exit, Lifecycle, Phase},
+    },
+    state::{EngineHandle, LocalPeer, Shared},
+};
+use std::{io, sync::Arc, time::Duration};
+use tokio::{
+    io::BufStream,
+    net::{UnixListener, UnixStream},
+    sync::watch,
+    time::sleep,
+};
+use tokio_util::sync::CancellationToken;
+
+/// How long a retired process waits for a successor after the last process that asked it to retire has disconnected.
+pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+/// The environment variables that systemd sets for the agent, and that its successor needs.
+const SYSTEMD_VARIABLES: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
+
+/// The process has retired, but no successor came.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Abandoned;
+
+pub struct OldProcess {
+    config: Arc<Config>,
+    local: Arc<LocalPeer>,
+    lifecycle: Arc<Lifecycle>,
+    engines: Arc<EngineHandle>,
+    predecessors: Arc<Predecessors>,
+    /// Tells the supervisor the process ID of the successor.
+    announce_successor: fn(u32),
+    /// Counts the connections that have asked this process to retire. Each of them holds a receiver while it is open.
+    requesters: watch::Sender<u64>,
+}
+
+impl OldProcess {
+    pub fn new(shared: &Shared, predecessors: &Arc<Predecessors>, announce_successor: fn(u32)) -> Self {
+        Self {
+            config: shared.config.clone(),
+            local: shared.local.clone(),
+            lifecycle: shared.lifecycle.clone(),
+            engines: shared.engines.clone(),
+            predecessors: predecessors.clone(),
+            announce_successor,
+            requesters: watch::Sender::default(),
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.lifecycle.phase()
+    }
+
+    /// Answers other agents and the commands of this host for as long as the process lives.
+    pub fn listen(self: &Arc<Self>) -> io::Result<()> {
+        let listener = std::os::unix::net::UnixListener::bind_addr(&socket_of(std::process::id())?)?;
+        listener.set_nonblocking(true)?;
+        let (listener, this) = (UnixListener::from_std(listener)?, self.clone());
+        tokio::spawn(async move {
+            loop {
+                match listener.accept().await {
+                    Ok((stream, _)) => drop(tokio::spawn(this.clone().answer(stream))),
+                    Err(_) => sleep(ACCEPT_RETRY).await,
+                }
+            }
+        });
+        Ok(())
+    }
+
+    pub async fn answer(self: Arc<Self>, stream: UnixStream) {
+        let Ok(caller) = stream.peer_cred() else { return };
+        if !is_root_or_own_user(caller.uid()) {
+            // The CLI of any user asks where the API listens, so this is no cause for a warning.
+            return tracing::debug!("process {:?} of user {} may not control the agent", caller.pid(), caller.uid());
+        }
+        let mut stream = BufStream::new(stream);
+        let mut requester = None;
+        let mut forwards_udp = false;
+        while let Ok(request) = read_message(&mut stream).await {
+            let answered = match request {
+                Request::State => write_message(&mut stream, &self.state()).await,
+                Request::WillReach => {
+                    forwards_udp = true;
+                    write_message(&mut stream, &()).await
+                }
+                Request::Retire => {
+                    requester.get_or_insert_with(|| {
+                        self.requesters.send_modify(|count| *count += 1);
+                        self.requesters.subscribe()
+                    });
+                    self.lifecycle.handle(Event::ExitRequested(Exit::Handover));
+                    self.lifecycle.wait_for(Phase::has_released).await;
+                    write_message(&mut stream, &()).await
+                }
+                Request::Reach => {
+                    if let Some(engines) = self.engines.questions() {
+                        engines.take_next(Box::new(stream));
+                    }
+                    return;
+                }
+                Request::Serves => {
+                    if let Some(pid) = caller.pid() {
+                        (self.announce_successor)(pid.cast_unsigned());
+                    }
+                    self.lifecycle.handle(Event::SuccessorServes { forwards_udp });
+                    write_message(&mut stream, &()).await
+                }
+                Request::Trusts(trusted) => {
+                    self.engines.forwarding.send_modify(|table| trusted.restrict(Arc::make_mut(table)));
+                    Ok(())
+                }
+            };
+            if answered.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn state(&self) -> State {
+        let variable = |name: &str| Some((name.to_owned(), std::env::var(name).ok()?));
+        let (phase, token) = (self.phase(), &self.config.recovery_token_path);
+        State {
+            serves: phase == Phase::Serving || phase.is_retiring(),
+            ending: self.engines.questions().map_or(0, |engines| engines.ending()),
+            of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect(),
+            retired_before: Some(self.predecessors.still_running()),
+            running: Some(Running {
+                api_bind: self.config.api_bind,
+                data_ports: self.config.data_ports,
+                recovery_token_path: std::path::absolute(token).unwrap_or_else(|_| token.clone()),
+                is_member: self.local.entitlement().is_some(),
+                is_retired: phase.is_retiring(),
+            }),
+        }
+    }
+
+    pub async fn drain(&self, stop: CancellationToken) -> Result<(), Abandoned> {
+        let engines = self.engines.take_retired();
+        self.lifecycle.handle(Event::Released);
+        let drained = async {
+            let phase = tokio::select! {
+                biased;
+                phase = self.lifecycle.wait_for(|phase| matches!(phase, Phase::Draining { .. })) => phase,
+                () = self.abandoned() => return Err(Abandoned),
+            };
+            if let (Phase::Draining { forwards_udp }, Some(engines)) = (phase, &engines) {
+                engines.finished(forwards_udp).await;
+            }
+            Ok(())
+        };
+        let outcome = tokio::select! {
+            biased;
+            () = stop.cancelled() => Ok(()),
+            outcome = drained => outcome,
+        };
+        if let Some(engines) = engines {
+            engines.shutdown().await;
+        }
+        outcome
+    }
+
+    /// Returns when no requester has been connected for [`ABANDONED_AFTER`].
+    async fn abandoned(&self) {
+        loop {
+            self.requesters.closed().await;
+            let count = *self.requesters.borrow();
+            sleep(ABANDONED_AFTER).await;
+            if self.requesters.is_closed() && *self.requesters.borrow() == count {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! The two processes of a reload, connected by a socket pair.
+
+use super::{
+    Abandoned, Other, State,
+    messages::{Request, Trusted, read_message},
+    new_process::send_trust,
+    old_process::{ABANDONED_AFTER, OldProcess},
+};
+use crate::{
+    node::{
+        RunError,
+        process::lifecycle::{Exit, Phase},
+        tests::member_with_engines,
+    },
+    reconcile::Publisher,
+};
+use arctic_core::{
+    model::{DataPorts, PeerId, Rng, ServiceId, SigningKey, Transport, UnixTime, X25519Public, lock},
+    routing::{ForwardedService, Forwarding, PeerPath},
+};
+use arctic_host::env::{BoxFuture, Detours, EngineSetup, Engines, InterceptPorts, RunningEngines};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex},
+};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncWriteExt, BufStream},
+    net::UnixStream,
+    sync::{Notify, watch},
+    task::JoinHandle,
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Engines that record what they are told to do.
+#[derive(Clone, Default)]
+struct RecordingEngines {
+    calls: Arc<Mutex<Vec<&'static str>>>,
+    detours: Arc<Mutex<Option<Arc<dyn Detours>>>>,
+    started: Arc<Notify>,
+}
+
+impl RecordingEngines {
+    fn record(&self, call: &'static str) -> BoxFuture<'static, ()> {
+        lock(&self.calls).push(call);
+        Box::pin(async {})
+    }
+}
+
+impl Engines for RecordingEngines {
+    fn start(
+        &self,
+        setup: EngineSetup,
+        _forwarding: watch::Receiver<Arc<Forwarding>>,
+    ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
+        *lock(&self.detours) = Some(setup.detours);
+        self.started.notify_one();
+        Box::pin(async { Ok(Box::new(self.clone()) as Box<dyn RunningEngines>) })
+    }
+}
+
+impl RunningEngines for RecordingEngines {
+    fn intercept_ports(&self) -> InterceptPorts {
+        InterceptPorts { v4: 1, v6: None }
+    }
+    fn retire(&self) -> BoxFuture<'_, ()> {
+        self.record("retire")
+    }
+    fn finished(&self, reached: bool) -> BoxFuture<'_, ()> {
+        self.record(if reached { "drain with UDP" } else { "drain without UDP" })
+    }
+    fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
+        self.record("deliver")
+    }
+    fn shutdown(self: Box<Self>) -> BoxFuture<'static, ()> {
+        self.record("shut down")
+    }
+}
+
+/// A running node whose engines have started.
+struct Agent {
+    process: Arc<OldProcess>,
+    engines: RecordingEngines,
+    stop: CancellationToken,
+    running: JoinHandle<Result<(), RunError>>,
+    _dir: TempDir,
+}
+
+impl Agent {
+    async fn start() -> Self {
+        let (engines, stop) = (RecordingEngines::default(), CancellationToken::new());
+        let (node, _dir) = member_with_engines(engines.clone()).await;
+        let process = Arc::new(OldProcess::new(&node.inner.shared, &node.inner.predecessors, |_| {}));
+        let running = tokio::spawn(node.run(None, stop.clone()));
+        engines.started.notified().await;
+        Self { process, engines, stop, running, _dir }
+    }
+
+    fn connect(&self) -> Caller {
+        let (here, there) = UnixStream::pair().unwrap();
+        tokio::spawn(self.process.clone().answer(there));
+        Caller(BufStream::new(here))
+    }
+
+    /// Asks the agent to retire, and waits until its node has stopped.
+    async fn retire(&mut self, caller: &mut Caller) {
+        caller.send("retire").await;
+        (&mut self.running).await.unwrap().unwrap();
+        assert_eq!(self.process.phase(), Phase::ShuttingDown(Exit::Handover));
+    }
+
+    fn calls(&self) -> Vec<&'static str> {
+        lock(&self.engines.calls).clone()
+    }
+}
+
+/// Writes the lines that release 867fc11 writes. It has no timeout, which a paused clock would trigger at once.
+struct Caller(BufStream<UnixStream>);
+
+impl Caller {
+    async fn send(&mut self, word: &str) {
+        self.0.write_all(format!("\"{word}\"\n").as_bytes()).await.unwrap();
+        self.0.flush().await.unwrap();
+    }
+
+    async fn answer(&mut self) -> Value {
+        read_message(&mut self.0).await.unwrap()
+    }
+
+    async fn call(&mut self, word: &str) -> Value {
+        self.send(word).await;
+        self.answer().await
+    }
+}
+
+fn peer() -> PeerId {
+    PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_engines_of_a_retired_agent_drain_once_the_successor_serves() {
+    for (will_reach, drain) in [(true, "drain with UDP"), (false, "drain without UDP")] {
+        let mut agent = Agent::start().await;
+        let mut successor = agent.connect();
+        let state = successor.call("state").await;
+        assert_eq!((&state["retired_before"], &state["running"]["is_retired"]), (&json!([]), &json!(false)));
+        if will_reach {
+            assert_eq!(successor.call("will_reach").await, Value::Null);
+        }
+        agent.retire(&mut successor).await;
+        let (outcome, ()) = tokio::join!(agent.process.drain(agent.stop.clone()), async {
+            assert_eq!(successor.answer().await, Value::Null);
+            assert_eq!(successor.call("state").await["running"]["is_retired"], true);
+            assert_eq!((agent.process.phase(), agent.calls()), (Phase::AwaitingSuccessor, vec!["retire"]));
+            assert_eq!(successor.call("serves").await, Value::Null);
+        });
+        assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", drain, "shut down"]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retired_agent_gives_up_when_its_successor_has_disconnected() {
+    let mut agent = Agent::start().await;
+    let mut successor = agent.connect();
+    agent.retire(&mut successor).await;
+    let (outcome, disconnected) = tokio::join!(agent.process.drain(agent.stop.clone()), async move {
+        successor.answer().await;
+        tokio::time::sleep(10 * ABANDONED_AFTER).await;
+        drop(successor);
+        Instant::now()
+    });
+    assert_eq!((outcome, agent.calls()), (Err(Abandoned), vec!["retire", "shut down"]));
+    assert!(disconnected.elapsed() >= ABANDONED_AFTER);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_engines_do_not_keep_the_node_alive() {
+    let mut agent = Agent::start().await;
+    let detours = lock(&agent.engines.detours).clone().unwrap();
+    let error = async || detours.connect(peer()).await.err().unwrap().kind();
+    assert_ne!(error().await, io::ErrorKind::NotConnected);
+    let mut successor = agent.connect();
+    agent.retire(&mut successor).await;
+    assert_eq!(error().await, io::ErrorKind::NotConnected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_agent_delivers_and_does_not_retire() {
+    let mut agent = Agent::start().await;
+    agent.stop.cancel();
+    (&mut agent.running).await.unwrap().unwrap();
+    assert_eq!((agent.process.phase(), agent.calls()), (Phase::ShuttingDown(Exit::Stop), vec!["deliver", "shut down"]));
+}
+
+#[test]
+fn the_messages_are_those_of_release_867fc11() {
+    let trusts = Request::Trusts(Trusted::of(&Forwarding::default()));
+    assert_eq!(
+        json!([Request::State, Request::Retire, Request::WillReach, Request::Reach, Request::Serves, trusts]),
+        json!(["state", "retire", "will_reach", "reach", "serves", {"trusts": {"peers": {}, "services": [], "limits": {}}}])
+    );
+    let mut released =
+        json!({"serves": true, "ending": 2, "of_systemd": {"WATCHDOG_USEC": "1"}, "retired_before": [7]});
+    let state: State = serde_json::from_value(released.clone()).unwrap();
+    released["running"] = Value::Null;
+    assert_eq!(json!(state), released);
+}
+
+#[test]
+fn a_retired_agent_applies_the_limits_that_it_is_sent_and_keeps_the_others() {
+    let service = ServiceId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([2; 32]));
+    let with_limit = |limit_mbps| {
+        let forwarded = ForwardedService {
+            source: peer(),
+            target: peer(),
+            other_targets: vec![],
+            transport: Transport::Tcp,
+            transparent: false,
+            limit_mbps,
+            mark: None,
+            routes: vec![],
+            whole_interface: false,
+        };
+        Forwarding::new(1, BTreeMap::new(), BTreeMap::from([(service, forwarded)]), &[])
+    };
+    let mut retired = with_limit(100);
+    let mut limit_after = |message: Value| {
+        serde_json::from_value::<Trusted>(message).unwrap().restrict(&mut retired);
+        retired.services[&service].limit_mbps
+    };
+    assert_eq!(limit_after(json!(Trusted::of(&with_limit(20)))), 20);
+    assert_eq!(limit_after(json!({"peers": {}, "services": [service]})), 20);
+    assert_eq!(limit_after(json!(Trusted::of(&with_limit(0)))), 0);
+}
+
+#[tokio::test]
+async fn a_retired_agent_is_not_sent_the_empty_table_from_before_the_first_pass() {
+    let (here, there) = UnixStream::pair().unwrap();
+    let publisher = Publisher::default();
+    tokio::spawn(send_trust(Other(BufStream::new(here)), publisher.clone()));
+    tokio::task::yield_now().await;
+    let path = PeerPath {
+        public_key: SigningKey::from_seed([1; 32]).public(),
+        x25519_key: X25519Public([1; 32]),
+        endpoints: vec![],
+        data_ports: DataPorts::default(),
+    };
+    let forwarding = Forwarding::new(1, BTreeMap::from([(peer(), path)]), BTreeMap::new(), &[]);
+    let trusted = Trusted::of(&forwarding);
+    publisher.send_replace(Arc::new(forwarding));
+    let first = read_message::<Request>(&mut BufStream::new(there)).await.unwrap();
+    assert!(matches!(first, Request::Trusts(sent) if sent == trusted));
+}

@@ -1,0 +1,249 @@
+//! The lifecycle of the agent's process. It is one [`Phase`] in a watch channel, and only an [`Event`] changes it.
+//!
+//! ```text
+//!  Starting --ApiAnswers--> Serving
+//!     |                        |
+//!     +------------------------+--StopSignal--> Delivering(exit)
+//!     |                                               |
+//!  ExitRequested(exit)                                |
+//!     v                                               |
+//!  ShuttingDown(exit) <----------Delivered------------+
+//!     |                    The process exits here, unless `exit` is `Handover`.
+//!  Released
+//!     v
+//!  AwaitingSuccessor       The process starts again if no successor comes.
+//!     |
+//!  SuccessorServes
+//!     v
+//!  Draining                The process exits after its last connection.
+//! ```
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Phase {
+    /// The API has not answered yet.
+    #[default]
+    Starting,
+    Serving,
+    /// The engines deliver the data that senders have already finished. Every driver still runs, because flows need the
+    /// kernel rules and the relays.
+    Delivering(Exit),
+    /// The drivers end and release the ports.
+    ShuttingDown(Exit),
+    /// The ports, the data directory and the kernel state are free. The engines still carry the open connections.
+    AwaitingSuccessor,
+    /// The successor serves, and the open connections of this process run until they end.
+    Draining {
+        /// The successor passes on the datagrams that arrive for the `kcp` sessions of this process.
+        forwards_udp: bool,
+    },
+}
+
+/// Why the node shuts down, which decides what happens to the kernel state. If there are several reasons, the one that
+/// is listed last applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exit {
+    /// The agent was stopped, or a driver failed. `ON_STOP` decides about the kernel state.
+    Stop,
+    /// This peer has left its cluster. All kernel state is removed.
+    Leave,
+    /// Another process takes over, and finds the kernel state unchanged.
+    Handover,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    ApiAnswers,
+    /// The node has noticed that it was told to stop. The drivers have not been cancelled yet.
+    StopSignal,
+    /// The engines have nothing more to deliver, or have run out of time.
+    Delivered,
+    ExitRequested(Exit),
+    /// The node is gone, and the process has unlocked the data directory and the kernel state.
+    Released,
+    SuccessorServes {
+        forwards_udp: bool,
+    },
+}
+
+impl Phase {
+    /// An event that does not apply to a phase leaves it unchanged.
+    fn after(self, event: Event) -> Self {
+        match (self, event) {
+            (Self::Starting, Event::ApiAnswers) => Self::Serving,
+            (Self::Starting | Self::Serving, Event::StopSignal) => Self::Delivering(Exit::Stop),
+            (Self::Starting | Self::Serving, Event::ExitRequested(exit)) => Self::ShuttingDown(exit),
+            (Self::Delivering(exit), Event::ExitRequested(other)) => Self::Delivering(exit.max(other)),
+            (Self::Delivering(exit), Event::Delivered) => Self::ShuttingDown(exit),
+            (Self::ShuttingDown(exit), Event::ExitRequested(other)) => Self::ShuttingDown(exit.max(other)),
+            // The signal and the request arrived together, and the request was handled first.
+            (Self::ShuttingDown(exit), Event::StopSignal) => Self::Delivering(exit),
+            (Self::ShuttingDown(Exit::Handover), Event::Released) => Self::AwaitingSuccessor,
+            (Self::AwaitingSuccessor, Event::SuccessorServes { forwards_udp }) => Self::Draining { forwards_udp },
+            _ => self,
+        }
+    }
+
+    /// Why the process is ending, if it is.
+    pub fn exit(self) -> Option<Exit> {
+        match self {
+            Self::Starting | Self::Serving => None,
+            Self::Delivering(exit) | Self::ShuttingDown(exit) => Some(exit),
+            Self::AwaitingSuccessor | Self::Draining { .. } => Some(Exit::Handover),
+        }
+    }
+
+    /// Whether the process has been asked to make way for a successor.
+    pub fn is_retiring(self) -> bool {
+        self.exit() == Some(Exit::Handover)
+    }
+
+    /// Whether a successor can take the ports, the data directory and the kernel state.
+    pub fn has_released(self) -> bool {
+        matches!(self, Self::AwaitingSuccessor | Self::Draining { .. })
+    }
+}
+
+#[derive(Default)]
+pub struct Lifecycle {
+    phase: watch::Sender<Phase>,
+    /// Derived from the phase for the reconcilers, which do not know the node.
+    retiring: CancellationToken,
+}
+
+impl Lifecycle {
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    pub fn handle(&self, event: Event) {
+        self.phase.send_if_modified(|phase| {
+            let next = phase.after(event);
+            if next.is_retiring() {
+                self.retiring.cancel();
+            }
+            std::mem::replace(phase, next) != next
+        });
+    }
+
+    /// Waits for a phase that satisfies `condition`, and returns it. A phase that ends before the waiting task runs
+    /// is not seen, so the condition must stay true until the caller has acted on it.
+    pub async fn wait_for(&self, condition: impl Fn(Phase) -> bool) -> Phase {
+        let mut phases = self.phase.subscribe();
+        *phases.wait_for(|phase| condition(*phase)).await.expect("the sender is borrowed, so it is not dropped")
+    }
+
+    /// A token that is cancelled as soon as [`Phase::is_retiring`] holds.
+    pub fn retiring_token(&self) -> CancellationToken {
+        self.retiring.child_token()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Event::*, Exit::*, Phase::*, *};
+    use std::task::{Context, Poll, Waker};
+
+    const EVENTS: [Event; 9] = [
+        ApiAnswers,
+        StopSignal,
+        Delivered,
+        ExitRequested(Stop),
+        ExitRequested(Leave),
+        ExitRequested(Handover),
+        Released,
+        SuccessorServes { forwards_udp: false },
+        SuccessorServes { forwards_udp: true },
+    ];
+
+    /// The phase after each of the events.
+    fn phases<const N: usize>(events: [Event; N]) -> [Phase; N] {
+        let lifecycle = Lifecycle::default();
+        events.map(|event| {
+            lifecycle.handle(event);
+            lifecycle.phase()
+        })
+    }
+
+    /// Every transition that some sequence of events leads to.
+    fn transitions() -> Vec<(Phase, Event, Phase)> {
+        let (mut reached, mut found) = (vec![Starting], vec![]);
+        let mut next = 0;
+        while let Some(&phase) = reached.get(next) {
+            for event in EVENTS {
+                let after = phase.after(event);
+                found.push((phase, event, after));
+                if !reached.contains(&after) {
+                    reached.push(after);
+                }
+            }
+            next += 1;
+        }
+        assert_eq!(reached.len(), 11, "every phase can be reached: {reached:?}");
+        found
+    }
+
+    #[test]
+    fn a_stop_delivers_before_it_shuts_down() {
+        assert_eq!(phases([ApiAnswers, StopSignal, Delivered]), [Serving, Delivering(Stop), ShuttingDown(Stop)]);
+    }
+
+    #[test]
+    fn a_reload_releases_the_host_and_then_drains() {
+        for forwards_udp in [false, true] {
+            assert_eq!(
+                phases([ApiAnswers, ExitRequested(Handover), Released, SuccessorServes { forwards_udp }]),
+                [Serving, ShuttingDown(Handover), AwaitingSuccessor, Draining { forwards_udp }]
+            );
+        }
+    }
+
+    #[test]
+    fn a_stop_and_another_reason_to_exit_have_the_same_effect_in_either_order() {
+        for exit in [Leave, Handover] {
+            let expected = [Delivering(exit), ShuttingDown(exit)];
+            assert_eq!(phases([StopSignal, ExitRequested(exit), Delivered])[1..], expected);
+            assert_eq!(phases([ExitRequested(exit), StopSignal, Delivered])[1..], expected);
+        }
+    }
+
+    #[test]
+    fn no_event_takes_back_an_exit_or_a_release() {
+        for (before, event, after) in transitions() {
+            assert!(after.exit() >= before.exit(), "{before:?} and {event:?}");
+            assert!(after.has_released() >= before.has_released(), "{before:?} and {event:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_process_that_was_asked_to_retire_and_has_shut_down_releases_the_host() {
+        let mut releasing = transitions();
+        releasing.retain(|(before, _, after)| !before.has_released() && after.has_released());
+        assert_eq!(releasing, [(ShuttingDown(Handover), Released, AwaitingSuccessor)]);
+    }
+
+    #[test]
+    fn only_the_end_of_the_deliveries_ends_their_phase() {
+        for (before, event, after) in transitions() {
+            if matches!(before, Delivering(_)) {
+                assert_eq!(matches!(after, Delivering(_)), event != Delivered, "{before:?} and {event:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn waiters_and_the_token_follow_the_phase() {
+        let lifecycle = Lifecycle::default();
+        let token = lifecycle.retiring_token();
+        let mut released = std::pin::pin!(lifecycle.wait_for(Phase::has_released));
+        let mut after = |event| {
+            lifecycle.handle(event);
+            (token.is_cancelled(), released.as_mut().poll(&mut Context::from_waker(Waker::noop())))
+        };
+        assert_eq!(after(ExitRequested(Leave)), (false, Poll::Pending));
+        assert_eq!(after(ExitRequested(Handover)), (true, Poll::Pending));
+        assert_eq!(after(Released), (true, Poll::Ready(AwaitingSuccessor)));
+    }
+}

@@ -1,0 +1,130 @@
+//! Reaches peers: at their endpoints, over connections that they keep open to this host, or through a relay.
+
+pub mod calls;
+mod datagrams;
+pub mod paths;
+pub mod peer_client;
+mod relay;
+pub mod reverse;
+
+use super::state::{LocalPeer, Shared, SharedMember};
+use crate::store::Store;
+use arctic_cluster::membership::Reached;
+use arctic_core::{
+    model::{DataPorts, PeerId, lock},
+    wire::detour::DatagramPort,
+};
+use arctic_host::env::{BoxFuture, BoxStream, Clock, Detours, Net};
+use datagrams::Bridges;
+use peer_client::PeerClient;
+use relay::Relayed;
+use reverse::Reverse;
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, Weak},
+};
+
+/// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
+pub struct Reachability {
+    /// [`Detours`] passes `&self`, but its methods start tasks that need a handle of their own.
+    this: Weak<Self>,
+    clock: Arc<dyn Clock>,
+    net: Arc<dyn Net>,
+    data_ports: DataPorts,
+    store: Store,
+    local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
+    client: PeerClient,
+    reached: Mutex<Reached>,
+    reverse: Reverse,
+    relayed: Relayed,
+    bridges: Bridges,
+}
+
+impl Reachability {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            clock: shared.env.clock.clone(),
+            net: shared.env.net.clone(),
+            data_ports: shared.config.data_ports,
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            member: shared.member.clone(),
+            client: PeerClient::new(shared.env.clone()),
+            reached: Mutex::default(),
+            reverse: Reverse::default(),
+            relayed: Relayed::default(),
+            bridges: Bridges::default(),
+        })
+    }
+
+    pub fn client(&self) -> &PeerClient {
+        &self.client
+    }
+
+    /// The endpoint or the detour at which each peer last answered.
+    pub fn reached(&self) -> MutexGuard<'_, Reached> {
+        lock(&self.reached)
+    }
+
+    /// The handle for the engines. After a reload they outlive the node, so it must not keep the database open.
+    pub fn detours(&self) -> Arc<dyn Detours> {
+        Arc::new(WeakDetours(self.this.clone()))
+    }
+}
+
+impl Detours for Reachability {
+    fn serves(&self, peer: PeerId) -> bool {
+        self.reached().is_called_around(peer, self.clock.mono())
+    }
+
+    fn keeps_open(&self, peer: PeerId) -> bool {
+        self.is_called_by_reverse(peer)
+    }
+
+    fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        self.bridge_to(peer, port)
+    }
+
+    fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
+        Box::pin(async move {
+            let this = self.this.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+            let (connection, _) =
+                this.connect_around_for(relay::Purpose::Flow, peer).await.map_err(io::Error::other)?;
+            Ok(connection.stream)
+        })
+    }
+
+    fn take_call(&self, stream: BoxStream) {
+        self.reverse.take_call(stream);
+    }
+}
+
+/// Offers no detours once its target has been dropped.
+struct WeakDetours(Weak<dyn Detours>);
+
+impl Detours for WeakDetours {
+    fn serves(&self, peer: PeerId) -> bool {
+        self.0.upgrade().is_some_and(|detours| detours.serves(peer))
+    }
+
+    fn keeps_open(&self, peer: PeerId) -> bool {
+        self.0.upgrade().is_some_and(|detours| detours.keeps_open(peer))
+    }
+
+    fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        self.0.upgrade()?.datagrams_to(peer, port)
+    }
+
+    fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
+        Box::pin(async move { self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?.connect(peer).await })
+    }
+
+    fn take_call(&self, stream: BoxStream) {
+        if let Some(detours) = self.0.upgrade() {
+            detours.take_call(stream);
+        }
+    }
+}

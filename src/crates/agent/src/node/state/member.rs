@@ -1,0 +1,65 @@
+//! The gossip state machine. One driver runs it, and the other parts of the node read it or give it input.
+
+use super::LocalPeer;
+use arctic_cluster::{gossip::PeerView, membership::Member};
+use arctic_core::model::{Mono, PeerId, PeerStatus, lock};
+use arctic_host::env::Clock;
+use std::sync::{Arc, Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+pub struct SharedMember {
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalPeer>,
+    /// Absent until the gossip driver has started, and after this peer has left its cluster.
+    member: Mutex<Option<Member>>,
+    wake: Notify,
+    commit_turn: tokio::sync::Mutex<()>,
+}
+
+impl SharedMember {
+    pub fn new(clock: Arc<dyn Clock>, local: Arc<LocalPeer>) -> Self {
+        Self { clock, local, member: Mutex::default(), wake: Notify::new(), commit_turn: tokio::sync::Mutex::default() }
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Option<Member>> {
+        lock(&self.member)
+    }
+
+    /// Calls `f` with the state machine and the current time. Returns `None` if there is no state machine.
+    pub fn with<T>(&self, f: impl FnOnce(&mut Member, Mono) -> T) -> Option<T> {
+        let now = self.clock.mono();
+        self.lock().as_mut().map(|member| f(member, now))
+    }
+
+    /// Makes the gossip driver poll the state machine again.
+    pub fn wake_driver(&self) {
+        self.wake.notify_one();
+    }
+
+    pub async fn woken(&self) {
+        self.wake.notified().await;
+    }
+
+    /// Only the holder of this guard writes the events of the state machine to the store.
+    pub async fn commit_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.commit_turn.lock().await
+    }
+
+    pub fn is_healthy(&self, peer: PeerId) -> bool {
+        self.status_and_view(peer).0 == PeerStatus::Healthy
+    }
+
+    /// Gossip has no view of this peer itself, nor of a peer whose handshake has not succeeded yet.
+    pub fn status_and_view(&self, peer: PeerId) -> (PeerStatus, Option<PeerView>) {
+        let (view, of_handshake) = match self.lock().as_ref() {
+            Some(member) => (member.gossip.peer_view(peer), member.attempts.status(peer)),
+            None => (None, PeerStatus::Discovered),
+        };
+        let status = match &view {
+            Some(view) => view.status,
+            None if self.local.identity().is_some_and(|own| own.peer_id == peer) => PeerStatus::Healthy,
+            None => of_handshake,
+        };
+        (status, view)
+    }
+}

@@ -1,0 +1,62 @@
+//! The state that several groups of the node read. Nothing here runs a task or talks to a peer.
+
+mod engines;
+mod local;
+mod member;
+pub mod peers;
+
+pub use engines::EngineHandle;
+pub use local::{Ids, LocalPeer, Participant, not_bootstrapped};
+pub use member::SharedMember;
+
+use super::{
+    events::{Events, audit::AuditLog},
+    process::{config::Config, lifecycle::Lifecycle},
+};
+use crate::{reconcile::Status, store::Store};
+use arctic_cluster::license::TrustRoots;
+use arctic_core::model::Findings;
+use arctic_host::env::Env;
+use std::{sync::Arc, time::Duration};
+use tokio::sync::watch;
+
+/// How long a driver waits before it repeats a read or a write that the store refused.
+pub const STORE_RETRY: Duration = Duration::from_secs(1);
+
+/// What the parts of a node are built from. A constructor clones the fields that its type uses, and keeps no others.
+pub struct Shared {
+    pub env: Env,
+    pub config: Arc<Config>,
+    pub store: Store,
+    pub findings: Findings,
+    pub lifecycle: Arc<Lifecycle>,
+    pub local: Arc<LocalPeer>,
+    pub member: Arc<SharedMember>,
+    pub ids: Arc<Ids>,
+    pub engines: Arc<EngineHandle>,
+    /// What the reconcilers report. It has the default value until they run.
+    pub status: Arc<watch::Sender<Status>>,
+    pub events: Arc<Events>,
+    pub audit: Arc<AuditLog>,
+}
+
+impl Shared {
+    pub fn new(env: Env, config: Config, store: Store, findings: Findings, trust_roots: TrustRoots) -> Self {
+        let config = Arc::new(config);
+        let local = Arc::new(LocalPeer::new(&env, config.clone(), trust_roots));
+        Self {
+            lifecycle: Arc::default(),
+            member: Arc::new(SharedMember::new(env.clock.clone(), local.clone())),
+            ids: Arc::new(Ids::new(&env)),
+            engines: Arc::default(),
+            status: Arc::default(),
+            events: Arc::new(Events::open(&config.data_dir, local.start_id(), env.clock.clone())),
+            audit: Arc::new(AuditLog::new(&config.data_dir)),
+            env,
+            config,
+            store,
+            findings,
+            local,
+        }
+    }
+}
