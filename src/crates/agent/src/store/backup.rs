@@ -1,7 +1,7 @@
 //! A backup: one SQLite file with the whole database of a host, its identity, and the other files that belong to it.
 
 use super::{
-    StoreError, Tx, View,
+    StoreError, Tx, View, compat,
     disk::copy_into_memory,
     files::{force, remove_if_present, remove_journals, with_suffix},
     integrity::{self, Flaw},
@@ -148,17 +148,6 @@ impl Backup {
         f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
     }
 
-    /// Replaces the database at `path`, whose agent must not run.
-    #[deprecated(note = "use node::backup::restore, which replaces the database and the key together")]
-    pub fn restore(&self, path: &Path) -> Result<(), StoreError> {
-        let staged = with_suffix(path, ".restored");
-        self.write(|tx| tx.set_pending_confirm(None))?;
-        self.write_database(&staged)?;
-        remove_journals(path)?;
-        fs::rename(&staged, path).map_err(|source| StoreError::Files { path: path.to_owned(), source })?;
-        force(path)
-    }
-
     /// Writes the database alone to a file of its own, and forces it to disk.
     pub fn write_database(&self, path: &Path) -> Result<(), StoreError> {
         remove_if_present(path)?;
@@ -170,7 +159,7 @@ impl Backup {
 }
 
 fn host_files(backup: &Connection) -> rusqlite::Result<HostFiles> {
-    if !backup.column_exists(None, "backup", "license_key")? {
+    if compat::lacks_host_files(backup)? {
         return Ok(HostFiles::default());
     }
     backup.query_row("SELECT license_key, settings FROM backup", [], |row| {

@@ -63,7 +63,7 @@ fn number_anew(connection: &Connection) -> rusqlite::Result<bool> {
     Ok(!was_busy)
 }
 
-/// A log without any number, as older versions leave it, counts as that of the database.
+/// A log without any number, as release 963e031 leaves it, counts as that of the database.
 fn is_foreign(path: &Path) -> io::Result<bool> {
     let mut head = [0; HEAD_BYTES];
     File::open(path)?.read_exact(&mut head)?;

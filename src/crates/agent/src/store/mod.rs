@@ -2,6 +2,7 @@
 //! gives a new [`Revision`]; whoever watches it reads again. No clock and no randomness: times and ids are arguments.
 
 mod backup;
+mod compat;
 mod credentials;
 mod disk;
 mod files;

@@ -1,5 +1,7 @@
 //! The side that calls: up to three attempts, each over all endpoints in order.
 
+mod compat;
+
 use super::admission::{self, Claim};
 use super::failure::{Failure, Reason, Refusal, Tried};
 use super::responder::bound_to_finish;
@@ -11,6 +13,7 @@ use arctic_core::wire::handshake::{
     PROTOCOL, ResponderPart, SessionId, bounded_endpoints, decode, initiator_transcript, refusal_transcript,
     responder_transcript,
 };
+use compat::LicenseFallback;
 use std::{collections::BTreeSet, time::Duration};
 
 /// When the attempts begin, after the first; one that is still running delays the next.
@@ -127,13 +130,7 @@ pub struct Initiator {
     moved: BTreeSet<PeerId>,
     /// Whoever answers is trusted already.
     is_renewal: bool,
-    /// The operator may read the license, and so may decide who gets it.
-    may_reveal_license: bool,
-    /// The endpoint that is being called is on a private network.
-    is_private_network: bool,
-    /// The key of a responder that understands no proof and is sent the license itself.
-    reveals_to: Option<PublicKey>,
-    revealed_blindly: bool,
+    fallback: LicenseFallback,
     started: Mono,
     attempt: usize,
     endpoint: usize,
@@ -152,10 +149,7 @@ impl Initiator {
             target,
             moved: BTreeSet::new(),
             is_renewal: false,
-            may_reveal_license: false,
-            is_private_network: false,
-            reveals_to: None,
-            revealed_blindly: false,
+            fallback: LicenseFallback::default(),
             started: now,
             attempt: 0,
             endpoint: 0,
@@ -173,22 +167,6 @@ impl Initiator {
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
-    }
-
-    /// Allows sending the license to an agent of an older release whose key is pinned or which is on a private network.
-    pub fn with_license_fallback(mut self, is_allowed: bool) -> Self {
-        self.may_reveal_license = is_allowed;
-        self
-    }
-
-    /// Tells whether the endpoint of the call that is out is on a private network. Only the driver can resolve names.
-    pub fn set_private_network(&mut self, is_private: bool) {
-        self.is_private_network = is_private;
-    }
-
-    /// Whether the license went to a responder whose key nobody had confirmed.
-    pub fn has_revealed_license_blindly(&self) -> bool {
-        self.revealed_blindly
     }
 
     /// Whether the key of the responder was known before it answered.
@@ -260,17 +238,8 @@ impl Initiator {
         if let Step::Init { claim, init, .. } | Step::Finish { claim, init, .. } = step {
             tried.is_authentic = body.is_signed(&refusal_transcript(init, tried.reason.text()), &claim.public_key);
         }
-        // An older release takes the proof for a malformed license, and signs no refusals. Anybody can imitate that.
-        if let Step::Finish { claim, sent_proof: true, .. } = step
-            && tried.reason == Reason::LicenseInvalid
-            && !tried.is_authentic
-        {
-            let was_member = here.held.revocation_names(&claim.peer_id, &claim.public_key);
-            let is_confirmed = self.target.pinned_key.is_some() || self.is_private_network;
-            // Once only, so that changing keys cannot keep the handshake going.
-            if self.reveals_to.is_none() && (was_member || (self.may_reveal_license && is_confirmed)) {
-                self.reveals_to = Some(claim.public_key);
-                self.revealed_blindly = !was_member && self.target.pinned_key.is_none();
+        if let Some(claim) = compat::refused_proof(step, &tried) {
+            if self.fallback.begin(here, claim, self.target.pinned_key.is_some()) {
                 return self.begin_endpoint();
             }
             tried.reason = Reason::OlderRelease;
@@ -403,7 +372,7 @@ impl Initiator {
         let mut part = here.local.sealed_part();
         // A key that is held has proved the license before, here or to a member that vouches for it.
         let has_right = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
-        let sent_proof = !has_right && self.reveals_to != Some(claim.public_key);
+        let sent_proof = !has_right && !self.fallback.reveals_to(claim.public_key);
         if sent_proof {
             let proof = here.licenses.prove(&part.license, admission::proof_challenge(&transcript).as_bytes());
             part.license = proof.map_err(|cause| Refusal::because(Reason::LicenseInvalid, cause))?;

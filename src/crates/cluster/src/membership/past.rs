@@ -74,8 +74,7 @@ pub fn trim_tombstones<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::
     let is_many = tombstones.len() > TOMBSTONES_MAX;
     let last = tombstones.iter().rev().nth(TOMBSTONES_MAX / 2).filter(|_| is_many);
     let floor = FloorBody::at(last.map_or(held.version(), |record| record.version));
-    // One of the first release is written anew as well: by it such agents refuse what is live.
-    if is_many || is_ours && floor != held {
+    if is_many || is_ours && held.has_old_format() {
         ledger.put_own(author, kind::FLOOR, &author.peer_id.to_string(), &floor)?;
     }
     Ok(())

@@ -3,6 +3,7 @@
 mod check;
 mod cidr;
 mod code;
+mod compat;
 mod credential;
 mod encoding;
 mod endpoint;

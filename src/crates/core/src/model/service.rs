@@ -71,7 +71,7 @@ pub struct ServiceBody {
     /// Peers that take its place while it does not answer, the first one that does.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_peer_ids: Vec<PeerId>,
-    #[serde(flatten, with = "recorded_transport")]
+    #[serde(flatten, with = "super::compat::recorded_transport")]
     pub transport_type: Transport,
     pub requires_interface: bool,
     pub desired_ipv4_cidr: Option<IpNet>,
@@ -86,30 +86,6 @@ pub struct ServiceBody {
     pub next_route_id: RouteId,
     pub created_at: UnixTime,
     pub updated_at: UnixTime,
-}
-
-/// In records `auto` is `tcp` with a mark beside it, so that agents of earlier releases carry such a service by TCP.
-mod recorded_transport {
-    use super::Transport;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    #[derive(Serialize, Deserialize)]
-    struct Recorded {
-        transport_type: Transport,
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        any_transport: bool,
-    }
-
-    pub fn serialize<S: Serializer>(transport: &Transport, s: S) -> Result<S::Ok, S::Error> {
-        let any_transport = *transport == Transport::Auto;
-        let transport_type = if any_transport { Transport::Tcp } else { *transport };
-        Recorded { transport_type, any_transport }.serialize(s)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Transport, D::Error> {
-        let Recorded { transport_type, any_transport } = Recorded::deserialize(d)?;
-        Ok(if any_transport { Transport::Auto } else { transport_type })
-    }
 }
 
 impl ServiceBody {

@@ -352,11 +352,7 @@ impl Serialize for Records {
 
 impl<'de> Deserialize<'de> for Records {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        // Up to v0.1 some lists come in an object.
-        let list = match Value::deserialize(d)? {
-            Value::Object(mut around) => around.remove("list").unwrap_or_default(),
-            list => list,
-        };
+        let list = super::compat::unwrap_record_list(Value::deserialize(d)?);
         let Value::Array(list) = list else { return Err(D::Error::custom("records are not a list")) };
         let mut records = Records::default();
         for value in list {

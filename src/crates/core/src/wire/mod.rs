@@ -2,6 +2,7 @@
 
 pub mod applied;
 pub mod canonical;
+mod compat;
 pub mod detour;
 pub mod gossip;
 pub mod handshake;

@@ -181,7 +181,7 @@ pub struct PeerBody {
     pub version: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
-    /// Whether the agent enforces the admission mode (cluster.md §13). Older releases do not write this field.
+    /// Whether the agent enforces the admission mode (cluster.md §13). Releases 963e031 and 867fc11 omit this.
     #[serde(default)]
     pub enforces_admission: bool,
 }
@@ -297,8 +297,8 @@ pub struct ApprovalBody {
 pub struct FloorBody {
     #[serde(default)]
     tombstones: u64,
-    /// The same as the first release wrote it, which refuses live records up to there as well. For such agents it is 0
-    /// now, beside two texts without which they cannot read it.
+    /// Release 963e031 stores its floor here, and cannot read a body that lacks this field or the next two. Later releases
+    /// write 0 and empty strings.
     through: u64,
     lineage: String,
     instance: String,
