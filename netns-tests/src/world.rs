@@ -30,8 +30,6 @@ pub const MIRROR_PORT: u16 = 7000;
 pub const ECHO_PORT: u16 = 7;
 pub const BULK_PORT: u16 = 5001;
 pub const DNS: u16 = 53;
-/// Another name for [`PATIENCE`].
-pub const ANSWERED: Duration = PATIENCE;
 /// The server's addresses; those of the service by tcp come first.
 const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6];
 
