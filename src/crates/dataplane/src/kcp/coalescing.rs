@@ -13,13 +13,13 @@ const COUNTED_FOR: Duration = Duration::from_millis(8);
 const BULK_EVERY: Duration = Duration::from_micros(400);
 
 #[derive(Default)]
-pub(super) struct Gathering {
+pub(super) struct Coalescing {
     since: Mono,
     datagrams: u32,
     is_on: bool,
 }
 
-impl Gathering {
+impl Coalescing {
     /// So many datagrams were fetched, perhaps none: whether the next ones are left to gather. `round_trip`: the shortest of
     /// those whom that would keep waiting.
     pub fn fetched(&mut self, now: Mono, datagrams: u32, round_trip: impl FnOnce() -> Option<Duration>) -> bool {
@@ -39,8 +39,8 @@ mod tests {
 
     /// Whether it gathers after each millisecond, in which so many datagrams came.
     fn gathers(round_trip_ms: Option<u64>, datagrams: impl IntoIterator<Item = u32>) -> Vec<bool> {
-        let (mut gathering, round_trip) = (Gathering::default(), || round_trip_ms.map(Duration::from_millis));
-        (1..).zip(datagrams).map(|(ms, count)| gathering.fetched(Mono::from_ms(ms), count, round_trip)).collect()
+        let (mut coalescing, round_trip) = (Coalescing::default(), || round_trip_ms.map(Duration::from_millis));
+        (1..).zip(datagrams).map(|(ms, count)| coalescing.fetched(Mono::from_ms(ms), count, round_trip)).collect()
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The task that moves datagrams between the sockets and the endpoint, and runs the endpoint's timers.
 
 use super::{
-    coalescing::{GATHER_FOR, Gathering},
+    coalescing::{Coalescing, GATHER_FOR},
     shared::Shared,
     socket::{BUNDLE_MAX, Socket, switch_tag},
     stream::KcpStream,
@@ -62,12 +62,12 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
     }
 
     async fn move_until(&mut self, lifecycle: &Lifecycle, is_over: fn(Phase) -> bool) {
-        let (mut gathering, mut over) = (Gathering::default(), pin!(lifecycle.reached(is_over)));
+        let (mut coalescing, mut over) = (Coalescing::default(), pin!(lifecycle.reached(is_over)));
         while !is_over(lifecycle.phase()) {
             let Turn { received, has_more, due } = self.turn().await;
             let Self { shared, socket, .. } = self;
             let now = shared.now();
-            let gathers = gathering.fetched(now, received, || shared.lock().endpoint.shortest_round_trip());
+            let gathers = coalescing.fetched(now, received, || shared.lock().endpoint.shortest_round_trip());
             let next_look = (!socket.watch(!gathers)).then_some(now + GATHER_FOR);
             if has_more {
                 // Those who read and write the streams have their turn; a timer would wait for the next tick.

@@ -195,7 +195,7 @@ impl Exit {
         let read = self.read_header(&mut carrier).await;
         drop(idle);
         match read {
-            Ok(Some((header, early))) => self.open_and_relay(carrier, peer, header, early).await,
+            Ok(Some((header, early))) => self.open_and_copy(carrier, peer, header, early).await,
             Ok(None) => {
                 // Not used: renewed, or its client stopped.
                 carrier.let_go();
@@ -250,7 +250,7 @@ impl Exit {
         if carrier.is_over() { carrier.reuse() } else { None }
     }
 
-    async fn open_and_relay<S: ProxyCarrier>(
+    async fn open_and_copy<S: ProxyCarrier>(
         &self,
         mut carrier: S,
         peer: PeerId,

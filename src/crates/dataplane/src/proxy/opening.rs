@@ -107,7 +107,7 @@ impl Opening {
                 read
             });
             match read {
-                // The relay will meet the same end again and pass it on.
+                // The copy loop will meet the same end again and pass it on.
                 Ok(0) => self.client_ended = true,
                 Ok(_) => {}
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}

@@ -148,7 +148,7 @@ impl Source {
         drop(forwarding);
         let flow = SourceFlow::new(&self, service, opened.target, opened.target_key);
         let carried = async {
-            flow.relay(Arc::new(client), opened, delivery).await;
+            flow.copy(Arc::new(client), opened, delivery).await;
             Ok(())
         };
         let _ = flow.while_valid(carried).await;
@@ -382,19 +382,19 @@ impl<'a> SourceFlow<'a> {
         }
     }
 
-    async fn relay(&self, client: Arc<TcpStream>, opened: Opened, delivery: Delivery) {
+    async fn copy(&self, client: Arc<TcpStream>, opened: Opened, delivery: Delivery) {
         let Opened { stream, opening, progress, .. } = opened;
         match stream {
             Stream::Tcp(carrier, target) => {
-                if let Some(carrier) = Box::pin(self.relay_over(carrier, client, opening, progress, delivery)).await {
+                if let Some(carrier) = Box::pin(self.copy_over(carrier, client, opening, progress, delivery)).await {
                     target.give_back(carrier);
                 }
             }
-            Stream::Kcp(stream) => drop(Box::pin(self.relay_over(stream, client, opening, progress, delivery)).await),
+            Stream::Kcp(stream) => drop(Box::pin(self.copy_over(stream, client, opening, progress, delivery)).await),
         }
     }
 
-    async fn relay_over<S: ProxyCarrier>(
+    async fn copy_over<S: ProxyCarrier>(
         &self,
         carrier: S,
         client: Arc<TcpStream>,

@@ -71,7 +71,7 @@ pub(crate) struct Start {
     pub edge_was_reset: bool,
 }
 
-/// How a relayed stream ended.
+/// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     /// Both directions ended in order. The two sockets may still hold unacknowledged data.

@@ -19,9 +19,6 @@
 //! The driver takes actions from [`HedgedAttempt::poll_action`] and reports each result to the `handle_*` method that the
 //! action names.
 
-#[cfg(test)]
-mod tests;
-
 use crate::{stats::Refusal, timing::Timing};
 use arctic_core::{
     model::PeerId,
@@ -396,3 +393,6 @@ fn says_dead(e: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
 }
+
+#[cfg(test)]
+mod tests;

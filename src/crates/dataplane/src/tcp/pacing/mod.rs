@@ -65,7 +65,7 @@ impl Pace {
         if self.bytes < BULK_BYTES || self.next_look.is_some_and(|at| now < at) {
             return;
         }
-        // A connection that cannot be asked is about to fail, and the relay hears of it.
+        // A connection that cannot be asked is about to fail, and the copy loop hears of it.
         let Ok(sending) = Sending::of(&*self.connection) else { return };
         self.next_look = Some(now + sending.shortest.max(STEP_MIN));
         // Before Linux 4.18 nobody tells what arrived.
