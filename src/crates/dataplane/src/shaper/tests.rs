@@ -248,6 +248,24 @@ fn bytes_that_go_without_a_turn_are_waited_for_afterwards_and_unused_turns_are_g
 }
 
 #[test]
+fn a_stream_and_a_flood_of_packets_share_one_limit_equally() {
+    let world = World::new(8);
+    let mut stream = [Turns::new(world.lane.clone(), None)];
+    let (mut stream_bytes, packet_bytes) = (0, Arc::new(AtomicU64::new(0)));
+    for ms in 1..=10_000 {
+        // The packets alone would take twice the limit.
+        for _ in 0..2 {
+            let passed = packet_bytes.clone();
+            world.lane.pass(FlowId(u64::MAX), 1000, move || _ = passed.fetch_add(1000, Relaxed));
+        }
+        stream_bytes += world.move_until(ms, &mut stream)[0];
+    }
+    let shares = [stream_bytes, packet_bytes.load(Relaxed)];
+    assert!((9_990_000..=10_080_000).contains(&shares.iter().sum::<u64>()), "{shares:?}");
+    assert!(shares.iter().all(|bytes| (4_900_000..=5_150_000).contains(bytes)), "{shares:?}");
+}
+
+#[test]
 fn packets_wait_their_turn_and_too_many_are_dropped() {
     let world = World::new(1);
     let (sender, mut arrived) = tokio::sync::mpsc::unbounded_channel();
