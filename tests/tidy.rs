@@ -1,4 +1,4 @@
-//! Rules of the house that a compiler does not know, checked over the sources in milliseconds.
+//! Rules of the project that neither the compiler nor Clippy can check.
 
 use arctic::model::{OF_AGENT, OF_HOST};
 use std::{
@@ -7,42 +7,27 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Rooms from the bottom up. A room imports only from rooms of lower layers, or of its own layer.
-const LAYERS: &[&[&str]] = &[
-    &["model", "ui"],
-    &["wire"],
-    &["compose", "dhcp", "gossip", "handshake", "license", "lock", "routing"],
-    &["membership"],
-    &["kernel", "env"],
-    &["store"],
-    &["reconcile"],
-    &["dataplane", "os"],
-    &["node", "api"],
-    &["cli"],
-];
-const PURE_ROOMS: &[&str] =
-    &["model", "ui", "wire", "compose", "dhcp", "gossip", "handshake", "license", "lock", "routing", "membership"];
-const UNSAFE_ROOMS: &[&str] = &["os", "dataplane"];
+/// Code that does no I/O: time and randomness are its arguments.
+const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "cli/src/compose/"];
+/// Modules whose children must not import each other in a cycle, and the path by which a child names them.
+const ACYCLIC: &[(&str, &str)] = &[("agent/src/api", "api::"), ("dataplane/src", "crate::")];
 const SECRET_WORDS: &[&str] = &["secret", "recovery_token", "sha256"];
 /// A file longer than this does not fit one reader's head.
 const FILE_MAX_LINES: usize = 700;
 
 struct Source {
-    /// `store/peers.rs`, from `src/`.
+    /// The path below the directory that was searched.
     name: String,
     text: String,
 }
 
 impl Source {
-    fn room(&self) -> &str {
-        self.name.split('/').next().unwrap_or_default()
-    }
     /// The file without its test module.
     fn product(&self) -> &str {
         self.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default()
     }
     fn is_test(&self) -> bool {
-        self.name.contains("/tests") || self.name == "tidy.rs"
+        self.name.contains("/test") || self.name.starts_with("fuzz/")
     }
 }
 
@@ -75,8 +60,12 @@ fn sources(dir: &str) -> Vec<Source> {
         .collect()
 }
 
-fn layer(room: &str) -> Option<usize> {
-    LAYERS.iter().position(|rooms| rooms.contains(&room))
+/// The Rust files of the product whose paths start with `prefix`, without the files of tests.
+fn product(prefix: &str) -> Vec<Source> {
+    let found: Vec<_> =
+        sources("src/crates").into_iter().filter(|s| s.name.starts_with(prefix) && !s.is_test()).collect();
+    assert!(!found.is_empty(), "src/crates/{prefix} has no sources");
+    found
 }
 
 /// Names that a text mentions right behind a `prefix` such as `crate::`, also within `use crate::{…}`.
@@ -104,61 +93,32 @@ fn imported(text: &str, prefix: &str) -> Vec<String> {
 }
 
 #[test]
-fn imports_point_down() {
-    let mut wrong = Vec::new();
-    for source in sources("src") {
-        let Some(own) = layer(source.room()) else { continue };
-        for room in imported(source.product(), "crate::") {
-            if layer(&room).is_some_and(|other| other > own) {
-                wrong.push(format!("src/{} imports crate::{room}, which is not below it", source.name));
-            }
+fn sibling_modules_do_not_import_each_other_in_a_cycle() {
+    for (parent, by_name) in ACYCLIC {
+        let mut imports: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for source in product(parent) {
+            let name = source.name[parent.len()..].trim_end_matches(".rs").trim_end_matches("/mod");
+            let path: Vec<&str> = name.split('/').skip(1).collect();
+            let Some(&module) = path.first() else { continue };
+            let code: String = source.product().lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+            let names = [by_name, &*"super::".repeat(path.len())].map(|prefix| imported(&code, prefix)).concat();
+            imports.entry(module.to_owned()).or_default().extend(names.into_iter().filter(|name| name != module));
         }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn modules_of_the_api_import_each_other_in_no_circle() {
-    let mut imports: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for source in sources("src").iter().filter(|s| s.room() == "api" && !s.is_test()) {
-        let path: Vec<&str> = source.name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
-        let Some(&module) = path.get(1) else { continue };
-        let names = ["api::", &"super::".repeat(path.len() - 1)].map(|prefix| imported(source.product(), prefix));
-        imports.entry(module.to_owned()).or_default().extend(names.concat().into_iter().filter(|name| name != module));
-    }
-    while let Some((leaf, _)) = imports.iter().find(|(_, names)| !names.iter().any(|name| imports.contains_key(name))) {
-        imports.remove(&leaf.clone());
-    }
-    assert!(imports.is_empty(), "in a circle, or importing one: {:?}", imports.keys());
-}
-
-#[test]
-fn pure_rooms_know_no_runtime_and_no_clock() {
-    let banned = ["tokio", "std::time::Instant", "SystemTime", "std::net::Tcp", "std::fs", "getrandom", "rusqlite"];
-    let mut wrong = Vec::new();
-    for source in sources("src").iter().filter(|s| PURE_ROOMS.contains(&s.room()) && !s.is_test()) {
-        for word in banned.iter().filter(|w| source.product().contains(*w)) {
-            wrong.push(format!("src/{} names {word}: time, randomness and I/O are arguments there", source.name));
+        while let Some((leaf, _)) = imports.iter().find(|(_, names)| !names.iter().any(|n| imports.contains_key(n))) {
+            imports.remove(&leaf.clone());
         }
+        assert!(imports.is_empty(), "these modules of {parent} are in a cycle, or import one: {:?}", imports.keys());
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+/// A crate can use the standard library without declaring it, and a new dependency is only one line away.
 #[test]
-fn unsafe_lives_in_os_and_dataplane_and_argues() {
+fn sans_io_code_uses_no_runtime_clock_file_or_socket() {
+    let banned = ["tokio", "rusqlite", "getrandom", "Instant", "SystemTime", "std::net::Tcp", "UdpSocket", "fs::"];
     let mut wrong = Vec::new();
-    for source in sources("src").iter().filter(|s| !s.is_test()) {
-        let lines: Vec<&str> = source.text.lines().collect();
-        for (i, line) in lines.iter().enumerate() {
-            if !line.contains("unsafe {") && !line.trim_start().starts_with("unsafe ") {
-                continue;
-            }
-            if !UNSAFE_ROOMS.contains(&source.room()) {
-                wrong.push(format!("src/{}:{} is unsafe outside os and dataplane", source.name, i + 1));
-            }
-            if !lines[i.saturating_sub(6)..=i].iter().any(|l| l.contains("SAFETY:") || l.contains("# Safety")) {
-                wrong.push(format!("src/{}:{} has no SAFETY argument", source.name, i + 1));
-            }
+    for source in SANS_IO.iter().flat_map(|prefix| product(prefix)) {
+        for word in banned.iter().filter(|word| source.product().contains(*word)) {
+            wrong.push(format!("{} names {word}, but time, randomness and I/O are arguments there", source.name));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -170,19 +130,19 @@ fn every_finding_is_a_check_and_every_check_stands_in_the_book() {
     let book = fs::read_to_string(root().join("docs/spec/operations.md")).unwrap();
     let missing: Vec<_> = checks.iter().filter(|id| !book.contains(&format!("`{id}`"))).collect();
     assert!(missing.is_empty(), "operations.md §4 does not have {missing:?}");
-    for source in sources("src").iter().filter(|source| !source.is_test()) {
+    for source in product("") {
         for after in source.product().split("Finding::new(").skip(1) {
             let id = after.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next());
-            assert!(id.is_none_or(|id| checks.contains(&id)), "src/{}: {id:?} is no check", source.name);
+            assert!(id.is_none_or(|id| checks.contains(&id)), "{}: {id:?} is no check", source.name);
         }
     }
 }
 
 #[test]
 fn reconcilers_log_under_their_names_only() {
-    for source in sources("src").iter().filter(|s| s.room() == "reconcile" && !s.is_test()) {
+    for source in product("agent/src/reconcile/") {
         let logs = ["trace!(", "debug!(", "info!(", "warn!(", "error!("].iter().any(|m| source.product().contains(m));
-        assert!(!logs, "src/{} logs without `reconciler`: use `Report` or `report::log!`", source.name);
+        assert!(!logs, "{} logs without `reconciler`: use `Report` or `report::log!`", source.name);
     }
 }
 
@@ -190,7 +150,7 @@ fn reconcilers_log_under_their_names_only() {
 fn select_is_never_random() {
     let mut wrong = Vec::new();
     for dir in ["src", "sim", "netns-tests/src"] {
-        for source in sources(dir).iter().filter(|s| s.name != "tidy.rs") {
+        for source in sources(dir) {
             for (i, after) in source.text.split("select! {").skip(1).enumerate() {
                 if !after.trim_start().starts_with("biased;") {
                     wrong.push(format!("{dir}/{}: select! number {} is not biased", source.name, i + 1));
@@ -214,7 +174,7 @@ fn files_fit_one_reader() {
 
 #[test]
 fn every_migration_is_listed_once_and_reads_no_clock() {
-    let listed = sources("src").into_iter().find(|s| s.name == "store/migrate.rs").unwrap().text;
+    let listed = product("agent/src/store/migrate.rs").remove(0).text;
     let mut found = Vec::new();
     files(&root().join("migrations"), "sql", &mut found);
     for path in found {
@@ -267,10 +227,10 @@ fn compared_words(line: &str) -> impl Iterator<Item = String> {
 #[test]
 fn secrets_are_compared_in_constant_time() {
     let mut wrong = Vec::new();
-    for source in sources("src").iter().filter(|s| !s.is_test()) {
+    for source in product("") {
         for (i, line) in source.product().lines().enumerate() {
             if compared_words(line).any(|word| SECRET_WORDS.iter().any(|s| word.contains(s))) {
-                wrong.push(format!("src/{}:{} compares a secret with ==", source.name, i + 1));
+                wrong.push(format!("{}:{} compares a secret with ==", source.name, i + 1));
             }
         }
     }
