@@ -1,0 +1,20 @@
+# shellcheck shell=bash
+# Sourced by the scripts that test the agent, so that they all share one build.
+
+PATH="$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
+
+# The programs under test accept only the licenses of a throwaway vendor. Its key reaches the build through the environment,
+# so that a later `cargo build` or `cargo install` does not embed it.
+VENDOR_KEY=1 BUILD_ONLY=1 scripts/setup
+ARCTIC_LICENSE_KEYS="$(printf '%s:' .vendor/*.pub)"
+export ARCTIC_LICENSE_KEYS
+
+# Cargo chooses the features of libraries by the selected packages. Selecting all of them keeps it from building a library twice.
+cargo_test() {
+    cargo test --quiet --workspace "$@"
+}
+
+# Builds the development programs in target/debug. Cargo builds a package's programs along with any of its integration tests.
+build_programs() {
+    cargo_test --no-run --test license_build
+}
