@@ -1,6 +1,28 @@
 //! Arctic: an agent that carries chosen traffic between sites, and its CLI.
 //!
-//! # Follow one parameter down
+//! This crate holds the two programs and the license keys of the build. Everything else is in the crates under `src/crates`,
+//! whose modules it re-exports.
+//!
+//! # Crates
+//!
+//! A crate depends only on crates above it in this table. The first three do no I/O and do not depend on tokio or SQLite:
+//! time and randomness are arguments of their state machines.
+//!
+//! | crate | modules | job |
+//! |---|---|---|
+//! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
+//! | `arctic-cluster` | `handshake`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
+//! | `arctic-transport` | `kcp`, `iptun` | The `kcp` transport and the IP tunnel. |
+//! | `arctic-host` | `kernel`, `env`, `log` | Traits for everything outside the process, and the nftables rules as data. |
+//! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
+//! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the transports and the tunnel. |
+//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends on neither of the two crates above. |
+//! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
+//!
+//! `arctic-testing` and `arctic-fuzz` serve only tests. Code that exists only for agents of an earlier release is in modules
+//! named `compat`.
+//!
+//! # How a change reaches the traffic
 //!
 //! ```text
 //!  operator                                     peer agent
@@ -12,14 +34,12 @@
 //!                reconcile: Desired --compile--> --plan--> apply --> kernel::Kernel --> os (nftables, rules)
 //!                   | Forwarding (watch, immutable)
 //!                   v
-//!  client --> dataplane: intercept --> TLS connection of the pool, or kcp session --> exit --> server
+//!  client --> dataplane: proxy --> TLS connection of the pool, or kcp session --> exit --> server
 //!                   |    what is not TCP: device --> iptun (WireGuard) --> device, masqueraded
 //!  license (pure) --- Entitlement (watch): gates api and reconcile, never the packet path
 //! ```
 //!
-//! A noun keeps its name in every room: a route is `model::Route`, `api/routes.rs`, `store/services.rs` (one record with
-//! its service), `routing::CompiledRoute` (the total order), `kernel::Capture`, `os/nft`. The interface of a service is
-//! `reconcile/network.rs` (which, where, what stands in its way), `kernel::Interface`, `os/interface.rs`.
+//! Traffic to a peer that cannot be reached directly passes through `node`, which holds the reverse connections and relays.
 //!
 //! # Where to look
 //!
@@ -28,13 +48,14 @@
 //! | Where is a route validated? | `check_route` in `model/service.rs`, for the API and for compose |
 //! | Where does it become an nft rule? | `reconcile/desired.rs` makes a capture of it, `kernel/captures.rs` the rule |
 //! | What happens when a record arrives? | `gossip/admit.rs` judges it; `Member::commit` in `membership/member.rs` stores it |
-//! | How is a lost packet found? | `dataplane/kcp/loss.rs` |
+//! | How is a lost packet found? | `kcp/loss.rs` in `arctic-transport` |
+//! | Where is a route stored and compiled? | `store/services.rs` keeps it with its service; `routing::CompiledRoute` orders it |
+//! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` in `arctic-linux` creates it |
 //!
 //! # Glossary
 //!
 //! | word | means |
 //! |---|---|
-//! | room | a top-level module of this crate |
 //! | service | traffic that one peer carries to another: its routes, transport and limit |
 //! | route | which packets belong to a service: a source CIDR, a destination CIDR, or both |
 //! | capture | a route as the kernel of its source applies it: what matches is marked and led to the agent |
@@ -49,25 +70,6 @@
 //! | entitlement | what the license allows right now |
 //! | finding | something that stands in the agent's way, with its cause and a fix; `arctic doctor` shows it |
 //!
-//! # Rooms
-//!
-//! Imports point down only; `tidy.rs` checks it, with the other rules that a compiler does not know.
-//!
-//! | room | holds | style |
-//! |---|---|---|
-//! | `ui` | the dashboard that `api` serves: JavaScript, CSS and SVG | as a browser loads it |
-//! | `model`, `wire` | the nouns; signing, records, messages: bounded, versioned | values |
-//! | `gossip`, `handshake`, `license`, `lock`, `routing` | machines and rules | sans-IO: time and randomness are arguments |
-//! | `dhcp` | the client of one lease: messages, frames, times | sans-IO |
-//! | `membership` | what a member does when gossip, a handshake or an operator speaks, over a `Ledger` | sans-IO |
-//! | `kernel`, `env` | what is outside the process, as traits: kernel, network, clock, engines, randomness | dyn, few verbs |
-//! | `store` | SQLite: signed records and facts of this host; every commit gives a `Revision` | transactions |
-//! | `reconcile` | from the store to kernel and engines: `compile` and `plan` are pure, `apply` is thin | level-triggered |
-//! | `dataplane`, `os` | engines; the only Linux code, the only `unsafe` | async |
-//! | `node`, `api` | drivers and the one entry, `Node::start` and `Node::run`; HTTP | async |
-//! | `compose` | the cluster file: reading, layout, plan, order of steps | pure |
-//! | `cli` | the operator's commands | |
-//!
 //! # How many there are
 //!
 //! | type | a process has |
@@ -76,7 +78,7 @@
 //! | `membership::Member` with its `gossip::Gossip`, `lock::Lock`, `handshake::Responder` | one each, from membership on; behind a lock that is never held across an await |
 //! | `handshake::Initiator` | one a handshake that this agent begins |
 //! | `reconcile::Reconcile`, `dataplane::Engine` | one each, from membership on |
-//! | `dataplane::kcp` endpoint and socket | one an engine; sessions one a direction of a pair of peers, and those of retired processes |
+//! | `kcp` endpoint and socket | one an engine; sessions one a direction of a pair of peers, and those of retired processes |
 //! | `routing::Forwarding`, `license::Entitlement` | one current snapshot in a watch; old ones live while a flow reads them |
 //!
 //! # What is absent
