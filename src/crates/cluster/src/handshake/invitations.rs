@@ -19,9 +19,23 @@ pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// A member remembers so many; the oldest goes first.
 pub const INVITATIONS_MAX: usize = 64;
 
-/// The last bytes of the secret if the member that made the invitation accepts signed requests. The mark is in the
-/// secret because older releases must still be able to read the word. It leaves 96 random bits.
-const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
+/// Release 867fc11 neither sends nor accepts signed requests, so an invitation must say whether its member accepts them.
+mod compat {
+    use arctic_core::model::Invitation;
+
+    /// The mark replaces the last bytes of the secret, so that release 867fc11 can still parse the invitation. It leaves
+    /// 96 random bits.
+    const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
+
+    pub(super) fn mark_for_signed_requests(invitation: &mut Invitation) {
+        let start = invitation.secret.len() - SIGNED_REQUESTS_MARK.len();
+        invitation.secret[start..].copy_from_slice(SIGNED_REQUESTS_MARK);
+    }
+
+    pub(super) fn accepts_signed_requests(invitation: &Invitation) -> bool {
+        invitation.secret.ends_with(SIGNED_REQUESTS_MARK)
+    }
+}
 
 /// Who invites, and to what.
 pub struct Inviter<'a> {
@@ -44,8 +58,7 @@ pub struct Invitations(BTreeMap<InvitationId, Made>);
 impl Invitations {
     /// Marks the invitation as one for signed requests, and remembers it.
     pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
-        let mark_at = invitation.secret.len() - SIGNED_REQUESTS_MARK.len();
-        invitation.secret[mark_at..].copy_from_slice(SIGNED_REQUESTS_MARK);
+        compat::mark_for_signed_requests(invitation);
         while self.0.len() >= INVITATIONS_MAX {
             let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
             oldest.map(|id| self.0.remove(&id));
@@ -116,7 +129,7 @@ impl<'a> Asking<'a> {
             ephemeral: ephemeral.public(),
             signature: None,
         };
-        if invitation.secret.ends_with(SIGNED_REQUESTS_MARK) {
+        if compat::accepts_signed_requests(invitation) {
             // The fixed id is not sent, so a listener learns nothing with which it could spend the invitation.
             ask.invitation = mac_of(&proof_of(invitation), &ask);
             ask.signature = Some(request_transcript(&ask).sign(own));
