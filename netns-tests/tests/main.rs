@@ -47,6 +47,7 @@ mod ping;
 mod power_loss;
 mod reach;
 mod reconcile;
+mod rtnetlink;
 mod settings;
 mod support;
 mod ten_faults;
