@@ -5,9 +5,11 @@ use super::{
     fields::suggestion,
     listener::{self, Feed},
     request::Request,
+    responses::{EventView, sorted},
 };
 use crate::node::{EVENT_TYPES, Event, Node, Numbered};
 use arctic_core::model::Refused;
+use serde_json::Value;
 use tokio::sync::watch;
 
 /// Types, or beginnings as `peer.*`, between commas.
@@ -58,7 +60,12 @@ pub(super) async fn listen(r: Request) -> ApiResult {
 }
 
 fn frame(event: &Numbered<Event>) -> String {
-    format!("id: {}\nevent: {}\ndata: {}\n\n", event.id(), event.entry.kind, event.shown())
+    let view = EventView { id: event.id(), at: event.entry.at, r#type: event.entry.kind.clone() };
+    let mut fields = event.data();
+    if let Value::Object(common) = sorted(&view) {
+        fields.extend(common);
+    }
+    format!("id: {}\nevent: {}\ndata: {}\n\n", view.id, view.r#type, Value::Object(fields))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use super::history::{History, Numbered};
 use arctic_core::model::UnixTime;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json, value::RawValue};
+use serde_json::{Map, Value, value::RawValue};
 use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 
@@ -54,7 +54,7 @@ pub struct Event {
     start: String,
     #[serde(rename = "type")]
     pub kind: String,
-    at: UnixTime,
+    pub at: UnixTime,
     data: Box<RawValue>,
 }
 
@@ -63,16 +63,9 @@ impl Numbered<Event> {
         format!("{}-{}", self.entry.start, self.number)
     }
 
-    /// As the API tells it.
-    pub fn shown(&self) -> Value {
-        let Event { kind, at, data, .. } = &self.entry;
-        let mut fields: Map<String, Value> = serde_json::from_str(data.get()).unwrap_or_default();
-        fields.extend([
-            ("id".to_owned(), json!(self.id())),
-            ("type".to_owned(), json!(kind)),
-            ("at".to_owned(), json!(at)),
-        ]);
-        Value::Object(fields)
+    /// The fields that depend on the type of the event.
+    pub fn data(&self) -> Map<String, Value> {
+        serde_json::from_str(self.entry.data.get()).unwrap_or_default()
     }
 }
 
@@ -128,6 +121,7 @@ impl EventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn log(directory: &Path, start: &str, count: usize) -> EventLog {
         let log = EventLog::open(directory, start);
@@ -157,8 +151,9 @@ mod tests {
         ] {
             assert_eq!(log.place_of(start, number), place, "{start}-{number}");
         }
-        let shown = log.after(6)[0].shown();
-        assert_eq!(shown, json!({"id": "c-7", "type": "peer.added", "at": UnixTime::from_secs(1), "n": 1}));
+        let last = &log.after(6)[0];
+        assert_eq!((last.id().as_str(), last.entry.kind.as_str()), ("c-7", "peer.added"));
+        assert_eq!((last.entry.at, Value::Object(last.data())), (UnixTime::from_secs(1), json!({"n": 1})));
         assert_eq!(log.after(3)[0].id(), "b-4");
     }
 
