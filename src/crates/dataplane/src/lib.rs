@@ -23,6 +23,8 @@
 //!
 //! Code that exists only for released agents is in the modules named `compat`.
 
+#![forbid(unsafe_code)]
+
 mod addresses;
 mod buffers;
 mod diagnostics;

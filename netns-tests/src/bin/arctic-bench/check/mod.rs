@@ -4,6 +4,7 @@
 //! algorithms in virtual time, and prove in network namespaces that they are connected to the kernel.
 
 mod limits;
+mod operations;
 mod pacing;
 mod perf;
 mod reactions;
@@ -43,6 +44,16 @@ pub enum Check {
     Revocation,
     /// Foreign changes to the kernel are repaired quickly
     Drift,
+    /// Changes to services and peers take effect quickly
+    Changes,
+    /// Traffic recovers quickly from changes to the host's links, settings and addresses
+    Host,
+    /// An agent stops and starts quickly, and traffic falls back quickly when it dies
+    Restarts,
+    /// A client learns quickly that its connection has failed
+    Errors,
+    /// Commands answer quickly, and `arctic ping` reports the true RTT
+    Commands,
 }
 
 impl Check {
@@ -58,6 +69,11 @@ impl Check {
             Check::Failover => reactions::failover(verdicts),
             Check::Revocation => reactions::revocation(verdicts),
             Check::Drift => reactions::drift(verdicts),
+            Check::Changes => operations::changes(verdicts),
+            Check::Host => operations::host(verdicts),
+            Check::Restarts => operations::restarts(verdicts),
+            Check::Errors => operations::errors(verdicts),
+            Check::Commands => operations::commands(verdicts),
         }
     }
 }

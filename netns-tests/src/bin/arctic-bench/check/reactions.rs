@@ -22,7 +22,7 @@ use super::one_service;
 use crate::verdicts::Verdicts;
 
 /// The seconds until an attempt succeeds. Unlike the waits of the tests, this does not pause longer as time passes.
-fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
+pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
     let started = Instant::now();
     while let Err(error) = attempt() {
         ensure!(started.elapsed() < PATIENCE, "gave up waiting until {what}: {error:#}");

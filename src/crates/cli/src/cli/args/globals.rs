@@ -3,7 +3,7 @@
 use crate::cli::values::{parse_duration, parse_filter};
 use arctic_cluster::license::TrustRoots;
 use clap::{Args, ValueEnum};
-use std::{path::PathBuf, time::Duration};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 #[derive(Args, Default, Clone)]
 #[command(next_help_heading = "Global options")]
