@@ -29,9 +29,9 @@ const IN_A_ROW: u32 = 40;
 
 /// A question, and every how many seconds it is asked.
 type Asked = (u64, &'static str);
-/// As `src/cli/top.rs` asks.
+/// As `cli/top.rs` asks.
 const TOP: &[Asked] = &[(1, "/v1/traffic"), (1, "/v1/flows?busiest=true&limit=50")];
-/// As `src/ui/cluster.js` asks, and `flows.js` while that page is open.
+/// As `ui/cluster.js` asks, and `flows.js` while that page is open.
 const DASHBOARD: &[Asked] = &[
     (3, "/v1/license"),
     (3, "/v1/cluster/status"),

@@ -1,5 +1,5 @@
 //! Every test on the real kernel, in one program: built once, and those that wait do so side by side.
-//! One file alone: `cargo test -p arctic -p netns-tests --test all reach::`
+//! docs/internals/testing.md says how to run one file alone.
 
 mod acceptance;
 mod admission;
