@@ -14,7 +14,7 @@ use arctic_cluster::license::TrustRoots;
 use arctic_core::model::{Finding, Findings};
 use arctic_dataplane::LinuxEngines;
 use arctic_host::{
-    env::{Env, Randomness, SystemClock},
+    env::{BoxFuture, Env, Randomness, SystemClock},
     kernel::KernelError,
     log, recent,
 };
@@ -63,7 +63,12 @@ pub enum DaemonError {
 
 /// Reads the settings from the environment and runs until SIGTERM, SIGINT or SIGQUIT. The agent that it `replaces`, by the
 /// number of its process, goes on with its connections.
-pub async fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), DaemonError> {
+pub fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> BoxFuture<'static, Result<(), DaemonError>> {
+    // Without the box, every crate that awaits this future would compile the whole agent's async code again.
+    Box::pin(serve(replaces, trust_roots))
+}
+
+async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), DaemonError> {
     let mut config = Config::read(|variable| std::env::var(variable).ok())?;
     start_log(&config);
     restore_process_name();
