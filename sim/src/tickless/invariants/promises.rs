@@ -195,7 +195,8 @@ impl World {
             // A removal that either of them knows of, though it came to one of them only.
             let other = (self.nodes[a].id(), self.nodes[a].author.key.public());
             let knows_removal = self.nodes[b].disk.revoked_identities().is_ok_and(|r| r.contains(&other));
-            if !self.trusts(a, b) && clear(a) && !knows_removal && !self.has_filled_up(a) {
+            if !self.trusts(a, b) && clear(a) && !knows_removal && !self.has_filled_up(a) && !self.needs_approval(b, a)
+            {
                 return Some(format!("n{} trusts member n{} no more, and nobody removed it", a + 1, b + 1));
             }
         }

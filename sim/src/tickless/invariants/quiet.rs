@@ -143,7 +143,7 @@ impl World {
     }
 
     /// Node `b` lost the disk on which it trusted `a`, and its admission mode now leaves `a` to an operator.
-    fn needs_approval(&self, a: usize, b: usize) -> bool {
+    pub(super) fn needs_approval(&self, a: usize, b: usize) -> bool {
         let requires_it = || admission_mode(&self.nodes[b].disk).is_ok_and(|mode| mode == AdmissionMode::Approval);
         self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
     }
