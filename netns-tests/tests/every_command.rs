@@ -58,11 +58,9 @@ const EXEMPT: &[(&str, &str)] = &[
     ("jq *", "the end of a line that stands elsewhere"),
     ("rm *", "part of the last resort, which a test of its own walks"),
     ("cargo *", "tests of the sources, not of the product"),
-    ("SIM_SEED=9113 *", "tests of the sources, not of the product"),
     ("scripts/package", "makes a release build; scripts/systemd-check installs its package"),
     ("scripts/demo *", "builds and runs a laboratory of its own"),
     ("scripts/test *", "would run this test again"),
-    ("scripts/sweep *", "tests of the sources, not of the product"),
     ("source *", "bash reads it; what it reads is printed by the line of the same name"),
 ];
 
