@@ -90,13 +90,13 @@ impl World {
     }
 }
 
-/// Asks each server once, by TCP and UDP, and fails if one is not reached by way of tokyo. Its timeouts are short, so use it
+/// Asks each server once, by TCP and UDP, and fails if one is not reached through tokyo. Its timeouts are short, so use it
 /// inside a [`wait`].
 pub fn is_carried(from: &Host) -> Result<()> {
     ask_all_servers(from, ATTEMPT, SHORT)
 }
 
-/// Asserts that every server is reached by way of tokyo at the first attempt, however long its answer takes.
+/// Asserts that every server is reached through tokyo at the first attempt, however long its answer takes.
 #[track_caller]
 pub fn assert_carried(from: &Host) {
     ask_all_servers(from, PATIENCE, PATIENCE).unwrap();

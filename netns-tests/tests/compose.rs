@@ -395,7 +395,7 @@ mod slow {
             &(service("a", "tokyo", "london", &["10.91.0.0/16"])
                 + &service("c", "oslo", "london", &["10.93.0.0/16", "10.94.0.0/16"])),
         );
-        // Every peer joins by the run after the one that was killed while it joined. But for the first step: a credential that
+        // Every peer joins by the run after the one that was killed while it joined. The exception is the first step: a credential that
         // was given out to a process which is no more is known to nobody.
         for number in 2..=5 {
             trio.apply_broken_off(&one, number, Signal::KILL);

@@ -94,7 +94,7 @@ fn whatever_others_change_is_repaired_and_told() {
     }
     // Without its sign of life the rules capture nothing, until the next one.
     london.sh("nft flush set inet arctic liveness").unwrap();
-    wait("the sign of life", PATIENCE, || is_carried(client));
+    wait("traffic is carried again", PATIENCE, || is_carried(client));
 }
 
 fn difference(before: &str, now: &str) -> String {

@@ -55,7 +55,7 @@ fn assert_outages_are_reported(name: &str, outage: Duration) {
     wait("the path works", PATIENCE, || reports(&cluster.operator, true));
     let chains = ["cut", "stale"].map(|name| format!("chain {name} {{ type filter hook input priority -300; }};"));
     sites.tokyo.sh(&format!("nft 'table inet outage {{ {} }}'", chains.join(" "))).unwrap();
-    for (cut, mend) in [
+    for (cut, restore) in [
         ("nft add rule inet outage cut iifname to-london drop", "nft flush chain inet outage cut"),
         ("ip link set to-london down", "ip link set to-london up"),
     ] {
@@ -63,8 +63,8 @@ fn assert_outages_are_reported(name: &str, outage: Duration) {
         wait(&format!("the outage is reported after `{cut}`"), PATIENCE, || reports(&cluster.operator, false));
         thread::sleep(outage);
         silence_present_connections(&sites);
-        sites.tokyo.sh(mend).unwrap();
-        wait(&format!("the recovery is reported after `{mend}`"), PATIENCE, || reports(&cluster.operator, true));
+        sites.tokyo.sh(restore).unwrap();
+        wait(&format!("the recovery is reported after `{restore}`"), PATIENCE, || reports(&cluster.operator, true));
     }
 }
 

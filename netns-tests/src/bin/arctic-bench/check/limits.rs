@@ -67,6 +67,7 @@ fn accuracy(verdicts: &mut Verdicts) -> Result<()> {
     let world = limited("tcp", 1)?;
     for limit in [1, 10, 20, 100] {
         set_limit(&world, limit)?;
+        // The claim allows this long for a new limit to take effect.
         thread::sleep(CHANGE_WITHIN - WINDOW / 2);
         let (up, down) = both(|| upload(&world, WINDOW), || download(&world, WINDOW))?;
         judge_rate(verdicts, "an upload beside a download", up, limit);
@@ -83,6 +84,7 @@ fn changes(verdicts: &mut Verdicts) -> Result<()> {
     // The measured half begins as soon as the change must have taken effect.
     let change_at = Duration::from_millis(500);
     let raise = || {
+        // The limit must change while the download is running.
         thread::sleep(change_at);
         set_limit(&world, 40)
     };
@@ -91,6 +93,7 @@ fn changes(verdicts: &mut Verdicts) -> Result<()> {
 
     set_limit(&world, 20)?;
     world.cluster.operator.ok(&["peers", "update", "tokyo", "--no-qos"])?;
+    // The claim allows this long for the change to take effect.
     thread::sleep(CHANGE_WITHIN);
     verdicts.at_least("a download from a peer without QoS, Mbit/s", Some(download(&world, WINDOW)?), 40.0);
     Ok(())
@@ -167,6 +170,7 @@ fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
         if [WINDOW / 2, WINDOW].get(samples.len()).is_some_and(|due| started.elapsed() >= *due) {
             samples.push(([echo.asked(), echoed], Instant::now()));
         }
+        // This is the sampling interval.
         thread::sleep(Duration::from_millis(1));
     }
     let ((before, since), (after, until)) = (samples[0], samples[1]);

@@ -38,6 +38,7 @@ fn short_queue_and_shares(verdicts: &mut Verdicts) -> Result<()> {
     verdicts.at_most("the median RTT beside them on a path of 100 ms, ms", Some(answers.p50), 1.3 * millis(LONG.rtt));
 
     let later = || {
+        // This flow must start while the first one is already running.
         thread::sleep(WINDOW / 2);
         download(SERVER, 4 * WINDOW)
     };

@@ -44,14 +44,15 @@ pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
     };
     let drop_all =
         "nft 'table inet cut { chain input { type filter hook input priority -300; iifname to-london drop; }; }'";
-    for (what, cut, mend) in [
+    for (what, cut, restore) in [
         ("packets are dropped", drop_all, "nft delete table inet cut"),
         ("the link is down", "ip link set to-london down", "ip link set to-london up"),
     ] {
         world.sites.tokyo.sh(cut)?;
         verdicts.at_most(format!("{what}: until the outage is reported, s"), Some(wait_for_state(false)?), 5.0);
+        // The outage must last until TCP has backed off its retransmissions.
         thread::sleep(BACK_OFF);
-        world.sites.tokyo.sh(mend)?;
+        world.sites.tokyo.sh(restore)?;
         verdicts.at_most(format!("{what}: until the recovery is reported, s"), Some(wait_for_state(true)?), 5.0);
     }
     Ok(())
