@@ -31,7 +31,7 @@ pub fn send(index: u32, mac: Mac, addresses: &[IpAddr]) {
         })
     });
     if let Err(e) = sent {
-        tracing::debug!(index, error = %e, "addresses were not announced");
+        tracing::debug!(index, error = %e, "cannot announce the interface's addresses to its neighbours");
     }
 }
 

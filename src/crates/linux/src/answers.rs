@@ -149,7 +149,7 @@ impl Answers {
         self.netlink.readable().await.map(|mut ready| ready.clear_ready())
     }
 
-    #[deprecated(note = "use `try_receive` and `arrival`, which let the caller tell how old an answer may be")]
+    #[deprecated(note = "use `try_receive` and `arrival`, which let the caller work out how old a SYN-ACK may be")]
     pub async fn receive(&self) -> io::Result<Vec<SynAck>> {
         loop {
             match self.try_receive()? {

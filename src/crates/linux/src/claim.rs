@@ -29,7 +29,10 @@ impl HostClaim {
                 None => Err(e),
                 // Any local user may bind it, and must not keep the agent from its work by that.
                 Some(holder) => {
-                    tracing::warn!("{holder} holds the socket @arctic/kernel-state, which is the agent's: end it");
+                    tracing::warn!(
+                        "{holder} has bound the socket @arctic/kernel-state, which agents use to detect each \
+                         other on a host; stop that process"
+                    );
                     Ok(Self { _socket: None })
                 }
             },
@@ -42,7 +45,7 @@ impl HostClaim {
 /// only root and our own user can be told from others.
 fn stranger(name: &SocketAddr) -> Option<String> {
     let stream = match UnixStream::connect_addr(name) {
-        Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("a program".to_owned()),
+        Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("another program".to_owned()),
         connected => connected.ok()?,
     };
     // A `struct ucred`.

@@ -96,7 +96,8 @@ async fn query(server: IpAddr, name: &str, kind: TYPE, mark: u32) -> io::Result<
     let socket = UdpSocket::from_std(socket.into())?;
 
     let mut id = [0; 2];
-    aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("the system gives no random numbers"))?;
+    aws_lc_rs::rand::fill(&mut id)
+        .map_err(|_| io::Error::other("cannot get random numbers from the operating system"))?;
     let mut query = Packet::new_query(u16::from_be_bytes(id));
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     query.questions.push(Question::new(

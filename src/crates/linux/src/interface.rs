@@ -60,7 +60,7 @@ fn find(rtnl: &Rtnl, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
 }
 
 fn vanished(name: &str) -> KernelError {
-    KernelError::from_errno(format!("setting interface {name}"), libc::ENODEV)
+    KernelError::from_errno(format!("configuring interface {name}"), libc::ENODEV)
 }
 
 fn create(rtnl: &Rtnl, wanted: &Interface) -> Result<(), KernelError> {
@@ -77,13 +77,13 @@ fn adjust(rtnl: &Rtnl, index: u32, link: &Link, wanted: &Interface) -> Result<()
         rtnl.change(attempted, |handle| handle.link().set(change.build()).execute())
     };
     if link.alias.as_ref() != Some(&alias) {
-        set(format!("naming interface {name}"), this().alias(alias))?;
+        set(format!("setting the alias of interface {name}"), this().alias(alias))?;
     }
     if link.mac != Some(wanted.mac()) {
-        set(format!("giving its MAC to interface {name}"), this().address(wanted.mac().0.to_vec()))?;
+        set(format!("setting the MAC address of interface {name}"), this().address(wanted.mac().0.to_vec()))?;
     }
     if link.mtu != wanted.mtu {
-        set(format!("giving its MTU to interface {name}"), this().mtu(wanted.mtu))?;
+        set(format!("setting the MTU of interface {name}"), this().mtu(wanted.mtu))?;
     }
     if link.up != wanted.up {
         if wanted.up {
@@ -137,7 +137,7 @@ fn set_addresses(rtnl: &Rtnl, index: u32, name: &str, wanted: &Interface) -> Res
 }
 
 fn add_address(rtnl: &Rtnl, index: u32, net: IpNet) -> Result<(), KernelError> {
-    rtnl.change(format!("giving address {net}"), |handle| {
+    rtnl.change(format!("adding address {net}"), |handle| {
         let mut request = handle.address().add(index, net.addr(), net.prefix_len());
         if net.addr().is_ipv6() {
             // Usable at once: a second of duplicate address detection would hold back its announcement.
@@ -154,5 +154,5 @@ fn delete_address(rtnl: &Rtnl, index: u32, net: IpNet) -> Result<(), KernelError
     message.header.prefix_len = net.prefix_len();
     message.header.index = index;
     message.attributes = vec![AddressAttribute::Local(net.addr()), AddressAttribute::Address(net.addr())];
-    rtnl.change(format!("taking address {net}"), |handle| handle.address().del(message).execute())
+    rtnl.change(format!("removing address {net}"), |handle| handle.address().del(message).execute())
 }

@@ -115,25 +115,25 @@ fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
 impl Kernel for LinuxKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
         let tables = ruleset.tables();
-        self.run("replacing tables", move |s| s.tables.replace(&s.netfilter, tables))
+        self.run("replacing the nftables tables", move |s| s.tables.replace(&s.netfilter, tables))
     }
 
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("feeding the liveness element", |s| s.tables.feed_liveness(&s.netfilter))
+        self.run("refreshing the agent's liveness entry in nftables", |s| s.tables.feed_liveness(&s.netfilter))
     }
 
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("removing tables", |s| s.tables.remove(&s.netfilter))
+        self.run("removing the nftables tables", |s| s.tables.remove(&s.netfilter))
     }
 
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>> {
         let policy = policy.clone();
-        self.run("setting policy routing", move |s| policy::set(&s.route, &policy))
+        self.run("configuring policy routing", move |s| policy::set(&s.route, &policy))
     }
 
     fn set_interface<'a>(&'a self, interface: &'a Interface) -> BoxFuture<'a, Result<InterfaceChange, KernelError>> {
         let interface = interface.clone();
-        self.run("setting an interface", move |s| interface::set(&s.route, &interface))
+        self.run("configuring an interface", move |s| interface::set(&s.route, &interface))
     }
 
     fn remove_interface<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), KernelError>> {
@@ -146,12 +146,12 @@ impl Kernel for LinuxKernel {
         wanted: &'a BTreeSet<HostSetting>,
     ) -> BoxFuture<'a, Result<SettingsChange, KernelError>> {
         let (before, wanted) = (self.before.clone(), wanted.clone());
-        self.run("setting what the host needs", move |_| lock(&before).set(NeededBy::Network, wanted))
+        self.run("applying the required sysctl settings", move |_| lock(&before).set(NeededBy::Network, wanted))
     }
 
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>> {
         let before = self.before.clone();
-        self.run("looking at settings of the host", move |_| lock(&before).hold())
+        self.run("checking the sysctl settings", move |_| lock(&before).hold())
     }
 
     fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>> {
@@ -178,13 +178,13 @@ impl Kernel for LinuxKernel {
 
     fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>> {
         Box::pin(async move {
-            let attempted = || format!("asking who has {address} on {link}");
+            let attempted = || format!("checking whether {address} is in use on {link}");
             let missing = || KernelError::from_errno(attempted(), libc::ENODEV);
             let host = self.read_host().await?;
             let (index, found) = host.links.iter().find(|(_, found)| found.name == link).ok_or_else(missing)?;
             let mac = found.mac.ok_or_else(missing)?;
             if !found.connected {
-                return Err(KernelError::new(attempted(), "its network is not connected"));
+                return Err(KernelError::new(attempted(), "the interface is not connected to a network"));
             }
             ask::who_has(*index, mac, address).await.map_err(|e| KernelError::new(attempted(), e.to_string()))
         })
@@ -192,13 +192,13 @@ impl Kernel for LinuxKernel {
 
     fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>> {
         let before = self.before.clone();
-        self.run("setting forwarding", move |_| {
+        self.run("configuring IP forwarding", move |_| {
             let mut before = lock(&before);
             let wanted = if on { before.forwarding_of_both() } else { BTreeSet::new() };
             let SettingsChange { set, restored, refused } = before.set(NeededBy::Tunnel, wanted)?;
             // Without the other one IPv4 goes its way all the same.
             if refused.contains(&HostSetting::Forwarding) {
-                let refusal = KernelError::from_errno("letting the host forward", libc::EROFS);
+                let refusal = KernelError::from_errno("enabling IP forwarding", libc::EROFS);
                 return Err(sysctl::with_cure(refusal, &[&HostSetting::Forwarding]));
             }
             Ok(!set.is_empty() || !restored.is_empty())
@@ -206,7 +206,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn read_owned(&self) -> BoxFuture<'_, Result<Owned, KernelError>> {
-        self.run("reading own state", |s| {
+        self.run("reading the agent's nftables tables and policy routing", |s| {
             let tables = s.tables.read(&s.netfilter)?;
             let policy = policy::Installed::read(&s.route)?.items();
             Ok(Owned { tables, policy })
@@ -214,7 +214,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>> {
-        self.run("looking at what others have on the host", |s| {
+        self.run("reading other programs' network configuration", |s| {
             let (bridged, is_v6_off) = (sysctl::bridged(), sysctl::is_v6_off());
             let mut found = Neighbours { bridged, is_v6_off, ..Neighbours::default() };
             for family in Family::BOTH {
@@ -235,7 +235,7 @@ impl Kernel for LinuxKernel {
 
     fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         let taken = taken.clone();
-        self.run("looking at filters of others", move |s| nft::find_barriers(&s.netfilter, &taken))
+        self.run("checking the host's firewall rules", move |s| nft::find_barriers(&s.netfilter, &taken))
     }
 
     fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
@@ -260,7 +260,7 @@ impl Kernel for LinuxKernel {
 pub fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(e) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!("the limit of open files cannot be raised: {e}");
+        tracing::warn!("cannot raise the limit on open files: {e}");
     }
 }
 

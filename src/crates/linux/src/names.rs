@@ -79,7 +79,7 @@ pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
     match answered.ok().and_then(|answer| answer.ok()?.clone()) {
         Some(Ok(addresses)) => Ok(addresses),
         Some(Err(e)) => Err(io::Error::new(io::ErrorKind::NotFound, e)),
-        None => Err(io::Error::new(io::ErrorKind::NotFound, "no name server answers")),
+        None => Err(io::Error::new(io::ErrorKind::NotFound, "no DNS server responded")),
     }
 }
 

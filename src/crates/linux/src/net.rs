@@ -71,7 +71,7 @@ impl TokioNet {
         let local = if self.own_mark.is_some() { local_addresses()? } else { BTreeSet::new() };
         let others: Vec<IpAddr> = found.iter().copied().filter(|ip| leads_to_another_host(*ip, &local)).collect();
         if let (Some(ip), true) = (found.first(), others.is_empty()) {
-            let text = format!("{ip} leads to the agent's own host or to none");
+            let text = format!("{ip} is not the address of another host");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let open = |addr: SocketAddr| {
@@ -156,7 +156,7 @@ pub fn tcp_of_any(stream: Box<dyn Any + Send>) -> io::Result<TcpStream> {
         Ok(tcp) => Some(*tcp),
         Err(other) => other.downcast::<Accepted>().ok().and_then(|accepted| accepted.tcp),
     };
-    tcp.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "not a connection of this host's TCP"))
+    tcp.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the stream is not backed by a TCP socket"))
 }
 
 /// Endpoints come from operators and from other agents; neither makes this one call what listens on its own host

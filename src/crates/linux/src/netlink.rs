@@ -188,7 +188,7 @@ impl Netlink {
         match refusal {
             Some(refusal) => Ok(Err(refusal)),
             None if acknowledged => Ok(Ok(())),
-            None => Err(io::Error::other("netlink did not answer a request")),
+            None => Err(io::Error::other("the kernel did not respond to a netlink request")),
         }
     }
 
@@ -252,7 +252,7 @@ impl Netlink {
             Some(Some(refusal)) => Ok(Dump::Refused(refusal.errno)),
             Some(None) if interrupted => Ok(Dump::Interrupted),
             Some(None) => Ok(Dump::Complete(found)),
-            None => Err(io::Error::other("netlink ended a dump early")),
+            None => Err(io::Error::other("the kernel ended a netlink dump early")),
         }
     }
 }

@@ -59,7 +59,9 @@ impl NetlinkSocket {
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
         match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
-            Ok((len, _)) if len > bytes.len() => Err(io::Error::other("netlink sent more than 64 KiB at once")),
+            Ok((len, _)) if len > bytes.len() => {
+                Err(io::Error::other("the kernel sent a netlink datagram larger than 64 KiB"))
+            }
             Ok(_) => Ok(Some(bytes)),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(None),
             Err(e) => Err(e),
@@ -71,12 +73,17 @@ impl NetlinkSocket {
         while self.receive()?.is_some() {}
         let sent = self.socket.send_to(bytes, &SocketAddr::new(0, 0), 0).map_err(|e| match e.raw_os_error() {
             Some(libc::EMSGSIZE) => io::Error::other(format!(
-                "{} bytes at once are more than this container may send: raise net.core.wmem_max on its host",
+                "a netlink request of {} bytes is larger than this container may send; raise \
+                     net.core.wmem_max on the container's host",
                 bytes.len()
             )),
             _ => e,
         })?;
-        if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("netlink took only part of a request")) }
+        if sent == bytes.len() {
+            Ok(())
+        } else {
+            Err(io::Error::other("the kernel accepted only part of a netlink request"))
+        }
     }
 }
 
@@ -108,7 +115,7 @@ pub fn consistent_dump<T>(
             Dump::Refused(errno) => return Err(KernelError::from_errno(attempted, errno)),
         }
     }
-    Err(KernelError::new(attempted, "the state changed during every try to read it"))
+    Err(KernelError::new(attempted, "concurrent changes interrupted every attempt to read the kernel's state"))
 }
 
 /// The error for a request that the kernel refused. It quotes the explanation from the extended ACK, if there is one.
@@ -136,7 +143,7 @@ mod tests {
     fn an_interrupted_dump_is_repeated_a_limited_number_of_times() {
         assert_eq!(read([Dump::Interrupted, Dump::Refused(libc::EINTR), Dump::Complete(vec![7])]), Ok(vec![7]));
         let error = read((0..DUMP_TRIES).map(|_| Dump::Interrupted)).unwrap_err();
-        assert_eq!(error.reason, "the state changed during every try to read it");
+        assert_eq!(error.reason, "concurrent changes interrupted every attempt to read the kernel's state");
     }
 
     #[test]

@@ -104,7 +104,7 @@ pub async fn connect_like<T>(
         match connect_from(std::iter::once(client).chain(others), &open, dest, &begun).await {
             // All are taken, or the agent may not have them: the server may take another one.
             Err(e) if are_exhausted(&e) || e.kind() == io::ErrorKind::PermissionDenied => {
-                tracing::debug!("no reserved port for a connection to {dest}: {e}");
+                tracing::debug!("cannot use a privileged source port for a connection to {dest}: {e}");
             }
             connected => return connected,
         }

@@ -51,11 +51,11 @@ fn builder(family: Family, table: u32) -> RouteMessageBuilder {
 pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>) -> Result<(), KernelError> {
     let (scope, kind, attempted) = match device {
         Some(device) => {
-            let attempted = format!("adding the default route of {family:?} by device {device} to table {table}");
+            let attempted = format!("adding the {family:?} default route via device {device} to table {table}");
             (RouteScope::Link, RouteType::Unicast, attempted)
         }
         None => {
-            let attempted = format!("adding the local default route of {family:?} to table {table}");
+            let attempted = format!("adding the {family:?} local default route to table {table}");
             (RouteScope::Host, RouteType::Local, attempted)
         }
     };

@@ -55,7 +55,7 @@ fn list(rtnl: &Rtnl, family: Family) -> Result<Vec<Listed>, KernelError> {
 }
 
 pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Result<(), KernelError> {
-    rtnl.change(format!("adding policy rule {priority} of {family:?}"), |handle| {
+    rtnl.change(format!("adding {family:?} policy rule {priority}"), |handle| {
         let mut request = handle.rule().add().priority(priority);
         let RuleMessage { header, attributes, .. } = request.message_mut();
         header.family = address_family(family);

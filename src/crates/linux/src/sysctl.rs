@@ -54,7 +54,7 @@ pub fn with_cure(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
 /// Sets what is only tidier so.
 pub fn prefer(key: &str, value: u32) {
     if let Err(e) = set(key, value) {
-        tracing::debug!(error = %e, "a setting stays as it is");
+        tracing::debug!(error = %e, "cannot change an optional sysctl setting; continuing without it");
     }
 }
 
@@ -70,7 +70,9 @@ fn serves(setting: &HostSetting) -> Result<bool, KernelError> {
 pub fn read(key: &str) -> Result<u32, KernelError> {
     let attempted = || format!("reading {key}");
     let text = fs::read_to_string(path(key)).map_err(|e| failed(attempted(), &e))?;
-    text.trim().parse().map_err(|_| KernelError::new(attempted(), format!("it is {:?}, not a number", text.trim())))
+    text.trim()
+        .parse()
+        .map_err(|_| KernelError::new(attempted(), format!("the value {:?} is not a number", text.trim())))
 }
 
 fn path(key: &str) -> String {
@@ -140,7 +142,8 @@ impl Before {
             Ok(written) => written,
             Err(e) if e.kind() == io::ErrorKind::NotFound => Written::default(),
             Err(e) => {
-                tracing::warn!(file = %file.display(), error = %e, "changed settings of the host are not known any more");
+                tracing::warn!(file = %file.display(), error = %e, "cannot read the saved original sysctl values; settings that an earlier run changed will not \
+                     be restored");
                 Written::default()
             }
         };
@@ -268,7 +271,9 @@ impl Before {
         }
         if HostSetting::is_of_forwarding(key) {
             if was == 0 {
-                tracing::info!("{key} stays {ours}, since others may rely on it by now; before it was 0");
+                tracing::info!(
+                    "leaving {key} at {ours} because other programs may now rely on it; its original value was 0"
+                );
             }
             return Ok(None);
         }
@@ -282,7 +287,7 @@ impl Before {
         let (changed, turned_on) = (self.changed.clone(), self.turned_on.clone());
         let written = Written { boot: boot_id(), place: self.place, changed, turned_on };
         if let Err(e) = write_file(file, &written) {
-            tracing::warn!(file = %file.display(), error = %e, "former settings of the host are not kept");
+            tracing::warn!(file = %file.display(), error = %e, "cannot save the original sysctl values; they will not be restored if the agent is killed");
         }
     }
 }

@@ -142,7 +142,7 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
 /// that leads back to their source (`fib_validate_source`), which replies out of the tunnel do not. The first address of
 /// the alias network is no client's.
 fn give_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
-    let added = rtnl.change("giving the tunnel device its address".to_owned(), |handle| {
+    let added = rtnl.change("adding the address of the tunnel device".to_owned(), |handle| {
         let mut request = handle.address().add(index, alias_network(Family::V4).network(), 32);
         // With host scope, the address is never chosen as the source of packets that leave by the device.
         request.message_mut().header.scope = AddressScope::Host;

@@ -371,7 +371,11 @@ impl Gossip {
         let Some(PendingCall { what: step, .. }) = step else { return Err(Reject::Unexpected) };
         let is_sound = reply.parts.iter().all(|part| step.allows(part))
             && reply.records.list.iter().all(|record| step.allows_record(record));
-        if is_sound { Ok(()) } else { Err(Reject::Malformed(Malformed("the answer is about other ranges"))) }
+        if is_sound {
+            Ok(())
+        } else {
+            Err(Reject::Malformed(Malformed("the response covers ranges that were not requested")))
+        }
     }
 
     pub(super) fn take_step_reply(&mut self, from: PeerId, reply: &ReconcileReply, now: Mono) {

@@ -126,19 +126,24 @@ pub enum Event {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
-    #[error("gossip with a peer that is not trusted")]
+    #[error("gossip rejected: the sender is not a trusted peer")]
     NotTrusted,
     #[error("gossip message is malformed: {0}")]
     Malformed(#[from] Malformed),
-    #[error("gossip answer to a request that was not made")]
+    #[error("gossip response does not match any pending request")]
     Unexpected,
-    #[error("too much gossip waits to be committed")]
+    #[error("gossip rejected: too many changes are waiting to be written to the database; try again shortly")]
     Busy,
-    #[error("more gossip came from this peer in a short time than is taken")]
+    #[error("gossip rejected: the sender exceeded its rate limit; try again shortly")]
     OverQuota,
-    #[error("another copy of this peer was heard a moment ago; which of them lives is being asked")]
+    #[error(
+        "another agent used the sender's identity a moment ago; try again after the receiver has checked which \
+         of the two is running"
+    )]
     Unsettled,
-    #[error("another live copy of this identity is heard; this one changes nothing in the cluster")]
+    #[error(
+        "another running agent uses the same identity, so the agent that sent this request cannot change cluster state"
+    )]
     IdentityConflict,
 }
 

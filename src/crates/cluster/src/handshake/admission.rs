@@ -321,14 +321,14 @@ impl Licensed {
         let malformed = |cause: &str| Refusal::because(Reason::InvalidSignature, cause);
         let key = &record.key;
         if key.kind != kind::PEER || key.owner != claim.peer_id || key.id != claim.peer_id.to_string() {
-            return Err(malformed("the record is not the sender's own peer record"));
+            return Err(malformed("the peer sent a record that is not its own peer record"));
         }
         if record.deleted {
-            return Err(malformed("the peer record is a tombstone"));
+            return Err(malformed("the peer sent a peer record that is marked as deleted"));
         }
         let body: PeerBody = record.body_as().map_err(|e| malformed(&e.to_string()))?;
         if body.public_key != claim.public_key {
-            return Err(malformed("the peer record names another key"));
+            return Err(malformed("the peer record contains a different key than the peer used in the handshake"));
         }
         record.verify(&claim.public_key).map_err(|e| malformed(&e.to_string()))?;
         Ok(body)

@@ -85,12 +85,15 @@ impl Reason {
     fn hint(self) -> Option<&'static str> {
         match self {
             Reason::AwaitingApproval => Some(
-                "at the member that was called, run `arctic peers pending` and then `arctic peers approve` for this host",
+                "on the peer that you tried to add, run `arctic peers pending`, then approve this host with \
+                     `arctic peers approve`",
             ),
-            Reason::Rejected => Some("ask an operator of that cluster for an invitation: arctic peers invite"),
+            Reason::Rejected => {
+                Some("ask an operator of the other cluster to create an invitation with `arctic peers invite`")
+            }
             Reason::OlderRelease => Some(
-                "upgrade the peer, or add it with the admin scope and --public-key; `arctic cluster identity` on that \
-                 host shows its key",
+                "upgrade the peer, or add it with --public-key and a credential that has the admin scope; to \
+                     see the peer's key, run `arctic cluster identity` on its host",
             ),
             _ => None,
         }
@@ -268,7 +271,7 @@ impl Tried {
             endpoint: named.unwrap_or(called),
             direction,
             reason: Reason::from_remote(body, direction),
-            cause: Some("refused by the peer".into()),
+            cause: Some("the peer rejected the handshake".into()),
             is_authentic: false,
         }
     }

@@ -396,7 +396,10 @@ impl Initiator {
             && voucher.customer_id == here.local.customer_id
             && voucher.issuer_peer_id == claim.peer_id;
         if !about_me || !voucher.transcript().verify(&claim.public_key, &voucher.signature) {
-            return Err(Refusal::because(Reason::InvalidSignature, "the voucher is void"));
+            return Err(Refusal::because(
+                Reason::InvalidSignature,
+                "the peer returned an invalid voucher for this agent",
+            ));
         }
         self.step = Step::Over;
         let mut endpoints = if body.endpoints.is_empty() { self.target.endpoints.clone() } else { body.endpoints };

@@ -48,7 +48,7 @@ pub fn accept_voucher(
         return Err("voucher is from or about a revoked peer");
     }
     if held.conflicts(&subject, &key) {
-        return Err("voucher conflicts with a held key");
+        return Err("voucher conflicts with a stored peer key");
     }
     if !voucher.transcript().verify(issuer_key, &voucher.signature) {
         return Err("voucher is not signed by its issuer");

@@ -85,7 +85,7 @@ impl Entitlement {
             _ => format!("license {state} since {since}; renew it with `{RENEWAL_COMMAND}`"),
         };
         let code = if self.state == State::Suspended { Code::LicenseSuspended } else { Code::LicenseReadOnly };
-        let hint = format!("the license is {state} since {since}; renew it: {RENEWAL_COMMAND}");
+        let hint = format!("the license has been {state} since {since}; renew it: {RENEWAL_COMMAND}");
         Err(Refused::new(code, text).with_hint(hint))
     }
 }

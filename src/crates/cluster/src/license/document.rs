@@ -25,15 +25,15 @@ const OWNER_KEY: &str = "public_key";
 /// Why a document is not a valid license. The API code of all of them is `LICENSE_INVALID`.
 #[derive(Debug, thiserror::Error)]
 pub enum LicenseError {
-    #[error("license of {bytes} bytes is over the limit of {LICENSE_MAX_BYTES}")]
+    #[error("license is too large: it has {bytes} bytes, and the limit is {LICENSE_MAX_BYTES} bytes")]
     TooLarge { bytes: usize },
     #[error("license cannot be read as text")]
     Encoding(#[source] EncodingError),
     #[error("license cannot be read as JSON")]
     Json(#[source] serde_json::Error),
-    #[error("license has the key `{key}` twice")]
+    #[error("license contains the JSON key `{key}` twice")]
     DuplicateKey { key: String },
-    #[error("license has no canonical form")]
+    #[error("license cannot be converted to canonical JSON")]
     NotCanonical(#[source] CanonicalError),
     #[error("license is not a JSON object")]
     NotAnObject,
@@ -45,17 +45,18 @@ pub enum LicenseError {
     LimitBelowOne(&'static str),
     #[error("license field `expires_at` ({expires_at}) is not after `issued_at` ({issued_at})")]
     ExpiresBeforeIssue { issued_at: UnixTime, expires_at: UnixTime },
-    #[error("license {license_id} is signed by key {key_id}, which this build does not know")]
+    #[error("license {license_id} is signed by key {key_id}, which this build of Arctic does not trust")]
     UnknownKey { license_id: LicenseId, key_id: String },
-    #[error("license {0} is signed by its owner, and this build takes those of its vendor alone")]
+    #[error("license {0} is self-made, but this build of Arctic accepts only licenses from its vendor")]
     NotOfVendor(LicenseId),
     #[error(
-        "license {0} is signed by a vendor, and this build has the keys of none: it takes what `arctic license create` makes"
+        "license {0} was issued by a vendor, but this build of Arctic accepts only self-made licenses; \
+             create one with `arctic license create`"
     )]
     NotOfOwner(LicenseId),
-    #[error("license {license_id} is for {customer_id}, which is not the customer of its key")]
+    #[error("license {license_id} names customer {customer_id}, but its signing key belongs to a different customer")]
     ForeignCustomer { license_id: LicenseId, customer_id: CustomerId },
-    #[error("signature of license {license_id} does not match its content and key {key_id}")]
+    #[error("license {license_id} has an invalid signature: it was modified, or it was not signed by key {key_id}")]
     BadSignature { license_id: LicenseId, key_id: String },
 }
 
@@ -118,8 +119,8 @@ impl LicenseDocument {
             return Err(LicenseError::TooLarge { bytes });
         }
         let terms = Terms {
-            license_id: fields.id("license_id", "`lic_` and a ULID")?,
-            customer_id: fields.id("customer_id", "`cust_` and a ULID")?,
+            license_id: fields.id("license_id", "`lic_` followed by a ULID")?,
+            customer_id: fields.id("customer_id", "`cust_` followed by a ULID")?,
             customer_name: fields.optional_text("customer_name")?,
             issued_at: fields.time("issued_at")?,
             expires_at: fields.time("expires_at")?,
@@ -132,7 +133,7 @@ impl LicenseDocument {
             return Err(LicenseError::ExpiresBeforeIssue { issued_at, expires_at });
         }
         let key_id = fields.key_id("key_id")?;
-        let signature = fields.text(SIGNATURE, "base64 of 64 bytes", |text| text.parse().ok())?;
+        let signature = fields.text(SIGNATURE, "a base64-encoded signature of 64 bytes", |text| text.parse().ok())?;
         Ok(Self { value: value.clone(), terms, key_id, signature })
     }
 
@@ -204,7 +205,7 @@ impl LicenseDocument {
     /// The key in the document, if the license is for its customer.
     fn owner(&self, fields: &Fields<'_>) -> Result<PublicKey, LicenseError> {
         let (license_id, customer_id) = (self.license_id(), self.customer_id());
-        let owner: PublicKey = fields.text(OWNER_KEY, "base64 of an Ed25519 key", |text| text.parse().ok())?;
+        let owner: PublicKey = fields.text(OWNER_KEY, "a base64-encoded Ed25519 key", |text| text.parse().ok())?;
         if key_id(&owner) != self.key_id {
             return Err(LicenseError::UnknownKey { license_id, key_id: self.key_id.clone() });
         }
@@ -333,7 +334,7 @@ impl Fields<'_> {
         const WRONG: LicenseError = LicenseError::WrongType { field: "features", expected: "a list of strings" };
         let items = self.get(field)?.as_array().ok_or(WRONG)?;
         let names = items.iter().map(|v| v.as_str().ok_or(WRONG)).collect::<Result<Vec<_>, _>>()?;
-        let expected = "a list of names, or `*` alone";
+        let expected = "a list of feature names, or a list that contains only `*`";
         Features::from_names(names).map_err(|_| LicenseError::WrongType { field, expected })
     }
 }

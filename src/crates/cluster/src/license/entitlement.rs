@@ -19,7 +19,10 @@ pub fn check_admission(
     offered.verify(roots)?;
     let theirs = offered.customer_id();
     if let Some(ours) = customer.filter(|ours| *ours != theirs) {
-        let text = format!("license mismatch: it was issued to {theirs}, this cluster belongs to {ours}");
+        let text = format!(
+            "license mismatch: the license was issued to customer {theirs}, but this cluster belongs to customer \
+             {ours}"
+        );
         return Err(Refused::new(Code::LicenseMismatch, text));
     }
     if offered.state_at(clock.trusted_time()) > State::GracePeriod {
@@ -28,7 +31,10 @@ pub fn check_admission(
     }
     if is_issued_in_future(offered, clock) {
         let (issued_at, now) = (offered.issued_at(), clock.effective_time());
-        let text = format!("license was issued in the future: at {issued_at}, and here it is {now}");
+        let text = format!(
+            "license was issued in the future: its issue time is {issued_at}, but the time on this host is \
+             {now}; check the clock"
+        );
         return Err(Refused::new(Code::LicenseInvalid, text));
     }
     Ok(())
@@ -102,31 +108,32 @@ impl Entitlement {
         let state = match self.state {
             State::Valid => None,
             _ if self.document.is_self_made() => Some(format!(
-                "the end date of the self-made license is {expires_at}; this agent keeps working after it, but older \
-                 agents do not"
+                "the end date of the self-made license is {expires_at}; this agent keeps working after that \
+                     date, but agents of older releases do not"
             )),
             State::Warning => Some(format!("license expires at {expires_at}")),
-            State::GracePeriod => {
-                Some(format!("license expired at {expires_at}; changes are blocked from {}", self.grace_ends_at()))
-            }
+            State::GracePeriod => Some(format!(
+                "license expired at {expires_at}; changes are blocked starting at {}",
+                self.grace_ends_at()
+            )),
             State::ReadOnly => Some(format!(
-                "license is read-only since {}; services stop at {}",
+                "license has been read-only since {}; services will stop at {}",
                 self.state_since,
                 self.read_only_ends_at()
             )),
-            State::Suspended => Some(format!("license is suspended since {}", self.state_since)),
+            State::Suspended => Some(format!("license has been suspended since {}", self.state_since)),
         };
         let clock = |cause: String| {
             Finding::new(
                 "clock.suspect",
                 cause,
-                "Check the time and its synchronisation, for example with `timedatectl`.",
+                "Check the host's clock and time synchronization, for example with `timedatectl`.",
             )
         };
         let jumped = self.clock_suspect.then(|| clock("the clock of this host jumped ahead".to_owned()));
         let issued_at = self.document.issued_at();
         let future = self.issued_in_future.then(|| {
-            clock(format!("license was issued at {issued_at}, which is in the future by the clock of this host"))
+            clock(format!("license was issued at {issued_at}, which is in the future according to this host's clock"))
         });
         let state = state.map(|cause| Finding::new("license.state", cause, self.renewal_command()));
         [state, jumped, future].into_iter().flatten().collect()

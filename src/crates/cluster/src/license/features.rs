@@ -11,7 +11,7 @@ pub const IP_TUNNEL: &str = "ip_tunnel";
 const EVERY_FEATURE: &str = "*";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`*` stands for every feature and cannot be listed with others")]
+#[error("`*` means every feature, so it cannot be combined with other feature names")]
 pub struct FeaturesError;
 
 /// The feature set of a license: names, or `["*"]` for all, also those of later versions.

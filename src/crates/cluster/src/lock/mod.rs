@@ -34,7 +34,10 @@ pub struct ActiveLease {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a peer asks for a lease of its own, within its bounds and never cleared")]
+#[error(
+    "the request for the cluster lock is invalid: the lease belongs to another peer, has an invalid TTL or \
+     purpose, or was already cleared"
+)]
 pub struct Unsound;
 
 /// The lock as one agent knows it.

@@ -186,7 +186,7 @@ pub fn discovered<L: Ledger>(
     let (peer, key) = match handshake::accept_voucher(voucher, &context.held, context.local.customer_id, now) {
         Ok(subject) => subject,
         Err(void) => {
-            tracing::debug!(peer = %voucher.subject_peer_id, reason = %void, "voucher refused");
+            tracing::debug!(peer = %voucher.subject_peer_id, reason = %void, "rejected a voucher");
             return Ok(None);
         }
     };

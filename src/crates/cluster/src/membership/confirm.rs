@@ -74,8 +74,9 @@ fn keep(services: &[Service], author: &Author, named: &str) -> Result<Kept, Refu
             let service =
                 service.ok_or_else(|| Refused::new(Code::NotFound, format!("service `{named}` not found")))?;
             if !own(&service) {
-                let text = format!("service `{named}` is of another peer, which keeps its state itself");
-                return Err(Refused::new(Code::Conflict, text).with_hint("ask its source peer (X-Arctic-Target-Peer)"));
+                let text = format!("cannot save service `{named}` for rollback here, because another peer owns it");
+                return Err(Refused::new(Code::Conflict, text)
+                    .with_hint("send the request to the service's source peer with the X-Arctic-Target-Peer header"));
             }
             Some(service)
         }

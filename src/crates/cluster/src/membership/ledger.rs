@@ -12,12 +12,12 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// What an operator does about two live copies of one identity (cluster.md §7).
-pub const IDENTITY_CONFLICT_HINT: &str =
-    "stop one of the two; to keep both, remove peer.key and the database of one of them and add it as a new peer";
+pub const IDENTITY_CONFLICT_HINT: &str = "stop one of the two agents; to keep both, delete peer.key and the database on one host and add that \
+         host as a new peer";
 
 /// Another live copy of this peer's identity is heard, and peers stay with that one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("another live copy of this peer's identity exists: nothing is written here")]
+#[error("another running agent uses the same identity, so this agent will not change cluster state")]
 pub struct IdentityConflict;
 
 impl From<IdentityConflict> for Refused {

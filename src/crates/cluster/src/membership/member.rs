@@ -60,9 +60,9 @@ impl Member {
     /// What an event of the gossip machine leads to where it changes nothing in the ledger; None for one to commit.
     pub fn note(event: &Event) -> Option<Vec<Then>> {
         match event {
-            Event::PeerStatus { peer, status } => tracing::info!(%peer, ?status, "peer status"),
+            Event::PeerStatus { peer, status } => tracing::info!(%peer, ?status, "peer status changed"),
             Event::TwoCopies(peer) => {
-                tracing::warn!(%peer, "two live copies of this peer are heard; the second one is refused");
+                tracing::warn!(%peer, "two running agents use this peer's identity; rejecting the second agent");
             }
             Event::Moved(peer, endpoints) => return Some(vec![Then::Moved(*peer, endpoints.clone())]),
             _ => return None,
@@ -95,7 +95,11 @@ impl Member {
                 return Ok(met.map(|(peer, endpoints)| Then::Vouched(peer, endpoints)).into_iter().collect());
             }
             Event::AdoptOwnVersion(version) => {
-                tracing::warn!(version, "an own record came back newer than this database: continuing from it");
+                tracing::warn!(
+                    version,
+                    "a peer returned a record of this agent that is newer than the local database; continuing \
+                     from that record's version"
+                );
                 ledger.set_own_version((*version).max(ledger.own_version()?))?;
             }
             Event::WriteAnew(key) => write_anew(ledger, author, key)?,
@@ -103,13 +107,13 @@ impl Member {
             Event::Contested(true) => {
                 tracing::warn!(
                     hint = IDENTITY_CONFLICT_HINT,
-                    "peers hear another live copy of this identity and refuse this one: its services are inactive, and \
-                     it changes nothing in the cluster"
+                    "peers reject this agent because another running agent uses the same identity; this \
+                         agent's services are inactive, and it will not change cluster state"
                 );
                 ledger.set_contested(true)?;
             }
             Event::Contested(false) => {
-                tracing::warn!("this copy of the identity is accepted again: its services are active");
+                tracing::warn!("peers accept this agent's identity again; its services are active");
                 ledger.set_contested(false)?;
                 resume_writing(ledger, author)?;
             }
@@ -123,7 +127,7 @@ impl Member {
         let peer = acceptance.accepted.peer_id;
         if acceptance.begun == By::Agent && ledger.peer(peer).map_err(Into::into)?.is_none() {
             // The key that it was to have went while the handshake ran.
-            return Err(Refused::new(Code::HandshakeFailed, format!("no trusted peer vouches for {peer} any more")));
+            return Err(Refused::new(Code::HandshakeFailed, format!("no trusted peer vouches for {peer} any longer")));
         }
         let brought = accept(ledger, own, acceptance)?;
         Ok(vec![Then::Accepted(peer), Then::Trust(brought)])
@@ -153,7 +157,8 @@ impl Member {
         now: UnixTime,
     ) -> Result<Vec<Then>, L::Error> {
         if withdraw_trust(ledger, own.author, peer)? {
-            tracing::warn!(%peer, "peer does not take this agent in: it is no member here either, until it is added again");
+            tracing::warn!(%peer, "peer does not accept this agent, so this agent no longer trusts the peer; add the peer again to \
+                 restore trust");
         }
         end_of_trust(ledger, own, now)
     }
@@ -175,7 +180,7 @@ impl Member {
     pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
         let count = renew_vouchers(ledger, own, now)?;
         if count > 0 {
-            tracing::debug!(count, "vouchers for peers were renewed");
+            tracing::debug!(count, "renewed vouchers for trusted peers");
         }
         approval::expire_approvals(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
@@ -242,7 +247,7 @@ impl Member {
                 Then::Unknown(peer) => {
                     let is_due = ledger.peer(peer)?.is_some_and(|row| attempts.handle_unknown_there(&row, now));
                     if is_due {
-                        tracing::info!(%peer, "peer no longer knows this agent: handshake begins");
+                        tracing::info!(%peer, "peer no longer knows this agent; starting a new handshake");
                     }
                     is_due
                 }

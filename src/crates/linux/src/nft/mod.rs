@@ -138,7 +138,7 @@ fn takes(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError> {
     let mut batch = Batch::new();
     add_table(&mut batch, &Table { name, sets: vec![], chains: vec![chain] });
     batch.add(DELTABLE, NLM_F_ACK, name, |w| w.string(1, name));
-    match batch.commit(netlink, "asking for expressions of nf_tables") {
+    match batch.commit(netlink, "checking which nftables expressions the kernel supports") {
         Err(e) if e.is_missing() => Ok(false),
         done => done.map(|()| true),
     }
@@ -161,7 +161,7 @@ fn replacing(tables: &[Table]) -> Batch {
         add_table(&mut batch, table);
     }
     // The acknowledgement of a table that exists already: the last message of the batch.
-    batch.add(NEWTABLE, NLM_F_CREATE | NLM_F_ACK, "the end", |w| w.string(1, TABLE_TCP));
+    batch.add(NEWTABLE, NLM_F_CREATE | NLM_F_ACK, "the end of the batch", |w| w.string(1, TABLE_TCP));
     batch
 }
 
@@ -184,7 +184,7 @@ fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
         add_elements(&mut batch, DELSETELEM, 0, table, &set);
         add_elements(&mut batch, NEWSETELEM, NLM_F_CREATE | last, table, &set);
     }
-    batch.commit(netlink, "feeding the liveness element")
+    batch.commit(netlink, "refreshing the agent's liveness entry in nftables")
 }
 
 /// Deletes a table that may not exist.

@@ -43,7 +43,7 @@ impl Repeater {
     }
 
     fn numbered(number: u32) -> Result<Self, KernelError> {
-        let attempted = "making tables for segments that leave twice";
+        let attempted = "creating the nftables tables that duplicate small TCP segments";
         let owner = Netlink::open(NETLINK_NETFILTER).map_err(|e| failed(attempted, &e))?;
         let priority = PRIORITY | (number << 4);
         let (table, chain) = (format!("arctic_repeats_{number}"), "output");
@@ -57,7 +57,7 @@ impl Repeater {
                 w.be32(2, OWNER);
             });
             batch.add(NEWCHAIN, NLM_F_CREATE, chain, |w| write_chain(w, &table, &base));
-            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND | last, "its rule", |w| {
+            batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND | last, "the duplication rule", |w| {
                 w.string(1, &table);
                 w.string(2, chain);
                 w.nested(4, |w| w.bytes.extend(repeating(family, priority, LARGEST_BYTES, PER_SECOND)));

@@ -142,7 +142,7 @@ impl Rtnl {
                 return Err(e);
             }
             if !mem::take(&mut observed.is_active) {
-                return Err(io::Error::other("netlink did not answer a request"));
+                return Err(io::Error::other("the kernel did not respond to a netlink request"));
             }
         }
     }
@@ -197,7 +197,7 @@ mod tests {
     fn a_request_that_gets_no_answer_fails_instead_of_hanging() {
         let rtnl = Rtnl::open().unwrap();
         let error = rtnl.change("waiting".to_owned(), |_| std::future::pending()).unwrap_err();
-        assert_eq!(error.reason, "netlink did not answer a request");
+        assert_eq!(error.reason, "the kernel did not respond to a netlink request");
     }
 
     #[test]

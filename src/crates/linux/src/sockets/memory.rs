@@ -10,7 +10,7 @@ pub fn memory_bytes() -> io::Result<u64> {
 fn memory_under(root: &Path) -> io::Result<u64> {
     let info = fs::read_to_string(root.join("proc/meminfo"))?;
     let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok());
-    let total_kib: u64 = total.ok_or_else(|| io::Error::other("/proc/meminfo has no line MemTotal"))?;
+    let total_kib: u64 = total.ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal line"))?;
     // A kernel without cgroups has no such file.
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let limits = groups.lines().flat_map(|line| limits_of(&root.join("sys/fs/cgroup"), line));

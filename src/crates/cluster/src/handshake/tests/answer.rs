@@ -128,7 +128,7 @@ fn a_voucher_is_void_when_it_says_more_than_its_issuer_may() {
 
     let mut conflicting = held.clone();
     conflicting.hold(subject.peer_id, SigningKey::from_seed([1; 32]).public());
-    assert_eq!(void(&none, &conflicting, WALL), "voucher conflicts with a held key");
+    assert_eq!(void(&none, &conflicting, WALL), "voucher conflicts with a stored peer key");
     let mut revoked = held.clone();
     revoked.revoke(subject.peer_id, subject.key.public());
     assert_eq!(void(&none, &revoked, WALL), "voucher is from or about a revoked peer");

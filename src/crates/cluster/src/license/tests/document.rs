@@ -246,7 +246,7 @@ fn features_are_names_or_everything() {
 #[test]
 fn a_refused_license_tells_the_cause_in_one_line() {
     let refused: arctic_core::model::Refused = LicenseDocument::parse(br#"{"max_nodes":1.5}"#).unwrap_err().into();
-    assert!(refused.text.starts_with("license has no canonical form: number 1.5"), "{refused}");
+    assert!(refused.text.starts_with("license cannot be converted to canonical JSON: "), "{refused}");
     let refused: arctic_core::model::Refused = LicenseDocument::parse(b"{").unwrap_err().into();
     assert!(refused.text.starts_with("license cannot be read as JSON: "), "{refused}");
 }
