@@ -28,20 +28,20 @@ use std::{
 words! {
     /// Why a packet goes no further. Nobody is told but the counters.
     pub enum TunnelRefusal {
-        Malformed, "tunnel_malformed", "not a packet that the tunnel carries";
-        Tcp, "tunnel_tcp", "TCP inside the tunnel";
-        NoRoute, "tunnel_no_route", "no route covers the packet";
-        UnknownTarget, "tunnel_unknown_target", "target is not a trusted peer";
-        UnknownService, "tunnel_unknown_service", "sender has no service to this peer";
-        OutsideRoutes, "tunnel_outside_routes", "packet is outside the routes of the sender's services";
-        ForbiddenDestination, "tunnel_forbidden_destination", "destination may not be reached through the tunnel";
-        ForbiddenSource, "tunnel_forbidden_source", "source is no address of a client";
-        NoFlow, "tunnel_no_flow", "packet is no reply to a flow";
-        Busy, "tunnel_busy", "limit of clients of one peer reached";
-        TooBig, "tunnel_too_big", "packet is too big for the path to the peer";
-        Unreachable, "tunnel_unreachable", "peer has no address that can be reached";
-        OverLimit, "tunnel_over_limit", "more waits than the bandwidth limit of the service lets through";
-        NotAuthentic, "tunnel_not_authentic", "datagram is not authentic, or was seen before";
+        Malformed, "tunnel_malformed", "packet is malformed or of a kind that the IP tunnel does not carry";
+        Tcp, "tunnel_tcp", "the IP tunnel does not carry TCP";
+        NoRoute, "tunnel_no_route", "no route matches the packet";
+        UnknownTarget, "tunnel_unknown_target", "the target peer is not trusted";
+        UnknownService, "tunnel_unknown_service", "the sending peer has no service to this peer";
+        OutsideRoutes, "tunnel_outside_routes", "packet matches no route of the sending peer's services";
+        ForbiddenDestination, "tunnel_forbidden_destination", "the destination is not allowed through the IP tunnel";
+        ForbiddenSource, "tunnel_forbidden_source", "the source address is not a valid client address";
+        NoFlow, "tunnel_no_flow", "packet is not a reply to a known flow";
+        Busy, "tunnel_busy", "the target peer has reached its limit of client addresses";
+        TooBig, "tunnel_too_big", "packet exceeds the MTU of the path to the peer";
+        Unreachable, "tunnel_unreachable", "the peer has no reachable address";
+        OverLimit, "tunnel_over_limit", "the queue for the service's bandwidth limit is full";
+        NotAuthentic, "tunnel_not_authentic", "datagram failed authentication or is a replay";
     }
 }
 

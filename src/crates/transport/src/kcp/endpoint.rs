@@ -30,25 +30,25 @@ pub type Handle = u64;
 /// Why a datagram was dropped without an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
-    #[error("not a datagram of this protocol")]
+    #[error("datagram is not a valid kcp packet")]
     Malformed,
-    #[error("its mac is not for this peer")]
+    #[error("handshake MAC does not match this peer's key")]
     Mac,
-    #[error("more handshakes than are answered")]
+    #[error("handshake rate limit reached")]
     Busy,
-    #[error("handshake seen before")]
+    #[error("handshake is a replay")]
     Repeated,
-    #[error("handshake is not authentic, or of a peer that is not trusted")]
+    #[error("handshake failed authentication or came from an untrusted peer")]
     Handshake,
-    #[error("no session has this index")]
+    #[error("packet belongs to no known session")]
     Index,
-    #[error("another process of this host has the session")]
+    #[error("session belongs to another agent process on this host")]
     Elsewhere,
-    #[error("packet seen before or too old")]
+    #[error("packet is a duplicate or too old")]
     Replay,
-    #[error("packet is not authentic")]
+    #[error("packet failed authentication")]
     Seal,
-    #[error("peer broke the protocol: {0}")]
+    #[error("peer violated the kcp protocol: {0}")]
     Violation(#[from] Violation),
 }
 

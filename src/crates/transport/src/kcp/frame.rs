@@ -9,13 +9,13 @@ pub(super) type AckRanges = SmallVec<[(u64, u64); 4]>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("frame ends early")]
+    #[error("frame is truncated")]
     Short,
-    #[error("number is out of range")]
+    #[error("frame contains a number that is out of range")]
     Number,
-    #[error("unknown frame {0}")]
+    #[error("unknown frame type {0}")]
     Kind(u8),
-    #[error("frame is not as it must be: {0}")]
+    #[error("malformed frame: {0}")]
     Malformed(&'static str),
 }
 
@@ -165,7 +165,7 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
 fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
     let (delay_us, recovered, count) = (take(input)?, take(input)?, take(input)?);
     if count == 0 || count > super::ACK_RANGES_SENT as u64 {
-        return Err(FrameError::Malformed("number of ranges"));
+        return Err(FrameError::Malformed("invalid number of ACK ranges"));
     }
     let high = take(input)?;
     let mut low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;

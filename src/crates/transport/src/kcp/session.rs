@@ -30,13 +30,13 @@ use std::{
 pub enum Violation {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("acknowledgement of a packet that was not sent")]
+    #[error("acknowledgement of a packet that was never sent")]
     Acknowledgement,
-    #[error("stream beyond its window or its end")]
+    #[error("stream data exceeds the receive window or the stream's final size")]
     Stream,
-    #[error("flow number is too far ahead")]
+    #[error("stream ID is too far ahead of the opened streams")]
     StreamAhead,
-    #[error("too many pieces of a flow wait")]
+    #[error("too many out-of-order ranges are buffered for a stream")]
     Pieces,
 }
 
