@@ -1,23 +1,24 @@
-//! The memory that all flows of an engine share: kernel socket buffers and the engine's own buffers (dataplane.md §2).
+//! The memory budget that all flows of an engine share. It covers kernel socket buffers and the engine's own buffers
+//! (dataplane.md §2).
 //!
-//! Each direction of a flow always has small buffers. Larger ones come from this budget, in two ways:
+//! Each direction of a flow always has small buffers. Larger buffers come from this budget, in two forms:
 //!
-//! - An *advance* lets a transfer start at full speed before anybody knows whether its reader keeps up. Advances come from
-//!   small pools, so any number of readers that never read can tie up only those pools.
-//! - *Earned* memory follows the rate at which the reader has really taken data.
+//! - An *advance* lets a transfer start at full speed before the engine knows whether its reader keeps up. Advances
+//!   come from small pools, so any number of stalled readers can tie up only those pools.
+//! - *Earned* memory grows with the rate at which the reader has actually consumed data.
 
 use arctic_core::model::lock;
 use std::sync::{Arc, Mutex};
 
-/// The budget is this fraction of the memory of the host or of the cgroup.
+/// The budget is the memory of the host or cgroup divided by this number.
 const MEMORY_DIVISOR: u64 = 3;
-/// Earned memory and each pool of advances may use these fractions of the budget.
+/// Earned memory may use half of the budget, and each pool of advances may use an eighth.
 const EARNED_DIVISOR: usize = 2;
 const POOL_DIVISOR: usize = 8;
-/// One advance is at most this fraction of what is left in its pool, so that later flows get something too.
+/// One advance takes at most an eighth of what is left in its pool, so that later flows also get an advance.
 const ADVANCE_DIVISOR: usize = 8;
 
-/// Where an advance comes from.
+/// The pool from which a flow borrows its initial buffer memory (its advance).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
     /// Kernel socket buffers. A flow takes its advance when a transfer starts.
@@ -63,7 +64,7 @@ impl Budget {
         taken.advances.iter().sum::<usize>() + taken.earned + taken.backlog
     }
 
-    /// Whether new flows have to be refused.
+    /// Returns whether the memory budget is used up, in which case new flows must be refused.
     pub fn is_spent(&self) -> bool {
         self.taken_bytes() >= self.total_bytes
     }
@@ -73,7 +74,7 @@ impl Budget {
     }
 }
 
-/// What one direction of a flow has taken from the budget. Dropping it returns everything.
+/// The memory that one direction of a flow has taken from the budget. Dropping the share returns all of it.
 pub struct Share {
     budget: Arc<Budget>,
     pool: Pool,
@@ -83,12 +84,12 @@ pub struct Share {
 }
 
 impl Share {
-    /// How much the buffers may exceed their minimum.
+    /// Returns the number of bytes by which the flow's buffers may exceed their minimum size.
     pub fn bytes(&self) -> usize {
         self.advance + self.earned
     }
 
-    /// Takes an advance of at most `wanted` bytes.
+    /// Borrows memory from the share's pool until the share has `wanted` bytes, as far as the pool allows.
     pub fn advance(&mut self, wanted: usize) {
         let limit = self.pool.max_bytes().min(self.budget.total_bytes / POOL_DIVISOR);
         let taken = &mut lock(&self.budget.taken).advances[self.pool as usize];
@@ -97,14 +98,14 @@ impl Share {
         self.advance += more;
     }
 
-    /// Raises the earned memory to `wanted` bytes, but to no more than half of what other flows have left. It repays the
-    /// advance first.
+    /// Raises the earned memory to `wanted` bytes, but to no more than half of what other flows have left unused. Newly
+    /// earned memory repays the advance first.
     pub fn earn(&mut self, wanted: usize) {
         self.raise_earned(wanted, self.advance);
     }
 
-    /// Covers `wanted` bytes in all, for a window that an earlier flow has earned. The advance is not repaid, so that the
-    /// pool still limits how many unproven readers can have such a window.
+    /// Raises the share to `wanted` bytes in total, for a window size that an earlier flow has earned. The advance is
+    /// not repaid, so that the pool still limits how many unproven readers can have such a window.
     pub fn inherit(&mut self, wanted: usize) {
         self.raise_earned(wanted.saturating_sub(self.advance), 0);
     }
@@ -123,7 +124,8 @@ impl Share {
         self.advance -= repaid;
     }
 
-    /// Records that the flow's buffers are full and hold `bytes` in all. This cannot be refused, because the data is there.
+    /// Records that the flow's buffers are full and hold `bytes` in total. The budget cannot refuse this, because the
+    /// data is already buffered.
     pub fn set_backlog(&mut self, bytes: usize) {
         let beyond = bytes.saturating_sub(self.bytes());
         if beyond != self.backlog {

@@ -16,7 +16,8 @@ pub use arctic_core::model::Way;
 
 use serde::{Deserialize, Serialize};
 
-/// The end of a flow that this peer is. The source opens streams and sessions, and the exit dials the server.
+/// Which end of a flow this peer is. The source peer opens sessions and streams, and the target peer (`Exit`) connects
+/// to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {

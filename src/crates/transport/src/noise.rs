@@ -1,4 +1,5 @@
-//! What the handshakes of kcp and of the IP tunnel have in common: Noise (revision 34) by `snow`, and the keys that it gives.
+//! The code that the kcp and IP tunnel handshakes share: Noise (revision 34) via `snow`, and the resulting session
+//! keys.
 
 use arctic_core::model::Rng;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -13,19 +14,20 @@ use zeroize::Zeroizing;
 
 pub(super) const KEY_BYTES: usize = 32;
 pub type StaticKey = [u8; KEY_BYTES];
-/// Behind a ciphertext.
+/// The size of the authentication tag that follows a ciphertext.
 pub const TAG_BYTES: usize = 16;
 
-/// For one handshake. Its ephemeral key comes of `rng`, which has to be from a good source.
+/// Returns a Noise builder for one handshake. `rng` generates the ephemeral key, so it must be cryptographically
+/// secure.
 pub(super) fn builder<'a>(pattern: &str, prologue: &'a [u8], secret: &'a StaticSecret, rng: &mut Rng) -> Builder<'a> {
-    let params = pattern.parse().expect("the name of a Noise pattern");
+    let params = pattern.parse().expect("the Noise pattern name is valid");
     Builder::with_resolver(params, Box::new(Primitives(rng.secret())))
         .prologue(prologue)
         .and_then(|builder| builder.local_private_key(secret.as_bytes()))
-        .expect("each is set once")
+        .expect("each builder parameter is set once")
 }
 
-/// Appends a handshake message of this length.
+/// Appends the handshake message that `write` produces. Returns `None` unless it is exactly `length` bytes long.
 pub(super) fn append(
     out: &mut Vec<u8>,
     length: usize,
@@ -36,7 +38,7 @@ pub(super) fn append(
     (write(&mut out[start..]).ok()? == length).then_some(())
 }
 
-/// Keys of one handshake. Each number is to be used once.
+/// The encryption and decryption keys from one handshake. The packet number is the nonce, so it must never be reused.
 pub struct Keys {
     sealing: LessSafeKey,
     opening: LessSafeKey,
@@ -44,7 +46,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// `aes`: for AES-256-GCM in place of ChaCha20-Poly1305.
+    /// Derives the keys from a finished handshake. `aes` selects AES-256-GCM instead of ChaCha20-Poly1305.
     pub fn new(mut finished: HandshakeState, aes: bool) -> Option<Self> {
         if !finished.is_handshake_finished() {
             return None;
@@ -59,27 +61,27 @@ impl Keys {
         Some(Self { sealing: key(&sealing)?, opening: key(&opening)?, nonce })
     }
 
-    /// Appends the sealed payload.
+    /// Appends the encrypted payload and its authentication tag to `out`.
     pub fn seal(&self, number: u64, payload: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(payload);
         self.seal_from(start, number, out);
     }
 
-    /// Seals what `out` has from `start` on.
+    /// Encrypts `out[start..]` in place and appends the authentication tag.
     pub fn seal_from(&self, start: usize, number: u64, out: &mut Vec<u8>) {
         let tag = self.sealing.seal_in_place_separate_tag((self.nonce)(number), Aad::empty(), &mut out[start..]);
         out.extend_from_slice(tag.expect("a packet is far below the cipher's limit").as_ref());
     }
 
-    /// The payload in `out`; `None` if it was not sealed with these keys and this number.
+    /// Decrypts a payload into `out`. Returns `None` if it was not encrypted with these keys and this packet number.
     pub fn open(&self, number: u64, sealed: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let (text, tag) = sealed.split_last_chunk::<TAG_BYTES>()?;
         out.resize(text.len(), 0);
         self.opening.open_separate_gather((self.nonce)(number), Aad::empty(), text, tag, out).ok()
     }
 
-    /// The same in the place of what is sealed, which is lost either way.
+    /// Decrypts a payload in place. The ciphertext is overwritten even if authentication fails.
     pub fn open_in_place<'a>(&self, number: u64, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         self.opening.open_in_place((self.nonce)(number), Aad::empty(), sealed).ok()
     }
@@ -90,7 +92,8 @@ impl Keys {
     }
 }
 
-/// Those of `snow` for handshakes, but for X25519, and randomness from a seed that is used for one handshake.
+/// Supplies `snow`'s default hash and cipher, but our own X25519 and a random generator that is seeded for a single
+/// handshake.
 struct Primitives([u8; 32]);
 
 impl CryptoResolver for Primitives {
@@ -159,7 +162,7 @@ impl Dh for X25519 {
     fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
         let public = StaticKey::try_from(public.get(..KEY_BYTES).ok_or(Error::Dh)?).map_err(|_| Error::Dh)?;
         let shared = self.secret.diffie_hellman(&PublicKey::from(public));
-        // A public key of small order would give a secret that everyone knows.
+        // A public key of small order would produce a predictable shared secret.
         if !shared.was_contributory() {
             return Err(Error::Dh);
         }
@@ -168,14 +171,14 @@ impl Dh for X25519 {
     }
 }
 
-/// Noise revision 34 §12.3: 32 zero bits, then the number, little-endian.
+/// Builds a ChaCha20-Poly1305 nonce: 32 zero bits, then the number in little-endian (Noise revision 34 §12.3).
 fn nonce(number: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&number.to_le_bytes());
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Noise revision 34 §12.4: the same, big-endian.
+/// Builds an AES-GCM nonce: 32 zero bits, then the number in big-endian (Noise revision 34 §12.4).
 fn nonce_of_aes(number: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&number.to_be_bytes());

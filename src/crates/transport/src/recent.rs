@@ -1,8 +1,8 @@
-//! A set that holds what was put in last.
+//! A bounded set of the most recently inserted keys.
 
 use std::collections::BTreeSet;
 
-/// Holds at least the last `limit / 2` keys, and never more than `limit`.
+/// A set that holds at least the last `limit / 2` inserted keys, and never more than `limit`.
 pub struct Recent<K> {
     young: BTreeSet<K>,
     old: BTreeSet<K>,
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_in_last_is_there_and_the_rest_goes() {
+    fn keeps_the_newest_keys_and_evicts_older_ones() {
         let mut recent = Recent::new(100);
         (0..1000).for_each(|n| recent.insert(n));
         assert!((950..1000).all(|n| recent.contains(&n)) && !recent.contains(&899));

@@ -1,11 +1,11 @@
-//! Which packet numbers have been seen: a window behind the highest; older ones count as seen.
+//! Replay protection: a sliding window of the packet numbers seen. Numbers older than the window count as seen.
 
-/// Numbers that a receiver tells apart from repeated ones.
+/// The size of the replay window in packets.
 const REPLAY_WINDOW: u64 = 8192;
 const WORDS: usize = (REPLAY_WINDOW / 64) as usize;
 
 pub struct Replay {
-    /// One more than the highest seen.
+    /// One more than the highest packet number seen.
     next: u64,
     bits: Box<[u64; WORDS]>,
 }
@@ -27,7 +27,7 @@ impl Replay {
         self.bits[word] & bit == 0
     }
 
-    /// Call only after the packet has been authenticated.
+    /// Marks a packet number as seen. Call this only after the packet has been authenticated.
     pub fn mark(&mut self, number: u64) {
         if number >= self.next {
             let (from, to) = (self.next.div_ceil(64), number / 64);
@@ -52,7 +52,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn what_was_seen_stays_seen_at_any_distance() {
+    fn a_seen_number_is_rejected_however_old_it_is() {
         let mut replay = Replay::new();
         for number in 0..2 * REPLAY_WINDOW + 100 {
             assert!(replay.is_fresh(number));
@@ -65,7 +65,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_number_is_fresh_once_and_the_last_2048_are_told_apart(
+        fn accepts_each_number_once_and_tracks_the_last_2048_exactly(
             jumps in proptest::collection::vec(prop_oneof![9 => 0..200u64, 1 => 0..40_000u64], 1..400),
             backs in proptest::collection::vec(0..9_000u64, 400),
         ) {

@@ -1,4 +1,5 @@
-//! Flows that were let through, so that their replies are, and the addresses under which the exit keeps clients apart.
+//! Connection tracking for the IP tunnel. The flow table lets replies pass, and the alias table gives each remote
+//! client a unique address on the target peer.
 
 use arctic_core::model::{Family, Mono, PeerId, ServiceId, alias_network};
 use std::{
@@ -7,25 +8,27 @@ use std::{
     time::Duration,
 };
 
-/// Flows are forgotten after one to two times this without a packet, as conntrack does with
-/// protocols that it does not know.
+/// An idle flow expires after one to two times this duration. Conntrack uses the same timeout for unknown protocols.
 pub(super) const FLOW_IDLE: Duration = Duration::from_secs(600);
-/// Flows of the clients here, and of each peer's at its exit; beyond that the less used half is forgotten.
+/// The capacity of a flow table. Local clients share one table, and each source peer has another. A full table drops
+/// its less recently used half.
 pub(super) const MAX_FLOWS: usize = 65_536;
-/// Client addresses of one peer at the exit; beyond that the one that was used least recently makes room.
+/// The number of client addresses that a target peer tracks for one source peer. At the limit, the least recently used
+/// address is evicted.
 pub(super) const MAX_ALIASES_PER_PEER: usize = 4096;
-/// Of all peers. The first and the last address stay free, and each alias has a twin in `kernel::onward_network`.
+/// The number of client aliases for all peers together. The first and last address of the alias network stay unused,
+/// and each alias has a twin in `kernel::onward_network`.
 pub(super) const MAX_ALIASES: u32 = 32_766;
-/// The bit that tells an alias from its twin.
+/// The address bit that distinguishes an alias from its twin in `kernel::onward_network`.
 const ONWARD_BIT: u16 = 0x8000;
 
-/// Packets between two ends, as the one who opened the flow sent them.
+/// Identifies a flow by its addresses, protocol and ports, in the direction from client to server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlowKey {
     pub client: IpAddr,
     pub server: IpAddr,
     pub protocol: u8,
-    /// Numbers of client and server. None for the flow's later fragments.
+    /// The client's and the server's port. `None` for non-first fragments, which carry no ports.
     pub numbers: Option<(u16, u16)>,
 }
 
@@ -37,16 +40,17 @@ impl FlowKey {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Flow {
-    /// At the other end.
+    /// The peer at the other end of the tunnel.
     pub peer: PeerId,
     pub service: ServiceId,
-    /// The client's own address; the key has its alias at the exit.
+    /// The client's real address. On the target peer, the flow key holds the client's alias instead.
     pub client: IpAddr,
-    /// Number of the snapshot by which it was let through.
+    /// The number of the forwarding snapshot that admitted the flow.
     pub snapshot: u64,
 }
 
-/// A bounded memory of flows in two generations: what is not met during one of them is forgotten with the next.
+/// A bounded flow table with two generations. A flow that sees no packet for a whole generation is dropped at the next
+/// rotation.
 #[derive(Debug, Default)]
 pub(super) struct Flows {
     young: BTreeMap<FlowKey, Flow>,
@@ -56,7 +60,7 @@ pub(super) struct Flows {
 
 impl Flows {
     pub fn get(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
-        self.turn(now);
+        self.rotate(now);
         if let Some(flow) = self.young.get(key) {
             return Some(*flow);
         }
@@ -66,14 +70,14 @@ impl Flows {
     }
 
     pub fn insert(&mut self, key: FlowKey, flow: Flow, now: Mono) {
-        self.turn(now);
+        self.rotate(now);
         if self.young.len() >= MAX_FLOWS / 2 {
             self.old = std::mem::take(&mut self.young);
         }
         self.young.insert(key, flow);
     }
 
-    fn turn(&mut self, now: Mono) {
+    fn rotate(&mut self, now: Mono) {
         let since = *self.since.get_or_insert(now);
         if now - since >= FLOW_IDLE {
             self.old = if now - since < 2 * FLOW_IDLE { std::mem::take(&mut self.young) } else { BTreeMap::new() };
@@ -94,17 +98,17 @@ struct Alias {
     used: Mono,
 }
 
-/// Client addresses at the exit, each with one of its own that stands for it there.
+/// Maps the clients of other peers to aliases: unique addresses that represent those clients on the target peer.
 #[derive(Debug, Default)]
 pub(super) struct Aliases {
     by_client: BTreeMap<(PeerId, IpAddr), Alias>,
     clients: BTreeMap<IpAddr, (PeerId, IpAddr)>,
-    /// The number of the last one that was given, in the network of its family.
+    /// The host number of the most recently assigned alias within its network.
     last: u32,
 }
 
 impl Aliases {
-    /// The address that stands for a client of a peer; none while all are taken.
+    /// Returns the alias of a peer's client, and assigns one if necessary. Returns `None` if all aliases are in use.
     pub fn of(&mut self, peer: PeerId, client: IpAddr, now: Mono) -> Option<IpAddr> {
         if let Some(alias) = self.by_client.get_mut(&(peer, client)) {
             alias.used = now;
@@ -121,12 +125,12 @@ impl Aliases {
         Some(address)
     }
 
-    /// The address of a client that has one already.
+    /// Returns the alias of a peer's client without assigning one.
     pub fn existing(&self, peer: PeerId, client: IpAddr) -> Option<IpAddr> {
         self.by_client.get(&(peer, client)).map(|alias| alias.address)
     }
 
-    /// Whom an address stands for.
+    /// Returns the peer and client address that an alias represents.
     pub fn client(&self, alias: IpAddr) -> Option<(PeerId, IpAddr)> {
         self.clients.get(&with_onward(alias, false)).copied()
     }
@@ -148,7 +152,7 @@ impl Aliases {
         }
     }
 
-    /// Numbers go round, so that one that was given back rests before it is given again.
+    /// Finds an unused alias. Aliases are assigned round-robin, so that a released address is not reused immediately.
     fn free(&mut self, family: Family) -> Option<IpAddr> {
         let network = alias_network(family).network();
         (0..MAX_ALIASES).find_map(|_| {
@@ -162,7 +166,8 @@ impl Aliases {
     }
 }
 
-/// The alias itself, or its twin, which tells the kernel to pass a packet on into this host's routes.
+/// Returns the plain alias or, if `is_onward`, its twin. The twin tells the kernel to forward the packet into this
+/// host's own Arctic routes.
 pub(super) fn with_onward(alias: IpAddr, is_onward: bool) -> IpAddr {
     let bit = if is_onward { ONWARD_BIT } else { 0 };
     match alias {
@@ -171,7 +176,7 @@ pub(super) fn with_onward(alias: IpAddr, is_onward: bool) -> IpAddr {
     }
 }
 
-/// Whether an address stands for a client.
+/// Returns whether an address lies in the network of client aliases.
 pub(super) fn is_alias(ip: IpAddr) -> bool {
     alias_network(Family::of(ip)).contains(&ip)
 }

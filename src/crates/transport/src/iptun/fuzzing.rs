@@ -12,7 +12,7 @@ pub struct RepairEnd(Repair);
 impl Default for RepairEnd {
     fn default() -> Self {
         let mut repair = Repair::default();
-        repair.peer_knows = true;
+        repair.peer_supports = true;
         Self(repair)
     }
 }
@@ -23,12 +23,12 @@ impl RepairEnd {
         self.0.sent(now, MessageId { index, number }, packet)
     }
 
-    /// The parity messages whose timers have expired.
+    /// Returns the parity messages whose timers have expired.
     pub fn due(&mut self, now: Mono) -> Vec<Vec<u8>> {
         self.0.due(now)
     }
 
-    /// Whether a parity message may be sent with this id.
+    /// Returns whether a parity message may be sent with this session index and counter.
     pub fn goes_with(&mut self, (index, number): (u32, u64)) -> bool {
         self.0.goes_with(MessageId { index, number })
     }
@@ -40,7 +40,7 @@ impl RepairEnd {
         recovered
     }
 
-    /// The loss report for the other end, if one is due.
+    /// Returns the loss report for the other end, if one is due.
     pub fn report(&mut self, now: Mono) -> Option<[u8; 3]> {
         self.0.report(now)
     }

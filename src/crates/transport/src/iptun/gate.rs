@@ -1,14 +1,15 @@
-//! Which packets pass, in both directions, and under which addresses (dataplane.md §3).
+//! The packet filter and address translation of the IP tunnel, for both directions (dataplane.md §3).
 //!
 //! ```text
-//! source peer   device ──select route──> peer          a packet of a client, as it is
-//! exit          peer ──route covers it──> device       its client under an alias; the kernel masquerades the alias
-//! exit          device ──alias, its flow──> peer       the reply, to the client's own address
-//! source peer   peer ──reply of its flow──> device     as it is
+//! source peer   device ──select route──> peer          a client's packet, unchanged
+//! target peer   peer ──route matches──> device         the client gets an alias, which the kernel masquerades
+//! target peer   device ──alias, known flow──> peer     the reply, addressed to the real client again
+//! source peer   peer ──reply to a flow──> device       unchanged
 //! ```
 //!
-//! The service of a packet from the device is found again by the order that marked it (`Forwarding::select`): marks do
-//! not cross a TUN device, and a device for each service would need a routing table each, of which there are ten.
+//! The gate finds the service of a packet from the TUN device by repeating the route selection that marked the packet
+//! (`Forwarding::select`). An fwmark does not survive a TUN device, and a device for each service would need a routing
+//! table for each service, but only ten tables are available.
 
 use super::{
     flows::{Aliases, Flow, FlowKey, Flows, is_alias, with_onward},
@@ -26,7 +27,7 @@ use std::{
 };
 
 words! {
-    /// Why a packet goes no further. Nobody is told but the counters.
+    /// The reason why the IP tunnel drops a packet. Drops are counted, but the sender is not notified.
     pub enum TunnelRefusal {
         Malformed, "tunnel_malformed", "packet is malformed or of a kind that the IP tunnel does not carry";
         Tcp, "tunnel_tcp", "the IP tunnel does not carry TCP";
@@ -45,10 +46,10 @@ words! {
     }
 }
 
-/// A packet that goes no further.
+/// The verdict for a packet that the gate does not forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
-    /// The kernel's own talk on the device.
+    /// The kernel's own link-local or multicast traffic on the TUN device.
     Ignored,
     Refused {
         reason: TunnelRefusal,
@@ -62,52 +63,54 @@ impl From<TunnelRefusal> for Stop {
     }
 }
 
-/// A packet that passes.
+/// The verdict for a packet that the gate forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Passed {
     pub peer: PeerId,
     pub service: ServiceId,
-    /// Of a client here; none of an ICMP error, which is about another packet.
+    /// The flow of a local client. `None` on the target peer, and for an ICMP error, which refers to another packet.
     pub flow: Option<FlowKey>,
     pub to_target: bool,
     pub len: usize,
-    /// The destination that it had before.
+    /// The destination address before translation.
     pub was_for: IpAddr,
 }
 
 pub type Forbids = Box<dyn Fn(SocketAddr) -> bool + Send>;
 
-/// The rules of one peer, for both directions. Sans-IO.
+/// Filters and translates this peer's tunnel packets in both directions. It does no I/O.
 pub struct Gate {
     local: PeerId,
-    /// Whether a destination is a port of the agent itself.
+    /// Returns whether a destination is one of the agent's own ports.
     forbids: Forbids,
     forwarding: Arc<Forwarding>,
-    /// How many there were; each judges a flow once.
+    /// The number of forwarding snapshots so far. A flow is checked against the routes once for each snapshot.
     snapshots: u64,
-    /// Of clients here.
-    sent: Flows,
-    /// Of clients of each peer of which this is the exit: none takes another's room.
-    taken: BTreeMap<PeerId, Flows>,
+    /// The flows of local clients.
+    local_flows: Flows,
+    /// The flows for which this is the target peer. Each source peer has its own table, so it cannot evict another
+    /// peer's flows.
+    peer_flows: BTreeMap<PeerId, Flows>,
     aliases: Aliases,
-    last: Option<Judged>,
+    last: Option<CachedVerdict>,
 }
 
-/// All that the gate looks at, of a packet that is no ICMP error.
+/// Every input to the gate's verdict on a packet that is not an ICMP error.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Case {
+struct CacheKey {
     role: Role,
     header: Header,
-    /// None: from the device.
+    /// The sending peer, or `None` for a packet from the TUN device.
     from: Option<PeerId>,
     now: Mono,
 }
 
-/// The last packet, if it passed: those of a train are judged once.
-struct Judged {
-    case: Case,
+/// The verdict on the last packet, if it passed. With this cache, the packets of a GSO or GRO batch are checked only
+/// once.
+struct CachedVerdict {
+    cache_key: CacheKey,
     passed: Passed,
-    /// The address that it got.
+    /// The address that translation wrote into the packet.
     changed: Option<(End, IpAddr)>,
 }
 
@@ -118,18 +121,19 @@ impl Gate {
             forbids,
             forwarding: Arc::default(),
             snapshots: 0,
-            sent: Flows::default(),
-            taken: BTreeMap::new(),
+            local_flows: Flows::default(),
+            peer_flows: BTreeMap::new(),
             aliases: Aliases::default(),
             last: None,
         }
     }
 
-    /// Goes by a new snapshot. Flows of peers that are gone end at once.
+    /// Switches to a new forwarding snapshot. The flows of removed peers end immediately.
     pub fn follow(&mut self, forwarding: Arc<Forwarding>) {
-        let gone: Vec<_> = self.taken.keys().filter(|peer| !forwarding.peers.contains_key(peer)).copied().collect();
+        let gone: Vec<_> =
+            self.peer_flows.keys().filter(|peer| !forwarding.peers.contains_key(peer)).copied().collect();
         for peer in gone {
-            self.taken.remove(&peer);
+            self.peer_flows.remove(&peer);
             self.aliases.forget_peer(peer);
         }
         self.forwarding = forwarding;
@@ -141,12 +145,12 @@ impl Gate {
         &self.forwarding
     }
 
-    /// A packet that the kernel gave to the device.
+    /// Checks and translates a packet that was read from the TUN device.
     pub fn take_from_device(&mut self, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
         self.take(None, packet, now)
     }
 
-    /// A packet that a peer sent.
+    /// Checks and translates a packet that was received from a peer.
     pub fn take_from_peer(&mut self, peer: PeerId, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
         self.take(Some(peer), packet, now)
     }
@@ -154,43 +158,41 @@ impl Gate {
     fn take(&mut self, from: Option<PeerId>, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
         let header = Header::parse(packet)?;
         let role = header.role(packet).ok().flatten().filter(|role| matches!(role, Role::Data { .. }));
-        let case = role.map(|role| Case { role, header: Header { len: 0, ..header }, from, now });
-        if let Some(Judged { passed, changed, .. }) = self.last.as_ref().filter(|last| case == Some(last.case)) {
+        let cache_key = role.map(|role| CacheKey { role, header: Header { len: 0, ..header }, from, now });
+        if let Some(CachedVerdict { passed, changed, .. }) =
+            self.last.as_ref().filter(|last| cache_key == Some(last.cache_key))
+        {
             changed.iter().for_each(|(end, address)| header.set_address(packet, *end, *address));
             return Ok(Passed { len: header.len, ..*passed });
         }
         self.last = None;
         let passed = match from {
-            None => self.judge_of_device(packet, header, now),
-            Some(peer) => self.judge_of_peer(peer, packet, header, now),
+            None => self.check_from_device(packet, header, now),
+            Some(peer) => self.check_from_peer(peer, packet, header, now),
         }?;
         let after = Header::parse(packet)?;
         let ends = [(End::Source, header.source, after.source), (End::Dest, header.dest, after.dest)];
         let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
-        self.last = case.map(|case| Judged { case, passed, changed });
+        self.last = cache_key.map(|cache_key| CachedVerdict { cache_key, passed, changed });
         Ok(passed)
     }
 
-    fn judge_of_device(&mut self, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
+    fn check_from_device(&mut self, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
         if header.dest.is_multicast() || header.source.is_unspecified() || is_link_local(header.source) {
             return Err(Stop::Ignored);
         }
         if header.protocol == TCP {
             return Err(TunnelRefusal::Tcp.into());
         }
-        if is_alias(header.dest) {
-            self.reply_of_server(packet, &header, now)
-        } else {
-            self.request(packet, &header, now)
-        }
+        if is_alias(header.dest) { self.server_reply(packet, &header, now) } else { self.request(packet, &header, now) }
     }
 
-    /// Source peer: a packet of a client.
+    /// Handles a local client's packet on the source peer.
     fn request(&mut self, packet: &[u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;
         let key = key_of(header, header.source, role, false);
-        let known = key.and_then(|key| self.sent.get(&key, now));
+        let known = key.and_then(|key| self.local_flows.get(&key, now));
         let (peer, service) = match known.filter(|flow| flow.snapshot == self.snapshots) {
             Some(flow) => (flow.peer, flow.service),
             None => {
@@ -204,16 +206,17 @@ impl Gate {
         }
         if let Some(key) = key {
             let flow = Flow { peer, service, client: header.source, snapshot: self.snapshots };
-            remember(&mut self.sent, key, flow, header.part, now);
+            remember(&mut self.local_flows, key, flow, header.part, now);
         }
         Ok(Passed { peer, service, flow: key, to_target: true, len: header.len, was_for: header.dest })
     }
 
-    /// Exit: a reply that the kernel has given back its client's alias as destination.
-    fn reply_of_server(&mut self, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
+    /// Handles a server's reply on the target peer. The kernel has already restored the client's alias as the
+    /// destination.
+    fn server_reply(&mut self, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let alias = header.dest;
         let (peer, client) = self.aliases.client(alias).ok_or(TunnelRefusal::NoFlow)?;
-        let flows = self.taken.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
+        let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         let (key, quote) = reply_key(packet, header)?;
         let flow = flows.get(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
         let known = self.forwarding.services.get(&flow.service);
@@ -230,7 +233,7 @@ impl Gate {
         Ok(Passed { peer, service: flow.service, flow: None, to_target: false, len: header.len, was_for: header.dest })
     }
 
-    fn judge_of_peer(&mut self, peer: PeerId, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
+    fn check_from_peer(&mut self, peer: PeerId, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
         if header.protocol == TCP {
             return Err(TunnelRefusal::Tcp.into());
         }
@@ -238,7 +241,7 @@ impl Gate {
             return Err(TunnelRefusal::ForbiddenSource.into());
         }
         let replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
-            let flow = self.sent.get(&key, now).filter(|flow| flow.peer == peer)?;
+            let flow = self.local_flows.get(&key, now).filter(|flow| flow.peer == peer)?;
             let known = self.forwarding.services.get(&flow.service)?;
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
             is_valid.then_some((flow.service, quote.is_none().then_some(key)))
@@ -247,19 +250,19 @@ impl Gate {
             Some((service, flow)) => {
                 Ok(Passed { peer, service, flow, to_target: false, len: header.len, was_for: header.dest })
             }
-            None => self.request_of_peer(peer, packet, &header, now),
+            None => self.peer_request(peer, packet, &header, now),
         }
     }
 
-    /// Exit: a packet of a client of a peer.
-    fn request_of_peer(&mut self, peer: PeerId, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
+    /// Handles a remote client's packet on the target peer.
+    fn peer_request(&mut self, peer: PeerId, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;
         let client = header.source;
         let is_onward = forwarding.passes_on(peer, header.dest);
         let known = self.aliases.existing(peer, client).and_then(|alias| {
             let key = key_of(header, with_onward(alias, is_onward), role, false)?;
-            self.taken.get_mut(&peer)?.get(&key, now).filter(|flow| flow.snapshot == self.snapshots)
+            self.peer_flows.get_mut(&peer)?.get(&key, now).filter(|flow| flow.snapshot == self.snapshots)
         });
         let service = match known {
             Some(flow) => flow.service,
@@ -281,7 +284,7 @@ impl Gate {
         }
         if let Some(key) = key_of(header, alias, role, false) {
             let flow = Flow { peer, service, client, snapshot: self.snapshots };
-            remember(self.taken.entry(peer).or_default(), key, flow, header.part, now);
+            remember(self.peer_flows.entry(peer).or_default(), key, flow, header.part, now);
         }
         Ok(Passed { peer, service, flow: None, to_target: true, len: header.len, was_for: header.dest })
     }
@@ -302,7 +305,8 @@ impl Gate {
         Ok(service)
     }
 
-    /// Exit: an error of a client about a reply it got: what it quotes, and the alias of the client that is meant.
+    /// Handles, on the target peer, a client's ICMP error about a reply. Returns the offset and header of the quoted
+    /// reply, and the alias to which that reply was addressed.
     fn quoted_reply(
         &mut self,
         peer: PeerId,
@@ -315,7 +319,7 @@ impl Gate {
         let alias = self.aliases.existing(peer, quoted.dest).ok_or(TunnelRefusal::NoFlow)?;
         let alias = with_onward(alias, self.forwarding.passes_on(peer, quoted.source));
         let key = key_of(&quoted, alias, quoted.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
-        let flows = self.taken.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
+        let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         flows.get(&key, now).ok_or(TunnelRefusal::NoFlow)?;
         Ok((at, quoted, alias))
     }
@@ -325,17 +329,19 @@ fn reason_of(refusal: StreamRefusal) -> TunnelRefusal {
     match refusal {
         StreamRefusal::UnknownService => TunnelRefusal::UnknownService,
         StreamRefusal::ForbiddenDestination => TunnelRefusal::ForbiddenDestination,
-        // Nothing that is tunnelled is dialled: the other reasons are of streams.
+        // The IP tunnel opens no connections, so the remaining reasons apply only to streams.
         _ => TunnelRefusal::OutsideRoutes,
     }
 }
 
-/// The route of a packet whose interface is not known any more: one of an interface takes it only if no other does.
+/// Selects the route for a packet whose input interface is no longer known. An interface route is used only if no other
+/// route matches.
 fn select(forwarding: &Forwarding, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
     forwarding.select(source, dest, None).or_else(|| forwarding.select_of_interfaces(source, dest))
 }
 
-/// The flow of a packet of its client or, as a reply, of its server. None for ICMP errors, which open none.
+/// Returns the flow key of a client's packet or, if `is_reply`, of a server's packet. Returns `None` for ICMP errors,
+/// which do not create flows.
 fn key_of(header: &Header, client: IpAddr, role: Option<Role>, is_reply: bool) -> Option<FlowKey> {
     let numbers = match role {
         Some(Role::Data { from, to }) => Some(if is_reply { (to, from) } else { (from, to) }),
@@ -346,12 +352,13 @@ fn key_of(header: &Header, client: IpAddr, role: Option<Role>, is_reply: bool) -
     Some(FlowKey { client, server, protocol: header.protocol, numbers })
 }
 
-/// The flow to which a packet is the reply; for an ICMP error, the flow of the packet that it quotes, with the quote.
+/// Returns the key of the flow that a packet replies to. For an ICMP error, returns the flow of the quoted packet,
+/// along with the quote's offset and header.
 fn reply_key(packet: &[u8], header: &Header) -> Result<(FlowKey, Option<(usize, Header)>), TunnelRefusal> {
     match header.role(packet)? {
         Some(Role::ErrorAbout(at)) => {
             let quoted = header.quoted(packet, at)?;
-            // An error reaches the one whose packet it is about.
+            // An ICMP error must be addressed to the sender of the quoted packet.
             let key = key_of(&quoted, quoted.source, quoted.role(&packet[at..])?, false);
             let key = key.filter(|_| quoted.source == header.dest);
             Ok((key.ok_or(TunnelRefusal::NoFlow)?, Some((at, quoted))))
@@ -364,7 +371,7 @@ fn remember(flows: &mut Flows, key: FlowKey, flow: Flow, part: Part, now: Mono) 
     if flows.get(&key, now) != Some(flow) {
         flows.insert(key, flow, now);
     }
-    // Replies may come in fragments whatever came in; only the first of them has the numbers.
+    // Replies may be fragmented even if the request was not, and only the first fragment carries the ports.
     if part != Part::Later && flows.get(&key.fragments(), now) != Some(flow) {
         flows.insert(key.fragments(), flow, now);
     }
@@ -377,7 +384,7 @@ fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Whether an address can be one host's, as seen from another network.
+/// Returns whether an address can identify a single host from outside its own network.
 fn is_host(ip: IpAddr) -> bool {
     let none = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_link_local(ip);
     !none && !matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0)

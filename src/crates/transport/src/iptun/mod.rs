@@ -27,5 +27,5 @@ pub use gate::{Gate, Passed, Stop, TunnelRefusal};
 pub use outbox::Outbox;
 pub use sessions::{Received, Sessions};
 
-/// The largest packet inside the tunnel (dataplane.md §10).
+/// The largest IP packet inside the tunnel, in bytes (dataplane.md §10).
 pub const INNER_MTU: u16 = 1420;

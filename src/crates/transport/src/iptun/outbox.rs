@@ -1,19 +1,19 @@
-//! Datagrams that are to be sent, laid out as the kernel takes them: those of one size and way behind each other.
+//! Outgoing datagrams, batched for UDP GSO. Consecutive datagrams with the same size and path share one buffer.
 
 use crate::Way;
 
-/// Bytes of one train.
-const TRAIN_MAX_BYTES: usize = 65_000;
+/// The maximum size of one GSO batch.
+const BATCH_MAX_BYTES: usize = 65_000;
 
 #[derive(Default)]
 pub struct Outbox {
     bytes: Vec<u8>,
-    trains: Vec<Train>,
+    trains: Vec<Batch>,
 }
 
-struct Train {
+struct Batch {
     way: Way,
-    /// Of each datagram; the last one may be shorter.
+    /// The size of each datagram in bytes. The last datagram may be shorter.
     size: usize,
     start: usize,
     end: usize,
@@ -21,20 +21,20 @@ struct Train {
 }
 
 impl Outbox {
-    /// `write` appends one datagram, or nothing. One of more than `uncut_max` bytes goes alone: the kernel takes no train of
-    /// datagrams that it has to cut.
-    pub(super) fn push<T>(&mut self, way: Way, uncut_max: usize, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+    /// Queues the datagram that `write` appends, if any. A datagram of more than `unfragmented_max` bytes is sent
+    /// alone, because the kernel rejects a GSO batch whose datagrams need fragmentation.
+    pub(super) fn push<T>(&mut self, way: Way, unfragmented_max: usize, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         let start = self.bytes.len();
         let written = write(&mut self.bytes);
         let (end, size) = (self.bytes.len(), self.bytes.len() - start);
         match self.trains.last_mut() {
             _ if size == 0 => {}
             Some(last)
-                if !last.is_closed && last.way == way && size <= last.size && end - last.start <= TRAIN_MAX_BYTES =>
+                if !last.is_closed && last.way == way && size <= last.size && end - last.start <= BATCH_MAX_BYTES =>
             {
                 (last.end, last.is_closed) = (end, size < last.size);
             }
-            _ => self.trains.push(Train { way, size, start, end, is_closed: size > uncut_max }),
+            _ => self.trains.push(Batch { way, size, start, end, is_closed: size > unfragmented_max }),
         }
         written
     }
@@ -44,9 +44,9 @@ impl Outbox {
         self.push(way, 0, |out| out.extend_from_slice(datagram));
     }
 
-    /// Of at most `count` datagrams each: their way, their bytes, and the size of one.
+    /// Returns the path, bytes and segment size of each GSO batch. A batch has at most `count` datagrams.
     pub fn trains(&self, count: usize) -> impl Iterator<Item = (Way, &[u8], usize)> {
-        self.trains.iter().flat_map(move |&Train { way, size, start, end, .. }| {
+        self.trains.iter().flat_map(move |&Batch { way, size, start, end, .. }| {
             self.bytes[start..end].chunks(size * count.max(1)).map(move |bytes| (way, bytes, size))
         })
     }
@@ -55,7 +55,7 @@ impl Outbox {
         self.trains(1).map(|(way, datagram, _)| (way, datagram))
     }
 
-    /// Keeps its memory.
+    /// Removes all datagrams but keeps the allocated memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.trains.clear();
@@ -72,18 +72,18 @@ mod tests {
             outbox.push(Way::to(([192, 0, 2, 1], *port).into()), 1452, |out| out.extend(vec![7; *size]));
         }
         let sizes: Vec<_> = outbox.datagrams().map(|(way, datagram)| (way.remote.port(), datagram.len())).collect();
-        assert_eq!(sizes, datagrams, "each is as it was");
+        assert_eq!(sizes, datagrams, "batching must not change any datagram");
         outbox.trains(count).map(|(_, bytes, size)| (bytes.len(), size)).collect()
     }
 
     #[test]
-    fn a_train_has_one_way_and_one_size_but_for_a_shorter_last_datagram() {
+    fn a_batch_has_one_path_and_one_size_except_for_a_shorter_last_datagram() {
         assert_eq!(trains(&[(1, 100), (1, 100), (1, 60), (1, 60)], 64), [(260, 100), (60, 60)]);
         assert_eq!(trains(&[(1, 100), (2, 100), (2, 101)], 64), [(100, 100), (100, 100), (101, 101)]);
     }
 
     #[test]
-    fn a_train_is_no_longer_than_the_kernel_takes() {
+    fn a_batch_stays_within_the_kernels_gso_limits() {
         assert_eq!(trains(&[(1, 100); 5], 2), [(200, 100), (200, 100), (100, 100)]);
         assert_eq!(trains(&[(1, 1300); 51], 64), [(65_000, 1300), (1300, 1300)]);
         assert_eq!(trains(&[(1, 1453), (1, 1453), (1, 9)], 64), [(1453, 1453), (1453, 1453), (9, 9)]);

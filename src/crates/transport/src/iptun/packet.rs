@@ -1,4 +1,5 @@
-//! One IP packet, read and rewritten in place. Addresses change with every checksum that covers them (RFC 1624).
+//! Parses an IP packet and rewrites it in place. Changing an address also updates every checksum that covers the
+//! address (RFC 1624).
 
 use super::gate::TunnelRefusal::{self, Malformed};
 use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, UDP, address, checksum, fold, sum_of};
@@ -15,49 +16,50 @@ const MAX_EXTENSION_HEADERS: usize = 8;
 const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
 const ICMP_HEADER_BYTES: usize = 8;
-/// Loose and strict source route.
+/// The IPv4 option types for loose and strict source routing.
 const SOURCE_ROUTE_OPTIONS: [u8; 2] = [131, 137];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     Whole,
     First,
-    /// Without the header of its transport.
+    /// A fragment other than the first, which has no transport header.
     Later,
 }
 
-/// What the headers of a packet say.
+/// The parsed IP headers of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     pub source: IpAddr,
     pub dest: IpAddr,
-    /// Of the transport, behind all extension headers.
+    /// The transport protocol that follows all extension headers.
     pub protocol: u8,
     pub part: Part,
     pub may_be_fragmented: bool,
-    /// Where the transport begins.
+    /// The offset of the transport header in bytes.
     pub transport: usize,
-    /// The whole packet, without padding behind it.
+    /// The length of the whole packet in bytes, without trailing padding.
     pub len: usize,
 }
 
-/// What a packet is to its flow.
+/// How a packet relates to its flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Sent by either side. The numbers of its source and its destination: ports, or 0.
+    /// An ordinary packet in either direction, with its source and destination ports. ICMP echo uses its identifier as
+    /// the client's port, and protocols without ports use 0.
     Data { from: u16, to: u16 },
-    /// An ICMP error about the packet that begins at this place.
+    /// An ICMP error that quotes another packet at this byte offset.
     ErrorAbout(usize),
 }
 
 impl Header {
-    /// Malformed is what is cut short, of no known version, or has a route of its own inside.
+    /// Parses a whole packet. A packet is malformed if it is truncated, has an unknown IP version or is source-routed.
     pub fn parse(packet: &[u8]) -> Result<Self, TunnelRefusal> {
         let header = Self::parse_part(packet)?;
         if header.len > packet.len() { Err(Malformed) } else { Ok(header) }
     }
 
-    /// The same for the beginning of a packet, as ICMP errors quote it.
+    /// Parses a packet that may be truncated, such as the quote in an ICMP error.
     fn parse_part(packet: &[u8]) -> Result<Self, TunnelRefusal> {
         match packet.first().map(|b| b >> 4) {
             Some(4) => Self::parse_v4(packet),
@@ -102,7 +104,7 @@ impl Header {
                 _ => break,
             };
             let extension = p.get(at..at + size).filter(|_| at + size <= len).ok_or(Malformed)?;
-            // Segments left: the packet would go on to somewhere else than its destination.
+            // If Segments Left is not zero, the packet would be forwarded beyond its destination address.
             if protocol == ROUTING && extension[3] != 0 {
                 return Err(Malformed);
             }
@@ -119,7 +121,7 @@ impl Header {
                 break;
             }
         }
-        // Behind a later fragment's header, the next header is that of the whole packet's first one: of no use here.
+        // In a non-first fragment, Next Header describes the first fragment's content, so it is not checked.
         if part != Part::Later && [HOP_BY_HOP, DEST_OPTIONS, ROUTING, FRAGMENT].contains(&protocol) {
             return Err(Malformed);
         }
@@ -134,7 +136,7 @@ impl Header {
         })
     }
 
-    /// What the packet is to its flow; none for a later fragment, whose ports are elsewhere.
+    /// Returns how the packet relates to its flow, or `None` for a non-first fragment, which has no ports.
     pub fn role(&self, packet: &[u8]) -> Result<Option<Role>, TunnelRefusal> {
         if self.part == Part::Later {
             return Ok(None);
@@ -157,14 +159,14 @@ impl Header {
         Ok(Some(role))
     }
 
-    /// The packet that an ICMP error quotes from `at` on.
+    /// Parses the packet that an ICMP error quotes at offset `at`.
     pub fn quoted(&self, packet: &[u8], at: usize) -> Result<Self, TunnelRefusal> {
         let quote = packet.get(at..self.len).ok_or(Malformed)?;
         let quoted = Self::parse_part(quote)?;
         if quoted.source.is_ipv4() == self.source.is_ipv4() { Ok(quoted) } else { Err(Malformed) }
     }
 
-    /// Which end of a packet an address is.
+    /// Replaces the packet's source or destination address and updates the checksums.
     pub fn set_address(&self, packet: &mut [u8], end: End, new: IpAddr) {
         let (at, old) = match (self.source.is_ipv4(), end) {
             (true, End::Source) => (12, self.source),
@@ -173,7 +175,7 @@ impl Header {
             (false, End::Dest) => (24, self.dest),
         };
         let (old, new) = (octets(old), octets(new));
-        debug_assert_eq!(old.1, new.1, "an address of the same family");
+        debug_assert_eq!(old.1, new.1, "the new address must be of the same family");
         packet[at..at + new.1].copy_from_slice(&new.0[..new.1]);
         if self.source.is_ipv4() {
             adjust(packet, 10, &old.0[..old.1], &new.0[..new.1]);
@@ -185,7 +187,7 @@ impl Header {
         }
     }
 
-    /// Where the checksum is that covers the addresses, if it is there.
+    /// Returns the offset of the transport checksum, if the packet has one that covers the IP addresses.
     fn transport_checksum(&self, packet: &[u8]) -> Option<usize> {
         let at = self.transport
             + match self.protocol {
@@ -195,11 +197,11 @@ impl Header {
                 _ => return None,
             };
         let checksum = packet.get(at..at + 2)?;
-        // UDP without a checksum.
+        // A UDP checksum of zero means that the sender computed none.
         (self.protocol != UDP || checksum != [0, 0]).then_some(at)
     }
 
-    /// Computes the checksum of a whole ICMP message anew.
+    /// Recomputes the checksum of a complete ICMP message.
     pub fn seal_icmp(&self, packet: &mut [u8]) {
         let at = self.transport + 2;
         if packet.len() < self.len || self.len < at + 2 {
@@ -264,24 +266,24 @@ fn octets(ip: IpAddr) -> ([u8; 16], usize) {
     }
 }
 
-/// Changes the checksum at `at` for words that changed.
+/// Updates the checksum at offset `at` after the bytes `old` were replaced by `new`.
 fn adjust(packet: &mut [u8], at: usize, old: &[u8], new: &[u8]) {
     let Some(place) = packet.get_mut(at..at + 2) else { return };
     let before = u16::from_be_bytes([place[0], place[1]]);
     let removed = old.chunks(2).fold(u32::from(!before), |sum, w| sum + u32::from(!u16::from_be_bytes([w[0], w[1]])));
     let after = !fold(sum_of(new, removed));
-    // Never 0, which in UDP says that there is none; elsewhere both zeros mean the same.
+    // Avoid 0, which means "no checksum" in UDP. Other protocols treat 0 and 0xffff as equal.
     place.copy_from_slice(&if after == 0 { 0xffff } else { after }.to_be_bytes());
 }
 
-/// The ICMP error that says that `packet` is larger than `mtu`, from its destination to its source. None for a packet
-/// about which no error is sent: an error itself, or a later fragment.
+/// Builds the ICMP error that tells the sender of `packet` that it exceeds `mtu`. The error appears to come from the
+/// packet's destination. Returns `None` for an ICMP error or a non-first fragment, which must not cause errors.
 pub fn too_big(packet: &[u8], header: &Header, mtu: u16) -> Option<Vec<u8>> {
     if !matches!(header.role(packet), Ok(Some(Role::Data { .. }))) {
         return None;
     }
     let v4 = header.source.is_ipv4();
-    // RFC 1812 §4.3.2.3, RFC 4443 §2.4: as much as fits the smallest packets that everyone takes.
+    // Quote as much as fits in the smallest packet that every host accepts (RFC 1812 §4.3.2.3, RFC 4443 §2.4).
     let (head, max) = if v4 { (V4_HEADER_BYTES, 576) } else { (V6_HEADER_BYTES, 1280) };
     let quote = &packet[..header.len.min(max - head - ICMP_HEADER_BYTES)];
     let len = head + ICMP_HEADER_BYTES + quote.len();

@@ -1,7 +1,9 @@
-//! Sums over the last packets, out of which lost ones are solved: as many as there are sums.
+//! A sliding-window erasure code. Each parity message is a linear combination (a sum) of recent packets, and can
+//! recover one lost packet.
 //!
-//! A sum reaches back over the packets before it, whatever earlier ones reached, instead of closing a group. So most lost
-//! packets come back with the next sum, and those that one sum cannot give with the one after.
+//! Packets are not divided into groups: each parity message covers the latest packets, even if earlier parity covered
+//! them too. So the next parity message recovers most lost packets, and the one after it recovers packets for which one
+//! was not enough.
 
 use arctic_core::model::Mono;
 use reed_solomon_simd::engine::{DefaultEngine, Engine, GF_MODULUS, GfElement, tables, utils};
@@ -10,13 +12,15 @@ use std::{
     time::Duration,
 };
 
-/// Numbers of messages that a sum reaches back, and a lost packet is looked for: 15 ms at 2,000 a second.
-pub(super) const REACH: u64 = 30;
-/// Nor does it reach packets that are older; at low rates their time has passed.
-const REACH_TIME: Duration = Duration::from_millis(50);
+/// How many message counters back a parity message covers, and a receiver tries to recover. This is 15 ms at 2,000
+/// packets per second.
+pub(super) const COVERAGE: u64 = 30;
+/// Parity does not cover packets older than this. At low packet rates, they would be recovered too late to be useful.
+const COVERAGE_TIME: Duration = Duration::from_millis(50);
 const HEADER_BYTES: usize = 9;
 
-/// Half of a chunk holds the first bytes of 32 pairs, the other one the second ones.
+/// 32 two-byte field elements. The first half holds the first byte of each element, and the second half holds the
+/// second byte.
 type Chunk = [u8; 64];
 type Chunks = Vec<Chunk>;
 
@@ -24,7 +28,7 @@ fn chunks_of(bytes: &[u8]) -> Chunks {
     chunks_in(vec![], bytes)
 }
 
-/// The same in the memory of others.
+/// Converts bytes to chunks, reusing the allocation of `chunks`.
 fn chunks_in(mut chunks: Chunks, bytes: &[u8]) -> Chunks {
     chunks.clear();
     chunks.resize(bytes.len().div_ceil(64), [0; 64]);
@@ -47,7 +51,7 @@ fn bytes_of(chunks: &[Chunk]) -> Vec<u8> {
     bytes
 }
 
-/// Adds packets times factors.
+/// Multiplies packets by Galois field coefficients and adds them to a sum.
 struct Adder {
     engine: DefaultEngine,
     scaled: Chunks,
@@ -58,7 +62,7 @@ impl Adder {
         Self { engine: DefaultEngine::new(), scaled: vec![] }
     }
 
-    /// `factor` is not 0.
+    /// Adds `packet` times `factor` to `sum`. `factor` must not be 0.
     fn add(&mut self, sum: &mut Chunks, packet: &[Chunk], factor: GfElement) {
         self.scaled.clear();
         self.scaled.extend_from_slice(packet);
@@ -83,17 +87,18 @@ fn inverse(x: GfElement) -> GfElement {
     tables::get_exp_log().exp[usize::from((GF_MODULUS - log(x)) % GF_MODULUS)]
 }
 
-/// Of a packet in the sum `row`: a matrix of Cauchy, any square part of which can be solved. All factors are of 128, whose
-/// tables stay in the cache.
+/// Returns the coefficient of packet `number` in parity row `row`. The coefficients form a Cauchy matrix, so every
+/// square submatrix is invertible. There are only 128 distinct coefficients, so their multiplication tables stay in the
+/// CPU cache.
 fn factor(row: u8, number: u64) -> GfElement {
     inverse(GfElement::from(row | 0x80) ^ (number & 0x7f) as GfElement)
 }
 
-/// A sum as it is sent.
+/// A parity message as it appears on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Parity {
     row: u8,
-    /// The last packet in it, and by bits how far before it the others are.
+    /// The counter of the newest covered packet. Bit n of `covered` is set if packet `newest - n` is covered.
     newest: u64,
     covered: u32,
     sum: Vec<u8>,
@@ -107,7 +112,8 @@ impl Parity {
         out.extend_from_slice(&self.sum);
     }
 
-    /// `number`: of the message that it came with, which is later than what it covers.
+    /// Decodes a parity message. `number` is the counter of the message itself, which is higher than the counters that
+    /// it covers.
     pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
         let ([row, newest @ .., c0, c1, c2, c3], sum) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let behind = (number as u32).wrapping_sub(u32::from_be_bytes(*newest));
@@ -130,33 +136,35 @@ struct Sent {
     chunks: Chunks,
 }
 
-/// The packets that the next sum covers.
+/// The recently sent packets that the next parity message covers.
 #[derive(Default)]
 pub(super) struct Window {
     packets: VecDeque<Sent>,
-    /// The memory of those that it has let go.
+    /// The buffers of packets that have left the window, kept for reuse.
     spare: Vec<Chunks>,
 }
 
 impl Window {
     pub fn push(&mut self, now: Mono, number: u64, packet: &[u8]) {
-        while let Some(old) = self.packets.pop_front_if(|p| p.number + REACH <= number || now - p.at > REACH_TIME) {
+        while let Some(old) = self.packets.pop_front_if(|p| p.number + COVERAGE <= number || now - p.at > COVERAGE_TIME)
+        {
             self.spare.push(old.chunks);
         }
         let chunks = chunks_in(self.spare.pop().unwrap_or_default(), packet);
         self.packets.push_back(Sent { number, at: now, len: packet.len(), chunks });
     }
 
-    /// Bytes of the longest packet.
+    /// Returns the length in bytes of the longest packet in the window.
     pub fn longest(&self) -> usize {
         self.packets.iter().map(|p| p.len).max().unwrap_or(0)
     }
 
-    /// `latest`: of the messages to the peer, which may hold other packets too.
+    /// Computes a parity message over the window. `latest` is the counter of the last message sent to the peer, which
+    /// may have carried a packet from another window.
     pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
         let newest = self.packets.back()?.number;
         let (mut adder, mut sum, mut covered, mut longest) = (Adder::new(), vec![], 0, 0);
-        for packet in self.packets.iter().filter(|p| p.number + REACH > latest) {
+        for packet in self.packets.iter().filter(|p| p.number + COVERAGE > latest) {
             adder.add(&mut sum, &packet.chunks, factor(row, packet.number));
             covered |= 1 << (newest - packet.number);
             longest = longest.max(packet.len.next_multiple_of(2));
@@ -170,15 +178,15 @@ impl Window {
     }
 }
 
-/// What a sum is of packets that are missing, by their numbers.
+/// A linear equation over missing packets. `factors` maps each missing packet's counter to its coefficient.
 struct Equation {
     factors: BTreeMap<u64, GfElement>,
     sum: Chunks,
 }
 
 impl Equation {
-    /// `other`: its factor of `number` is 1.
-    fn take_out(&mut self, number: u64, other: &Self, adder: &mut Adder) {
+    /// Eliminates packet `number` from this equation. Its coefficient in `other` must be 1.
+    fn eliminate(&mut self, number: u64, other: &Self, adder: &mut Adder) {
         let Some(&factor) = self.factors.get(&number) else { return };
         for (number, f) in &other.factors {
             let left = self.factors.entry(*number).or_default();
@@ -198,29 +206,30 @@ impl Equation {
     }
 }
 
-/// The last packets that arrived, each in the place of its number.
+/// A ring buffer of recently received packets, indexed by message counter.
 #[derive(Default)]
 struct Arrived(Vec<(Option<u64>, Chunks)>);
 
 impl Arrived {
-    /// A sum that is late by its whole reach finds what it covers.
-    const PLACES: u64 = 2 * REACH + 1;
+    /// Enough slots that a parity message still finds its packets when it arrives `COVERAGE` messages late.
+    const SLOTS: u64 = 2 * COVERAGE + 1;
 
     fn get(&self, number: u64) -> Option<&Chunks> {
-        let (held, chunks) = self.0.get((number % Self::PLACES) as usize)?;
+        let (held, chunks) = self.0.get((number % Self::SLOTS) as usize)?;
         (*held == Some(number)).then_some(chunks)
     }
 
     fn insert(&mut self, number: u64, packet: &[u8]) {
-        self.0.resize_with(Self::PLACES as usize, Default::default);
-        let (held, chunks) = &mut self.0[(number % Self::PLACES) as usize];
+        self.0.resize_with(Self::SLOTS as usize, Default::default);
+        let (held, chunks) = &mut self.0[(number % Self::SLOTS) as usize];
         if *held <= Some(number) {
             (*held, *chunks) = (Some(number), chunks_in(std::mem::take(chunks), packet));
         }
     }
 }
 
-/// What arrived lately, and sums of what did not. The first number of each is in no other one.
+/// Recovers lost packets from recently received packets and parity. The equations are kept in reduced form: the lowest
+/// counter in each equation appears in no other equation.
 #[derive(Default)]
 pub(super) struct Solver {
     arrived: Arrived,
@@ -228,12 +237,13 @@ pub(super) struct Solver {
 }
 
 impl Solver {
-    /// Gives up what is too old. `newest`: of all messages that arrived.
+    /// Drops the equations that are too old to be useful. `newest` is the highest message counter received.
     pub fn forget(&mut self, newest: u64) {
-        self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + REACH >= newest));
+        self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + COVERAGE >= newest));
     }
 
-    /// Packets that this one completes a sum with: their numbers, and their bytes with zeros behind.
+    /// Records a received packet. Returns the lost packets that can now be recovered, each with its counter and with
+    /// trailing zero padding.
     pub fn arrived(&mut self, number: u64, packet: &[u8]) -> Vec<(u64, Vec<u8>)> {
         self.arrived.insert(number, packet);
         if !self.equations.iter().any(|e| e.factors.contains_key(&number)) {
@@ -243,10 +253,11 @@ impl Solver {
         held.into_iter().flat_map(|equation| self.add(equation)).collect()
     }
 
-    /// As above. `is_missing`: whether a packet has not arrived and is still looked for.
+    /// Records a parity message and returns the recovered packets, like [`Self::arrived`]. `is_missing` tells whether a
+    /// packet has not arrived and is still worth recovering.
     pub fn parity(&mut self, parity: &Parity, is_missing: impl Fn(u64) -> bool) -> Vec<(u64, Vec<u8>)> {
         let missing: Vec<u64> = parity.numbers().filter(|number| self.arrived.get(*number).is_none()).collect();
-        // Nothing to solve, or what it holds is not known any more.
+        // Either nothing is missing, or the parity covers a packet that is no longer stored.
         if missing.is_empty() || missing.into_iter().any(|number| !is_missing(number)) {
             return vec![];
         }
@@ -261,12 +272,12 @@ impl Solver {
         });
         for held in &self.equations {
             if let Some((first, _)) = held.factors.first_key_value() {
-                equation.take_out(*first, held, &mut adder);
+                equation.eliminate(*first, held, &mut adder);
             }
         }
         let Some((&first, &factor)) = equation.factors.first_key_value() else { return vec![] };
         equation.scale(inverse(factor), &mut adder);
-        self.equations.iter_mut().for_each(|held| held.take_out(first, &equation, &mut adder));
+        self.equations.iter_mut().for_each(|held| held.eliminate(first, &equation, &mut adder));
         self.equations.push(equation);
         let solved = self.equations.extract_if(.., |e| e.factors.len() == 1);
         let packets: Vec<_> =
@@ -283,9 +294,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn as_many_lost_packets_come_back_as_there_are_sums(
-            sizes in proptest::collection::vec(1..1420usize, 1..REACH as usize),
-            lost in proptest::collection::btree_set(0..REACH, 0..7),
+        fn recovers_one_lost_packet_for_each_parity_message(
+            sizes in proptest::collection::vec(1..1420usize, 1..COVERAGE as usize),
+            lost in proptest::collection::btree_set(0..COVERAGE, 0..7),
             late: bool,
         ) {
             const FIRST: u64 = 1 << 33;
@@ -321,7 +332,7 @@ mod tests {
         }
 
         #[test]
-        fn no_sum_is_read_beyond_its_end(bytes in proptest::collection::vec(any::<u8>(), 0..40), number: u64) {
+        fn arbitrary_parity_messages_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40), number: u64) {
             if let Some(sum) = Parity::decode(number, &bytes) {
                 Solver::default().parity(&sum, |_| true);
             }

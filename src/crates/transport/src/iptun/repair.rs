@@ -1,11 +1,12 @@
-//! Lost datagrams come back by parity, where a path loses some (dataplane.md §3).
+//! Forward error correction for the IP tunnel on lossy paths (dataplane.md §3).
 //!
-//! Packets go as they always do. Who receives them counts the numbers that are missing and tells the sender how many get
-//! lost; the sender then sends sums of its last packets between them, as many as that loss asks for. Both are messages of
-//! their own inside the tunnel, which begin like no IP packet, and go only to peers that know them.
+//! Packets are sent unchanged. The receiver counts gaps in the message counters and reports the loss rate. The sender
+//! then inserts parity over its recent packets, in proportion to that loss. Loss reports and parity are separate
+//! messages inside the tunnel. Their first byte cannot start an IP packet, and they are sent only to peers that support
+//! them.
 
 use super::{
-    parity::{Parity, REACH, Solver, Window},
+    parity::{COVERAGE, Parity, Solver, Window},
     wireguard::{KEYPAIRS_MAX, MessageId},
 };
 use crate::recent::Recent;
@@ -14,41 +15,44 @@ use std::time::Duration;
 
 const PARITY: u8 = 1;
 const LOSS: u8 = 2;
-/// How often a peer is told of its loss, and for how long it goes by that.
-const TELL_INTERVAL: Duration = Duration::from_millis(250);
-const TOLD_FOR: Duration = Duration::from_secs(2);
-/// The last packets of a burst, and those that come one by one, have their sum after this time.
-const SUM_DELAY: Duration = Duration::from_millis(10);
+/// How often the receiver reports its loss rate, and how long the sender acts on a report.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+const REPORT_LIFETIME: Duration = Duration::from_secs(2);
+/// The longest time that a packet waits for parity. This covers the tail of a burst and isolated packets.
+const PARITY_DELAY: Duration = Duration::from_millis(10);
 const LOSS_UNIT: f64 = 65_535.0;
-/// Bytes of sums for each byte of packets: twice what gets lost, and so much times its root, for chance. A few packets in
-/// 10,000 stay lost then.
-const SPARE: f64 = 0.57;
-/// However many get lost.
-const SUMS_MAX: f64 = 0.5;
-/// Whoever sends more packets a second has none: they get lost where queues overflow, which parity would only fill.
+/// The ratio of parity bytes to packet bytes is `2 * loss + PARITY_MARGIN * sqrt(loss)`. The second term allows for
+/// random variation, and leaves a few packets in 10,000 unrecovered.
+const PARITY_MARGIN: f64 = 0.57;
+/// The highest ratio of parity bytes to packet bytes, however high the loss is.
+const PARITY_RATIO_MAX: f64 = 0.5;
+/// Above this many packets per second, no parity is sent. Such traffic loses packets to queue overflow, which parity
+/// would make worse.
 const RATE_MAX: f64 = 20_000.0;
-/// Around each message, with IPv4; and of a sum.
+/// The header overhead over IPv4 of a data message and of a parity message.
 const HEADERS_BYTES: usize = 60;
-const SUM_HEADERS_BYTES: usize = HEADERS_BYTES + 10;
-/// Sums are as long as the longest packet in them: smaller ones have their own, so that a call costs little beside a
-/// download.
+const PARITY_HEADERS_BYTES: usize = HEADERS_BYTES + 10;
+/// Packets up to this size get separate parity. A parity message is as long as the longest packet that it covers, so
+/// this keeps parity for a voice call cheap during a download.
 const SMALL_MAX_BYTES: usize = 512;
-/// A message is lost when so many later ones have arrived.
+/// A missing message counts as lost once this many later messages have arrived.
 const REORDERED_MAX: u64 = 64;
-/// So many lost ones among the last few say that the loss has changed.
+/// The loss estimate restarts if at least `CHANGED_AT` recent messages are lost at over three times the estimated rate.
+/// That rate is measured over at least `CHANGED_AMONG` messages.
 const CHANGED_AT: f64 = 4.0;
 const CHANGED_AMONG: f64 = 64.0;
 const LOSS_WINDOW: f64 = 128.0;
 const LOSS_MEMORY: f64 = 2048.0;
-/// A path that lost no more than this lately is a clean one.
+/// A path that recently lost fewer than this many messages counts as loss-free.
 const CLEAN_MAX_LOST: f64 = 2.0;
-/// The protocol takes late messages among the last 8,192 of each of its keys. Twice that, since only half is certain.
+/// The limits of duplicate detection for recovered packets. WireGuard accepts late messages among the last 8,192 of
+/// each keypair. The limits are doubled because `Recent` guarantees to hold only half of its capacity.
 const SESSIONS_MAX: usize = 2 * KEYPAIRS_MAX;
 const REPAIRED_MAX: usize = SESSIONS_MAX * 8192;
-/// Sessions whose packets are kept: the one in use, and the one before.
+/// The number of sessions whose packets are kept for recovery: the current session and the previous one.
 const SOLVED_SESSIONS: usize = 2;
 
-/// How many of the last messages got lost.
+/// Estimates the fraction of recent messages that were lost.
 #[derive(Debug, Default)]
 struct LossRate {
     messages: f64,
@@ -81,11 +85,11 @@ impl LossRate {
     }
 }
 
-/// Which of the last messages of a session arrived.
+/// A bitmap of which recent messages of a session have arrived.
 #[derive(Clone, Copy)]
 struct Seen {
     newest: u64,
-    /// The newest one is the lowest bit.
+    /// Bit n is set if message `newest - n` has arrived.
     bits: u64,
 }
 
@@ -102,58 +106,59 @@ impl Seen {
             loss.record(passed, passed - u64::from(gone.count_ones()));
             self.bits = self.bits << passed | 1;
         } else {
-            // The path was gone for a while, which says nothing of how it is.
+            // A gap this long is an outage, which says nothing about the path's usual loss rate.
             self.bits = u64::MAX;
         }
     }
 
     fn is_missing(self, number: u64) -> bool {
-        number < self.newest && number + REACH >= self.newest && self.bits >> (self.newest - number) & 1 == 0
+        number < self.newest && number + COVERAGE >= self.newest && self.bits >> (self.newest - number) & 1 == 0
     }
 }
 
-/// Of one session.
+/// The receiver's state for one WireGuard session.
 struct Arrivals {
     session: u32,
     seen: Seen,
     solver: Solver,
 }
 
-/// The sender's side.
+/// The sender's state, which decides when to send parity.
 #[derive(Default)]
 struct Sender {
     latest: Option<MessageId>,
-    /// Bytes of sums for each byte, as the peer's words ask for, and until when they count.
-    sums: f64,
+    /// The ratio of parity bytes to packet bytes that the peer's last loss report calls for. It applies until `until`.
+    parity_ratio: f64,
     until: Mono,
-    /// When it was told last, and packets since.
-    told_at: Mono,
+    /// When the last loss report arrived. `packets` counts the packets sent since then.
+    last_report_at: Mono,
     packets: u64,
     flows: [SizeClass; 2],
     row: u8,
 }
 
-/// Packets of about one size.
+/// The parity state for either the small or the large packets.
 #[derive(Default)]
 struct SizeClass {
     window: Window,
-    /// Bytes of sums that the packets have asked for.
+    /// The number of parity bytes that are due for the packets sent so far.
     owed: f64,
-    /// When the first packet left that is in no sum yet.
+    /// The send time of the oldest packet that no parity message covers yet.
     since: Option<Mono>,
 }
 
 impl SizeClass {
     fn next_bytes(&self) -> f64 {
-        (self.window.longest() + SUM_HEADERS_BYTES) as f64
+        (self.window.longest() + PARITY_HEADERS_BYTES) as f64
     }
 }
 
 impl Sender {
     fn on_report(&mut self, now: Mono, loss: f64) {
-        let is_fast = self.packets as f64 > RATE_MAX * (now - self.told_at).as_secs_f64();
-        self.sums = if is_fast { 0.0 } else { (2.0 * loss + SPARE * loss.sqrt()).min(SUMS_MAX) };
-        (self.until, self.told_at, self.packets) = (now + TOLD_FOR, now, 0);
+        let is_fast = self.packets as f64 > RATE_MAX * (now - self.last_report_at).as_secs_f64();
+        self.parity_ratio =
+            if is_fast { 0.0 } else { (2.0 * loss + PARITY_MARGIN * loss.sqrt()).min(PARITY_RATIO_MAX) };
+        (self.until, self.last_report_at, self.packets) = (now + REPORT_LIFETIME, now, 0);
     }
 
     fn sum(&mut self, flow: usize, now: Mono) -> Option<Vec<u8>> {
@@ -171,22 +176,23 @@ impl Sender {
     }
 }
 
-/// Of one peer. It stays when a handshake says that the peer knows this no more, for what is still on its way.
+/// The error correction state for one peer. It is kept when a handshake shows that the peer no longer supports error
+/// correction, because messages may still be in flight.
 pub(super) struct Repair {
-    pub peer_knows: bool,
+    pub peer_supports: bool,
     sender: Sender,
-    /// The latest session first.
+    /// The receiver's state for each session, newest first.
     arrivals: Vec<Arrivals>,
     loss: LossRate,
     reported_at: Option<Mono>,
-    /// Packets that were solved: the lost ones may only be late.
+    /// The packets that were recovered from parity. An original that was merely late is then dropped as a duplicate.
     repaired: Recent<MessageId>,
 }
 
 impl Default for Repair {
     fn default() -> Self {
         Self {
-            peer_knows: false,
+            peer_supports: false,
             sender: Sender::default(),
             arrivals: vec![],
             loss: LossRate::default(),
@@ -197,49 +203,51 @@ impl Default for Repair {
 }
 
 impl Repair {
-    /// A packet was sent as this message. The sum that is to follow it.
-    pub fn sent(&mut self, now: Mono, place: MessageId, packet: &[u8]) -> Option<Vec<u8>> {
+    /// Records that `packet` was sent in the given message. Returns the parity message to send next, if one is due.
+    pub fn sent(&mut self, now: Mono, message_id: MessageId, packet: &[u8]) -> Option<Vec<u8>> {
         let sender = &mut self.sender;
         sender.packets += 1;
-        if !self.peer_knows || now >= sender.until || sender.sums == 0.0 {
+        if !self.peer_supports || now >= sender.until || sender.parity_ratio == 0.0 {
             return None;
         }
-        if sender.latest.is_none_or(|latest| latest.index != place.index) {
+        if sender.latest.is_none_or(|latest| latest.index != message_id.index) {
             sender.flows = Default::default();
         }
-        sender.latest = Some(place);
+        sender.latest = Some(message_id);
         let at = usize::from(packet.len() > SMALL_MAX_BYTES);
         let flow = &mut sender.flows[at];
-        flow.window.push(now, place.number, packet);
+        flow.window.push(now, message_id.number, packet);
         flow.since.get_or_insert(now);
-        flow.owed += sender.sums * (packet.len() + HEADERS_BYTES) as f64;
+        flow.owed += sender.parity_ratio * (packet.len() + HEADERS_BYTES) as f64;
         if flow.owed >= flow.next_bytes() { sender.sum(at, now) } else { None }
     }
 
-    /// Whether a sum is of use in the message that has this place.
-    pub fn goes_with(&mut self, place: MessageId) -> bool {
-        let is_same = self.sender.latest.is_some_and(|latest| latest.index == place.index);
+    /// Returns whether parity may be sent with this message ID, which must belong to the same session as the covered
+    /// packets.
+    pub fn goes_with(&mut self, message_id: MessageId) -> bool {
+        let is_same = self.sender.latest.is_some_and(|latest| latest.index == message_id.index);
         if is_same {
-            self.sender.latest = Some(place);
+            self.sender.latest = Some(message_id);
         }
         is_same
     }
 
-    /// When [`Self::due`] has something to say, if nothing is sent before.
+    /// Returns when [`Self::due`] will have parity to send, unless another packet triggers the parity first.
     pub fn deadline(&self) -> Option<Mono> {
-        self.sender.flows.iter().filter_map(|flow| flow.since).min().map(|since| since + SUM_DELAY)
+        self.sender.flows.iter().filter_map(|flow| flow.since).min().map(|since| since + PARITY_DELAY)
     }
 
-    /// Sums whose time has come.
+    /// Returns the parity messages whose timers have expired.
     pub fn due(&mut self, now: Mono) -> Vec<Vec<u8>> {
-        let is_due = |flow: &SizeClass| flow.since.is_some_and(|since| since + SUM_DELAY <= now);
+        let is_due = |flow: &SizeClass| flow.since.is_some_and(|since| since + PARITY_DELAY <= now);
         let due: Vec<usize> = (0..self.sender.flows.len()).filter(|at| is_due(&self.sender.flows[*at])).collect();
         due.into_iter().filter_map(|at| self.sender.sum(at, now)).collect()
     }
 
-    /// Takes a message. Whether it is a packet that is to be delivered; `solved` gets lost ones, with zeros behind them.
-    pub fn arrived(&mut self, now: Mono, place: MessageId, message: &[u8], solved: &mut Vec<Vec<u8>>) -> bool {
-        let MessageId { index: session, number } = place;
+    /// Handles a decrypted message, and returns whether it is an IP packet to deliver. Appends recovered packets to
+    /// `solved`, with trailing zero padding.
+    pub fn arrived(&mut self, now: Mono, message_id: MessageId, message: &[u8], solved: &mut Vec<Vec<u8>>) -> bool {
+        let MessageId { index: session, number } = message_id;
         let at = self.arrivals.iter().position(|a| a.session == session).unwrap_or_else(|| {
             let seen = Seen { newest: number, bits: u64::MAX };
             self.arrivals.insert(0, Arrivals { session, seen, solver: Solver::default() });
@@ -249,41 +257,41 @@ impl Repair {
         });
         let Arrivals { seen, solver, .. } = &mut self.arrivals[at];
         seen.mark(number, &mut self.loss);
-        if self.repaired.contains(&place) {
+        if self.repaired.contains(&message_id) {
             return false;
         }
         let found = match message.split_first() {
             None => return false,
-            Some((&PARITY, rest)) if self.peer_knows => {
+            Some((&PARITY, rest)) if self.peer_supports => {
                 solver.forget(seen.newest);
                 let parity = Parity::decode(number, rest);
                 parity.map(|parity| solver.parity(&parity, |n| seen.is_missing(n))).unwrap_or_default()
             }
-            Some((&LOSS, &[high, low])) if self.peer_knows => {
+            Some((&LOSS, &[high, low])) if self.peer_supports => {
                 self.sender.on_report(now, f64::from(u16::from_be_bytes([high, low])) / LOSS_UNIT);
                 return false;
             }
-            // Sums come only after the peer was told of a loss.
-            Some(_) if self.reported_at.is_some_and(|at| now - at < 2 * TOLD_FOR) => {
+            // The peer sends parity only after a loss report, so packets are stored only then.
+            Some(_) if self.reported_at.is_some_and(|at| now - at < 2 * REPORT_LIFETIME) => {
                 solver.forget(seen.newest);
                 solver.arrived(number, message)
             }
             Some(_) => return true,
         };
         for (number, packet) in found {
-            let place = MessageId { index: session, number };
-            if seen.is_missing(number) && !self.repaired.contains(&place) {
-                self.repaired.insert(place);
+            let message_id = MessageId { index: session, number };
+            if seen.is_missing(number) && !self.repaired.contains(&message_id) {
+                self.repaired.insert(message_id);
                 solved.push(packet);
             }
         }
-        message[0] != PARITY || !self.peer_knows
+        message[0] != PARITY || !self.peer_supports
     }
 
-    /// What the peer is to be told of its loss. To be asked when a packet has arrived.
+    /// Returns the loss report to send to the peer, if one is due. Call this after receiving a packet.
     pub fn report(&mut self, now: Mono) -> Option<[u8; 3]> {
         let rate = self.loss.rate();
-        if !self.peer_knows || rate == 0.0 || self.reported_at.is_some_and(|at| now - at < TELL_INTERVAL) {
+        if !self.peer_supports || rate == 0.0 || self.reported_at.is_some_and(|at| now - at < REPORT_INTERVAL) {
             return None;
         }
         self.reported_at = Some(now);

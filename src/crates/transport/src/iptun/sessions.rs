@@ -1,4 +1,5 @@
-//! One WireGuard session with each peer: its addresses, what waits for its keys, and repair. Does no I/O.
+//! The WireGuard session with each peer: its addresses, the packets queued for a handshake, and error correction. This
+//! module does no I/O.
 
 use super::{
     outbox::Outbox,
@@ -16,32 +17,33 @@ use std::{
     time::Duration,
 };
 
-/// Initiations of all addresses between two ticks: each costs two key agreements before its sender is known.
+/// The limit on handshake initiations from all addresses between two ticks. Each initiation costs two Diffie-Hellman
+/// operations before its sender is known.
 pub(super) const MAX_INITIATIONS_PER_TICK: u32 = 200;
-/// Packets that wait for the keys of one peer; further ones are dropped.
+/// The number of packets that may wait for the handshake with one peer. Further packets are dropped.
 const WAITING_MAX: usize = 256;
-/// Packets are filled up to a multiple of this (whitepaper §5.4.6).
+/// Packets are padded to a multiple of this many bytes (WireGuard whitepaper §5.4.6).
 const PADDED_TO: usize = 16;
-/// Around a packet: IP, UDP, and header and tag of a data message.
+/// The overhead of each tunnelled packet: the IP and UDP headers, and WireGuard's header and authentication tag.
 const V4_OVERHEAD_BYTES: u32 = 20 + 8 + 16 + 16;
 const V6_OVERHEAD_BYTES: u32 = 40 + 8 + 16 + 16;
-/// IPv6 asks this of every link.
+/// The minimum MTU that IPv6 requires of every link.
 const INNER_MTU_MIN: u16 = 1280;
-/// Ticks after which a peer that was asked and not heard counts as silent: 10 s.
+/// A peer counts as silent once it has not responded to initiations for this many ticks (10 s).
 pub(super) const SILENT_TICKS: u32 = 40;
-/// In place of the second mac, which ends each handshake message. Receivers read it only where they have asked for a cookie
-/// (whitepaper §5.4.4); those that repair lost datagrams say so in it.
+/// Values of mac2, the last field of a handshake message. A receiver checks mac2 only after it has demanded a cookie
+/// (WireGuard whitepaper §5.4.4), so agents use the field to advertise support for error correction.
 const NO_COOKIE: [u8; MAC_BYTES] = [0; MAC_BYTES];
 const REPAIRS: [u8; MAC_BYTES] = *b"arctic repairs 1";
 
-/// What came of a datagram.
+/// The result of processing a received datagram.
 #[derive(Debug)]
 pub enum Received<'a> {
-    /// Part of the protocol's own talk.
+    /// A control message, such as a handshake, a keepalive or parity.
     Handled,
-    /// With zeros behind it.
+    /// A decrypted IP packet, with trailing zero padding.
     Packet(PeerId, &'a mut [u8]),
-    /// Not of a peer, not authentic, or seen before.
+    /// The datagram is from an unknown sender, failed authentication, or is a replay.
     Refused,
 }
 
@@ -51,63 +53,66 @@ struct Session {
     /// The peer's addresses in the order in which they are tried.
     addresses: Vec<IpAddr>,
     port: u16,
-    /// Of `addresses`, the one that is tried now.
-    trying: usize,
-    /// Initiations since the peer was last heard.
+    /// The index in `addresses` of the address that is being tried.
+    address_index: usize,
+    /// The number of initiations sent since the last authentic datagram from the peer.
     unanswered: u32,
-    /// Takes datagrams where none of the addresses does.
-    led_by: Option<SocketAddr>,
-    /// Ticks since it was asked, as long as it is not heard. Initiations do not tell: one of its own ends ours, also where
-    /// our answers do not reach it.
-    waited: u32,
-    /// Whence authentic datagrams came last.
-    heard: Option<Way>,
+    /// Where to send datagrams while none of the peer's own addresses works.
+    fallback_address: Option<SocketAddr>,
+    /// The number of ticks for which the peer has not responded. Counting initiations would not work: an initiation
+    /// from the peer stops ours, even if our responses never reach the peer.
+    silent_ticks: u32,
+    /// The path on which the last authentic datagram arrived.
+    last_path: Option<Way>,
     mtu: u16,
-    /// None: the peer never said that it knows this.
+    /// The error correction state, or `None` if the peer has never advertised support.
     repair: Option<Box<Repair>>,
 }
 
 impl Session {
-    /// Where datagrams go now.
+    /// Returns the path on which datagrams are currently sent.
     fn way(&self) -> Option<Way> {
-        let configured = || self.addresses.get(self.trying % self.addresses.len().max(1)).copied();
-        let led = self.led_by.map(Way::to);
-        self.heard.or(led).or_else(|| Some(Way::to(SocketAddr::new(configured()?, self.port))))
+        let configured = || self.addresses.get(self.address_index % self.addresses.len().max(1)).copied();
+        let fallback = self.fallback_address.map(Way::to);
+        self.last_path.or(fallback).or_else(|| Some(Way::to(SocketAddr::new(configured()?, self.port))))
     }
 
-    fn heard_from(&mut self, way: Way) {
-        self.heard = Some(way);
-        (self.unanswered, self.waited) = (0, 0);
+    fn on_authentic_datagram(&mut self, way: Way) {
+        self.last_path = Some(way);
+        (self.unanswered, self.silent_ticks) = (0, 0);
     }
 
-    /// What a handshake message says of the peer; one with a cookie says nothing.
-    fn heed(&mut self, handshake: &[u8]) {
+    /// Reads from a handshake message whether the peer supports error correction. A message with a cookie does not
+    /// tell.
+    fn read_capabilities(&mut self, handshake: &[u8]) {
         match (handshake.last_chunk(), &mut self.repair) {
-            (Some(&REPAIRS), repair) => repair.get_or_insert_default().peer_knows = true,
-            (Some(&NO_COOKIE), Some(repair)) => repair.peer_knows = false,
+            (Some(&REPAIRS), repair) => repair.get_or_insert_default().peer_supports = true,
+            (Some(&NO_COOKIE), Some(repair)) => repair.peer_supports = false,
             _ => {}
         }
     }
 
-    /// A second initiation without an answer goes to an address from the list, a third to the next one.
+    /// Records an initiation. If the previous one got no response, falls back from the last working path to the address
+    /// list, and after that moves to the next address.
     fn initiating(&mut self) {
-        if self.unanswered > 0 && !self.addresses.is_empty() && self.heard.take().is_none() {
-            self.trying = (self.trying + 1) % self.addresses.len();
+        if self.unanswered > 0 && !self.addresses.is_empty() && self.last_path.take().is_none() {
+            self.address_index = (self.address_index + 1) % self.addresses.len();
         }
         self.unanswered = self.unanswered.saturating_add(1);
     }
 
-    /// Nothing without keys. `padded`: with zeros up to so many bytes.
+    /// Encrypts and queues a payload, padded with zeros to `padded` bytes. Does nothing if there are no keys.
     fn seal(&mut self, now: Mono, payload: &[u8], padded: usize, out: &mut Outbox) -> Option<MessageId> {
-        let uncut_max = usize::from(self.mtu) + DATA_OVERHEAD_BYTES;
-        out.push(self.way()?, uncut_max, |bytes| self.peer.seal(now, payload, padded, bytes))
+        let unfragmented_max = usize::from(self.mtu) + DATA_OVERHEAD_BYTES;
+        out.push(self.way()?, unfragmented_max, |bytes| self.peer.seal(now, payload, padded, bytes))
     }
 
     fn seal_packet(&mut self, now: Mono, packet: &[u8], out: &mut Outbox) -> Option<MessageId> {
         self.seal(now, packet, packet.len().next_multiple_of(PADDED_TO).min(self.mtu.into()), out)
     }
 
-    /// Bytes that left: under new keys nobody knows the numbers of the old ones.
+    /// Sends a parity message and returns the number of bytes sent. Parity is dropped after a rekey, because its
+    /// counters refer to the old keys.
     fn send_parity(&mut self, now: Mono, parity: &[u8], out: &mut Outbox) -> u64 {
         let next = self.peer.next_message(now).zip(self.repair.as_mut());
         let leaves = next.is_some_and(|(id, repair)| repair.goes_with(id)) && self.seal(now, parity, 0, out).is_some();
@@ -125,24 +130,25 @@ pub struct Sessions {
     identity: Identity,
     cookies: CookieChecker,
     rng: Rng,
-    /// The wall clock at zero of the other one.
+    /// The wall-clock time at which the monotonic clock was zero.
     since_1970: Duration,
     mtu: u16,
     initiations: u32,
     peers: BTreeMap<PeerId, Session>,
     by_key: BTreeMap<StaticKey, PeerId>,
-    /// Whose handshakes and keys our indices name, or did at the last tick.
+    /// Maps each local WireGuard index to the peer whose handshake or keypair uses it. Unused indices are removed at
+    /// each tick.
     by_index: BTreeMap<u32, PeerId>,
     answered: BTreeSet<PeerId>,
-    /// Lost packets that came back.
+    /// Lost packets that were recovered from parity.
     repaired: Vec<(PeerId, Vec<u8>)>,
     parity_bytes: u64,
-    /// When parity is to be sent at the earliest, if no packet is.
+    /// The earliest time at which a parity timer of any peer expires.
     parity_due: Option<Mono>,
 }
 
 impl Sessions {
-    /// `rng` has to be from a good source: keys come of it.
+    /// Creates the session table. `rng` must be cryptographically secure, because it generates keys.
     pub fn new(key: &SigningKey, mtu: u16, rng: Rng, now: Mono, wall: UnixTime) -> Self {
         Self {
             identity: Identity::new(key.x25519_secret()),
@@ -161,7 +167,7 @@ impl Sessions {
         }
     }
 
-    /// Goes by a new list of peers; sessions of peers that are gone, or have another key, end at once.
+    /// Switches to a new list of peers. A session ends immediately if its peer was removed or has a new key.
     pub fn follow(&mut self, peers: &BTreeMap<PeerId, PeerPath>) {
         let is_same = |id: &PeerId, s: &Session| peers.get(id).is_some_and(|path| path.x25519_key.0 == s.peer.key);
         self.peers.retain(|id, session| is_same(id, session));
@@ -176,11 +182,11 @@ impl Sessions {
                     waiting: vec![],
                     addresses: vec![],
                     port: path.data_ports.iptun,
-                    trying: 0,
+                    address_index: 0,
                     unanswered: 0,
-                    led_by: None,
-                    waited: 0,
-                    heard: None,
+                    fallback_address: None,
+                    silent_ticks: 0,
+                    last_path: None,
                     mtu: self.mtu,
                     repair: None,
                 }
@@ -189,59 +195,60 @@ impl Sessions {
         }
     }
 
-    /// The addresses of a peer, in the order in which they are tried. One that seems to have moved is asked at its new one,
-    /// and its answer moves the session.
+    /// Sets a peer's addresses in the order in which they are tried. If the first address is new, sends an initiation
+    /// to it, and the response moves the session there.
     pub fn set_addresses(&mut self, peer: PeerId, addresses: Vec<IpAddr>, now: Mono, out: &mut Outbox) {
         if let Some(session) = self.peers.get_mut(&peer)
             && session.addresses != addresses
         {
             let is_new = addresses.first().is_some_and(|first| !session.addresses.contains(first));
             let way = addresses.first().map(|ip| Way::to(SocketAddr::new(*ip, session.port)));
-            (session.addresses, session.trying) = (addresses, 0);
-            if is_new && session.heard.is_some() {
+            (session.addresses, session.address_index) = (addresses, 0);
+            if is_new && session.last_path.is_some() {
                 self.initiate(peer, way, now, out);
             }
         }
     }
 
-    /// Where datagrams for a peer go while nothing is heard of it, instead of its addresses.
+    /// Sets the address to use instead of the peer's own addresses while nothing is received from the peer.
     pub fn lead(&mut self, peer: PeerId, to: Option<SocketAddr>) {
         if let Some(session) = self.peers.get_mut(&peer) {
-            session.led_by = to;
+            session.fallback_address = to;
         }
     }
 
-    /// The kernel sends nothing more from the address by which a way began, which is no longer this host's: from now on
-    /// it chooses one. The way that is left.
+    /// Stops using the local address of `way`, because this host no longer has that address. Returns the replacement
+    /// path, for which the kernel chooses the source address.
     pub fn leave(&mut self, way: Way) -> Way {
         let left = Way::to(way.remote);
-        self.peers.values_mut().filter(|s| s.heard == Some(way)).for_each(|s| s.heard = Some(left));
+        self.peers.values_mut().filter(|s| s.last_path == Some(way)).for_each(|s| s.last_path = Some(left));
         left
     }
 
-    /// Peers that do not answer, with the address that is tried first.
+    /// Returns the peers that do not respond to handshakes, each with its first address.
     pub fn silent(&self) -> impl Iterator<Item = (PeerId, SocketAddr)> {
-        let silent = self.peers.iter().filter(|(_, session)| session.waited >= SILENT_TICKS);
+        let silent = self.peers.iter().filter(|(_, session)| session.silent_ticks >= SILENT_TICKS);
         silent.filter_map(|(peer, s)| Some((*peer, SocketAddr::new(*s.addresses.first()?, s.port))))
     }
 
-    /// Begins a handshake with each peer that has no keys or old ones, so that the first packet finds some. One that did not
-    /// answer is asked again. So a peer whose initiations look old, as its clock is behind, gets keys too.
+    /// Starts a handshake with each peer whose keys are missing or old, so that the first packet need not wait. Peers
+    /// that have not responded are tried again. This also gives keys to a peer whose own initiations look like replays
+    /// because its clock is behind.
     pub fn greet(&mut self, peers: impl Iterator<Item = PeerId>, now: Mono, out: &mut Outbox) {
         for peer in peers {
             let Some(session) = self.peers.get(&peer).filter(|s| !s.peer.is_initiating()) else { continue };
-            if session.heard.is_none() || !session.peer.has_young_keys(now) {
+            if session.last_path.is_none() || !session.peer.has_young_keys(now) {
                 self.initiate(peer, None, now, out);
             }
         }
     }
 
-    /// Begins a new handshake, whatever the state of the old one. Whether the peer has an address.
+    /// Starts a new handshake, even if one is in progress. Returns whether the peer has an address.
     pub fn rekey(&mut self, peer: PeerId, now: Mono, out: &mut Outbox) -> bool {
         self.initiate(peer, None, now, out).is_some()
     }
 
-    /// `to`: instead of where its datagrams go now.
+    /// Sends a handshake initiation to `to`, or on the peer's current path if `to` is `None`.
     fn initiate(&mut self, peer: PeerId, to: Option<Way>, now: Mono, out: &mut Outbox) -> Option<()> {
         self.peers.get(&peer)?.way()?;
         let index = self.new_index(peer);
@@ -249,7 +256,7 @@ impl Sessions {
         let since_1970 = self.since_1970 + now.since_start();
         let mut initiation = session.peer.initiate(now, since_1970, &self.identity, index, &mut self.rng)?;
         session.initiating();
-        tell_of_repair(&mut initiation);
+        advertise_repair(&mut initiation);
         out.push_alone(to.or(session.way())?, &initiation);
         Some(())
     }
@@ -264,19 +271,20 @@ impl Sessions {
         }
     }
 
-    /// Peers that have answered a handshake since this was asked last, and where they are.
+    /// Returns the peers that responded to a handshake since the last call, each with its address and tunnel MTU.
     pub fn take_answered(&mut self) -> impl Iterator<Item = (PeerId, SocketAddr, u16)> + '_ {
         let answered = std::mem::take(&mut self.answered);
         answered.into_iter().filter_map(|peer| {
             let session = self.peers.get(&peer)?;
-            Some((peer, session.heard?.remote, session.mtu))
+            Some((peer, session.last_path?.remote, session.mtu))
         })
     }
 
-    /// The largest packet for each peer that was heard, by the largest one that `path_mtu` says its way takes.
+    /// Updates the tunnel MTU of each peer that has a working path. `path_mtu` returns the outer MTU towards an
+    /// address.
     pub fn measure(&mut self, path_mtu: impl Fn(SocketAddr) -> Option<u32>) {
         for session in self.peers.values_mut() {
-            let Some(way) = session.heard else { continue };
+            let Some(way) = session.last_path else { continue };
             let headers = if way.remote.is_ipv4() { V4_OVERHEAD_BYTES } else { V6_OVERHEAD_BYTES };
             let Some(outer) = path_mtu(way.remote) else { continue };
             let inner = u16::try_from(outer.saturating_sub(headers)).unwrap_or(u16::MAX);
@@ -284,12 +292,12 @@ impl Sessions {
         }
     }
 
-    /// The largest packet that reaches a peer without fragments outside.
+    /// Returns the size in bytes of the largest packet that reaches a peer without outer fragmentation.
     pub fn mtu(&self, peer: PeerId) -> Option<u16> {
         self.peers.get(&peer).map(|session| session.mtu)
     }
 
-    /// Sends a packet to a peer; it waits for the handshake if there is no session. Whether the peer has an address.
+    /// Sends a packet to a peer, or queues it until the handshake completes. Returns whether the peer has an address.
     pub fn send(&mut self, peer: PeerId, packet: &[u8], now: Mono, out: &mut Outbox) -> bool {
         let Some(session) = self.peers.get_mut(&peer).filter(|s| s.way().is_some()) else { return false };
         let Some(id) = session.seal_packet(now, packet, out) else {
@@ -306,12 +314,12 @@ impl Sessions {
         true
     }
 
-    /// When [`Self::repair`] is to be called.
+    /// Returns when [`Self::repair`] must be called next.
     pub fn parity_due(&self) -> Option<Mono> {
         self.parity_due
     }
 
-    /// Sends the parity of packets after which no others came.
+    /// Sends parity for packets that no further packets followed in time.
     pub fn repair(&mut self, now: Mono, out: &mut Outbox) {
         if self.parity_due.is_none_or(|due| due > now) {
             return;
@@ -324,23 +332,23 @@ impl Sessions {
         self.parity_due = self.peers.values().filter_map(|s| s.repair.as_ref()?.deadline()).min();
     }
 
-    /// Packets that were lost and have come back.
+    /// Returns the lost packets that were recovered from parity since the last call.
     pub fn take_repaired(&mut self) -> Vec<(PeerId, Vec<u8>)> {
         std::mem::take(&mut self.repaired)
     }
 
-    /// Bytes of parity that were sent since this was asked last.
+    /// Returns the number of parity bytes sent since the last call.
     pub fn take_parity_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.parity_bytes)
     }
 
-    /// What time asks for: retries, new keys, keepalives. To be called several times a second.
+    /// Runs the timers for handshake retries, rekeying and keepalives. Call this several times per second.
     pub fn tick(&mut self, now: Mono, wall: UnixTime, out: &mut Outbox) {
         (self.initiations, self.since_1970) = (0, wall_at_zero(now, wall));
         let mut initiating = vec![];
         for (id, session) in &mut self.peers {
-            if session.unanswered > 0 && session.heard.is_none() {
-                session.waited = session.waited.saturating_add(1);
+            if session.unanswered > 0 && session.last_path.is_none() {
+                session.silent_ticks = session.silent_ticks.saturating_add(1);
             }
             match session.peer.tick(now) {
                 Some(Due::Initiation) => initiating.push(*id),
@@ -355,7 +363,8 @@ impl Sessions {
         initiating.into_iter().for_each(|peer| _ = self.initiate(peer, None, now, out));
     }
 
-    /// Opens it in its place. Lost packets that come back with it are for [`Self::take_repaired`].
+    /// Handles a datagram and decrypts it in place. Any lost packets that it recovers are available from
+    /// [`Self::take_repaired`].
     pub fn receive<'a>(&mut self, way: Way, datagram: &'a mut [u8], now: Mono, out: &mut Outbox) -> Received<'a> {
         let Some(message) = Message::read(datagram) else { return Received::Refused };
         if let Message::Initiation { sender } | Message::Response { sender, .. } = message {
@@ -377,7 +386,8 @@ impl Sessions {
         handled.map_or(Received::Refused, |()| Received::Handled)
     }
 
-    /// It may be an old one to an agent that was restarted: it is answered where it came from, and moves nothing.
+    /// Responds to an initiation at its source address. The session's path does not change, because after a restart the
+    /// agent cannot detect a replayed initiation.
     fn on_initiation(&mut self, way: Way, sender: u32, datagram: &[u8], now: Mono, out: &mut Outbox) -> Option<()> {
         if self.initiations >= MAX_INITIATIONS_PER_TICK {
             return None;
@@ -388,10 +398,10 @@ impl Sessions {
         let index = self.new_index(peer);
         let session = self.peers.get_mut(&peer)?;
         let mut response = session.peer.respond(now, initiation, index, sender)?;
-        session.heed(datagram);
-        // Who did not say it is answered as ever.
-        if session.repair.as_ref().is_some_and(|repair| repair.peer_knows) {
-            tell_of_repair(&mut response);
+        session.read_capabilities(datagram);
+        // A peer that did not advertise error correction gets a standard WireGuard response.
+        if session.repair.as_ref().is_some_and(|repair| repair.peer_supports) {
+            advertise_repair(&mut response);
         }
         out.push_alone(way, &response);
         Some(())
@@ -408,8 +418,8 @@ impl Sessions {
         let peer = *self.by_index.get(&index)?;
         let session = self.peers.get_mut(&peer)?;
         session.peer.take_response(now, index, sender, datagram)?;
-        session.heard_from(way);
-        session.heed(datagram);
+        session.on_authentic_datagram(way);
+        session.read_capabilities(datagram);
         self.answered.insert(peer);
         session.seal(now, &[], 0, out);
         session.send_waiting(now, out);
@@ -431,7 +441,7 @@ impl Sessions {
         let peer = *self.by_index.get(&id.index)?;
         let session = self.peers.get_mut(&peer)?;
         let payload = session.peer.open(now, id, datagram)?;
-        session.heard_from(way);
+        session.on_authentic_datagram(way);
         session.send_waiting(now, out);
         let mut is_packet = !payload.is_empty();
         if let Some(repair) = &mut session.repair {
@@ -454,7 +464,7 @@ fn wall_at_zero(now: Mono, wall: UnixTime) -> Duration {
     Duration::from_millis(wall.as_ms()).saturating_sub(now.since_start())
 }
 
-fn tell_of_repair(handshake: &mut [u8]) {
+fn advertise_repair(handshake: &mut [u8]) {
     if let Some(cookie @ &mut NO_COOKIE) = handshake.last_chunk_mut() {
         *cookie = REPAIRS;
     }

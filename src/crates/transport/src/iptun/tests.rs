@@ -1,4 +1,4 @@
-//! The machines of the tunnel against each other, without a kernel.
+//! Tests that connect the tunnel's state machines to each other, without a kernel.
 
 mod costs;
 mod repair;
@@ -52,12 +52,12 @@ fn path(n: u8) -> PeerPath {
     }
 }
 
-/// The wall clock.
+/// Returns the simulated wall-clock time.
 fn wall(now: Mono) -> UnixTime {
     UnixTime::from_secs(1_800_000_000).plus(now.since_start())
 }
 
-/// Of a peer that knows one other, and where that is.
+/// Returns the sessions of peer `own`, which knows peer `other` and its address.
 fn sessions(own: u8, other: u8, now: Mono, wall: UnixTime) -> Sessions {
     let mut seed = [own; 32];
     seed[..8].copy_from_slice(&wall.as_ms().to_be_bytes());
@@ -73,14 +73,14 @@ struct Outgoing {
     datagram: Vec<u8>,
 }
 
-/// What leaves when something is done.
+/// Runs `work` and returns the datagrams that it sends.
 fn sent<T>(work: impl FnOnce(&mut Outbox) -> T) -> Vec<Outgoing> {
     let mut out = Outbox::default();
     work(&mut out);
     out.datagrams().map(|(way, datagram)| Outgoing { way, datagram: datagram.to_vec() }).collect()
 }
 
-/// What came of a datagram.
+/// The result of delivering a datagram.
 #[derive(Debug)]
 struct Arrival {
     is_refused: bool,
@@ -98,7 +98,8 @@ fn arrive(at: &mut Sessions, from: Way, datagram: &[u8], now: Mono) -> Arrival {
     Arrival { is_refused, packet, answers }
 }
 
-/// Snapshot of peer `local`: all of `peers` know each other, services go from each of `sources` to `target`.
+/// Returns the forwarding snapshot of peer `local`. All `peers` know each other, and each of `sources` has a service to
+/// `target`.
 fn snapshot(
     local: u8,
     peers: &[u8],
@@ -151,7 +152,7 @@ fn gate(local: u8, forwarding: Forwarding) -> Gate {
     gate
 }
 
-/// Sources 1 and 2, exit 3.
+/// The gates of source peers 1 and 2, and of target peer 3.
 struct Three {
     one: Gate,
     two: Gate,
@@ -165,7 +166,7 @@ impl Three {
         Self { one: of(1), two: of(2), exit: of(3), now: Mono::default() }
     }
 
-    /// What the exit gives its kernel of a packet that a client of peer 1 sent.
+    /// Sends a client's packet from peer 1, and returns the packet that the target peer writes to its TUN device.
     fn there(&mut self, packet: &[u8]) -> Result<Vec<u8>, Stop> {
         let mut packet = packet.to_vec();
         self.one.take_from_device(&mut packet, self.now)?;
@@ -174,7 +175,7 @@ impl Three {
         Ok(packet)
     }
 
-    /// What the kernel of peer 1 is given of a packet that the kernel of the exit gave.
+    /// Sends a reply from the target peer's TUN device, and returns the packet that peer 1 writes to its TUN device.
     fn back(&mut self, packet: &[u8]) -> Result<Vec<u8>, Stop> {
         let mut packet = packet.to_vec();
         let passed = self.exit.take_from_device(&mut packet, self.now)?;
@@ -188,7 +189,7 @@ fn refused(reason: TunnelRefusal) -> impl Fn(&Stop) -> bool {
     move |stop| matches!(stop, Stop::Refused { reason: found, .. } if *found == reason)
 }
 
-/// A packet with correct checksums; ports stand at the beginning of `payload`.
+/// Builds a packet with correct checksums. `payload` includes the transport header.
 fn packet(protocol: u8, source: IpAddr, dest: IpAddr, payload: &[u8]) -> Vec<u8> {
     let mut packet = match (source, dest) {
         (IpAddr::V4(s), IpAddr::V4(d)) => {
@@ -208,7 +209,7 @@ fn packet(protocol: u8, source: IpAddr, dest: IpAddr, payload: &[u8]) -> Vec<u8>
             p.extend(d.octets());
             p
         }
-        _ => panic!("one family"),
+        _ => panic!("both addresses must be of the same family"),
     };
     let at = packet.len();
     packet.extend(payload);
@@ -234,7 +235,7 @@ fn ones(bytes: &[u8], start: u32) -> u16 {
     sum as u16
 }
 
-/// All ones if the checksum of the transport is right.
+/// Returns 0xffff if the packet's transport checksum is correct.
 fn transport_sum(packet: &[u8]) -> u16 {
     let (protocol, head, addresses) =
         if packet[0] >> 4 == 4 { (packet[9], 20, &packet[12..20]) } else { (packet[6], 40, &packet[8..40]) };
@@ -260,7 +261,7 @@ fn ends(packet: &[u8]) -> (IpAddr, IpAddr) {
     (header.source, header.dest)
 }
 
-/// The packet with its ends exchanged, as a server answers.
+/// Builds a server's UDP reply to `packet` by swapping its addresses and ports.
 fn answer(packet: &[u8], text: &[u8]) -> Vec<u8> {
     let (source, dest) = ends(packet);
     let at = Header::parse(packet).unwrap().transport;
@@ -272,7 +273,7 @@ const V4: (Option<&str>, Option<&str>) = (Some("10.1.0.0/16"), Some("10.9.0.0/16
 const V6: (Option<&str>, Option<&str>) = (None, Some("fd09::/16"));
 
 #[test]
-fn a_packet_crosses_under_an_alias_and_its_reply_comes_back_as_if_sent_directly() {
+fn a_request_gets_an_alias_and_its_reply_gets_the_client_address_back() {
     for (client, server) in [("10.1.0.2", "10.9.0.2"), ("fd01::2", "fd09::2")] {
         let mut three = Three::new(&[V4, V6]);
         let there = three.there(&udp(client, server, 5000, 53, b"question")).unwrap();
@@ -286,7 +287,7 @@ fn a_packet_crosses_under_an_alias_and_its_reply_comes_back_as_if_sent_directly(
 }
 
 #[test]
-fn clients_of_two_peers_with_one_address_are_kept_apart() {
+fn clients_with_the_same_address_on_two_peers_are_kept_apart() {
     let mut three = Three::new(&[V4]);
     let sent = udp("10.1.0.2", "10.9.0.2", 5000, 53, b"x");
     let (mut first, mut second) = (sent.clone(), sent.clone());
@@ -298,13 +299,13 @@ fn clients_of_two_peers_with_one_address_are_kept_apart() {
         assert_eq!(three.exit.take_from_device(&mut back, three.now).unwrap().peer, id(n));
         assert_eq!(ends(&back).1, ip("10.1.0.2"));
     }
-    // Neither knows the other's flow.
+    // Peer 2 does not know peer 1's flow.
     let mut stray = answer(&sent, b"y");
     assert!(three.two.take_from_peer(id(3), &mut stray, three.now).is_err());
 }
 
 #[test]
-fn the_exit_takes_only_what_a_route_of_the_sender_covers() {
+fn the_target_peer_accepts_only_packets_that_match_the_senders_routes() {
     use TunnelRefusal::*;
     let sent = |source: &str, dest: &str, port| udp(source, dest, 5000, port, b"x");
     let cases = [
@@ -331,7 +332,7 @@ fn the_exit_takes_only_what_a_route_of_the_sender_covers() {
 }
 
 #[test]
-fn a_route_for_everything_does_not_lead_to_another_peers_clients() {
+fn a_default_route_does_not_reach_the_clients_of_another_peer() {
     let mut three = Three::new(&[(None, Some("0.0.0.0/0"))]);
     let there = three.there(&udp("10.1.0.2", "10.9.0.2", 5000, 53, b"x")).unwrap();
     let alias = ends(&there).0.to_string();
@@ -341,7 +342,7 @@ fn a_route_for_everything_does_not_lead_to_another_peers_clients() {
 }
 
 #[test]
-fn only_replies_to_what_was_sent_come_back() {
+fn only_replies_to_known_flows_pass() {
     let mut three = Three::new(&[V4]);
     let there = three.there(&udp("10.1.0.2", "10.9.0.2", 5000, 53, b"x")).unwrap();
     let alias = ends(&there).0.to_string();
@@ -349,14 +350,14 @@ fn only_replies_to_what_was_sent_come_back() {
         let stop = three.exit.take_from_device(&mut stray.clone(), three.now).unwrap_err();
         assert!(refused(TunnelRefusal::NoFlow)(&stop), "{stop:?}");
     }
-    // A target that makes up replies is no better: it has no service of its own to the source.
+    // The source peer drops a forged reply too, because the target peer has no service to it.
     let mut made_up = udp("10.9.0.3", "10.1.0.2", 53, 5000, b"x");
     let stop = three.one.take_from_peer(id(3), &mut made_up, three.now).unwrap_err();
     assert!(refused(TunnelRefusal::UnknownService)(&stop), "{stop:?}");
 }
 
 #[test]
-fn a_ping_and_protocols_without_ports_cross_too() {
+fn ping_and_protocols_without_ports_pass() {
     let mut three = Three::new(&[V4, V6]);
     for (client, server, protocol, request, reply) in
         [("10.1.0.2", "10.9.0.2", ICMP, 8, 0), ("fd01::2", "fd09::2", ICMP_V6, 128, 129)]
@@ -368,7 +369,7 @@ fn a_ping_and_protocols_without_ports_cross_too() {
         let back = three.back(&echo(reply, ip(server), alias)).unwrap();
         assert_eq!(back, echo(reply, ip(server), ip(client)));
         let other = [reply, 0, 0, 0, 0x12, 0x35, 0, 1];
-        assert!(three.back(&packet(protocol, ip(server), alias, &other)).is_err(), "of another ping");
+        assert!(three.back(&packet(protocol, ip(server), alias, &other)).is_err(), "the reply belongs to another ping");
     }
     let there = three.there(&packet(GRE, ip("10.1.0.2"), ip("10.9.0.2"), b"anything")).unwrap();
     let back = three.back(&packet(GRE, ip("10.9.0.2"), ends(&there).0, b"something")).unwrap();
@@ -376,7 +377,7 @@ fn a_ping_and_protocols_without_ports_cross_too() {
 }
 
 #[test]
-fn an_error_about_a_packet_reaches_its_sender_with_the_packet_as_sent() {
+fn an_icmp_error_reaches_the_client_and_quotes_the_original_packet() {
     for (client, server, router) in [("10.1.0.2", "10.9.0.2", "10.9.9.1"), ("fd01::2", "fd09::2", "fd0a::1")] {
         let mut three = Three::new(&[V4, V6]);
         let sent = udp(client, server, 5000, 53, b"question");
@@ -388,12 +389,12 @@ fn an_error_about_a_packet_reaches_its_sender_with_the_packet_as_sent() {
         let back = three.back(&error(ends(&there).0, &there)).unwrap();
         assert_eq!(back, error(ip(client), &sent));
         let other = three.back(&error(ends(&there).0, &udp(server, client, 1, 2, b"")));
-        assert!(other.is_err(), "about a packet that was not sent");
+        assert!(other.is_err(), "the error quotes a packet that was never sent");
     }
 }
 
 #[test]
-fn a_clients_error_about_a_reply_reaches_the_server_about_the_reply_it_sent() {
+fn a_clients_icmp_error_reaches_the_server_and_quotes_the_original_reply() {
     for (client, server) in [("10.1.0.2", "10.9.0.2"), ("fd01::2", "fd09::2")] {
         let mut three = Three::new(&[V4, V6]);
         let there = three.there(&udp(client, server, 5000, 53, b"question")).unwrap();
@@ -409,7 +410,7 @@ fn a_clients_error_about_a_reply_reaches_the_server_about_the_reply_it_sent() {
 }
 
 #[test]
-fn fragments_follow_their_first_one() {
+fn later_fragments_are_translated_like_the_first() {
     let mut three = Three::new(&[V4]);
     let whole = udp("10.1.0.2", "10.9.0.2", 5000, 53, &[7; 64]);
     let part = |whole: &[u8], from: usize, to: usize, last: bool| {
@@ -425,7 +426,7 @@ fn fragments_follow_their_first_one() {
     let first = three.there(&part(&whole, 0, 40, false)).unwrap();
     let later = three.there(&part(&whole, 40, 72, true)).unwrap();
     assert_eq!(ends(&first), ends(&later));
-    // Put together they have the checksum of the whole.
+    // The reassembled datagram has a valid checksum.
     let mut together = first.clone();
     together.extend(&later[20..]);
     assert_eq!(transport_sum(&together), 0xffff);
@@ -437,7 +438,7 @@ fn fragments_follow_their_first_one() {
 }
 
 #[test]
-fn packets_with_a_route_of_their_own_are_refused() {
+fn rejects_source_routed_packets() {
     let mut options = udp("10.1.0.2", "10.9.0.2", 5000, 53, b"x");
     options[0] = 0x47;
     options.splice(20..20, [131, 7, 4, 10, 9, 0, 9, 0]);
@@ -451,7 +452,7 @@ fn packets_with_a_route_of_their_own_are_refused() {
 }
 
 #[test]
-fn flows_and_aliases_are_bounded_and_the_idle_ones_go_first() {
+fn flow_and_alias_tables_are_bounded_and_evict_idle_entries_first() {
     let (mut flows, now) = (Flows::default(), Mono::default());
     let flow = Flow { peer: id(1), service: service_of(1), client: ip("10.1.0.2"), snapshot: 1 };
     let key = |n: u32| FlowKey {
@@ -462,7 +463,7 @@ fn flows_and_aliases_are_bounded_and_the_idle_ones_go_first() {
     };
     for n in 0..3 * MAX_FLOWS as u32 {
         flows.insert(key(n), flow, now);
-        assert_eq!(flows.get(&key(0), now), Some(flow), "one in use stays, at {n}");
+        assert_eq!(flows.get(&key(0), now), Some(flow), "an active flow was evicted at {n}");
     }
     assert!(flows.len() <= MAX_FLOWS);
     assert_eq!(flows.get(&key(1), now), None);
@@ -475,14 +476,14 @@ fn flows_and_aliases_are_bounded_and_the_idle_ones_go_first() {
         assert_eq!(aliases.client(alias), Some((id(1), client(n))));
     }
     assert_eq!((aliases.existing(id(1), client(9)), aliases.existing(id(1), client(10)).is_some()), (None, true));
-    assert!(aliases.of(id(2), client(0), now).is_some(), "another peer has room of its own");
+    assert!(aliases.of(id(2), client(0), now).is_some(), "each peer has its own limit");
     aliases.forget_peer(id(1));
     assert_eq!(aliases.existing(id(1), client(100)), None);
     assert!(aliases.existing(id(2), client(0)).is_some());
 }
 
 #[test]
-fn a_peer_that_is_gone_has_no_flows_left() {
+fn removing_a_peer_removes_its_flows() {
     let mut three = Three::new(&[V4]);
     let there = three.there(&udp("10.1.0.2", "10.9.0.2", 5000, 53, b"x")).unwrap();
     three.exit.follow(Arc::new(snapshot(3, &[2, 3], &[2], 3, &[V4])));
@@ -492,7 +493,7 @@ fn a_peer_that_is_gone_has_no_flows_left() {
 
 proptest! {
     #[test]
-    fn rewritten_addresses_keep_every_checksum(seed in any::<[u8; 32]>(), len in 0usize..200, v4 in any::<bool>()) {
+    fn rewriting_addresses_keeps_all_checksums_valid(seed in any::<[u8; 32]>(), len in 0usize..200, v4 in any::<bool>()) {
         let mut rng = Rng::from_seed(seed);
         let mut address = || if v4 { IpAddr::from(rng.bytes::<4>()) } else { IpAddr::from(rng.bytes::<16>()) };
         let (source, dest, other) = (address(), address(), address());
@@ -506,7 +507,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_break_the_gate(bytes in proptest::collection::vec(any::<u8>(), 0..120), v6 in any::<bool>()) {
+    fn arbitrary_packets_do_not_panic_the_gate(bytes in proptest::collection::vec(any::<u8>(), 0..120), v6 in any::<bool>()) {
         let mut three = Three::new(&[(None, Some("0.0.0.0/0")), (None, Some("::/0"))]);
         let mut bytes = bytes;
         if let Some(first) = bytes.first_mut() {
@@ -518,7 +519,7 @@ proptest! {
 }
 
 #[test]
-fn too_big_packets_are_answered_as_by_a_router() {
+fn an_oversized_packet_gets_an_icmp_packet_too_big_error() {
     for (client, server) in [("10.1.0.2", "10.9.0.2"), ("fd01::2", "fd09::2")] {
         let sent = udp(client, server, 5000, 53, &[1; 1380]);
         let header = Header::parse(&sent).unwrap();
@@ -529,12 +530,15 @@ fn too_big_packets_are_answered_as_by_a_router() {
         assert_eq!(error[at..at + 2], if at == 20 { [3, 4] } else { [2, 0] });
         assert_eq!(error[mtu..mtu + 2], 1300u16.to_be_bytes());
         assert!(sent.starts_with(&error[quote..]));
-        assert!(too_big(&error, &Header::parse(&error).unwrap(), 1300).is_none(), "no error about an error");
+        assert!(
+            too_big(&error, &Header::parse(&error).unwrap(), 1300).is_none(),
+            "an ICMP error must not cause another error"
+        );
     }
 }
 
 #[test]
-fn datagrams_of_a_flow_follow_its_service_to_another_target() {
+fn a_flow_moves_when_its_service_gets_another_target_peer() {
     let routes = [(None, Some("10.2.0.0/16"))];
     let mut source = gate(1, snapshot(1, &[1, 2, 3], &[1], 3, &routes));
     let sent_to = |gate: &mut Gate| {
@@ -547,15 +551,15 @@ fn datagrams_of_a_flow_follow_its_service_to_another_target() {
 }
 
 #[test]
-fn what_holds_for_a_packet_holds_for_the_next_one_only_if_nothing_differs_but_its_data() {
+fn the_cached_verdict_applies_only_if_just_the_payload_differs() {
     let mut three = Three::new(&[(Some("10.1.0.0/16"), Some("10.9.0.0/16"))]);
     let ask = |port, data: &[u8]| udp("10.1.0.2", "10.9.0.1", 5000, port, data);
     let alias = Header::parse(&three.there(&ask(53, b"one")).unwrap()).unwrap().source;
     assert_eq!(three.there(&ask(53, b"another")), Ok(udp(&alias.to_string(), "10.9.0.1", 5000, 53, b"another")));
-    assert!(three.there(&ask(51840, b"one")).is_err(), "a port of the agent");
+    assert!(three.there(&ask(51840, b"one")).is_err(), "the destination is a port of the agent");
     three.there(&ask(53, b"one")).unwrap();
-    assert!(three.exit.take_from_peer(id(4), &mut ask(53, b"one"), three.now).is_err(), "a peer without a service");
+    assert!(three.exit.take_from_peer(id(4), &mut ask(53, b"one"), three.now).is_err(), "the peer has no service");
     three.there(&ask(53, b"one")).unwrap();
     three.exit.follow(Arc::new(snapshot(3, &[1, 2, 3], &[2], 3, &[])));
-    assert!(three.there(&ask(53, b"one")).is_err(), "its service is gone");
+    assert!(three.there(&ask(53, b"one")).is_err(), "the service was removed");
 }

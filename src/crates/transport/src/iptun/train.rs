@@ -1,42 +1,43 @@
-//! Frames of the device: datagrams of one UDP flow cross it together and are cut, or joined, here, so that the kernel
-//! takes the way through its firewall once for all of them (`virtio_net_hdr`: virtio 1.2 §5.1.6).
+//! UDP GSO and GRO on the TUN device. Several datagrams of one UDP flow cross the device as one frame, which this
+//! module segments or coalesces. The kernel then runs its firewall once for the whole frame (`virtio_net_hdr`, virtio
+//! 1.2 §5.1.6).
 
 use super::gate::TunnelRefusal::{self, Malformed};
 use arctic_core::wire::ip::{UDP, checksum, fold, sum_of};
 
-/// What goes before the packet in each frame.
+/// The size of the `virtio_net_hdr` that precedes the packet in each frame.
 pub(super) const FRAME_HEADER_BYTES: usize = 10;
-/// The largest frame.
+/// The size of the largest frame on the TUN device.
 pub const FRAME_MAX_BYTES: usize = FRAME_HEADER_BYTES + 65_535;
 const NEEDS_CHECKSUM: u8 = 1;
 const WHOLE: u8 = 0;
 const UDP_SEGMENTS: u8 = 5;
 const UDP_HEADER_BYTES: usize = 8;
-/// Of the checksum, in a UDP header.
+/// The offset of the checksum in a UDP header.
 const UDP_CHECKSUM: u16 = 6;
 const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
-/// "Don't fragment", and no fragment.
-const WHOLE_FOR_GOOD: [u8; 2] = [0x40, 0];
-/// No fragment, but the way may make some of it.
-const WHOLE_SO_FAR: [u8; 2] = [0, 0];
-/// What the kernel cuts one frame into at most (`UDP_MAX_SEGMENTS`).
+/// The IPv4 flags and fragment offset of an unfragmented packet with Don't Fragment set.
+const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
+/// The IPv4 flags and fragment offset of an unfragmented packet that routers may fragment.
+const MAY_FRAGMENT: [u8; 2] = [0, 0];
+/// The most segments that the kernel accepts in one frame (`UDP_MAX_SEGMENTS`).
 const JOINED_MAX: usize = 64;
-/// Frames that are looked at for the flow of a datagram, the latest first.
+/// The number of most recent frames that are searched for a datagram's flow.
 const OPEN_MAX: usize = 8;
 
-/// The packets of one frame.
+/// Splits one frame from the TUN device into its packets.
 pub struct Pieces<'a> {
     packet: &'a mut [u8],
-    /// Where the UDP header is, and how much of its data each packet has. None: one packet as it is.
+    /// The offset of the UDP header and the payload size of each segment, or `None` if the frame is a single packet.
     cut: Option<(usize, usize)>,
-    /// Where the data of the next packet begins; the packet's end when there is none.
+    /// The offset of the next segment's payload, or the packet's length after the last segment.
     at: usize,
     number: u16,
 }
 
 impl<'a> Pieces<'a> {
-    /// Completes a checksum that was left to us.
+    /// Parses a frame, and completes the checksum if the kernel offloaded it.
     pub fn of(frame: &'a mut [u8]) -> Result<Self, TunnelRefusal> {
         let (header, packet) = frame.split_first_chunk_mut::<FRAME_HEADER_BYTES>().ok_or(Malformed)?;
         let [flags, kind, _, _, size @ .., s0, s1, o0, o1] = *header;
@@ -63,7 +64,7 @@ impl<'a> Pieces<'a> {
         Ok(Self { packet, cut, at, number: 0 })
     }
 
-    /// Writes the next packet to the beginning of `to`; gives its length, none when there are no more.
+    /// Writes the next packet to the start of `to` and returns its length. Returns `None` after the last packet.
     pub fn next_into(&mut self, to: &mut [u8]) -> Option<usize> {
         let rest = self.packet.get(self.at..).filter(|rest| !rest.is_empty())?;
         let Some((udp, size)) = self.cut else {
@@ -94,7 +95,8 @@ fn header_bytes(packet: &[u8]) -> Result<usize, TunnelRefusal> {
     }
 }
 
-/// Makes all lengths those of the packet as it is, and its checksum field 0. The `number`-th of its frame.
+/// Sets the IP and UDP length fields to the packet's actual length, and zeroes the UDP checksum. `number` is the
+/// segment's index in its frame, and is added to the IPv4 ID.
 fn set_lengths(packet: &mut [u8], udp: usize, number: u16) {
     let len = packet.len();
     if packet[0] >> 4 == 4 {
@@ -111,26 +113,27 @@ fn set_lengths(packet: &mut [u8], udp: usize, number: u16) {
     packet[udp + 6..udp + 8].fill(0);
 }
 
-/// Of what a checksum covers besides the datagram itself (RFC 768, RFC 8200 §8.1).
+/// Returns the sum of the UDP pseudo-header (RFC 768, RFC 8200 §8.1).
 fn pseudo_sum(packet: &[u8], udp: usize) -> u16 {
     let addresses = if packet[0] >> 4 == 4 { &packet[12..20] } else { &packet[8..40] };
     fold(sum_of(addresses, u32::from(UDP) + (packet.len() - udp) as u32))
 }
 
-/// In UDP, 0 says that there is no checksum.
+/// Replaces a checksum of 0 with 0xffff, because 0 means "no checksum" in UDP.
 fn not_zero(sum: u16) -> u16 {
     if sum == 0 { 0xffff } else { sum }
 }
 
-/// What datagrams that may be joined have in common: their headers, without lengths, flags, numbers and checksums.
+/// The header fields that must match for datagrams to be coalesced. Lengths, flags, IDs and checksums are zeroed.
 type SharedHeaders = [u8; V6_HEADER_BYTES + 4];
 
-/// A whole UDP datagram with right checksums, which may be computed again.
+/// An unfragmented UDP datagram that may be coalesced. Its checksums are valid, so recomputing them hides no
+/// corruption.
 struct Datagram {
     flow: SharedHeaders,
-    /// Tells its fragments from others, where it may be cut on its way (RFC 6864).
+    /// The IPv4 ID, if routers may fragment the datagram and the ID therefore matters (RFC 6864).
     number: Option<u16>,
-    /// Where the UDP header is.
+    /// The offset of the UDP header.
     udp: usize,
     data_len: usize,
 }
@@ -143,14 +146,14 @@ impl Datagram {
         let udp = match *packet.first()? {
             0x45 if len > V4_HEADER_BYTES + UDP_HEADER_BYTES
                 && packet[2..4] == (len as u16).to_be_bytes()
-                && (packet[6..8] == WHOLE_FOR_GOOD || packet[6..8] == WHOLE_SO_FAR)
+                && (packet[6..8] == DONT_FRAGMENT || packet[6..8] == MAY_FRAGMENT)
                 && packet[9] == UDP
                 && checksum(&packet[..V4_HEADER_BYTES]) == 0 =>
             {
                 flow[..2].copy_from_slice(&packet[..2]);
                 flow[8] = packet[8];
                 flow[12..24].copy_from_slice(&packet[12..24]);
-                number = (packet[6..8] == WHOLE_SO_FAR).then(|| u16::from_be_bytes([packet[4], packet[5]]));
+                number = (packet[6..8] == MAY_FRAGMENT).then(|| u16::from_be_bytes([packet[4], packet[5]]));
                 V4_HEADER_BYTES
             }
             first
@@ -177,7 +180,7 @@ impl Datagram {
     }
 }
 
-/// One frame to be written.
+/// A frame to write to the TUN device.
 #[derive(Default)]
 struct Frame {
     bytes: Vec<u8>,
@@ -185,7 +188,7 @@ struct Frame {
 }
 
 struct Joined {
-    /// Only the last one may have less data.
+    /// The first datagram, which sets the segment size. Only the last datagram may be shorter.
     first: Datagram,
     count: usize,
     is_closed: bool,
@@ -199,13 +202,13 @@ impl Frame {
         self.joined = datagram.map(|first| Joined { first, count: 1, is_closed: false });
     }
 
-    /// Whether the data was taken.
+    /// Appends a datagram's payload to the frame if possible, and returns whether it did.
     fn join(&mut self, datagram: &Datagram, data: &[u8]) -> bool {
         let Some(joined) = &mut self.joined else { return false };
-        let has_room = joined.count < JOINED_MAX && self.bytes.len() + data.len() <= FRAME_MAX_BYTES;
-        // Who cuts the frame counts on from the first number.
+        let fits = joined.count < JOINED_MAX && self.bytes.len() + data.len() <= FRAME_MAX_BYTES;
+        // Segmentation assigns consecutive IPv4 IDs, starting from the first datagram's ID.
         let is_next = datagram.number == joined.first.number.map(|first| first.wrapping_add(joined.count as u16));
-        if joined.is_closed || !has_room || !is_next || datagram.data_len > joined.first.data_len {
+        if joined.is_closed || !fits || !is_next || datagram.data_len > joined.first.data_len {
             joined.is_closed = true;
             return false;
         }
@@ -215,7 +218,7 @@ impl Frame {
         true
     }
 
-    /// The frame as it is written.
+    /// Completes the frame's headers and returns the bytes to write.
     fn sealed(&mut self) -> &[u8] {
         if let Some(Joined { first: Datagram { udp, data_len, .. }, count: 2.., .. }) = self.joined {
             let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
@@ -232,18 +235,18 @@ impl Frame {
     }
 }
 
-/// Packets on their way to the device. Those of one flow stay in order.
+/// Coalesces packets into frames for the TUN device. The packets of each flow stay in order.
 #[derive(Default)]
 pub struct Trains {
-    /// The first `used` of them; the others keep their space.
+    /// The first `used` frames hold packets. The others are kept for their allocations.
     frames: Vec<Frame>,
     used: usize,
-    /// Behind the last one that nothing may pass.
+    /// The index after the last packet that could not be coalesced. No later packet may join a frame before this index.
     barrier: usize,
 }
 
 impl Trains {
-    /// `joins`: the device takes frames of several datagrams.
+    /// Adds a packet. `joins` tells whether the device accepts frames with several datagrams.
     pub fn push(&mut self, packet: &[u8], joins: bool) {
         let datagram = if joins { Datagram::of(packet) } else { None };
         if let Some(datagram) = &datagram {
@@ -265,7 +268,7 @@ impl Trains {
         }
     }
 
-    /// Gives every frame to `write`, and is empty.
+    /// Passes every frame to `write` and empties the queue.
     pub fn drain(&mut self, mut write: impl FnMut(&[u8])) {
         self.frames[..self.used].iter_mut().for_each(|frame| write(frame.sealed()));
         (self.used, self.barrier) = (0, 0);
@@ -277,7 +280,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A datagram of flow `flow`, whose data is told by `tag`.
+    /// Builds a datagram of flow `flow` whose payload is derived from `tag`.
     fn datagram(v6: bool, flow: u8, data_len: usize, tag: u8) -> Vec<u8> {
         let udp = if v6 { V6_HEADER_BYTES } else { V4_HEADER_BYTES };
         let mut packet = vec![0; udp];
@@ -298,7 +301,7 @@ mod tests {
         packet
     }
 
-    fn may_be_cut(mut packet: Vec<u8>, number: u16) -> Vec<u8> {
+    fn fragmentable(mut packet: Vec<u8>, number: u16) -> Vec<u8> {
         packet[4..8].copy_from_slice(&(u32::from(number) << 16).to_be_bytes());
         packet[10..12].fill(0);
         let sum = checksum(&packet[..V4_HEADER_BYTES]);
@@ -321,11 +324,11 @@ mod tests {
         (frames, out)
     }
 
-    /// Without what numbers IPv4 packets that are never cut: nobody needs it (RFC 6864 §4.1).
+    /// Zeroes the ID of an IPv4 packet with Don't Fragment set, because that ID has no meaning (RFC 6864 §4.1).
     fn unnumbered(packet: &[u8]) -> Vec<u8> {
         let mut packet = packet.to_vec();
-        if packet[0] == 0x45 && packet[6..8] == WHOLE_FOR_GOOD {
-            assert_eq!(fold(sum_of(&packet[..V4_HEADER_BYTES], 0)), 0xffff, "the header's checksum");
+        if packet[0] == 0x45 && packet[6..8] == DONT_FRAGMENT {
+            assert_eq!(fold(sum_of(&packet[..V4_HEADER_BYTES], 0)), 0xffff, "the header checksum must be valid");
             packet[4..6].fill(0);
             packet[10..12].fill(0);
         }
@@ -344,7 +347,7 @@ mod tests {
     #[derive(Debug, Clone, Copy)]
     enum Kind {
         Plain,
-        MayBeCut,
+        Fragmentable,
         WrongChecksum,
         NoChecksum,
         Icmp,
@@ -353,19 +356,19 @@ mod tests {
     fn packet() -> impl Strategy<Value = Vec<u8>> {
         let kind = prop_oneof![
             12 => Just(Kind::Plain),
-            6 => Just(Kind::MayBeCut),
+            6 => Just(Kind::Fragmentable),
             1 => Just(Kind::WrongChecksum),
             1 => Just(Kind::NoChecksum),
             1 => Just(Kind::Icmp)
         ];
         let size = prop_oneof![4 => Just(1200usize), 1 => 0..1300usize];
         (any::<bool>(), 0..4u8, size, any::<u8>(), kind).prop_map(|(v6, flow, size, tag, kind)| {
-            // A flow has one family.
+            // Each flow uses a single address family.
             let mut packet = datagram(v6, flow * 2 + u8::from(v6), size, tag);
             let udp = if v6 { V6_HEADER_BYTES } else { V4_HEADER_BYTES };
             match kind {
-                // Few numbers, so that some run on.
-                Kind::MayBeCut if !v6 => packet = may_be_cut(packet, u16::from(tag % 4)),
+                // Use few IDs, so that some are consecutive.
+                Kind::Fragmentable if !v6 => packet = fragmentable(packet, u16::from(tag % 4)),
                 Kind::WrongChecksum => packet[udp + 6] ^= 0x55,
                 Kind::NoChecksum => packet[udp + 6..udp + 8].fill(0),
                 Kind::Icmp if !v6 => {
@@ -379,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_datagrams_of_one_flow_are_one_frame_and_the_last_may_be_shorter() {
+    fn coalesces_equal_sized_datagrams_of_a_flow_and_a_shorter_last_one() {
         for v6 in [false, true] {
             let mut packets: Vec<_> = (0..9).map(|tag| datagram(v6, 1, 1200, tag)).collect();
             packets.push(datagram(v6, 1, 7, 9));
@@ -390,22 +393,22 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_that_may_be_cut_are_one_frame_while_their_numbers_run_on() {
+    fn coalesces_fragmentable_datagrams_only_if_their_ids_are_consecutive() {
         for (numbers, frames) in [([65_534, 65_535, 0, 1], 1), ([7, 8, 10, 11], 2), ([7, 7, 7, 7], 4)] {
-            let packets = numbers.map(|number| may_be_cut(datagram(false, 1, 1200, 1), number));
+            let packets = numbers.map(|number| fragmentable(datagram(false, 1, 1200, 1), number));
             let (seen, out) = crossed(&packets);
             assert_eq!((seen, out), (frames, packets.to_vec()), "{numbers:?}");
         }
     }
 
     #[test]
-    fn two_flows_in_turns_are_two_frames() {
+    fn two_interleaved_flows_become_two_frames() {
         let packets: Vec<_> = (0..20).map(|tag| datagram(false, tag % 2, 500, tag)).collect();
         assert_eq!(crossed(&packets).0, 2);
     }
 
     #[test]
-    fn a_device_that_joins_nothing_gets_each_packet_alone() {
+    fn a_device_without_gso_gets_one_frame_per_packet() {
         let mut trains = Trains::default();
         let packet = datagram(false, 1, 100, 1);
         (0..3).for_each(|_| trains.push(&packet, false));
@@ -413,11 +416,11 @@ mod tests {
         trains.drain(|frame| frames.push(frame.to_vec()));
         assert_eq!(frames.len(), 3);
         assert!(frames.iter().all(|f| f[..FRAME_HEADER_BYTES] == [0; FRAME_HEADER_BYTES] && f[10..] == packet));
-        trains.drain(|_| panic!("nothing is written twice"));
+        trains.drain(|_| panic!("a frame was written twice"));
     }
 
     #[test]
-    fn a_checksum_that_was_left_to_us_is_completed() {
+    fn completes_an_offloaded_checksum() {
         let packet = datagram(true, 3, 333, 5);
         let udp = V6_HEADER_BYTES;
         let mut frame = vec![0; FRAME_HEADER_BYTES];
@@ -434,7 +437,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_joined_and_cut_again_is_what_it_was_in_the_order_of_each_flow(
+        fn coalescing_and_segmenting_preserves_the_packets_and_order_of_each_flow(
             packets in proptest::collection::vec(packet(), 0..120),
         ) {
             let (frames, out) = crossed(&packets);
@@ -443,7 +446,7 @@ mod tests {
         }
 
         #[test]
-        fn no_frame_is_read_beyond_its_end(mut frame in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..6u8) {
+        fn arbitrary_frames_do_not_panic(mut frame in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..6u8) {
             if let Some(place) = frame.get_mut(1) {
                 *place = kind;
             }

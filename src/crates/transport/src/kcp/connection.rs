@@ -1,4 +1,4 @@
-//! One connection of an endpoint: its peer, and how far it is.
+//! The state of one kcp connection: its peer, handshake progress and keys.
 
 use super::{
     HANDSHAKE_RETRY, KEEPALIVE, REJECT_AFTER, REKEY_AFTER, UNANSWERED,
@@ -12,7 +12,7 @@ use crate::{
 use arctic_core::model::{Mono, PeerId};
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
-/// Where datagrams go, and the own address they leave from, if that matters.
+/// The remote address of a datagram and, if it matters, the local address to send from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NetworkPath {
     pub remote: SocketAddr,
@@ -24,30 +24,32 @@ pub struct Connection {
     pub peer: PeerId,
     pub id: SessionId,
     pub role: Role,
-    /// Where a source looks for its peer.
+    /// The addresses at which a source peer tries to reach the target peer.
     pub addresses: Vec<SocketAddr>,
-    /// The peer keeps this session beside one with the next process.
+    /// Whether the peer can keep this session open alongside a session with the process that replaces this one in a
+    /// reload.
     pub peer_keeps_both: bool,
     pub state: State,
 }
 
 pub enum State {
-    /// A source without keys.
+    /// The source peer has not completed its first handshake.
     Connecting(Dialling),
-    /// `renewing`: a source asks for new keys, because these grow old or the peer is silent.
+    /// The session has keys. `renewing` is set while the source peer rekeys, because the keys are old or the peer is
+    /// silent.
     Established { secured: Secured, renewing: Option<Dialling> },
-    /// Closed from here: it ends with its last packet.
+    /// This end has closed the connection, which is removed after its last close packet is sent.
     Closing(Secured),
 }
 
-/// What there is once a handshake has succeeded.
+/// The state that a connection has after a successful handshake.
 pub struct Secured {
     pub session: Session,
     pub keys: KeyPhases,
     pub path: NetworkPath,
 }
 
-/// The keys of one handshake, and the indices that name them in packets.
+/// The keys of one handshake, and the indices that identify those keys in packet headers.
 pub struct KeyPhase {
     pub index: u32,
     pub remote_index: u32,
@@ -55,7 +57,7 @@ pub struct KeyPhase {
     pub since: Mono,
 }
 
-/// Packets leave under the current keys; those on their way may be under older ones.
+/// The current keys, which encrypt outgoing packets, and older keys for packets that are still in flight.
 pub struct KeyPhases {
     pub current: KeyPhase,
     older: VecDeque<KeyPhase>,
@@ -84,13 +86,14 @@ impl KeyPhases {
     }
 }
 
-/// A source's handshakes in progress.
+/// The source peer's pending handshake attempts and their retry schedule.
 pub struct Dialling {
     pub began: Mono,
     pub attempts: VecDeque<Attempt>,
     pub next: Mono,
     pub wait: Duration,
-    /// Which address is next; the path that worked last comes before all.
+    /// The number of attempts so far, which selects the next address. The first attempt uses `last_path`, the last path
+    /// that worked.
     pub turn: usize,
     pub last_path: Option<NetworkPath>,
 }
@@ -132,7 +135,7 @@ impl Connection {
         }
     }
 
-    /// How long the peer has owed an answer.
+    /// Returns how long this end has been waiting for a handshake response or an acknowledgement.
     pub fn unanswered(&self, now: Mono) -> Duration {
         let since = match &self.state {
             State::Connecting(dialling) => Some(dialling.began),
@@ -146,7 +149,8 @@ impl Connection {
         matches!(self.state, State::Closing(_))
     }
 
-    /// What a source does about age and silence.
+    /// Sends a keepalive on an idle session, and starts a rekey if the keys are old or the peer is silent. Only the
+    /// source peer does this.
     pub fn keep_alive(&mut self, now: Mono) {
         let State::Established { secured: Secured { session, keys, path }, renewing } = &mut self.state else { return };
         if self.role == Role::Exit {

@@ -1,4 +1,4 @@
-//! All sessions of one socket: handshakes, keys and their renewal, addresses, trust.
+//! All kcp sessions on one UDP socket, with their handshakes, rekeying, addresses and trusted peers.
 
 mod succession;
 
@@ -21,13 +21,13 @@ use std::{
 use succession::find;
 use x25519_dalek::StaticSecret;
 
-/// Every so many tries to begin a session go where the peer's own one came from.
+/// Every second handshake attempt uses the path on which the peer's own session arrived.
 const KNOWN_PATH_EACH: usize = 2;
 
-/// Names a session for as long as the endpoint lives; one begun anew has another.
+/// Identifies a session and is never reused within an endpoint. A restarted session gets a new handle.
 pub type Handle = u64;
 
-/// Why a datagram was dropped without an answer.
+/// The reason why a datagram was dropped without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
     #[error("datagram is not a valid kcp packet")]
@@ -56,7 +56,7 @@ pub enum Reject {
 pub enum Event {
     /// The session can carry streams.
     Established(Handle),
-    /// Its streams are reset; a source tries to begin anew.
+    /// The session has ended and its streams are reset. A source peer tries to reconnect.
     Lost(Handle),
     Stream(Handle, StreamEvent),
 }
@@ -74,26 +74,27 @@ pub struct Endpoint {
     rng: Rng,
     trusted: BTreeMap<StaticKey, PeerId>,
     connections: BTreeMap<Handle, Connection>,
-    /// Sessions that are over, until the owners of their streams have let go.
+    /// Ended sessions, which are kept until the owners of their streams have released them.
     lost: BTreeMap<Handle, Session>,
-    /// What the paths to peers carried, for the sessions that follow.
+    /// The saved bandwidth estimates of the paths to peers, which new sessions start from.
     known_paths: KnownPaths,
     next_handle: Handle,
-    /// Of each peer the connection to it and the one from it, each the newest.
+    /// The newest outbound and the newest inbound connection for each peer.
     by_peer: BTreeMap<(StaticKey, Role), Handle>,
-    /// Own sessions that their exits leave.
-    left: BTreeSet<Handle>,
-    /// Another process of this host begins sessions in place of this one.
-    is_retired: bool,
-    /// What processes before this one serve.
+    /// Outbound sessions that are draining because of a reload at either end.
+    draining: BTreeSet<Handle>,
+    /// Whether a reload has replaced this process, so that another process starts all new sessions.
+    is_replaced: bool,
+    /// The sessions that older, draining processes on this host still serve.
     elsewhere: BTreeMap<u64, BTreeSet<SessionId>>,
-    /// Sessions that nothing needs, and since when.
+    /// The sessions that no service or stream needs, each with the time at which it became unneeded.
     unneeded: BTreeMap<Handle, Mono>,
-    /// By our indices, as they stand in the datagrams of others: whose keys, or handshakes in progress, they name.
+    /// Maps the local index in a received datagram to the connection that owns those keys or that pending handshake.
     indices: BTreeMap<u32, Handle>,
-    /// Handshakes that we answered, by the index for the first packet under their keys.
+    /// Handshakes that have been responded to but not confirmed, by the index that the initiator's first packet will
+    /// carry.
     pending: BTreeMap<u32, Pending>,
-    /// Of handshakes that were answered.
+    /// The ephemeral keys of recently accepted initiations, for replay detection.
     ephemerals: Recent<[u8; 32]>,
     tokens: f64,
     refilled: Mono,
@@ -101,14 +102,14 @@ pub struct Endpoint {
     events: VecDeque<Event>,
     cursor: Handle,
     payload: Vec<u8>,
-    /// Handshakes of others that a packet has confirmed.
+    /// The number of inbound handshakes that a data packet has confirmed.
     pub handshakes: u64,
-    /// Where the receive windows of new sessions come from.
+    /// The memory budget for the receive windows of new sessions.
     budget: Arc<Budget>,
 }
 
 impl Endpoint {
-    /// `aes`: whether the processor has instructions for it.
+    /// Creates an endpoint. `aes` tells whether the CPU has AES instructions.
     pub fn with_budget(
         secret: StaticSecret,
         aes: bool,
@@ -125,8 +126,8 @@ impl Endpoint {
             known_paths,
             next_handle: 0,
             by_peer: BTreeMap::new(),
-            left: BTreeSet::new(),
-            is_retired: false,
+            draining: BTreeSet::new(),
+            is_replaced: false,
             elsewhere: BTreeMap::new(),
             unneeded: BTreeMap::new(),
             indices: BTreeMap::new(),
@@ -143,13 +144,13 @@ impl Endpoint {
         }
     }
 
-    /// An endpoint on a host with plenty of memory.
+    /// Creates an endpoint for a host with plenty of memory.
     #[cfg(test)]
     pub fn new(secret: StaticSecret, aes: bool, rng: Rng, known_paths: KnownPaths) -> Self {
         Self::with_budget(secret, aes, rng, known_paths, Budget::for_memory(4 << 30))
     }
 
-    /// Who may speak from now on. Sessions of anyone else end at once.
+    /// Sets the trusted peers. Sessions with any other peer end immediately.
     pub fn trust(&mut self, trusted: BTreeMap<StaticKey, PeerId>) {
         let before = std::mem::replace(&mut self.trusted, trusted);
         self.known_paths.retain(|(key, _), _| self.trusted.contains_key(key) || !before.contains_key(key));
@@ -159,14 +160,14 @@ impl Endpoint {
         self.pending.retain(|_, pending| self.trusted.contains_key(&pending.answered.peer));
     }
 
-    /// The session to a peer, begun now if there is none. The addresses are tried in order.
+    /// Returns the session to a peer, and starts one if there is none. The addresses are tried in order.
     pub fn connect(&mut self, now: Mono, key: StaticKey, addresses: &[SocketAddr]) -> Option<Handle> {
-        let peer = *self.trusted.get(&key).filter(|_| !self.is_retired)?;
+        let peer = *self.trusted.get(&key).filter(|_| !self.is_replaced)?;
         if let Some(handle) = self.by_peer.get(&(key, Role::Source)).copied() {
             if let Some(connection) = self.connections.get_mut(&handle) {
                 let is_new = addresses.first().is_some_and(|first| !connection.addresses.contains(first));
                 connection.addresses = addresses.to_vec();
-                // It has moved, and is not asked at its old address first.
+                // The peer has moved, so do not try its old address first.
                 if let State::Established { renewing, .. } = &mut connection.state
                     && is_new
                 {
@@ -180,7 +181,7 @@ impl Endpoint {
         Some(self.add(Connection { key, peer, id, role, addresses, peer_keeps_both: false, state }))
     }
 
-    /// What the paths to peers carried until now.
+    /// Returns the latest bandwidth estimates of the paths to peers.
     pub fn known_paths(&self) -> KnownPaths {
         let mut known = self.known_paths.clone();
         known.extend(self.connections.values().filter_map(|connection| {
@@ -190,7 +191,7 @@ impl Endpoint {
         known
     }
 
-    /// Ends the sessions to all peers but these, each once no stream has needed it for a while.
+    /// Closes each outbound session to a peer that is not in `wanted`, once it has had no streams for `UNNEEDED_AGE`.
     pub fn keep(&mut self, now: Mono, wanted: &BTreeSet<StaticKey>) {
         let carries = |handle| {
             self.connections.get(handle).and_then(Connection::secured).is_some_and(|s| s.session.stream_count() > 0)
@@ -204,7 +205,7 @@ impl Endpoint {
         gone.map(|(handle, _)| *handle).collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
 
-    /// Ends all sessions; what tells the peers is to be sent still.
+    /// Closes all sessions. The caller must still send the close packets from [`Self::poll_transmit`].
     pub fn close(&mut self) {
         self.connections.keys().copied().collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
@@ -223,7 +224,7 @@ impl Endpoint {
         self.connections.insert(handle, Connection { state, ..connection });
     }
 
-    /// The streams of a session.
+    /// Returns a session, which gives access to its streams.
     pub fn session(&mut self, handle: Handle) -> Option<&mut Session> {
         match self.connections.get_mut(&handle) {
             Some(connection) => connection.secured_mut().map(|secured| &mut secured.session),
@@ -235,12 +236,12 @@ impl Endpoint {
         self.connections.get(&handle).is_some_and(|c| matches!(c.state, State::Established { .. }))
     }
 
-    /// The peer that proved its key in the session.
+    /// Returns the authenticated peer of a session.
     pub fn peer(&self, handle: Handle) -> Option<PeerId> {
         self.connections.get(&handle).map(|connection| connection.peer)
     }
 
-    /// Of the sessions that carry streams.
+    /// Returns the lowest minimum RTT among the sessions that have streams.
     pub fn shortest_round_trip(&self) -> Option<Duration> {
         let sessions = self.connections.values().filter_map(Connection::secured).map(|secured| &secured.session);
         sessions.filter(|session| session.stream_count() > 0).map(Session::shortest_round_trip).min()
@@ -258,10 +259,10 @@ impl Endpoint {
         handle
     }
 
-    /// Out of all maps.
+    /// Removes a connection from all maps, and saves its bandwidth estimate.
     fn take(&mut self, handle: Handle) -> Option<Connection> {
         self.by_peer.retain(|_, other| *other != handle);
-        self.left.remove(&handle);
+        self.draining.remove(&handle);
         self.indices.retain(|_, of| *of != handle);
         let connection = self.connections.remove(&handle)?;
         if let Some(carried) = connection.secured().and_then(|secured| secured.session.carried()) {
@@ -285,16 +286,16 @@ impl Endpoint {
         self.lost.insert(handle, secured.session);
     }
 
-    /// What was said in the session of before is over.
+    /// Replaces an outbound session with one that has a new ID and shares no state with the old one.
     fn reconnect(&mut self, now: Mono, handle: Handle) {
         let id = self.rng.bytes();
-        self.begin_anew(now, handle, id);
+        self.restart_session(now, handle, id);
     }
 
-    /// Begins a source's session anew, under another handle: numbers and keys are forgotten, streams are reset. One that
-    /// another has followed only ends.
-    fn begin_anew(&mut self, now: Mono, handle: Handle, id: SessionId) -> Option<Handle> {
-        let is_followed = self.is_retired || self.left.contains(&handle);
+    /// Restarts an outbound session under a new handle. Packet numbers and keys are discarded, and streams are reset. A
+    /// draining session ends without being restarted.
+    fn restart_session(&mut self, now: Mono, handle: Handle, id: SessionId) -> Option<Handle> {
+        let is_followed = self.is_replaced || self.draining.contains(&handle);
         let connection = self.take(handle)?;
         let dialling = Dialling::new(now, connection.secured().map(|secured| secured.path));
         self.lose(handle, connection.state);
@@ -317,9 +318,10 @@ impl Endpoint {
         }
     }
 
-    // ---- datagrams in
+    // ---- receiving
 
-    /// Takes a datagram that came from `from` to the own address `to`. A rejected one changes nothing and gets no answer.
+    /// Handles a datagram sent from `from` to the local address `to`. A rejected datagram changes no state and gets no
+    /// response.
     pub fn handle_datagram(
         &mut self,
         now: Mono,
@@ -366,7 +368,7 @@ impl Endpoint {
         phase.keys.open(number, sealed, &mut self.payload).ok_or(Reject::Seal)?;
         let is_newest = session.largest_received().is_none_or(|largest| number > largest);
         session.receive(now, number, &self.payload)?;
-        // The exit follows its source to new addresses, but only by authentic packets.
+        // The target peer follows the source peer to a new address, but only on the newest authenticated packet.
         if role == Role::Exit && is_newest {
             *current_path = path;
         }
@@ -383,7 +385,7 @@ impl Endpoint {
 
     fn collect(handle: Handle, session: &mut Session, events: &mut VecDeque<Event>) {
         while let Some(event) = session.poll_event() {
-            // Each packet of a batch says the same.
+            // Every packet of a batch raises the same event, so skip duplicates.
             if events.back() != Some(&Event::Stream(handle, event)) {
                 events.push_back(Event::Stream(handle, event));
             }
@@ -408,10 +410,10 @@ impl Endpoint {
         let index = self.new_index();
         let (mut known, mut is_elsewhere) = (false, false);
         let (trusted, connections, elsewhere) = (&self.trusted, &self.connections, &self.elsewhere);
-        let answer = self.identity.respond(datagram, &mut self.rng, |peer, said| {
+        let answer = self.identity.respond(datagram, &mut self.rng, |peer, hello| {
             trusted.get(peer)?;
-            known = find(connections, peer, &said.session).is_some();
-            is_elsewhere = !known && (self.is_retired || elsewhere.values().any(|ids| ids.contains(&said.session)));
+            known = find(connections, peer, &hello.session).is_some();
+            is_elsewhere = !known && (self.is_replaced || elsewhere.values().any(|ids| ids.contains(&hello.session)));
             (!is_elsewhere).then_some((index, known))
         });
         let (answered, response) = answer.ok_or(if is_elsewhere { Reject::Elsewhere } else { Reject::Handshake })?;
@@ -434,26 +436,28 @@ impl Endpoint {
         self.pending.retain(|_, pending| now - pending.at < PENDING_AGE);
     }
 
-    /// The first packet of an initiator proves that it is no replay: only now its handshake counts.
+    /// Completes an inbound handshake when the initiator's first data packet proves that the initiation was not a
+    /// replay.
     fn confirm(&mut self, now: Mono, path: NetworkPath, header: Header, sealed: &[u8]) -> Result<(), Reject> {
         let index = header.index;
         let pending = self.pending.get(&index).ok_or(Reject::Index)?;
         if now - pending.at >= PENDING_AGE {
             return Err(Reject::Index);
         }
-        let (key, said, known) = (pending.answered.peer, pending.answered.said, pending.known);
-        let same = find(&self.connections, &key, &said.session);
+        let (key, hello, known) = (pending.answered.peer, pending.answered.hello, pending.known);
+        let same = find(&self.connections, &key, &hello.session);
         let largest = same.and_then(|handle| self.connections.get(&handle)?.secured()?.session.largest_received());
         pending.answered.keys.open(header.number(largest), sealed, &mut self.payload).ok_or(Reject::Seal)?;
         let peer = *self.trusted.get(&key).ok_or(Reject::Handshake)?;
-        if (known || self.is_retired) && same.is_none() {
-            // Promised to go on with a session that has ended since, or to begin one: the initiator asks anew.
+        if (known || self.is_replaced) && same.is_none() {
+            // The session that the response promised to continue has ended, or this process no longer starts sessions.
+            // The initiator will retry.
             self.pending.remove(&index);
             return Err(Reject::Index);
         }
         let Pending { answered, remote_index, at, .. } = self.pending.remove(&index).ok_or(Reject::Index)?;
         self.handshakes += 1;
-        // It was answered a round trip ago.
+        // The handshake response was sent one RTT ago.
         let round_trip = now - at;
         let phase = KeyPhase { index, remote_index, keys: answered.keys, since: now };
         let handle = match same {
@@ -464,24 +468,24 @@ impl Endpoint {
                 handle
             }
             None => {
-                self.make_room(&key, said.beside);
+                self.evict_previous(&key, hello.keep_previous);
                 let session = self.new_session(now, key, Role::Exit, round_trip);
                 let secured = Secured { session, keys: KeyPhases::new(phase), path };
                 let state = State::Established { secured, renewing: None };
-                let (id, role, peer_keeps_both) = (said.session, Role::Exit, said.keeps_both);
+                let (id, role, peer_keeps_both) = (hello.session, Role::Exit, hello.keeps_both);
                 let handle = self.add(Connection { key, peer, id, role, addresses: vec![], peer_keeps_both, state });
                 self.events.push_back(Event::Established(handle));
                 handle
             }
         };
         if let Some(session) = self.session(handle) {
-            session.set_long_groups(said.long_groups);
+            session.set_long_groups(hello.long_groups);
         }
         self.add_index(index, handle);
         self.on_packet(now, path, handle, header, sealed)
     }
 
-    /// The index names new keys of the connection. Those go that name none any more.
+    /// Registers the index of a connection's new keys, and removes the indices of its discarded keys.
     fn add_index(&mut self, index: u32, handle: Handle) {
         self.indices.insert(index, handle);
         if let Some(secured) = self.connections.get(&handle).and_then(Connection::secured) {
@@ -501,11 +505,11 @@ impl Endpoint {
         let found = attempts[at].initiated.finish(datagram).ok_or(Reject::Handshake)?;
         let Attempt { initiated, at: sent_at, .. } = attempts.remove(at).ok_or(Reject::Index)?;
         let keys = initiated.into_keys().ok_or(Reject::Handshake)?;
-        // A peer that has forgotten the session begins at its first number again. One that never answered may not even have
-        // begun, and then nothing is lost.
+        // A peer that has lost the session restarts its packet numbers, so the session must restart here too. If no
+        // packet ever arrived, the peer may not have started the session, and nothing is lost by continuing.
         if !found.known && connection.secured().is_some_and(|secured| secured.session.largest_received().is_some()) {
             let id = connection.id;
-            handle = self.begin_anew(now, handle, id).ok_or(Reject::Index)?;
+            handle = self.restart_session(now, handle, id).ok_or(Reject::Index)?;
         }
         let phase = KeyPhase { index, remote_index, keys, since: now };
         let path = NetworkPath { remote: from, local: None };
@@ -523,14 +527,14 @@ impl Endpoint {
         }
         if let Some(secured) = connection.secured_mut() {
             secured.session.set_long_groups(found.long_groups);
-            // The peer's first packet under the new keys waits for ours.
+            // The peer does not use the new keys until it has received a packet encrypted with them.
             secured.session.on_handshake(now);
         }
         self.add_index(index, handle);
         Ok(())
     }
 
-    // ---- time
+    // ---- timers
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.expire_pending(now);
@@ -560,15 +564,15 @@ impl Endpoint {
         if self.answers.is_empty() { connections } else { Some(Mono::default()) }
     }
 
-    // ---- datagrams out
+    // ---- sending
 
-    /// Appends the next datagram to `out`.
+    /// Appends the next outgoing datagram to `out` and returns its path.
     pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<NetworkPath> {
         if let Some((path, answer)) = self.answers.pop_front() {
             out.extend(answer);
             return Some(path);
         }
-        self.end_left();
+        self.close_drained();
         let mut from = self.cursor;
         for _ in 0..self.connections.len() {
             let next = self.connections.range(from..).next().or_else(|| self.connections.first_key_value());
@@ -609,10 +613,10 @@ impl Endpoint {
         self.connections.get_mut(&handle)?.dialling().filter(|dialling| dialling.next <= now)?;
         let index = self.new_index();
         let key = self.connections.get(&handle)?.key;
-        // The peer's own session came from there: it may be the only way to a peer that lets nothing in.
-        let came_by = self.by_peer.get(&(key, Role::Exit)).and_then(|from| self.connections.get(from)?.secured());
-        let came_by = came_by.map(|secured| secured.path);
-        let beside = self.is_beside_others();
+        // The path of the peer's inbound session may be the only way to reach a peer that blocks inbound traffic.
+        let inbound_path = self.by_peer.get(&(key, Role::Exit)).and_then(|from| self.connections.get(from)?.secured());
+        let inbound_path = inbound_path.map(|secured| secured.path);
+        let keep_previous = self.has_other_processes();
         let connection = self.connections.get_mut(&handle)?;
         let (id, addresses) = (connection.id, connection.addresses.clone());
         let dialling = connection.dialling()?;
@@ -620,19 +624,19 @@ impl Endpoint {
         dialling.next = now + spread;
         let turn = dialling.turn;
         dialling.turn += 1;
-        // Each address has its turn before the waits grow.
+        // Try every address before increasing the backoff.
         if dialling.turn.is_multiple_of(addresses.len().max(1)) {
             dialling.wait = (dialling.wait * 2).min(HANDSHAKE_RETRY_MAX);
         }
         let known = match turn {
-            0 => dialling.last_path.or(came_by),
-            turn => came_by.filter(|_| turn.is_multiple_of(KNOWN_PATH_EACH)),
+            0 => dialling.last_path.or(inbound_path),
+            turn => inbound_path.filter(|_| turn.is_multiple_of(KNOWN_PATH_EACH)),
         };
         let path = match known {
             Some(path) => path,
             None => NetworkPath { remote: *addresses.get(turn % addresses.len().max(1))?, local: None },
         };
-        let (initiated, datagram) = self.identity.initiate(&key, index, &id, beside, &mut self.rng)?;
+        let (initiated, datagram) = self.identity.initiate(&key, index, &id, keep_previous, &mut self.rng)?;
         dialling.attempts.push_back(Attempt { index, initiated, at: now });
         self.indices.insert(index, handle);
         if dialling.attempts.len() > ATTEMPTS_MAX

@@ -1,63 +1,65 @@
-//! Parity over the payloads of consecutive packets (Reed-Solomon), and how much of it.
+//! Reed-Solomon forward error correction over groups of consecutive packets, and the choice of how much parity to send.
 //!
-//! A shard is a payload's length (two bytes) and the payload, filled with zeros to the longest of its group.
+//! A shard is a two-byte length followed by the payload, padded with zeros to the longest shard of its group.
 
 use super::{GROUP_DELAY, SOURCE_MAX_BYTES, repair};
 use arctic_core::model::Mono;
 use reed_solomon_simd::ReedSolomonEncoder;
 use std::collections::BTreeMap;
 
-/// Packets of a group, and parity of a group, at most; and of one for peers that know long ones: the larger a group, the less
-/// parity does as well.
+/// The maximum numbers of data packets and parity packets in a group. The long limits apply to peers that support long
+/// groups, which need less parity for the same protection.
 const GROUP_MAX: usize = 20;
 const PARITY_MAX: usize = 6;
 const LONG_GROUP_MAX: usize = 160;
 const LONG_PARITY_MAX: usize = 48;
-/// Until this many packets were acknowledged or lost the loss is unknown, and short groups have the 10+3 of the spec.
+/// The loss rate is unknown until this many packets have been acknowledged or lost. Until then, short groups get the
+/// specification's 3 parity packets for every 10.
 const LOSS_KNOWN_AFTER: u64 = 256;
 const LOSS_WINDOW: u64 = 128;
 const LASTING_WINDOWS: u64 = 32;
-/// Below this loss packets go without parity.
+/// Below this loss rate, no parity is sent.
 const CLEAN: f64 = 0.0005;
-/// Groups that lose more than parity makes up for, and long ones.
+/// The tolerated fraction of groups that lose more packets than their parity can recover, for short and for long
+/// groups.
 const NOT_REBUILT: f64 = 0.02;
 const LONG_NOT_REBUILT: f64 = 0.0005;
-/// Packets behind the newest that may still be rebuilt, and groups that wait for packets.
+/// How many recent packets the receiver keeps for recovery, and how many incomplete groups.
 const KEPT_PACKETS: u64 = 512;
 const KEPT_GROUPS: usize = 64;
-/// After as many packets without parity the peer sends none, and nothing is kept for it.
+/// After this many packets without parity, the receiver stops storing payloads for recovery.
 const SILENT_AFTER: u64 = 4096;
-/// A sender that never used parity is not waited for any longer than this.
+/// The packet number at which the receiver starts counting towards `SILENT_AFTER` if the sender has never sent parity.
 const FIRST_KEPT: u64 = 4096;
 
-/// Of the losses that tell how long bursts are, the older ones count less by this part with each new burst.
+/// The weight of each new loss burst in the moving average of the burst length.
 const BURSTS_FADE: f64 = 1.0 / 32.0;
-/// A longer one counts as no longer: one outage is no habit of the path.
+/// Longer loss bursts count as this many packets, so that a single outage does not distort the average.
 const BURST_MAX: u64 = 16;
 
-/// The part of packets that get lost, as the sender learns it from acknowledgements.
+/// The sender's estimate of the packet loss rate, based on acknowledgements.
 pub(super) struct LossRate {
     packets: u64,
     window: u64,
     lost: u64,
-    part: f64,
-    /// The same of more packets: a lucky moment is no reason for less parity.
-    lasting: f64,
-    /// How many packets are lost in a row, on average.
+    fraction: f64,
+    /// The loss rate over a longer period, so that a brief loss-free spell does not reduce the parity.
+    long_term: f64,
+    /// The average number of consecutive packets in a loss burst.
     burst: f64,
 }
 
 impl LossRate {
     pub fn new() -> Self {
-        Self { packets: 0, window: 0, lost: 0, part: 0.03, lasting: 0.0, burst: 1.0 }
+        Self { packets: 0, window: 0, lost: 0, fraction: 0.03, long_term: 0.0, burst: 1.0 }
     }
 
-    /// So many packets in a row got lost.
+    /// Records a burst of this many consecutive lost packets.
     pub fn record_burst(&mut self, packets: u64) {
         self.burst += (packets.min(BURST_MAX) as f64 - self.burst) * BURSTS_FADE;
     }
 
-    /// Whether what follows a lost packet at once is likely to get lost as well.
+    /// Returns whether a packet sent right after a lost packet is likely to be lost too.
     pub fn comes_in_bursts(&self) -> bool {
         self.burst >= 2.0
     }
@@ -69,20 +71,20 @@ impl LossRate {
         if self.window >= LOSS_WINDOW {
             let measured = self.lost as f64 / self.window as f64;
             let first = self.packets < 2 * LOSS_KNOWN_AFTER;
-            self.part += (measured - self.part) * if first { 0.5 } else { 0.25 };
-            self.lasting += (measured - self.lasting) / (self.packets / LOSS_WINDOW).min(LASTING_WINDOWS) as f64;
+            self.fraction += (measured - self.fraction) * if first { 0.5 } else { 0.25 };
+            self.long_term += (measured - self.long_term) / (self.packets / LOSS_WINDOW).min(LASTING_WINDOWS) as f64;
             (self.window, self.lost) = (0, 0);
         }
     }
 
-    /// Rebuilt packets arrived, and yet the path lost them.
+    /// Counts packets that the peer recovered from parity as lost, although they were acknowledged.
     pub fn record_recovered(&mut self, count: u64) {
         self.lost += count.min(self.window);
     }
 
-    /// The part that gets lost, as far as known.
+    /// Returns the fraction of packets that are lost, or 0 while there are too few samples.
     pub fn rate(&self) -> f64 {
-        if self.packets < LOSS_KNOWN_AFTER { 0.0 } else { self.part }
+        if self.packets < LOSS_KNOWN_AFTER { 0.0 } else { self.fraction }
     }
 
     fn parity_for(&self, packets: usize) -> usize {
@@ -90,18 +92,18 @@ impl LossRate {
         if self.packets < LOSS_KNOWN_AFTER && !is_long {
             return (3 * packets).div_ceil(10);
         }
-        if self.part < CLEAN {
+        if self.fraction < CLEAN {
             return 0;
         }
         let (most, rest) = if is_long { (LONG_PARITY_MAX, LONG_NOT_REBUILT) } else { (PARITY_MAX, NOT_REBUILT) };
-        let (most, part) = (most.min(packets), self.part.max(self.lasting));
-        (1..most).find(|parity| part_that_loses_more(*parity, packets + parity, part) < rest).unwrap_or(most)
+        let (most, fraction) = (most.min(packets), self.fraction.max(self.long_term));
+        (1..most).find(|parity| probability_of_losing_more(*parity, packets + parity, fraction) < rest).unwrap_or(most)
     }
 }
 
-/// Of groups of so many packets those that lose more than `lost` of them (Poisson).
-fn part_that_loses_more(lost: usize, packets: usize, part: f64) -> f64 {
-    let mean = packets as f64 * part;
+/// Returns the probability that more than `lost` of `packets` packets are lost, using the Poisson distribution.
+fn probability_of_losing_more(lost: usize, packets: usize, fraction: f64) -> f64 {
+    let mean = packets as f64 * fraction;
     let mut just = (-mean).exp();
     let mut fewer = just;
     for n in 1..=lost {
@@ -111,7 +113,7 @@ fn part_that_loses_more(lost: usize, packets: usize, part: f64) -> f64 {
     1.0 - fewer
 }
 
-/// A shard ready to be sent.
+/// A parity shard that is ready to be sent.
 #[derive(Debug, Clone)]
 pub(super) struct Parity {
     pub base: u64,
@@ -121,14 +123,14 @@ pub(super) struct Parity {
     pub shard: Vec<u8>,
 }
 
-/// The group being sent.
+/// Collects sent packets into a group and computes the group's parity.
 pub(super) struct ParityEncoder {
     base: u64,
     since: Mono,
-    /// The first so many of `payloads`; the others keep their memory.
+    /// The number of `payloads` entries in use. The other entries are kept for their allocations.
     packets: usize,
     payloads: Vec<Vec<u8>>,
-    /// Of a group.
+    /// The maximum number of data packets in a group.
     packets_max: usize,
     encoder: Option<ReedSolomonEncoder>,
 }
@@ -151,12 +153,12 @@ impl ParityEncoder {
         self.is_open().then(|| self.since + delay)
     }
 
-    /// Whether a packet sent now begins or continues a group.
+    /// Returns whether a packet sent now should start or continue a group.
     pub fn wants(&self, loss: &LossRate, is_urgent: bool) -> bool {
         self.is_open() || (is_urgent && loss.parity_for(1) > 0)
     }
 
-    /// Adds a packet; numbers follow each other. Whether the group is full.
+    /// Adds a packet to the group and returns whether the group is full. Packet numbers must be consecutive.
     pub fn add(&mut self, now: Mono, number: u64, payload: &[u8]) -> bool {
         if !self.is_open() {
             (self.base, self.since) = (number, now);
@@ -168,7 +170,8 @@ impl ParityEncoder {
         self.packets >= self.packets_max
     }
 
-    /// Ends the group: the first number, how many, and their parity if somebody waits for them.
+    /// Closes the group and returns its first packet number, its packet count and its parity. Parity is computed only
+    /// if `is_awaited`, meaning that the data is latency-sensitive.
     pub fn close(&mut self, loss: &LossRate, is_awaited: bool) -> (u64, u64, Vec<Parity>) {
         let count = if is_awaited { loss.parity_for(self.packets) } else { 0 };
         let parity = self.encode(count).unwrap_or_default();
@@ -207,7 +210,7 @@ impl ParityEncoder {
     }
 }
 
-/// `None` if the payload is too long for it.
+/// Appends a payload as a shard of `size` bytes. Returns `None` if the payload does not fit.
 fn put_shard(payload: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
     let zeros = size.checked_sub(2 + payload.len())?;
     out.extend((payload.len() as u16).to_be_bytes());
@@ -227,7 +230,7 @@ struct Group {
     shards: BTreeMap<u8, Vec<u8>>,
 }
 
-/// Payloads of the last packets, each in the memory of an earlier one.
+/// A ring buffer of recent payloads that reuses its allocations.
 #[derive(Default)]
 struct Payloads(Vec<(Option<u64>, Vec<u8>)>);
 
@@ -248,7 +251,7 @@ impl Payloads {
     }
 }
 
-/// The receiver's side: what may still be needed to rebuild a lost packet.
+/// Stores received payloads and parity, and recovers lost packets from them.
 pub(super) struct ParityDecoder {
     payloads: Payloads,
     groups: BTreeMap<u64, Group>,
@@ -268,7 +271,8 @@ impl ParityDecoder {
         }
     }
 
-    /// Keeps the payload of a packet that is no parity. Packets it completes a group with: their numbers and payloads.
+    /// Stores the payload of a data packet. Returns the number and payload of each lost packet that can now be
+    /// recovered.
     pub fn arrived(&mut self, number: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
         self.newest = self.newest.max(number);
         if self.newest > self.newest_parity + SILENT_AFTER {
@@ -286,7 +290,8 @@ impl ParityDecoder {
         }
     }
 
-    /// Takes a shard of the packet `number`; as above.
+    /// Stores the parity shard from packet `number`. Returns the number and payload of each lost packet that can now be
+    /// recovered.
     pub fn parity(&mut self, number: u64, parity: Parity) -> Vec<(u64, Vec<u8>)> {
         let Parity { base, data, count, index, shard } = parity;
         let sane = usize::from(data) <= LONG_GROUP_MAX && usize::from(count) <= LONG_PARITY_MAX && base < number;
@@ -316,7 +321,7 @@ impl ParityDecoder {
         self.groups.remove(&base);
         let restored = restored.unwrap_or_default();
         self.rebuilt += restored.len() as u64;
-        // What is left of the parity has nothing to do.
+        // With the group complete, any further parity for it finds nothing to recover.
         restored.iter().for_each(|(number, payload)| self.payloads.insert(*number, payload));
         restored
     }
@@ -341,7 +346,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn as_many_lost_packets_are_rebuilt_as_there_is_parity(
+        fn recovers_one_lost_packet_for_each_parity_shard(
             sizes in proptest::collection::vec(0..SOURCE_MAX_BYTES, 1..GROUP_MAX),
             lost in proptest::collection::btree_set(0..GROUP_MAX, 0..4),
             late: bool,
@@ -368,14 +373,14 @@ mod tests {
                 restored.extend(rebuilding.arrived(100 + i as u64, &payloads[i]));
             }
             for i in lost {
-                prop_assert!(restored.contains(&(100 + i as u64, payloads[i].clone())), "{} is rebuilt", i);
+                prop_assert!(restored.contains(&(100 + i as u64, payloads[i].clone())), "packet {} must be recovered", i);
             }
-            prop_assert!(restored.iter().all(|(n, p)| *p == payloads[(n - 100) as usize]), "nothing else comes of it");
+            prop_assert!(restored.iter().all(|(n, p)| *p == payloads[(n - 100) as usize]), "every recovered payload must match the original");
         }
     }
 
     #[test]
-    fn a_long_group_rebuilds_as_much_with_a_smaller_part_of_parity() {
+    fn a_long_group_needs_a_smaller_share_of_parity() {
         let mut loss = LossRate::new();
         (0..60).for_each(|_| loss.record(125, 3));
         assert!(loss.parity_for(LONG_GROUP_MAX) * GROUP_MAX < loss.parity_for(GROUP_MAX) * LONG_GROUP_MAX);
@@ -385,7 +390,7 @@ mod tests {
             let count = (0..).take_while(|number| !encoder.add(Mono::from_ms(1), *number, &payload(*number))).count();
             (count + 1, payload, encoder.close(&loss, true).2)
         };
-        assert_eq!(close(&mut encoder).0, GROUP_MAX, "for a peer that says nothing of long groups");
+        assert_eq!(close(&mut encoder).0, GROUP_MAX, "groups stay short unless the peer supports long groups");
         encoder.set_long(true);
         let (count, payload, parity) = close(&mut encoder);
         let (lost, mut decoder) = (parity.len() as u64, ParityDecoder::new());
@@ -395,24 +400,24 @@ mod tests {
     }
 
     #[test]
-    fn what_parity_rebuilt_counts_as_lost_by_the_path() {
+    fn recovered_packets_count_towards_the_loss_rate() {
         let mut loss = LossRate::new();
         for _ in 0..60 {
             loss.record(100, 0);
             loss.record_recovered(13);
             loss.record(28, 0);
         }
-        assert!((0.09..0.11).contains(&loss.rate()), "13 of 128 are {}", loss.rate());
+        assert!((0.09..0.11).contains(&loss.rate()), "13 of 128 lost gave a rate of {}", loss.rate());
     }
 
     #[test]
-    fn parity_follows_the_loss() {
+    fn the_amount_of_parity_follows_the_loss_rate() {
         let mut loss = LossRate::new();
         assert_eq!((loss.parity_for(10), loss.parity_for(1)), (3, 1), "10+3 until the loss is known");
         for _ in 0..60 {
             loss.record(128, 0);
         }
-        assert_eq!(loss.parity_for(20), 0, "none on a clean path");
+        assert_eq!(loss.parity_for(20), 0, "no parity on a loss-free path");
         for _ in 0..60 {
             loss.record(125, 3);
         }

@@ -1,9 +1,10 @@
-//! What sealed packets carry. Numbers are LEB128; a payload is frames without a gap.
+//! The frames inside an encrypted kcp packet. Integers are LEB128, and a payload is a sequence of frames with no
+//! padding.
 
 use smallvec::{SmallVec, smallvec};
 
 pub type StreamId = u64;
-/// Most packets hold no more; these need no memory of their own.
+/// The frames of one packet. Most packets have at most four, which need no heap allocation.
 pub(super) type Frames<'a> = SmallVec<[Frame<'a>; 4]>;
 pub(super) type AckRanges = SmallVec<[(u64, u64); 4]>;
 
@@ -19,18 +20,18 @@ pub enum FrameError {
     Malformed(&'static str),
 }
 
-/// How a direction of a stream ends: in order, or cut off behind its last byte.
+/// How one direction of a stream ends: cleanly, or aborted after its last byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     Finished,
     Cut,
 }
 
-/// Packet numbers received, highest range first, both bounds inclusive.
+/// An ACK frame. Its ranges of packet numbers are inclusive and sorted highest first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ack {
     pub delay_us: u64,
-    /// Packets rebuilt from parity since the session began.
+    /// The number of packets recovered from parity since the session began.
     pub recovered: u64,
     pub ranges: AckRanges,
 }
@@ -39,16 +40,16 @@ pub(super) struct Ack {
 pub(super) enum Frame<'a> {
     Ping,
     Ack(Ack),
-    /// Both directions of the stream are over at once.
+    /// Ends both directions of the stream immediately.
     ResetStream {
         stream: StreamId,
     },
-    /// The receiver takes bytes of the stream below this offset.
+    /// A flow control update: the receiver accepts stream bytes below offset `max_data`.
     MaxStreamData {
         stream: StreamId,
         max_data: u64,
     },
-    /// One of `count` parity shards over the payloads of `data` packets from number `base` on.
+    /// One of `count` parity shards over the payloads of `data` consecutive packets, starting at packet number `base`.
     Parity {
         base: u64,
         data: u8,
@@ -75,9 +76,9 @@ const CONNECTION_CLOSE: u8 = 6;
 const STREAM: u8 = 8;
 const STREAM_FINISHED: u8 = 9;
 const STREAM_CUT: u8 = 10;
-/// No number is as large: sums of two do not overflow.
+/// The largest integer in a frame. The sum of two such integers cannot overflow.
 pub(super) const NUMBER_MAX: u64 = (1 << 62) - 1;
-/// Of a stream frame, at most: kind, stream, offset, length.
+/// The maximum size of a STREAM frame's header: type, stream ID, offset and length.
 pub(super) const STREAM_OVERHEAD_BYTES: usize = 1 + 9 + 9 + 2;
 
 impl Frame<'_> {
@@ -108,13 +109,13 @@ impl Frame<'_> {
     }
 }
 
-/// What stands before the data of a STREAM frame that fills a packet.
+/// Returns the header size in bytes of a STREAM frame that fills a packet.
 pub(super) fn stream_overhead(stream: StreamId, offset: u64) -> usize {
     let bytes = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
     1 + bytes(stream) + bytes(offset) + 2
 }
 
-/// A STREAM frame whose data lies in two pieces.
+/// Appends a STREAM frame whose data is split across two slices.
 pub(super) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: Option<End>, data: [&[u8]; 2]) {
     let kind = match end {
         None => STREAM,
@@ -125,7 +126,7 @@ pub(super) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: 
     data.into_iter().for_each(|piece| out.extend_from_slice(piece));
 }
 
-/// All frames of a payload, or none.
+/// Decodes all frames of a payload. Fails if any frame is invalid.
 pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
     let input = &mut payload;
     let mut frames = Frames::new();
@@ -226,7 +227,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_back_as_they_were(stream in number(), offset in number(), data: Vec<u8>, end in 0..3u8,
+        fn frames_round_trip(stream in number(), offset in number(), data: Vec<u8>, end in 0..3u8,
                                          lows in proptest::collection::btree_set(0..100_000u64, 1..20)) {
             let end = [None, Some(End::Finished), Some(End::Cut)][usize::from(end)];
             let ranges: AckRanges = lows.iter().rev().map(|low| (low * 3, low * 3 + 1)).collect();
@@ -245,7 +246,7 @@ mod tests {
         }
 
         #[test]
-        fn no_input_panics(bytes: Vec<u8>, kind in 0..12u8) {
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..12u8) {
             let _ = decode(&[&[kind], &bytes[..]].concat());
         }
     }

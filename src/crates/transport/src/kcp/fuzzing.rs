@@ -14,10 +14,11 @@ use snow::HandshakeState;
 pub const NUMBER_MAX: u64 = frame::NUMBER_MAX;
 /// The largest payload that a session may send.
 pub const PAYLOAD_MAX_BYTES: usize = super::PAYLOAD_MAX_BYTES;
-/// Room for the keys and tags that Noise adds to a payload.
+/// The space for the keys and tags that Noise adds to a payload.
 const NOISE_OVERHEAD_BYTES: usize = 96;
 
-/// Whether the payload consists of valid frames. It panics if those frames change when they are encoded and decoded again.
+/// Returns whether the payload consists of valid frames. Panics if the frames change when they are encoded and decoded
+/// again.
 pub fn frames_round_trip(payload: &[u8]) -> bool {
     let mut encoded = vec![];
     let Ok(frames) = frame::decode(payload) else { return false };
@@ -26,7 +27,7 @@ pub fn frames_round_trip(payload: &[u8]) -> bool {
     true
 }
 
-/// Whether the replay window of the session lets this packet number through.
+/// Returns whether the session's replay window accepts this packet number.
 pub fn is_fresh(session: &Session, number: u64) -> bool {
     session.replay.is_fresh(number)
 }
@@ -52,7 +53,7 @@ impl Peer {
         message
     }
 
-    /// An initiation with this encrypted payload. A valid payload is a session id of 16 bytes and one byte of flags.
+    /// Builds an initiation with this encrypted payload. A valid payload is a 16-byte session ID and one byte of flags.
     pub fn initiation(&mut self, index: u32, payload: &[u8]) -> Option<Vec<u8>> {
         let builder = self.identity.builder(&mut self.rng);
         let mut state = builder.remote_public_key(&self.remote).ok()?.build_initiator().ok()?;
@@ -61,7 +62,7 @@ impl Peer {
         Some(self.with_mac([&[INITIATION, 0, 0, 0], &index.to_be_bytes(), &noise[..]].concat()))
     }
 
-    /// A response with these flags, if the datagram is an initiation.
+    /// Builds a response with these flags, if the datagram is an initiation.
     pub fn response(&mut self, initiation: &[u8], index: u32, flags: u8) -> Option<Vec<u8>> {
         let mut state = self.identity.builder(&mut self.rng).build_responder().ok()?;
         state.read_message(initiation.get(8..8 + handshake::NOISE_INITIATION_BYTES)?, &mut [0; 32]).ok()?;
@@ -79,7 +80,7 @@ impl Peer {
         Some(())
     }
 
-    /// A packet with this payload, under the keys of the last handshake.
+    /// Builds a packet with this payload, encrypted with the keys of the last handshake.
     pub fn packet(&self, number: u64, payload: &[u8]) -> Option<Vec<u8>> {
         let ((index, keys), mut packet) = (self.keys.as_ref()?, vec![]);
         header::write(*index, number, payload.len(), &mut packet);

@@ -1,8 +1,9 @@
-//! The handshake of a session: Noise IK over X25519, ChaCha20-Poly1305 and SHA-256.
+//! The kcp handshake: Noise IK with X25519, ChaCha20-Poly1305 and SHA-256.
 //!
-//! `initiation: kind:4 sender:u32 noise:113 mac:16`, `response: kind:4 sender:u32 receiver:u32 noise:49 mac:16`; the mac
-//! is keyed with the receiver's static key, so that who does not know it costs no Diffie-Hellman. The sealed parts say
-//! whether a processor has AES instructions: where both have, packets are under AES-256-GCM with the same keys.
+//! The messages are `initiation: kind:4 sender:u32 noise:113 mac:16` and `response: kind:4 sender:u32 receiver:u32
+//! noise:49 mac:16`. The MAC is keyed with the receiver's static public key, so a sender who does not know that key
+//! cannot cause Diffie-Hellman work. The encrypted payloads tell whether each CPU has AES instructions. If both do,
+//! data packets use AES-256-GCM with the same keys.
 
 use crate::noise::{self, KEY_BYTES, Keys, StaticKey, TAG_BYTES, append};
 use arctic_core::model::Rng;
@@ -12,16 +13,16 @@ use snow::{Builder, HandshakeState};
 use subtle::ConstantTimeEq;
 use x25519_dalek::{PublicKey, StaticSecret};
 
-/// A session's name, chosen by its initiator; handshakes of one session renew its keys.
+/// A session's ID, chosen by the initiator. A later handshake with the same ID renews the session's keys.
 pub type SessionId = [u8; 16];
 
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_SHA256";
 const PROLOGUE: &[u8] = b"arctic/kcp/v1";
 const MAC_LABEL: &[u8] = b"arctic/kcp/mac/v1";
 const MAC_BYTES: usize = 16;
-/// Sealed in an initiation: the session's name, and flags.
-const SAID_BYTES: usize = size_of::<SessionId>() + 1;
-pub(super) const NOISE_INITIATION_BYTES: usize = KEY_BYTES + (KEY_BYTES + TAG_BYTES) + (SAID_BYTES + TAG_BYTES);
+/// The size of an initiation's encrypted payload: the session ID and one byte of flags.
+const HELLO_BYTES: usize = size_of::<SessionId>() + 1;
+pub(super) const NOISE_INITIATION_BYTES: usize = KEY_BYTES + (KEY_BYTES + TAG_BYTES) + (HELLO_BYTES + TAG_BYTES);
 pub(super) const NOISE_RESPONSE_BYTES: usize = KEY_BYTES + 1 + TAG_BYTES;
 pub(super) const INITIATION_BYTES: usize = 8 + NOISE_INITIATION_BYTES + MAC_BYTES;
 pub(super) const RESPONSE_BYTES: usize = 12 + NOISE_RESPONSE_BYTES + MAC_BYTES;
@@ -29,56 +30,56 @@ pub(super) const INITIATION: u8 = 1;
 pub(super) const RESPONSE: u8 = 2;
 pub(super) const DATA: u8 = 4;
 
-/// Flags of a response.
+/// A response flag: the responder already has this session.
 const KNOWN: u8 = 1;
-/// Of both. Who does not know a flag takes no notice of it.
+/// A flag of both handshake messages that selects AES-256-GCM. Receivers ignore flags that they do not know.
 pub(super) const AES: u8 = 2;
-/// The peer keeps sessions with two processes of a host beside each other.
+/// A flag of both handshake messages: the sender can keep sessions with two processes of one host during a reload.
 const KEEPS_BOTH: u8 = 4;
-/// The peer rebuilds packets of long groups too.
+/// A flag of both handshake messages: the sender can recover packets from long parity groups.
 const LONG_GROUPS: u8 = 16;
-/// Flag of an initiation: sessions with earlier processes of the host go on.
-const BESIDE: u8 = 8;
+/// An initiation flag: sessions with older processes on the initiator's host must stay open.
+const KEEP_PREVIOUS: u8 = 8;
 
-/// A handshake that waits for its response.
+/// A handshake that is waiting for its response.
 pub struct Initiated {
     state: HandshakeState,
     offers_aes: bool,
     aes: bool,
 }
 
-/// This peer's static key.
+/// This peer's static key pair.
 pub(super) struct Identity {
     secret: StaticSecret,
     pub public: StaticKey,
-    /// Whether the processor is quick at AES.
+    /// Whether the CPU has AES instructions.
     aes: bool,
 }
 
-/// What an initiation says.
+/// The decrypted payload of an initiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct Hello {
     pub session: SessionId,
-    /// Sessions with earlier processes of the initiator's host go on.
-    pub beside: bool,
-    /// Whether the initiator can have such too.
+    /// Whether sessions with older processes on the initiator's host must stay open.
+    pub keep_previous: bool,
+    /// Whether the initiator can keep sessions with two processes of the responder's host during a reload.
     pub keeps_both: bool,
     pub long_groups: bool,
 }
 
-/// What a response says.
+/// The decrypted flags of a handshake response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Found {
-    /// The session goes on.
+    /// Whether the responder already has this session and continues it.
     pub known: bool,
     pub keeps_both: bool,
     pub long_groups: bool,
 }
 
-/// An initiation that got its response.
+/// An initiation that has been responded to, with the resulting keys.
 pub(super) struct Answered {
     pub peer: StaticKey,
-    pub said: Said,
+    pub hello: Hello,
     pub keys: Keys,
 }
 
@@ -92,52 +93,57 @@ impl Identity {
         noise::builder(PATTERN, PROLOGUE, &self.secret, rng)
     }
 
-    /// A handshake to the peer with this key, and its first datagram. `None` for a key that no honest peer has.
+    /// Starts a handshake with the peer that has this key, and returns its state and first datagram. Returns `None` if
+    /// the key is invalid.
     pub fn initiate(
         &self,
         peer: &StaticKey,
         index: u32,
         session: &SessionId,
-        beside: bool,
+        keep_previous: bool,
         rng: &mut Rng,
     ) -> Option<(Initiated, Vec<u8>)> {
         let mut state = self.builder(rng).remote_public_key(peer).ok()?.build_initiator().ok()?;
         let mut out = vec![INITIATION, 0, 0, 0];
         out.extend(index.to_be_bytes());
-        let mut said = [0; SAID_BYTES];
-        said[..session.len()].copy_from_slice(session);
-        said[session.len()] =
-            KEEPS_BOTH | LONG_GROUPS | if self.aes { AES } else { 0 } | if beside { BESIDE } else { 0 };
-        append(&mut out, NOISE_INITIATION_BYTES, |noise| state.write_message(&said, noise))?;
+        let mut hello = [0; HELLO_BYTES];
+        hello[..session.len()].copy_from_slice(session);
+        hello[session.len()] =
+            KEEPS_BOTH | LONG_GROUPS | if self.aes { AES } else { 0 } | if keep_previous { KEEP_PREVIOUS } else { 0 };
+        append(&mut out, NOISE_INITIATION_BYTES, |noise| state.write_message(&hello, noise))?;
         seal_mac(peer, &mut out);
         Some((Initiated { state, offers_aes: self.aes, aes: false }, out))
     }
 
-    /// Whether the mac is for us: checked before any Diffie-Hellman.
+    /// Returns whether a handshake message's MAC matches this peer's key. Check this before any Diffie-Hellman
+    /// operation.
     pub fn is_for_us(&self, datagram: &[u8]) -> bool {
-        datagram.split_last_chunk::<MAC_BYTES>().is_some_and(|(said, tag)| mac(&self.public, said).ct_eq(tag).into())
+        datagram
+            .split_last_chunk::<MAC_BYTES>()
+            .is_some_and(|(message, tag)| mac(&self.public, message).ct_eq(tag).into())
     }
 
-    /// Reads an initiation whose mac is good; `answer` decides over the response: the own index and whether the
-    /// session is known, or `None` for silence.
+    /// Reads an initiation with a valid MAC and builds the response. `answer` returns the local index and whether the
+    /// session is known, or `None` to send no response.
     pub fn respond(
         &self,
         initiation: &[u8],
         rng: &mut Rng,
-        answer: impl FnOnce(&StaticKey, &Said) -> Option<(u32, bool)>,
+        answer: impl FnOnce(&StaticKey, &Hello) -> Option<(u32, bool)>,
     ) -> Option<(Answered, Vec<u8>)> {
         let mut state = self.builder(rng).build_responder().ok()?;
-        let mut said = [0; SAID_BYTES];
+        let mut hello = [0; HELLO_BYTES];
         let noise = initiation.get(8..8 + NOISE_INITIATION_BYTES)?;
-        if state.read_message(noise, &mut said).ok()? != said.len() {
+        if state.read_message(noise, &mut hello).ok()? != hello.len() {
             return None;
         }
-        let (session, flags) = (*said.first_chunk()?, said[SAID_BYTES - 1]);
+        let (session, flags) = (*hello.first_chunk()?, hello[HELLO_BYTES - 1]);
         let aes = self.aes && flags & AES != 0;
-        let [beside, keeps_both, long_groups] = [BESIDE, KEEPS_BOTH, LONG_GROUPS].map(|flag| flags & flag != 0);
-        let said = Said { session, beside, keeps_both, long_groups };
+        let [keep_previous, keeps_both, long_groups] =
+            [KEEP_PREVIOUS, KEEPS_BOTH, LONG_GROUPS].map(|flag| flags & flag != 0);
+        let hello = Hello { session, keep_previous, keeps_both, long_groups };
         let peer = StaticKey::try_from(state.get_remote_static()?).ok()?;
-        let (index, known) = answer(&peer, &said)?;
+        let (index, known) = answer(&peer, &hello)?;
         let mut out = vec![RESPONSE, 0, 0, 0];
         out.extend(index.to_be_bytes());
         out.extend_from_slice(&initiation[4..8]);
@@ -145,12 +151,12 @@ impl Identity {
         append(&mut out, NOISE_RESPONSE_BYTES, |noise| state.write_message(&[flags], noise))?;
         seal_mac(&peer, &mut out);
         let keys = Keys::new(state, aes)?;
-        Some((Answered { peer, said, keys }, out))
+        Some((Answered { peer, hello, keys }, out))
     }
 }
 
 impl Initiated {
-    /// Reads a response: the keys, and what the peer says. A wrong one changes nothing.
+    /// Reads a response and returns its flags. An invalid response leaves the state unchanged.
     pub fn finish(&mut self, response: &[u8]) -> Option<Found> {
         let mut flags = [0];
         let read = self.state.read_message(response.get(12..12 + NOISE_RESPONSE_BYTES)?, &mut flags).ok()?;
@@ -161,16 +167,16 @@ impl Initiated {
         (read == 1 && (self.offers_aes || !self.aes)).then_some(found)
     }
 
-    /// After [`Initiated::finish`].
+    /// Returns the session keys. Call this after [`Initiated::finish`] has succeeded.
     pub fn into_keys(self) -> Option<Keys> {
         Keys::new(self.state, self.aes)
     }
 }
 
-fn mac(receiver: &StaticKey, said: &[u8]) -> [u8; MAC_BYTES] {
+fn mac(receiver: &StaticKey, message: &[u8]) -> [u8; MAC_BYTES] {
     let key: [u8; 32] = Sha256::new().chain_update(MAC_LABEL).chain_update(receiver).finalize().into();
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), said);
-    tag.as_ref()[..MAC_BYTES].try_into().expect("SHA-256 is longer than the mac")
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), message);
+    tag.as_ref()[..MAC_BYTES].try_into().expect("SHA-256 is longer than the MAC")
 }
 
 pub(super) fn seal_mac(receiver: &StaticKey, out: &mut Vec<u8>) {
@@ -205,7 +211,10 @@ mod tests {
         assert!(b.is_for_us(&first) && !a.is_for_us(&first));
         let (answered, second) = b.respond(&first, &mut rng, |_, _| Some((8, true))).unwrap();
         assert_eq!((answered.peer, second.len()), (a.public, RESPONSE_BYTES));
-        assert_eq!(answered.said, Said { session: [9; 16], beside: true, keeps_both: true, long_groups: true });
+        assert_eq!(
+            answered.hello,
+            Hello { session: [9; 16], keep_previous: true, keeps_both: true, long_groups: true }
+        );
         assert!(a.is_for_us(&second));
         let mut forged = second.clone();
         forged[20] ^= 1;
@@ -216,14 +225,14 @@ mod tests {
         let (mut sealed, mut opened) = (vec![], vec![]);
         keys.seal(5, b"hello", &mut sealed);
         assert_eq!(answered.keys.open(6, &sealed, &mut opened), None);
-        assert_eq!(keys.open(5, &sealed, &mut opened), None, "directions have keys of their own");
+        assert_eq!(keys.open(5, &sealed, &mut opened), None, "each direction has its own key");
         assert_eq!(answered.keys.open(5, &sealed, &mut opened), Some(()));
         assert_eq!(opened, b"hello");
     }
 
-    /// Agents of all releases understand each other.
+    /// The wire format must not change, so that agents of all releases can interoperate.
     #[test]
-    fn a_seeded_handshake_has_the_bytes_that_it_always_had() {
+    fn a_seeded_handshake_produces_the_same_bytes_as_earlier_releases() {
         let (a, b, mut rng) = pair();
         let (mut initiated, first) = a.initiate(&b.public, 7, &[9; 16], true, &mut rng.clone()).unwrap();
         rng.fork();
@@ -236,13 +245,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_small_order_is_refused() {
+    fn rejects_a_key_of_small_order() {
         let (a, _, mut rng) = pair();
         assert!(a.initiate(&[0; 32], 1, &[0; 16], false, &mut rng).is_none());
     }
 
     #[test]
-    fn every_flipped_bit_of_an_initiation_is_refused() {
+    fn rejects_an_initiation_with_any_bit_flipped() {
         let (a, b, mut rng) = pair();
         let (_, first) = a.initiate(&b.public, 7, &[9; 16], false, &mut rng).unwrap();
         for bit in 0..first.len() * 8 {

@@ -1,25 +1,26 @@
-//! What stands before the sealed payload of a packet.
+//! The unencrypted header of a kcp data packet.
 //!
-//! `long: 4,0,0,0 index:u32 number:u64`, `short: 1:1 number:23 0:8 index:u32`. The short one is for payloads that do not fit a
-//! datagram of [`COMMON_MTU_BYTES`]. Earlier releases drop it, so probes never find such sizes with them.
+//! The two formats are `long: 4,0,0,0 index:u32 number:u64` and `short: 1:1 number:23 0:8 index:u32`. The short header
+//! is used for payloads that do not fit in a datagram of [`COMMON_MTU_BYTES`]. Older releases drop short headers, so
+//! MTU probing never selects such sizes with those peers.
 
 use super::{COMMON_MTU_BYTES, TAG_BYTES, frame::NUMBER_MAX, handshake::DATA};
 
 pub(super) const LONG_BYTES: usize = 16;
 pub(super) const SHORT_BYTES: usize = 8;
 const SHORT: u8 = 0x80;
-/// Numbers that a short header tells apart: far more than a window has packets.
+/// The number of distinct packet numbers in a short header, which is far more than can be in flight.
 const SHORT_NUMBERS: u64 = 1 << 23;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
-    /// Names keys at the receiver.
+    /// The index that identifies the keys at the receiver.
     pub index: u32,
     number: u64,
     is_short: bool,
 }
 
-/// Of the header of such a payload.
+/// Returns the header size in bytes for a payload of this size.
 pub(super) const fn bytes(payload: usize) -> usize {
     if LONG_BYTES + payload + TAG_BYTES > COMMON_MTU_BYTES { SHORT_BYTES } else { LONG_BYTES }
 }
@@ -36,7 +37,7 @@ pub(super) fn write(index: u32, number: u64, payload: usize, out: &mut Vec<u8>) 
     }
 }
 
-/// The header of a packet, and what is sealed behind it.
+/// Splits a datagram into its header and its encrypted payload.
 pub(super) fn read(datagram: &[u8]) -> Option<(Header, &[u8])> {
     let (kind, rest) = datagram.split_first_chunk::<4>()?;
     let (index, rest) = rest.split_first_chunk()?;
@@ -50,7 +51,8 @@ pub(super) fn read(datagram: &[u8]) -> Option<(Header, &[u8])> {
 }
 
 impl Header {
-    /// Of a short header the nearest to the largest that has arrived (RFC 9000 §17.1). It is the nonce: a wrong one opens nothing.
+    /// Returns the full packet number. A short header expands to the number nearest to the largest one received (RFC
+    /// 9000 §17.1). The number is the nonce, so a wrong guess fails decryption.
     pub fn number(&self, largest: Option<u64>) -> u64 {
         if !self.is_short {
             return self.number;
@@ -71,13 +73,13 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_1350_bytes_has_the_header_that_every_release_reads() {
+    fn datagrams_up_to_1350_bytes_use_the_long_header_that_all_releases_read() {
         assert_eq!(written(0x0102_0304, 1318), [4, 0, 0, 0, 10, 11, 12, 13, 0, 0, 0, 0, 1, 2, 3, 4]);
         assert_eq!(written(0x0102_0304, 1319), [0x82, 3, 4, 0, 10, 11, 12, 13]);
     }
 
     #[test]
-    fn a_short_number_is_found_again_on_either_side_of_the_largest() {
+    fn a_short_packet_number_expands_on_either_side_of_the_largest() {
         for largest in [0u64, 5, (1 << 23) - 1, 1 << 23, (1 << 24) + 3, 1 << 40] {
             for distance in [-4_000_000, -8192, -1, 0, 1, 8192, 4_000_000] {
                 let Some(number) = largest.checked_add_signed(distance) else { continue };

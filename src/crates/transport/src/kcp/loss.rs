@@ -1,4 +1,4 @@
-//! Loss detection (RFC 9002 §6): the packets that wait for their acknowledgement, by number.
+//! Loss detection (RFC 9002 §6). This module tracks sent packets by number until they are acknowledged or lost.
 
 use super::{
     PACKET_THRESHOLD, PACKET_THRESHOLD_MAX,
@@ -11,7 +11,7 @@ use arctic_core::model::Mono;
 use smallvec::SmallVec;
 use std::{collections::VecDeque, time::Duration};
 
-/// What is sent again if its packet is lost.
+/// A frame that is retransmitted if its packet is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SentFrame {
     Stream(StreamRange),
@@ -19,53 +19,54 @@ pub(super) enum SentFrame {
     MaxStreamData(StreamId),
 }
 
-/// Most packets hold no more.
+/// The retransmittable frames of one packet. Most packets have at most two.
 pub(super) type SentFrames = SmallVec<[SentFrame; 2]>;
 
 struct Packet {
     sent: SentPacket,
     frames: SentFrames,
-    /// The last packet of its parity, which may still rebuild it; `u64::MAX` while that is not sent.
+    /// The number of the last parity packet that can recover this packet, or `u64::MAX` until that parity is sent.
     parity_end: u64,
     lost: bool,
 }
 
 #[derive(Default)]
 pub(super) struct SentPackets {
-    /// Number of the first entry.
+    /// The packet number of the first entry in `packets`.
     base: u64,
     packets: VecDeque<Option<Packet>>,
-    /// What was acknowledged before; each acknowledgement names it again.
+    /// The packet numbers that are already acknowledged. Later ACK frames repeat them, and they are skipped.
     acked: RangeSet,
-    /// Below it no packet is outstanding.
+    /// No packet with a lower number than this is outstanding.
     cursor: u64,
     largest_acked: Option<u64>,
     reordering: u64,
-    /// Packets that are neither acknowledged nor lost.
+    /// The number of packets that are neither acknowledged nor lost.
     outstanding: usize,
-    /// How long a lost packet is remembered.
+    /// How long a lost packet is kept in case its acknowledgement arrives late.
     memory: Duration,
-    /// The last packets that got lost in a row: behind the last of them, and how many.
+    /// The latest run of consecutive lost packets: the number after its last packet, and its length.
     burst: (u64, u64),
-    /// When the last packet left that asks for an answer.
+    /// When the last ack-eliciting packet was sent.
     pub last_sent_at: Option<Mono>,
 }
 
-/// What an acknowledgement or its absence tells.
+/// The frames and packets that an ACK frame or a timeout showed to be delivered or lost.
 #[derive(Default)]
 pub(super) struct AckReport {
     pub acked: Vec<SentFrame>,
     pub lost: Vec<SentFrame>,
     pub acked_packets: u64,
-    /// Bytes of the largest of them, and of each lost one but probes.
+    /// The size in bytes of the largest acknowledged packet. `lost_packets` has the size of each lost packet except MTU
+    /// probes.
     pub acked_largest: u64,
     pub lost_packets: SmallVec<[u64; 8]>,
-    /// How many packets got lost in a row, of each such burst that is over.
+    /// The length in packets of each loss burst that has ended.
     pub bursts: SmallVec<[u64; 4]>,
 }
 
 impl AckReport {
-    /// Empty, with the memory that it has.
+    /// Empties the report but keeps its allocations.
     pub fn clear(&mut self) {
         let Self { mut acked, mut lost, .. } = std::mem::take(self);
         acked.clear();
@@ -75,7 +76,8 @@ impl AckReport {
 }
 
 impl SentPackets {
-    /// Every number is told, in order; `None` for packets that need no answer.
+    /// Records a sent packet. Every packet number must be pushed, in order. `packet` is `None` if the packet is not
+    /// ack-eliciting.
     pub fn push(&mut self, now: Mono, number: u64, packet: Option<(SentPacket, SentFrames, bool)>) {
         debug_assert_eq!(number, self.base + self.packets.len() as u64);
         if let Some((sent, ..)) = &packet {
@@ -91,7 +93,7 @@ impl SentPackets {
         self.trim(now);
     }
 
-    /// The parity of these packets ends with the packet `last`.
+    /// Records that packet `last` is the final parity packet for the `count` packets from `base`.
     pub fn on_parity_sent(&mut self, base: u64, count: u64, last: u64) {
         for number in base..base + count {
             if let Some(packet) = self.get_mut(number) {
@@ -105,7 +107,7 @@ impl SentPackets {
         self.packets.get_mut(at)?.as_mut()
     }
 
-    /// Whether all of these packets were acknowledged.
+    /// Returns whether all `count` packets from `base` have been acknowledged.
     pub fn all_acked(&mut self, base: u64, count: u64) -> bool {
         (base..base + count).all(|number| self.get_mut(number).is_none())
     }
@@ -119,7 +121,8 @@ impl SentPackets {
         self.packets.range(from.min(self.packets.len())..).flatten().filter(|packet| !packet.lost)
     }
 
-    /// Takes an acknowledgement of packets that were sent, so many of them `rebuilt` from parity, and adds to the report.
+    /// Processes an ACK frame and adds the results to `report`. `rebuilt` is how many of the acknowledged packets the
+    /// peer recovered from parity.
     pub fn on_ack(
         &mut self,
         now: Mono,
@@ -140,7 +143,7 @@ impl SentPackets {
                 for number in start..stop {
                     let Some(packet) = self.packets[(number - self.base) as usize].take() else { continue };
                     if packet.lost {
-                        // It was only late: the path reorders by so much.
+                        // The packet was only reordered, so raise the reordering threshold to match.
                         self.reordering =
                             self.reordering.max(largest.saturating_sub(packet.parity_end)).min(PACKET_THRESHOLD_MAX);
                     } else {
@@ -170,7 +173,7 @@ impl SentPackets {
         self.find_lost(now, congestion, report);
     }
 
-    /// Declares lost what later acknowledgements or time say.
+    /// Declares packets lost by the packet threshold or the time threshold.
     pub fn find_lost(&mut self, now: Mono, congestion: &mut CongestionController, report: &mut AckReport) {
         let Some(largest) = self.largest_acked else { return };
         let (threshold, delay) = (PACKET_THRESHOLD + self.reordering, congestion.loss_delay());
@@ -194,7 +197,7 @@ impl SentPackets {
                         report.lost_packets.push(packet.sent.bytes);
                     }
                     self.outstanding -= 1;
-                    // A copy stays, so that a late acknowledgement still spares the repetition.
+                    // Keep the frames, so that a late acknowledgement can still cancel the retransmission.
                     report.lost.extend(packet.frames.iter().copied());
                     congestion.on_lost(now, &packet.sent);
                 }
@@ -205,7 +208,7 @@ impl SentPackets {
         self.trim(now);
     }
 
-    /// When time alone will tell that a packet is lost.
+    /// Returns when the time threshold will next declare a packet lost.
     pub fn loss_due(&self, congestion: &CongestionController) -> Option<Mono> {
         if self.cursor >= self.largest_acked? {
             return None;
@@ -213,7 +216,7 @@ impl SentPackets {
         self.outstanding().next().map(|packet| packet.sent.at + congestion.loss_delay())
     }
 
-    /// What the oldest outstanding packet carries, to be sent once more as a probe.
+    /// Returns the frames of the oldest outstanding packet that has any, for retransmission as a probe.
     pub fn oldest(&self) -> Option<&[SentFrame]> {
         self.outstanding().map(|packet| packet.frames.as_slice()).find(|frames| !frames.is_empty())
     }
@@ -237,8 +240,9 @@ impl SentPackets {
 mod tests {
     use super::*;
 
-    /// Packets 0 to `last` of which `late` arrives after all others; how many were declared lost.
-    fn lost_beside(
+    /// Sends packets `first` to `last` and acknowledges packet `late` after all others. Returns how many packets were
+    /// declared lost.
+    fn lost_with_reordering(
         sent: &mut SentPackets,
         congestion: &mut CongestionController,
         now: Mono,
@@ -259,12 +263,20 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_reorders_is_learned_by_its_first_late_packet() {
+    fn one_reordered_packet_raises_the_reordering_threshold() {
         let now = Mono::from_ms(1000);
         let rtt = Duration::from_millis(100);
         let (mut sent, mut congestion) = (SentPackets::default(), CongestionController::new(now, rtt, None));
-        assert_eq!(lost_beside(&mut sent, &mut congestion, now, 0, 5, 20), 1);
-        assert_eq!(lost_beside(&mut sent, &mut congestion, now, 21, 26, 41), 0, "late by as much");
-        assert_eq!(lost_beside(&mut sent, &mut congestion, now, 42, 47, 90), 1, "late by more");
+        assert_eq!(lost_with_reordering(&mut sent, &mut congestion, now, 0, 5, 20), 1);
+        assert_eq!(
+            lost_with_reordering(&mut sent, &mut congestion, now, 21, 26, 41),
+            0,
+            "reordered by the same distance"
+        );
+        assert_eq!(
+            lost_with_reordering(&mut sent, &mut congestion, now, 42, 47, 90),
+            1,
+            "reordered by a greater distance"
+        );
     }
 }

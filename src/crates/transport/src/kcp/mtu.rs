@@ -1,5 +1,5 @@
-//! How large datagrams may be. Nobody tells of a path that swallows large ones, so they are small until a larger probe was
-//! acknowledged, and again once several large ones in a row got lost (after RFC 8899).
+//! Path MTU discovery, modelled on RFC 8899. A path may drop large datagrams silently, so datagrams stay small until a
+//! larger probe is acknowledged. They become small again after several consecutive large datagrams are lost.
 
 use super::{
     BASE_MTU_BYTES, COMMON_MTU_BYTES, PARITY_OVERHEAD_BYTES, PAYLOAD_MAX_BYTES, TAG_BYTES, datagram_bytes,
@@ -8,7 +8,7 @@ use super::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// Payloads that fill any path, most tunnels, Ethernet with IPv6 or PPPoE, and Ethernet.
+/// The payload sizes that fit, in order: every path, most tunnels, Ethernet with IPv6 or PPPoE, and Ethernet with IPv4.
 const PAYLOADS: [usize; 4] = [
     BASE_MTU_BYTES - LONG_BYTES - TAG_BYTES,
     COMMON_MTU_BYTES - LONG_BYTES - TAG_BYTES,
@@ -16,21 +16,23 @@ const PAYLOADS: [usize; 4] = [
     PAYLOAD_MAX_BYTES,
 ];
 const LARGEST: usize = PAYLOADS.len() - 1;
-/// Large datagrams lost one after the other that make the path a black hole for them.
+/// The number of consecutive lost large datagrams that indicates an MTU black hole.
 const LOST_IN_A_ROW_MAX: u64 = 8;
-/// Probe timeouts in a row that do the same: if nothing large arrives, nothing may arrive at all.
+/// The number of consecutive probe timeouts that indicates an MTU black hole. If all datagrams are large, no ACK
+/// reveals their loss.
 const TIMEOUTS_MAX: u32 = 2;
-/// Larger sizes are probed again after this, then after twice as long, up to the maximum.
+/// The initial and maximum intervals between rounds of MTU probes. The interval doubles after each round.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) struct MtuDiscovery {
-    /// In `PAYLOADS`: the size that is known to arrive, and the one that is probed next.
+    /// Indices into `PAYLOADS`: the largest confirmed size, and the size to probe next.
     known: usize,
     probed: usize,
     probe_at: Mono,
     wait: Duration,
-    /// Large datagrams lost since one arrived that was as large as the largest of them; and its bytes.
+    /// The number of large datagrams lost, and the size of the largest. Both reset when a datagram of at least that
+    /// size is acknowledged.
     lost: u64,
     lost_bytes: u64,
 }
@@ -40,17 +42,17 @@ impl MtuDiscovery {
         Self { known: 0, probed: LARGEST, probe_at: now, wait: PROBE_INTERVAL, lost: 0, lost_bytes: 0 }
     }
 
-    /// Of the frames of one packet.
+    /// Returns the maximum total size in bytes of the frames in one packet.
     pub fn payload_max(&self) -> usize {
         PAYLOADS[self.known]
     }
 
-    /// Of the frames of a packet that parity may cover.
+    /// Returns the maximum total size in bytes of the frames in a packet that parity may cover.
     pub fn source_max(&self) -> usize {
         self.payload_max() - PARITY_OVERHEAD_BYTES
     }
 
-    /// Whether a datagram (as `datagram_bytes` counts) is of a size that is known to arrive.
+    /// Returns whether a datagram's size, as counted by `datagram_bytes`, is within the confirmed MTU.
     pub fn fits(&self, bytes: u64) -> bool {
         bytes <= datagram_bytes(self.payload_max())
     }
@@ -59,7 +61,8 @@ impl MtuDiscovery {
         (self.known < LARGEST).then_some(self.probe_at)
     }
 
-    /// The payload of a probe that is due: one of each larger size, the largest first.
+    /// Returns the payload size of the next MTU probe, if one is due. Each round probes every unconfirmed size, largest
+    /// first.
     pub fn poll_probe(&mut self, now: Mono) -> Option<usize> {
         self.probe_at().filter(|at| *at <= now)?;
         let payload = PAYLOADS[self.probed];
@@ -71,7 +74,7 @@ impl MtuDiscovery {
         Some(payload)
     }
 
-    /// Sizes of lost datagrams, and of the largest that arrived behind them.
+    /// Updates the MTU from the sizes of lost datagrams and the size of the largest newly acknowledged datagram.
     pub fn on_report(&mut self, now: Mono, lost: &[u64], arrived: u64) {
         for bytes in lost {
             if *bytes > datagram_bytes(PAYLOADS[0]) && self.fits(*bytes) {
@@ -87,7 +90,7 @@ impl MtuDiscovery {
         }
     }
 
-    /// `timeouts`: in a row.
+    /// Handles a probe timeout. `timeouts` is the number of consecutive timeouts.
     pub fn on_timeout(&mut self, now: Mono, timeouts: u32) {
         if timeouts >= TIMEOUTS_MAX && self.known > 0 {
             *self = Self::new(now + PROBE_INTERVAL);
@@ -108,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_large_only_on_a_path_that_carries_them() {
+    fn uses_large_datagrams_only_if_the_path_carries_them() {
         let at = Mono::from_ms;
         let mut mtu = MtuDiscovery::new(at(0));
         assert_eq!((size(&mtu), probes(&mut mtu, 0)), (1260, vec![1500, 1480, 1378]));
@@ -117,17 +120,17 @@ mod tests {
         assert_eq!((probes(&mut mtu, 1000), mtu.probe_at()), (vec![1500, 1480], Some(at(3000))));
         mtu.on_report(at(1010), &[], 1500);
         assert_eq!((size(&mtu), mtu.probe_at()), (1500, None));
-        // Some are lost on any path.
+        // Occasional losses happen on any path and do not reduce the MTU.
         mtu.on_report(at(1020), &[1500; 7], 0);
         mtu.on_report(at(1021), &[1500], 1500);
         mtu.on_report(at(1022), &[1500; 7], 1486);
         assert_eq!(size(&mtu), 1500);
         mtu.on_report(at(1023), &[1500], 1486);
-        assert_eq!((size(&mtu), mtu.probe_at()), (1260, Some(at(1023))), "smaller ones that arrive say nothing");
+        assert_eq!((size(&mtu), mtu.probe_at()), (1260, Some(at(1023))), "smaller datagrams do not confirm the MTU");
     }
 
     #[test]
-    fn lost_probes_leave_the_size_that_is_known() {
+    fn lost_probes_do_not_reduce_the_confirmed_mtu() {
         let mut mtu = MtuDiscovery::new(Mono::from_ms(0));
         mtu.on_report(Mono::from_ms(5), &[], 1378);
         mtu.on_report(Mono::from_ms(6), &[1500; 20], 61);
@@ -135,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_swallows_everything_is_taken_for_a_narrow_one() {
+    fn repeated_timeouts_reset_the_mtu_to_the_minimum() {
         let mut mtu = MtuDiscovery::new(Mono::from_ms(0));
         mtu.on_report(Mono::from_ms(5), &[], 1500);
         mtu.on_timeout(Mono::from_ms(6), 1);

@@ -1,13 +1,13 @@
-//! Sets of numbers as ranges, end exclusive.
+//! A set of integers stored as half-open ranges.
 
 use std::collections::VecDeque;
 
-/// Ascending, and apart from each other. Nearly all changes are at either end.
+/// Sorted ranges that neither overlap nor touch. A deque is used because nearly all changes happen at either end.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct RangeSet(VecDeque<(u64, u64)>);
 
 impl RangeSet {
-    /// The place of the first range that holds the number or lies behind it.
+    /// Returns the index of the first range that contains `n` or starts after `n`.
     fn find(&self, n: u64) -> usize {
         match self.0.back() {
             Some(&(start, end)) if start <= n => self.0.len() - usize::from(n < end),
@@ -51,7 +51,7 @@ impl RangeSet {
         self.0.get(self.find(n)).is_some_and(|(start, _)| *start <= n)
     }
 
-    /// The first part of a range that is not held.
+    /// Returns the first subrange of `start..end` that is not in the set.
     pub fn next_gap(&self, start: u64, end: u64) -> Option<(u64, u64)> {
         let mut behind = self.0.range(self.find(start)..).peekable();
         let start = behind.next_if(|(held, _)| *held <= start).map_or(start, |(_, until)| *until);
@@ -62,7 +62,7 @@ impl RangeSet {
         self.0.front().copied()
     }
 
-    /// Takes at most `max` numbers from the front.
+    /// Removes and returns at most `max` integers from the start of the first range.
     pub fn take_first(&mut self, max: u64) -> Option<(u64, u64)> {
         let (start, end) = self.0.pop_front()?;
         let cut = end.min(start.saturating_add(max));
@@ -84,7 +84,7 @@ impl RangeSet {
         self.0.len()
     }
 
-    /// Highest first.
+    /// Returns the ranges, highest first.
     pub fn descending(&self) -> impl Iterator<Item = (u64, u64)> {
         self.0.iter().rev().copied()
     }
@@ -98,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_hold_what_a_set_holds(steps in proptest::collection::vec((any::<bool>(), 0..60u64, 0..12u64), 0..60)) {
+        fn a_range_set_behaves_like_a_set_of_integers(steps in proptest::collection::vec((any::<bool>(), 0..60u64, 0..12u64), 0..60)) {
             let (mut ranges, mut set) = (RangeSet::default(), BTreeSet::new());
             for (add, start, length) in steps {
                 if add {
@@ -115,7 +115,7 @@ mod tests {
                 let outside: Vec<u64> = gaps.flat_map(|(s, e)| s..e).collect();
                 prop_assert_eq!(outside, (5..60).filter(|n| !set.contains(n)).collect::<Vec<_>>());
                 let bounds: Vec<_> = ranges.0.iter().collect();
-                prop_assert!(bounds.windows(2).all(|w| w[0].1 < w[1].0), "neighbours are one range");
+                prop_assert!(bounds.windows(2).all(|w| w[0].1 < w[1].0), "adjacent ranges must be merged");
             }
         }
     }

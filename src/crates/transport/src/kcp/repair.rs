@@ -1,7 +1,9 @@
-//! Lost shards of a group out of its parity: as many linear equations as shards are missing, over the field of the crate.
+//! Recovers a group's lost shards by solving one linear equation for each lost shard, over the Galois field of the
+//! Reed-Solomon crate.
 //!
-//! The crate's decoder evaluates a polynomial over all 65,536 elements for each group, 3 ms whatever is missing. Its encoder
-//! gives the equations: parity is linear in the shards.
+//! The crate's own decoder evaluates a polynomial over all 65,536 field elements for each group, which takes 3 ms
+//! however few shards are lost. Parity is linear in the shards, so the crate's encoder can supply the equations
+//! instead.
 
 use reed_solomon_simd::{
     ReedSolomonEncoder,
@@ -9,10 +11,11 @@ use reed_solomon_simd::{
 };
 use std::collections::BTreeMap;
 
-/// Half of a chunk holds the lower bytes of 32 elements, the other one their upper bytes.
+/// 32 two-byte field elements. The first half holds their low bytes, and the second half holds their high bytes.
 type Chunk = [u8; 64];
 
-/// `shards`: one behind the other, zeros where `lost`. `parity`: by number, of `count`. The lost shards, each with its place.
+/// Returns the index and content of each lost shard. `shards` holds the concatenated data shards, with zeros at the
+/// `lost` indices. `parity` holds the received parity shards by index, out of `count` that were sent.
 pub(super) fn restore(
     shards: &[u8],
     lost: Vec<usize>,
@@ -47,14 +50,15 @@ fn encode(shards: &[u8], count: usize, size: usize) -> Option<Vec<Vec<u8>>> {
     Some(encoder.encode().ok()?.recovery_iter().map(<[u8]>::to_vec).collect())
 }
 
-/// What one of a lost shard adds to each parity shard.
+/// Returns the coefficient of each lost shard in each used parity shard.
 fn coefficients(
     shards: usize,
     lost: &[usize],
     used: &[(usize, &Vec<u8>)],
     count: usize,
 ) -> Option<Vec<Vec<GfElement>>> {
-    // Elements of a shard have nothing to do with each other: the n-th ones tell of the n-th lost shard.
+    // Element positions are encoded independently, so a 1 at position n reveals the coefficients of the n-th lost
+    // shard.
     let size = lost.len().div_ceil(32) * 64;
     let places = |n: usize| [0, 32].map(|half| n / 32 * 64 + half + n % 32);
     let mut units = vec![0; shards * size];
@@ -68,7 +72,7 @@ fn coefficients(
     used.iter().map(|(n, _)| parity.get(*n).map(row)).collect()
 }
 
-/// Gauss and Jordan: `right` becomes the solution.
+/// Solves the equations by Gauss-Jordan elimination, and leaves the solution in `right`.
 fn solve(left: &mut [Vec<GfElement>], right: &mut [Vec<Chunk>]) -> Option<()> {
     let (engine, field) = (DefaultEngine::new(), tables::get_exp_log());
     let times = |x: GfElement, log: GfElement| tables::mul(x, log, &field.exp, &field.log);
@@ -94,7 +98,7 @@ fn solve(left: &mut [Vec<GfElement>], right: &mut [Vec<Chunk>]) -> Option<()> {
     Some(())
 }
 
-/// The last chunk of a shard may be a part of one, with as many lower as upper bytes.
+/// Splits a shard into chunks. A partial last chunk has equally many low and high bytes.
 fn to_chunks(bytes: &[u8]) -> Vec<Chunk> {
     let (whole, tail) = bytes.as_chunks::<64>();
     let mut chunks = whole.to_vec();

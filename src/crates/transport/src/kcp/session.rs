@@ -1,5 +1,5 @@
-//! The packets of one connection: numbers, acknowledgements, loss, parity, and the streams they carry. Knows neither keys
-//! nor addresses.
+//! The packet layer of one kcp connection: packet numbers, acknowledgements, loss recovery, parity and streams. It
+//! deals with neither keys nor addresses.
 
 mod outgoing;
 mod windows;
@@ -19,7 +19,7 @@ use super::{
 use crate::{Role, budget::Budget, replay::Replay};
 use arctic_core::model::Mono;
 use bytes::BufMut;
-use outgoing::{Copies, LONG_ROUND_TRIP, REPEATS_PART, Urgency};
+use outgoing::{Copies, LONG_ROUND_TRIP, RETRANSMIT_DELAY_DIVISOR, Urgency};
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -40,7 +40,7 @@ pub enum Violation {
     Pieces,
 }
 
-/// What the owner of a stream should look at.
+/// A readiness event for the owner of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamEvent {
     Opened(StreamId),
@@ -48,34 +48,35 @@ pub enum StreamEvent {
     Writable(StreamId),
 }
 
-/// What a read or write met.
+/// The result of reading from or writing to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
     Moved(usize),
     Blocked,
-    /// The peer ended its direction.
+    /// The peer has ended its direction of the stream.
     Ended(End),
-    /// Reset by the peer, or the session is gone; whether no byte of the stream ever reached the peer, as far as known.
+    /// The peer reset the stream, or the session has ended. `untouched` is true if the peer never acknowledged any byte
+    /// of the stream.
     Reset {
         untouched: bool,
     },
 }
 
-/// Whether a session goes on (RFC 9000 §10).
+/// Whether a session is open, closing or closed (RFC 9000 §10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lifetime {
     Open,
-    /// The peer was told so many times that the session is over, and is told again then.
+    /// The close frame has been sent `sent_count` times, and is due again at `next`.
     Closing {
-        told: u32,
+        sent_count: u32,
         next: Mono,
     },
     Closed,
 }
 
-/// Nobody acknowledges a goodbye, so it is said this often; once by a process that ends itself.
-const GOODBYES: u32 = 3;
-/// The newest gaps may be of packets that are only late.
+/// A close frame is not acknowledged, so it is sent this many times. A process that is exiting sends it only once.
+const CLOSE_FRAME_COUNT: u32 = 3;
+/// The number of newest gaps in the received packet numbers that may be due to reordering rather than loss.
 const GAPS_UNSETTLED: usize = 8;
 
 pub struct Session {
@@ -86,27 +87,29 @@ pub struct Session {
     largest_received: Option<(u64, Mono)>,
     unacked_packets: u32,
     ack_due: Option<Mono>,
-    /// When the last acknowledgement left.
+    /// When the last ACK was sent.
     acked_at: Mono,
     decoder: ParityDecoder,
     recovered_reported: u64,
     loss: LossRate,
     encoder: ParityEncoder,
-    /// Of the open group; and streams that had no more to send in it, and how far they were.
+    /// The highest urgency in the open parity group. `paused` lists the streams that ran out of data in that group,
+    /// with their offsets.
     group_urgency: Urgency,
     paused: Vec<(StreamId, u64)>,
     parity: VecDeque<Parity>,
-    /// Parity that leaves again, for a burst may take it with its packets; the next one first.
+    /// Parity to send repeatedly, because a loss burst may drop it together with its data packets. The next copy due is
+    /// first.
     copies: VecDeque<Copies>,
-    /// When what got lost on a long path is sent again, together and with parity.
-    repeats_at: Mono,
+    /// When to retransmit lost data on a high-RTT path. Retransmissions are batched so that they share parity.
+    retransmit_at: Mono,
     sent_packets: SentPackets,
     congestion: CongestionController,
-    /// The last one; its memory serves the next.
+    /// The last ACK report, kept to reuse its allocations.
     report: AckReport,
     mtu: MtuDiscovery,
     streams: BTreeMap<StreamId, Stream>,
-    /// Streams with something to send: those that had nothing before go first, then all in turn.
+    /// The streams that have data to send. Streams that were idle go first, and the others are served round-robin.
     sendable_first: VecDeque<StreamId>,
     sendable: VecDeque<StreamId>,
     opened: RangeSet,
@@ -115,23 +118,23 @@ pub struct Session {
     spare: Spare,
     budget: Arc<Budget>,
     learned_window: u64,
-    /// The peer is to be asked for an answer.
+    /// Whether an ack-eliciting packet must be sent.
     ping_due: bool,
-    /// Packets that leave whatever congestion window and pace say (RFC 9002 §6.2.4).
+    /// The number of probe packets that may be sent regardless of the congestion window and pacing (RFC 9002 §6.2.4).
     probes: u32,
-    /// Probe timeouts in a row.
+    /// The number of consecutive probe timeouts.
     timeouts: u32,
     lifetime: Lifetime,
     pub last_heard: Mono,
-    /// Since when an answer is awaited.
+    /// Since when this end has been waiting for an acknowledgement.
     pub unanswered_since: Option<Mono>,
-    /// The exit wants the next streams in another session.
+    /// Whether the target peer has asked for new streams to be opened in another session.
     pub is_left: bool,
     events: VecDeque<StreamEvent>,
 }
 
 impl Session {
-    /// `before`: what the path carried in an earlier session.
+    /// Creates a session. `before` is the path's bandwidth estimate from an earlier session.
     pub fn new(now: Mono, role: Role, round_trip: Duration, before: Option<Carried>, budget: Arc<Budget>) -> Self {
         Self {
             role,
@@ -150,7 +153,7 @@ impl Session {
             paused: vec![],
             parity: VecDeque::new(),
             copies: VecDeque::new(),
-            repeats_at: now,
+            retransmit_at: now,
             sent_packets: SentPackets::default(),
             congestion: CongestionController::new(now, round_trip, before),
             report: AckReport::default(),
@@ -181,17 +184,17 @@ impl Session {
         self.lifetime != Lifetime::Open
     }
 
-    /// Whether the peer rebuilds packets of long groups.
+    /// Sets whether the peer supports long parity groups.
     pub fn set_long_groups(&mut self, known: bool) {
         self.encoder.set_long(known);
     }
 
-    /// The highest packet number that has arrived.
+    /// Returns the highest packet number received.
     pub fn largest_received(&self) -> Option<u64> {
         self.largest_received.map(|(number, _)| number)
     }
 
-    /// The peer has answered a handshake, and now waits for the first packet under its keys.
+    /// Records a handshake response, and schedules the packet that confirms the new keys to the peer.
     pub fn on_handshake(&mut self, now: Mono) {
         (self.last_heard, self.unanswered_since) = (now, None);
         self.ping();
@@ -201,9 +204,9 @@ impl Session {
         self.events.pop_front()
     }
 
-    // ---- streams, as their owners see them
+    // ---- the stream API
 
-    /// A new stream; `None` at the limit.
+    /// Opens a stream. Returns `None` if the session is closed or has reached its stream limit.
     pub fn open(&mut self, now: Mono) -> Option<StreamId> {
         let id = self.opened.first().map_or(0, |(_, end)| end);
         if self.is_closed() || self.streams.len() >= MAX_STREAMS_PER_SESSION {
@@ -242,13 +245,13 @@ impl Session {
         Progress::Moved(0)
     }
 
-    /// Appends at most `max` bytes to `out`.
+    /// Reads at most `max` bytes from a stream and appends them to `out`.
     pub fn read(&mut self, now: Mono, id: StreamId, max: usize, out: &mut impl BufMut) -> Progress {
         let rtt = self.congestion.srtt();
         let Some(stream) = self.streams.get_mut(&id) else { return Progress::Reset { untouched: false } };
         let read = stream.receiving.read(max, out, &mut self.spare);
         if stream.is_reset() {
-            // What arrived before the reset is there before it.
+            // Deliver the data that arrived before the reset first.
             return match stream.receiving.ended() {
                 _ if read > 0 => Progress::Moved(read),
                 Some(end) => Progress::Ended(end),
@@ -271,17 +274,18 @@ impl Session {
         }
     }
 
-    /// Whether the peer has all that was written, and its end.
+    /// Returns whether the peer has acknowledged all data and the end of a stream. A reset or unknown stream also
+    /// counts as delivered.
     pub fn is_delivered(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_none_or(|stream| stream.is_reset() || stream.sending.is_done())
     }
 
-    /// Whether nothing of a stream has reached the peer, as far as known.
+    /// Returns whether the peer has not acknowledged any byte of a stream.
     pub fn is_untouched(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|stream| stream.sending.is_untouched())
     }
 
-    /// What the path carries, once known.
+    /// Returns the path's bandwidth estimate, once there is one.
     pub fn carried(&self) -> Option<Carried> {
         self.congestion.carried()
     }
@@ -290,7 +294,7 @@ impl Session {
         self.congestion.srtt()
     }
 
-    /// Without queues and busy hosts.
+    /// Returns the minimum RTT, which excludes queueing and processing delays.
     pub fn shortest_round_trip(&self) -> Duration {
         self.congestion.min_rtt()
     }
@@ -299,7 +303,7 @@ impl Session {
         self.streams.get(&id).is_none_or(Stream::is_reset)
     }
 
-    /// The owner lets go: a stream that has not ended in both directions is reset.
+    /// Releases a stream on behalf of its owner. A stream that has not ended in both directions is reset.
     pub fn detach(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.is_reset() {
@@ -323,14 +327,14 @@ impl Session {
         self.streams.remove(&id);
     }
 
-    /// Gives a stream that can send its turn, soon if it had nothing to send before.
+    /// Queues a stream that has data to send. A stream that was idle goes ahead of the busy streams.
     fn queue(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && !stream.in_turn
+            && !stream.is_queued
             && !stream.is_reset()
             && stream.sending.is_sendable()
         {
-            stream.in_turn = true;
+            stream.is_queued = true;
             self.sendable_first.push_back(id);
         }
     }
@@ -347,7 +351,7 @@ impl Session {
         }
     }
 
-    /// The session is over: every stream is reset.
+    /// Ends the session and resets every stream, without notifying the peer.
     pub fn abort(&mut self) {
         if self.lifetime == Lifetime::Open {
             self.lifetime = Lifetime::Closed;
@@ -357,29 +361,29 @@ impl Session {
         }
     }
 
-    /// Tells the peer that the session is over, from the next packet on.
+    /// Ends the session and schedules close frames to notify the peer.
     pub fn close(&mut self) {
         self.abort();
-        self.lifetime = Lifetime::Closing { told: 0, next: Mono::default() };
+        self.lifetime = Lifetime::Closing { sent_count: 0, next: Mono::default() };
     }
 
-    /// Whether there is nothing left to tell the peer.
+    /// Returns whether the session has ended and has no close frames left to send.
     pub fn is_over(&self) -> bool {
         self.lifetime == Lifetime::Closed
     }
 
-    /// Asks the peer for an answer.
+    /// Schedules an ack-eliciting packet.
     pub fn ping(&mut self) {
         (self.ping_due, self.probes) = (true, self.probes.max(1));
     }
 
-    /// The largest datagram that is sent, headers included.
+    /// Returns the size in bytes of the largest datagram that the session sends, including all headers.
     pub fn datagram_max(&self) -> u64 {
         datagram_bytes(self.mtu.payload_max())
     }
 
-    /// Has the source open its next streams in another session (GOAWAY, RFC 9113 §6.8): by a reset of the last stream that
-    /// there can be, of which earlier releases take no notice.
+    /// Asks the source peer to open new streams in another session, like GOAWAY (RFC 9113 §6.8). The signal is a reset
+    /// of the highest possible stream ID, which older releases ignore.
     pub fn leave(&mut self) {
         self.resets_due.push_back(frame::NUMBER_MAX);
     }
@@ -388,9 +392,10 @@ impl Session {
         self.streams.len()
     }
 
-    // ---- packets in
+    // ---- receiving
 
-    /// Takes the payload of an authenticated packet with a fresh number. A violation leaves all as it was.
+    /// Handles the payload of an authenticated packet that is not a replay. A protocol violation leaves the session
+    /// unchanged.
     pub fn receive(&mut self, now: Mono, number: u64, payload: &[u8]) -> Result<(), Violation> {
         let frames = frame::decode(payload)?;
         self.check(&frames)?;
@@ -465,8 +470,8 @@ impl Session {
         if self.largest_received.is_none_or(|(newest, _)| number > newest) {
             self.largest_received = Some((number, now));
         }
-        let asks = frames.iter().any(|f| !matches!(f, Frame::Ack(_) | Frame::ConnectionClose));
-        if asks {
+        let is_ack_eliciting = frames.iter().any(|f| !matches!(f, Frame::Ack(_) | Frame::ConnectionClose));
+        if is_ack_eliciting {
             self.unacked_packets += 1;
             let due = match in_order {
                 false => now,
@@ -482,7 +487,8 @@ impl Session {
         }
     }
 
-    /// Who only downloads sends too little to learn how long bursts are, and the way there is mostly like the way back.
+    /// Estimates the length of loss bursts from gaps in the received packets. A peer that only downloads sends too
+    /// little to measure its own bursts, and both directions of a path usually behave alike.
     fn on_gap(&mut self) {
         let mut settled = self.received.descending().skip(GAPS_UNSETTLED);
         if let Some(((end, _), (_, start))) = settled.next().zip(settled.next()) {
@@ -503,7 +509,7 @@ impl Session {
                 self.reset_stream(*stream);
             }
             Frame::MaxStreamData { stream, max_data } => {
-                // It may overtake the first bytes of its stream.
+                // A window update may arrive before the first bytes of its stream.
                 self.open_if_new(now, *stream);
                 if let Some(known) = self.streams.get_mut(stream) {
                     known.sending.on_max_data(*max_data);
@@ -514,7 +520,7 @@ impl Session {
         }
     }
 
-    /// Streams open with their first frame at an exit.
+    /// Opens a stream on the target peer when the stream's first frame arrives.
     fn open_if_new(&mut self, now: Mono, id: StreamId) {
         if self.role == Role::Source || self.opened.contains(id) || self.is_closed() {
             return;
@@ -545,7 +551,7 @@ impl Session {
         let recovered = ack.recovered.saturating_sub(self.recovered_reported);
         self.recovered_reported += recovered;
         self.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut self.congestion, &mut report);
-        // What else the peer sends does not say that it hears anything.
+        // Only an acknowledgement proves that the peer receives our packets.
         if report.acked_packets > 0 {
             (self.timeouts, self.unanswered_since) = (0, None);
         }
@@ -570,9 +576,9 @@ impl Session {
         let round_trip = self.congestion.min_rtt();
         if !report.lost.is_empty()
             && round_trip >= LONG_ROUND_TRIP
-            && !self.streams.values().any(|stream| stream.sending.repeats())
+            && !self.streams.values().any(|stream| stream.sending.has_lost_data())
         {
-            self.repeats_at = now + round_trip / REPEATS_PART;
+            self.retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
         }
         for frame in &report.lost {
             self.retransmit(*frame);
@@ -599,7 +605,7 @@ impl Session {
         }
     }
 
-    // ---- time
+    // ---- timers
 
     pub fn handle_timeout(&mut self, now: Mono) {
         let mut report = AckReport::default();
@@ -609,7 +615,7 @@ impl Session {
             self.timeouts = (self.timeouts + 1).min(16);
             self.mtu.on_timeout(now, self.timeouts);
             self.probes = 2;
-            // Probes bring what is missing, not what might have made up for it.
+            // Use the probes to retransmit the missing data rather than to send parity.
             self.copies.clear();
             for Parity { base, data, .. } in self.parity.drain(..) {
                 self.sent_packets.on_parity_sent(base, data.into(), 0);
@@ -624,7 +630,7 @@ impl Session {
         }
     }
 
-    /// When silence calls for a probe.
+    /// Returns when the probe timeout (PTO) expires.
     fn probe_timeout_due(&self) -> Option<Mono> {
         let last = self.sent_packets.last_sent_at.filter(|_| self.sent_packets.is_outstanding())?;
         let wait = self.congestion.probe_timeout().mul_f64(1.5f64.powi(self.timeouts as i32));
@@ -644,7 +650,7 @@ impl Session {
         } else {
             self.congestion.has_room().then(|| self.congestion.next_send())
         };
-        // Without room the acknowledgement that makes some wakes us.
+        // If the congestion window is full, no timer is needed: the next ACK wakes the session.
         let with_room =
             |at: Option<Mono>| at.filter(|_| self.congestion.has_room()).map(|at| at.max(self.congestion.next_send()));
         let mtu_probe = with_room(self.mtu.probe_at());

@@ -1,4 +1,5 @@
-//! One byte stream each way: what is to be sent, repeated and acknowledged; what has arrived and in which order.
+//! A bidirectional byte stream. The sending half tracks retransmissions and acknowledgements, and the receiving half
+//! reassembles data in order.
 
 use super::{
     PIECES_MAX, WINDOW_INITIAL_BYTES, WINDOW_MAX_BYTES, WINDOW_MIN_BYTES, WINDOW_SPAN_MIN, WINDOW_UNPROVEN_BYTES,
@@ -10,7 +11,7 @@ use arctic_core::model::Mono;
 use bytes::BufMut;
 use std::{collections::VecDeque, time::Duration};
 
-/// Memory that streams have left to the next ones of their session: an idle stream holds none.
+/// Empty buffers that the streams of a session share for reuse, so that an idle stream holds no memory.
 #[derive(Default)]
 pub(super) struct Spare(Vec<VecDeque<u8>>);
 
@@ -32,7 +33,7 @@ impl Spare {
     }
 }
 
-/// What a STREAM frame carried.
+/// The part of a stream that one STREAM frame carried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamRange {
     pub stream: StreamId,
@@ -41,7 +42,7 @@ pub(super) struct StreamRange {
     pub end: bool,
 }
 
-/// How far the end of a direction is (RFC 9000 §3.1: Data Sent, Data Recvd).
+/// The delivery state of the end-of-stream marker (RFC 9000 §3.1: Data Sent, Data Recvd).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EndState {
     Due,
@@ -49,10 +50,10 @@ enum EndState {
     Acked,
 }
 
-/// Bytes from the first unacknowledged one on.
+/// The sending half of a stream. It buffers all data from the first unacknowledged byte on.
 pub(super) struct Sending {
     buffer: VecDeque<u8>,
-    /// Offset of the first byte in `buffer`, and of the first that was never sent.
+    /// The stream offsets of the first byte in `buffer` and of the first unsent byte.
     base: u64,
     next: u64,
     lost: RangeSet,
@@ -82,17 +83,17 @@ impl Sending {
         (self.written() - self.next) as usize
     }
 
-    /// How many bytes have been sent.
+    /// Returns the number of bytes sent, not counting retransmissions.
     pub fn sent(&self) -> u64 {
         self.next
     }
 
-    /// Bytes that the peer has not said to have.
+    /// Returns the number of bytes sent from the first unacknowledged byte on.
     pub fn in_flight(&self) -> u64 {
         self.next - self.base
     }
 
-    /// Bytes, and the end as one, that the peer has not acknowledged.
+    /// Returns the number of buffered bytes, plus one if the end of the stream is unacknowledged.
     pub fn unacknowledged(&self) -> usize {
         self.buffer.len() + usize::from(self.is_ended() && !self.end_is(EndState::Acked))
     }
@@ -125,34 +126,36 @@ impl Sending {
         self.max_data = self.max_data.max(max_data);
     }
 
-    /// Whether there is something to send that the peer has room for.
+    /// Returns whether there is anything to send that flow control allows.
     pub fn is_sendable(&self) -> bool {
         !self.lost.is_empty()
             || self.next < self.written().min(self.max_data)
             || (self.end_is(EndState::Due) && self.next == self.written())
     }
 
-    /// Whether some of what was sent got lost and is to be sent again.
-    pub fn repeats(&self) -> bool {
+    /// Returns whether lost data is waiting for retransmission.
+    pub fn has_lost_data(&self) -> bool {
         !self.lost.is_empty()
     }
 
-    /// Whether what got lost behind this offset, and nothing before it, can wait while other bytes are sent.
+    /// Returns whether retransmission can be deferred: new data is ready, and all lost data starts at or after offset
+    /// `from`.
     fn holds(&self, from: u64) -> bool {
         self.next < self.written().min(self.max_data) && self.lost.first().is_some_and(|(start, _)| start >= from)
     }
 
-    /// Whether the next frame has this many bytes that were never sent, and more are behind them.
+    /// Returns whether the next frame would carry `room` bytes of new data, with more data left over.
     pub fn fills(&self, held_from: u64, room: usize) -> bool {
         (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.written().min(self.max_data)
     }
 
-    /// Whether nothing of this direction has been acknowledged.
+    /// Returns whether the peer has not acknowledged any byte of this direction.
     pub fn is_untouched(&self) -> bool {
         self.base == 0 && self.acked.is_empty()
     }
 
-    /// Writes the next frame of at most `room` bytes. What got lost from `held_from` on is not sent before what is new.
+    /// Writes the next STREAM frame, of at most `room` bytes. Lost data is sent first, unless it starts at or after
+    /// offset `held_from` and new data is ready.
     pub fn poll_frame(
         &mut self,
         stream: StreamId,
@@ -213,7 +216,7 @@ impl Sending {
             if self.buffer.is_empty() {
                 spare.take(&mut self.buffer);
             } else if self.base == self.max_data && self.buffer.capacity() > 2 * self.buffer.len() {
-                // The reader has stalled, so the space for bytes in flight is not needed.
+                // The reader has stalled, so release the capacity that held the bytes in flight.
                 self.buffer.shrink_to_fit();
             }
         }
@@ -224,17 +227,17 @@ impl Sending {
 }
 
 pub(super) struct Receiving {
-    /// From the first unread byte to the last that has arrived, with room for those that have not.
+    /// The data from the first unread byte to the highest received byte. Gaps are filled with zeros.
     buffer: VecDeque<u8>,
-    /// What has arrived behind a gap.
+    /// The ranges that arrived out of order.
     pieces: RangeSet,
-    /// First byte that has not arrived, first byte not yet read.
+    /// The stream offsets of the first missing byte and of the first unread byte.
     next: u64,
     read: u64,
     end: Option<(u64, End)>,
     pub max_data: u64,
     pub share: Share,
-    /// When and where the reader was a round trip ago.
+    /// The time and read offset at the last measurement of the reader's speed.
     was: (Mono, u64),
 }
 
@@ -252,16 +255,16 @@ impl Receiving {
         }
     }
 
-    /// How far the peer may send ahead of the reader.
+    /// Returns the receive window: how many bytes the peer may send ahead of the reader.
     pub fn window(&self) -> u64 {
         WINDOW_MIN_BYTES + self.share.bytes() as u64
     }
 
-    /// Whether an honest peer could have sent this part.
+    /// Returns whether a STREAM frame is consistent with the receive window and the stream's final size.
     pub fn permits(&self, offset: u64, length: usize, end: Option<End>) -> bool {
         let stop = offset.saturating_add(length as u64);
         let ends_once = match (self.end, end) {
-            (Some((at, known)), Some(said)) => at == stop && known == said,
+            (Some((at, known)), Some(claimed)) => at == stop && known == claimed,
             (Some((at, _)), None) => stop <= at,
             (None, Some(_)) => stop >= self.read + self.buffer.len() as u64,
             (None, None) => true,
@@ -269,12 +272,12 @@ impl Receiving {
         ends_once && stop <= self.max_data && self.max_data <= NUMBER_MAX
     }
 
-    /// Whether it has to be dropped like a lost one: too many pieces wait already.
+    /// Returns whether data at `offset` must be dropped because too many out-of-order ranges are buffered.
     pub fn is_full(&self, offset: u64) -> bool {
         offset > self.next && self.pieces.len() >= PIECES_MAX
     }
 
-    /// Whether there is something new to read.
+    /// Stores the data of a STREAM frame, and returns whether there is anything new to read.
     pub fn take(&mut self, offset: u64, data: &[u8], end: Option<End>, spare: &mut Spare) -> bool {
         let before = (self.next, self.is_at_end());
         let stop = offset + data.len() as u64;
@@ -301,7 +304,7 @@ impl Receiving {
         before != (self.next, self.is_at_end())
     }
 
-    /// Bytes that lie in one gap, or behind all others.
+    /// Copies bytes into the buffer. They must lie within a single gap or after all buffered data.
     fn put(&mut self, offset: u64, data: &[u8]) {
         let at = (offset - self.read) as usize;
         if at >= self.buffer.len() {
@@ -316,7 +319,7 @@ impl Receiving {
         self.end.is_some_and(|(at, _)| at == self.next)
     }
 
-    /// Appends at most `max` bytes to `out`.
+    /// Moves at most `max` in-order bytes to `out`, and returns how many were moved.
     pub fn read(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
         let n = ((self.next - self.read) as usize).min(max);
         let (front, back) = self.buffer.as_slices();
@@ -336,13 +339,13 @@ impl Receiving {
         n
     }
 
-    /// How it ended, once all is read.
+    /// Returns how the stream ended, once all of its data has been read.
     pub fn ended(&self) -> Option<End> {
         self.end.filter(|(at, _)| *at == self.read).map(|(_, end)| end)
     }
 
-    /// Once a round trip: the window that a reader as quick as this one needs. What lies behind a lost packet comes a
-    /// round trip late, and the path may be about to carry twice as much.
+    /// Returns, once per RTT, the receive window that the reader's speed calls for: four times the bytes read per RTT.
+    /// The factor allows for a retransmission, which takes an extra RTT, and for the path's rate to double.
     pub fn needed_window(&mut self, now: Mono, rtt: Duration) -> Option<u64> {
         let (at, read) = self.was;
         let span = rtt.max(WINDOW_SPAN_MIN);
@@ -354,7 +357,7 @@ impl Receiving {
         (self.read > WINDOW_UNPROVEN_BYTES).then(|| ((4.0 * in_round_trip) as u64).min(WINDOW_MAX_BYTES))
     }
 
-    /// Whether the peer is to hear of more room.
+    /// Returns whether a window update should be sent to the peer.
     pub fn wants_raise(&self) -> bool {
         self.end.is_none() && self.read + self.window() >= self.max_data + self.window() / 8
     }
@@ -364,13 +367,13 @@ impl Receiving {
     }
 }
 
-/// Where a stream stands with its owner.
+/// The lifecycle state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StreamState {
     Open,
-    /// By either side: neither sends any more. What arrived before can be read.
+    /// Either end has reset the stream, so neither end sends any more. Data that has already arrived can still be read.
     Reset,
-    /// The owner has let go of a stream that ended both ways; it stays until the peer has all of it.
+    /// The owner has released the stream after both directions ended. It is kept until the peer acknowledges all data.
     Detached,
 }
 
@@ -378,13 +381,13 @@ pub(super) struct Stream {
     pub sending: Sending,
     pub receiving: Receiving,
     pub state: StreamState,
-    /// It has its place among those that send in turn.
-    pub in_turn: bool,
-    /// The peer has not been told yet of the room that it has.
+    /// Whether the stream is in one of the session's send queues.
+    pub is_queued: bool,
+    /// Whether a window update is waiting to be sent to the peer.
     pub max_data_due: bool,
-    /// A write found no room.
+    /// Whether a write was blocked by a full send buffer.
     pub writer_blocked: bool,
-    /// The limit that its owner has set on unsent bytes.
+    /// The limit on unsent bytes that the stream's owner has set.
     pub unsent_max: usize,
 }
 
@@ -394,7 +397,7 @@ impl Stream {
             sending: Sending::new(),
             receiving: Receiving::new(now, share),
             state: StreamState::Open,
-            in_turn: false,
+            is_queued: false,
             max_data_due: false,
             writer_blocked: false,
             unsent_max: usize::MAX,
@@ -418,7 +421,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_in_any_order_and_number_give_the_bytes_once(
+        fn reassembles_reordered_and_overlapping_frames(
             cuts in proptest::collection::vec((0..3000u64, 0..700usize), 1..120),
         ) {
             let whole: Vec<u8> = (0..4000u32).map(|i| ((i * 7) >> 3) as u8).collect();
@@ -441,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_said_once_and_binds() {
+    fn the_end_of_a_stream_cannot_change() {
         let (mut receiving, mut spare) = (receiving(), Spare::default());
         assert!(receiving.permits(0, 10, Some(End::Finished)));
         receiving.take(5, b"world", Some(End::Finished), &mut spare);

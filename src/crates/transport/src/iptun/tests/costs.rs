@@ -1,4 +1,4 @@
-//! What a packet costs on its way from one device to the other.
+//! The CPU time and allocations of a packet between the two TUN devices.
 
 use super::{wire::Wire, *};
 use crate::iptun::train::{FRAME_HEADER_BYTES, Pieces, Trains};
@@ -6,11 +6,11 @@ use arctic_testing::{count, print_cost};
 
 const TRAIN: usize = 32;
 
-/// All machines of both ends, in the order in which `drive` has them.
+/// The state machines of both ends, called in the same order as the data plane's driver calls them.
 struct Passage {
     gates: Three,
     wire: Wire,
-    /// As the device of the source gives it.
+    /// A GSO frame as read from the source peer's TUN device.
     frame: Vec<u8>,
     space: Vec<u8>,
     out: Outbox,
@@ -24,7 +24,7 @@ impl Passage {
         let (mut wire, mut trains, mut frame) = (Wire::new(), Trains::default(), vec![]);
         wire.rekey(0);
         let mut packet = udp("10.1.0.2", "10.9.0.2", 5000, 443, &[7; 1200]);
-        // Not to be fragmented, as QUIC has it.
+        // Set Don't Fragment, as QUIC does.
         (packet[6], packet[10], packet[11]) = (0x40, 0, 0);
         let sum = arctic_core::wire::ip::checksum(&packet[..20]);
         packet[10..12].copy_from_slice(&sum.to_be_bytes());
@@ -58,16 +58,16 @@ impl Passage {
 }
 
 #[test]
-fn packets_ask_for_no_memory() {
+fn forwarding_packets_does_not_allocate() {
     let mut passage = Passage::new();
     passage.carry_train();
     assert_eq!(count(|| (0..20).for_each(|_| passage.carry_train())), 0);
     assert_eq!(passage.delivered_bytes, 21 * passage.frame.len());
 }
 
-// Sums themselves do, and what is solved of them.
+// Computing parity and recovering packets do allocate.
 #[test]
-fn packets_that_are_kept_for_sums_ask_for_none_either() {
+fn storing_packets_for_parity_does_not_allocate() {
     use crate::iptun::parity::{Solver, Window};
     let (mut window, mut solver) = (Window::default(), Solver::default());
     let mut keep = |number| {

@@ -1,4 +1,4 @@
-//! Lost datagrams that come back: two ends, and a path between them in virtual time.
+//! Tests of forward error correction between two ends over a simulated path, in virtual time.
 
 use super::*;
 use std::collections::BTreeSet;
@@ -9,15 +9,15 @@ const BULK: Duration = Duration::from_micros(40);
 const VOICE: Duration = Duration::from_millis(20);
 const COOKIE_BYTES: usize = 16;
 
-/// What a path does to the datagrams of both directions.
+/// The impairments of a path, which apply in both directions.
 #[derive(Clone, Copy, Default)]
 struct Path {
     lost_percent: u64,
-    /// Of a hundred datagrams so many in a row.
+    /// The number of consecutive datagrams lost in every hundred.
     burst: u64,
     late_percent: u64,
     doubled_percent: u64,
-    /// The receiver is of a release that does not know of repair.
+    /// The receiver runs an older release without error correction.
     to_old: bool,
 }
 
@@ -26,11 +26,11 @@ struct Outcome {
     sent: usize,
     lost: usize,
     repaired: usize,
-    /// Beyond what the packet itself would have taken.
+    /// The longest extra delay of a recovered packet.
     latest: Duration,
     sent_bytes: usize,
     plain_bytes: usize,
-    /// What the receiver sent besides packets.
+    /// The number of data messages that the receiver sent, which are loss reports or keepalives.
     answers: usize,
 }
 
@@ -50,7 +50,7 @@ struct Stream {
     rng: Rng,
     now: Mono,
     numbers: u64,
-    on_the_way: BTreeMap<(Mono, u64), (usize, Vec<u8>)>,
+    in_flight: BTreeMap<(Mono, u64), (usize, Vec<u8>)>,
     sent_at: Vec<Mono>,
     delivered: BTreeSet<usize>,
     outcome: Outcome,
@@ -64,7 +64,7 @@ impl Stream {
             rng: Rng::from_seed([5; 32]),
             now: Mono::from_ms(1),
             numbers: 0,
-            on_the_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sent_at: vec![],
             delivered: BTreeSet::new(),
             outcome: Outcome::default(),
@@ -89,7 +89,7 @@ impl Stream {
             } else {
                 self.outcome.answers += usize::from(datagram[0] == 4);
             }
-            // It neither says so nor reads what others say.
+            // An older release neither advertises error correction nor reads the advertisement.
             if path.to_old && datagram[0] < 3 {
                 let end = datagram.len() - COOKIE_BYTES;
                 datagram[end..].fill(0);
@@ -101,15 +101,15 @@ impl Stream {
             let copies = 1 + u64::from(self.percent(path.doubled_percent));
             for copy in 0..copies {
                 let at = self.now + DELAY + Duration::from_micros(late + 700 * copy);
-                self.on_the_way.insert((at, 2 * self.numbers + copy), (1 - from, datagram.clone()));
+                self.in_flight.insert((at, 2 * self.numbers + copy), (1 - from, datagram.clone()));
             }
         }
     }
 
-    /// Everything that happens until then.
+    /// Runs the simulation until the given time.
     fn pass(&mut self, until: Mono) {
         loop {
-            let arrival = self.on_the_way.first_key_value().map(|((at, _), _)| *at);
+            let arrival = self.in_flight.first_key_value().map(|((at, _), _)| *at);
             let due = self.ends.iter().filter_map(Sessions::parity_due).min();
             let Some(next) = arrival.into_iter().chain(due).min().filter(|next| *next <= until) else { break };
             self.now = self.now.max(next);
@@ -118,7 +118,7 @@ impl Stream {
                 self.post(from, out);
             }
             if arrival.is_some_and(|at| at <= self.now) {
-                let (_, (to, datagram)) = self.on_the_way.pop_first().unwrap();
+                let (_, (to, datagram)) = self.in_flight.pop_first().unwrap();
                 self.arrive(to, &datagram);
             }
         }
@@ -141,15 +141,15 @@ impl Stream {
     fn deliver(&mut self, packet: &[u8], is_repaired: bool) {
         let packet = &packet[..Header::parse(packet).unwrap().len];
         let number = u32::from_be_bytes(packet[28..32].try_into().unwrap()) as usize;
-        assert_eq!(packet, content(number), "as it was sent");
-        assert!(self.delivered.insert(number), "packet {number} comes twice");
+        assert_eq!(packet, content(number), "the packet must arrive unchanged");
+        assert!(self.delivered.insert(number), "packet {number} was delivered twice");
         if is_repaired {
             self.outcome.repaired += 1;
             self.outcome.latest = self.outcome.latest.max(self.now - (self.sent_at[number] + DELAY));
         }
     }
 
-    /// Packets from the first end to the second one, all `every` so long.
+    /// Sends `count` packets from the first end to the second, at intervals of `every`.
     fn send(&mut self, count: usize, every: Duration) {
         for _ in 0..count {
             let number = self.sent_at.len();
@@ -161,7 +161,7 @@ impl Stream {
         }
     }
 
-    /// The loss is known after the first of them, which do not count.
+    /// Sends `learning` packets so that the sender learns the loss rate, then measures the next `count` packets.
     fn measure(mut self, learning: usize, count: usize, every: Duration) -> Outcome {
         self.send(learning, every);
         let first = self.sent_at.len();
@@ -180,7 +180,7 @@ fn content(number: usize) -> Vec<u8> {
 }
 
 #[test]
-fn of_5_percent_lost_at_2000_packets_a_second_at_most_1_in_1000_stays_lost() {
+fn reduces_5_percent_loss_to_1_in_1000_at_2000_packets_per_second() {
     let outcome = Stream::new(Path { lost_percent: 5, ..Path::default() }).measure(1000, 20_000, GAME);
     assert!(outcome.permille_lost() <= 1.0 && outcome.repaired > 750, "{outcome:?}");
     assert!(outcome.latest <= Duration::from_millis(15), "{outcome:?}");
@@ -188,7 +188,7 @@ fn of_5_percent_lost_at_2000_packets_a_second_at_most_1_in_1000_stays_lost() {
 }
 
 #[test]
-fn a_clean_path_has_not_a_byte_more() {
+fn a_loss_free_path_has_no_overhead() {
     let path = Path { late_percent: 20, doubled_percent: 5, ..Path::default() };
     for path in [Path::default(), path] {
         let outcome = Stream::new(path).measure(0, 5000, GAME);
@@ -198,7 +198,7 @@ fn a_clean_path_has_not_a_byte_more() {
 }
 
 #[test]
-fn parity_follows_the_loss() {
+fn the_amount_of_parity_follows_the_loss_rate() {
     for (lost_percent, more_max) in [(1, 0.12), (10, 0.45)] {
         let outcome = Stream::new(Path { lost_percent, ..Path::default() }).measure(2000, 8000, GAME);
         assert!(outcome.permille_lost() <= 1.0, "{outcome:?}");
@@ -210,11 +210,11 @@ fn parity_follows_the_loss() {
     stream.path = Path::default();
     stream.send(12_000, GAME);
     let outcome = stream.measure(0, 1000, GAME);
-    assert_eq!((outcome.sent_bytes, outcome.answers), (outcome.plain_bytes, 0), "a path that is clean again");
+    assert_eq!((outcome.sent_bytes, outcome.answers), (outcome.plain_bytes, 0), "parity must stop when the loss stops");
 }
 
 #[test]
-fn what_is_late_or_doubled_or_lost_in_bursts_comes_once() {
+fn delivers_packets_once_despite_reordering_duplication_and_burst_loss() {
     let late = Path { lost_percent: 5, late_percent: 20, doubled_percent: 5, ..Path::default() };
     let outcome = Stream::new(late).measure(1000, 8000, GAME);
     assert!(outcome.permille_lost() <= 1.0, "{outcome:?}");
@@ -223,7 +223,7 @@ fn what_is_late_or_doubled_or_lost_in_bursts_comes_once() {
 }
 
 #[test]
-fn a_call_has_parity_for_each_packet() {
+fn a_voice_call_gets_parity_for_each_packet() {
     let outcome = Stream::new(Path { lost_percent: 5, ..Path::default() }).measure(500, 4000, VOICE);
     assert!(outcome.permille_lost() <= 1.0 && outcome.repaired > 150, "{outcome:?}");
     assert!(outcome.latest <= Duration::from_millis(50), "{outcome:?}");
@@ -231,13 +231,13 @@ fn a_call_has_parity_for_each_packet() {
 }
 
 #[test]
-fn a_stream_that_fills_the_path_has_none() {
+fn a_bulk_stream_gets_no_parity() {
     let outcome = Stream::new(Path { lost_percent: 5, ..Path::default() }).measure(15_000, 2000, BULK);
     assert_eq!(outcome.sent_bytes, outcome.plain_bytes);
 }
 
 #[test]
-fn a_peer_of_an_earlier_release_gets_packets_only() {
+fn a_peer_of_an_older_release_gets_no_parity() {
     let path = Path { lost_percent: 5, to_old: true, ..Path::default() };
     let outcome = Stream::new(path).measure(0, 5000, GAME);
     assert!(outcome.lost > 150 && outcome.repaired == 0 && outcome.answers == 0, "{outcome:?}");
@@ -245,7 +245,7 @@ fn a_peer_of_an_earlier_release_gets_packets_only() {
 }
 
 #[test]
-fn new_keys_do_not_disturb_repair() {
+fn error_correction_continues_across_rekeys() {
     let mut stream = Stream::new(Path { lost_percent: 5, ..Path::default() });
     stream.send(1000, GAME);
     let delivered = stream.delivered.len();
@@ -255,5 +255,5 @@ fn new_keys_do_not_disturb_repair() {
         stream.post(0, out);
     }
     let lost = 10_000 - (stream.delivered.len() - delivered);
-    assert!(lost <= 60, "{lost} are lost");
+    assert!(lost <= 60, "{lost} packets were lost");
 }

@@ -1,4 +1,4 @@
-//! What time does to keys and handshakes.
+//! Tests of WireGuard's rekey, retry and keepalive timers.
 
 use super::{
     wire::{Wire, numbered},
@@ -15,8 +15,8 @@ fn connected() -> Wire {
     wire
 }
 
-/// Lets seconds go by, with `each` at the beginning of every one. The whole seconds at which an end's timers sent a message of
-/// which kind; it arrives if the path `carries`.
+/// Advances time by `seconds`, and calls `each` at the start of every second. Returns the second, the sender and the
+/// type of each message that a timer sent. The messages are delivered only if `carries` is true.
 fn pass(wire: &mut Wire, seconds: u64, carries: bool, mut each: impl FnMut(&mut Wire)) -> Vec<(u64, usize, u8)> {
     let mut timed = vec![];
     for _ in 0..seconds {
@@ -40,20 +40,20 @@ fn talk(wire: &mut Wire) {
 }
 
 #[test]
-fn the_initiator_renews_keys_in_use_after_120_s() {
+fn the_initiator_renews_active_keys_after_120_s() {
     let timed = pass(&mut connected(), 300, true, talk);
     assert_eq!(timed, [(120, 0, INITIATION), (241, 0, INITIATION)]);
 }
 
 #[test]
-fn keys_that_an_initiator_only_receives_under_are_renewed_in_time() {
+fn an_initiator_that_only_receives_renews_keys_before_they_expire() {
     let mut wire = connected();
     let timed = pass(&mut wire, 400, true, |wire| assert_eq!(wire.send(1, &numbered(1)).len(), 1));
     assert!(timed.iter().any(|(at, _, kind)| *kind == INITIATION && *at < 180), "{timed:?}");
 }
 
 #[test]
-fn after_handshakes_that_crossed_keys_are_renewed_at_165_s() {
+fn keys_are_renewed_by_165_s_after_simultaneous_handshakes() {
     let mut wire = Wire::new();
     let initiations = [0, 1].map(|from| wire.initiate(from));
     let responses = [0, 1].map(|to| wire.arrive(to, wire.ways[1 - to], &initiations[1 - to].datagram).answers);
@@ -65,7 +65,7 @@ fn after_handshakes_that_crossed_keys_are_renewed_at_165_s() {
 }
 
 #[test]
-fn keys_of_180_s_open_and_seal_nothing() {
+fn keys_expire_after_180_s() {
     for (age_ms, serve) in [(179_999, true), (180_000, false)] {
         let mut wire = connected();
         let late = wire.seal(0, &numbered(1)).remove(0).datagram;
@@ -76,14 +76,14 @@ fn keys_of_180_s_open_and_seal_nothing() {
 }
 
 #[test]
-fn data_is_answered_by_a_keepalive_after_10_s_and_then_all_is_quiet() {
+fn data_triggers_a_single_keepalive_after_10_s() {
     let mut wire = connected();
     wire.send(0, &numbered(1));
     assert_eq!(pass(&mut wire, 600, true, |_| {}), [(10, 1, DATA)]);
 }
 
 #[test]
-fn data_without_an_answer_leads_to_initiations_after_15_s_every_5_s_for_90_s() {
+fn unanswered_data_triggers_initiations_after_15_s_every_5_s_for_90_s() {
     let mut wire = connected();
     wire.seal(0, &numbered(1));
     let timed = pass(&mut wire, 600, false, |_| {});
@@ -93,7 +93,7 @@ fn data_without_an_answer_leads_to_initiations_after_15_s_every_5_s_for_90_s() {
 }
 
 #[test]
-fn at_most_256_packets_wait_for_keys_and_no_longer_than_those_are_asked_for() {
+fn at_most_256_packets_are_queued_and_only_while_the_handshake_is_retried() {
     for (waited_s, delivered) in [(60, 256), (100, 0)] {
         let mut wire = Wire::new();
         (0..300).for_each(|n| drop(wire.seal(0, &numbered(n))));
@@ -104,7 +104,7 @@ fn at_most_256_packets_wait_for_keys_and_no_longer_than_those_are_asked_for() {
 }
 
 #[test]
-fn a_response_that_takes_longer_than_the_next_initiation_counts() {
+fn accepts_a_response_that_arrives_after_the_next_initiation() {
     let mut wire = Wire::new();
     let first = wire.seal(0, &numbered(1));
     assert_eq!(pass(&mut wire, 7, false, |_| {}).len(), 1);
@@ -112,7 +112,7 @@ fn a_response_that_takes_longer_than_the_next_initiation_counts() {
 }
 
 #[test]
-fn peers_that_are_greeted_always_have_keys() {
+fn proactive_handshakes_keep_keys_available() {
     let mut wire = connected();
     for _ in 0..30 {
         pass(&mut wire, 20, true, |_| {});
@@ -120,28 +120,28 @@ fn peers_that_are_greeted_always_have_keys() {
         let out = wire.greet(1);
         wire.settle(1, out);
     }
-    assert!(wire.seen.len() <= 30, "and say little for that: {}", wire.seen.len());
+    assert!(wire.seen.len() <= 30, "too many datagrams: {}", wire.seen.len());
 }
 
 #[test]
-fn of_two_that_greet_the_last_initiator_is_first() {
+fn the_last_initiator_starts_the_next_proactive_handshake() {
     let mut wire = connected();
     wire.now = wire.now + Duration::from_secs(100);
     assert_eq!([0, 1].map(|from| wire.greet(from).len()), [1, 0]);
 }
 
 #[test]
-fn a_host_that_boots_with_its_clock_behind_gets_keys_by_the_greeting_of_its_peer() {
+fn a_host_whose_clock_is_behind_gets_keys_from_its_peers_handshake() {
     let mut wire = connected();
     wire.ends[0] = sessions(1, 2, wire.now, UnixTime::from_secs(5));
-    assert!(wire.send(0, &numbered(1)).is_empty(), "its initiations look like recorded ones");
+    assert!(wire.send(0, &numbered(1)).is_empty(), "the initiations must look like replays");
     wire.now = wire.now + Duration::from_secs(120);
     let out = wire.greet(1);
     assert_eq!(wire.settle(1, out).len(), 1);
 }
 
 #[test]
-fn a_clock_that_is_set_back_stops_no_handshake() {
+fn setting_the_clock_back_does_not_block_handshakes() {
     let mut wire = connected();
     sent(|out| wire.ends[0].tick(wire.now, UnixTime::from_secs(5), out));
     let initiation = wire.initiate(0);

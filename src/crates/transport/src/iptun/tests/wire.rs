@@ -1,13 +1,13 @@
-//! Sessions: two ends, and the sealed datagrams between them.
+//! Tests of two WireGuard sessions and the encrypted datagrams between them.
 
 use super::*;
 
-/// Sessions of two peers, and what is on the way between them.
+/// The sessions of two peers and the simulated link between them.
 pub(super) struct Wire {
     pub ends: [Sessions; 2],
     pub ways: [Way; 2],
     pub now: Mono,
-    /// Everything that was ever on the way: to whom, from where, what.
+    /// The receiver, source and content of every datagram delivered so far.
     pub seen: Vec<(usize, Way, Vec<u8>)>,
 }
 
@@ -23,7 +23,7 @@ impl Wire {
         id([2, 1][end])
     }
 
-    /// Delivers until nothing is on the way; the packets that came out, with their receiver.
+    /// Delivers datagrams until none is in flight. Returns the decrypted packets, each with its receiver.
     pub fn settle(&mut self, from: usize, out: Vec<Outgoing>) -> Vec<(usize, Vec<u8>)> {
         let mut packets = vec![];
         let mut going: Vec<_> = out.into_iter().map(|o| (1 - from, o)).collect();
@@ -42,7 +42,7 @@ impl Wire {
         arrive(&mut self.ends[to], from, datagram, self.now)
     }
 
-    /// What leaves for a packet, and is not delivered.
+    /// Returns the datagrams that sending `packet` produces, without delivering them.
     pub fn seal(&mut self, from: usize, packet: &[u8]) -> Vec<Outgoing> {
         sent(|out| assert!(self.ends[from].send(Self::peer_of(from), packet, self.now, out)))
     }
@@ -74,13 +74,13 @@ pub(super) fn numbered(n: u32) -> Vec<u8> {
     udp("10.1.0.2", "10.9.0.2", 5000, 53, &n.to_be_bytes())
 }
 
-/// Packets are padded; their own length says where they end.
+/// Strips the padding from a packet, using the length in its IP header.
 fn cut(packet: &[u8]) -> &[u8] {
     &packet[..Header::parse(packet).unwrap().len]
 }
 
 #[test]
-fn the_first_packet_waits_for_the_handshake_and_none_travels_in_clear() {
+fn the_first_packet_waits_for_the_handshake_and_all_packets_are_encrypted() {
     let mut wire = Wire::new();
     for (from, n) in [(0, 1), (1, 2), (0, 3)] {
         let got = wire.send(from, &numbered(n));
@@ -93,7 +93,7 @@ fn the_first_packet_waits_for_the_handshake_and_none_travels_in_clear() {
 
 // accepts: 001-13
 #[test]
-fn recorded_datagrams_are_never_delivered_twice_in_whatever_order_across_rekey_and_restart() {
+fn replayed_datagrams_are_dropped_in_any_order_across_rekey_and_restart() {
     const EACH_ROUND: u32 = 33_334;
     let mut wire = Wire::new();
     let mut delivered = 0;
@@ -114,7 +114,7 @@ fn recorded_datagrams_are_never_delivered_twice_in_whatever_order_across_rekey_a
             _ => (1..again.len()).for_each(|i| again.swap(i, rng.below(i as u64 + 1) as usize)),
         }
         if order == 4 {
-            // A restart forgets everything but the keys.
+            // A restart loses all state except the static keys.
             wire.now = Mono::from_ms(2);
             wire.ends = [(1, 2), (2, 1)].map(|(own, other)| sessions(own, other, wire.now, wall(wire.now)));
         }
@@ -128,7 +128,7 @@ fn recorded_datagrams_are_never_delivered_twice_in_whatever_order_across_rekey_a
 }
 
 #[test]
-fn a_peer_that_answers_no_initiation_is_named_with_its_address_until_it_does() {
+fn an_unresponsive_peer_is_reported_with_its_address_until_it_responds() {
     let mut wire = Wire::new();
     let out = wire.greet(0);
     for _ in 0..SILENT_TICKS {
@@ -141,7 +141,7 @@ fn a_peer_that_answers_no_initiation_is_named_with_its_address_until_it_does() {
 }
 
 #[test]
-fn strangers_and_changed_datagrams_get_no_answer() {
+fn unknown_senders_and_modified_datagrams_get_no_response() {
     let mut wire = Wire::new();
     wire.send(0, &numbered(1));
     let foreign = sent(|out| sessions(9, 2, wire.now, wall(wire.now)).send(id(2), &numbered(1), wire.now, out));
@@ -159,10 +159,10 @@ fn strangers_and_changed_datagrams_get_no_answer() {
 }
 
 #[test]
-fn a_message_with_any_byte_changed_is_refused_and_harms_the_true_one_in_no_way() {
+fn a_modified_message_is_rejected_and_does_not_affect_the_original() {
     let mut wire = Wire::new();
     let mut true_one = wire.seal(0, &numbered(1)).remove(0).datagram;
-    // Initiation, response, data. Nobody reads the second mac of the first two.
+    // The messages are an initiation, a response and data. The mac2 field of the first two is not checked.
     for (to, unread) in [(1, 16), (0, 16), (1, 0)] {
         for at in 0..true_one.len() - unread {
             let mut changed = true_one.clone();
@@ -176,16 +176,16 @@ fn a_message_with_any_byte_changed_is_refused_and_harms_the_true_one_in_no_way()
 }
 
 #[test]
-fn a_responder_sends_nothing_under_keys_that_the_initiator_has_not_used() {
+fn a_responder_does_not_use_new_keys_before_the_initiator_does() {
     let mut wire = Wire::new();
     let initiation = wire.initiate(0);
     wire.arrive(1, wire.ways[0], &initiation.datagram);
     let kinds: Vec<_> = wire.seal(1, &numbered(1)).iter().map(|o| o.datagram[0]).collect();
-    assert_eq!(kinds, [1], "an initiation of its own");
+    assert_eq!(kinds, [1], "the responder must send its own initiation");
 }
 
 #[test]
-fn handshakes_that_cross_lose_no_packet() {
+fn simultaneous_handshakes_lose_no_packets() {
     let mut wire = Wire::new();
     let initiations = [0, 1].map(|from| wire.seal(from, &numbered(from as u32)).remove(0));
     let responses = [0, 1].map(|to| wire.arrive(to, wire.ways[1 - to], &initiations[1 - to].datagram).answers);
@@ -194,7 +194,7 @@ fn handshakes_that_cross_lose_no_packet() {
 }
 
 #[test]
-fn a_flood_of_handshakes_costs_no_more_than_so_many_a_second() {
+fn handshake_initiations_are_rate_limited() {
     let mut wire = Wire::new();
     let initiations: Vec<_> = (0..=MAX_INITIATIONS_PER_TICK).map(|_| wire.initiate(0).datagram).collect();
     let from = |n: u32| Way::to(SocketAddr::new(IpAddr::from((0xc633_0000 + n).to_be_bytes()), 1));
@@ -202,11 +202,11 @@ fn a_flood_of_handshakes_costs_no_more_than_so_many_a_second() {
     assert_eq!(answered, 200);
     wire.tick(1);
     wire.rekey(0);
-    assert_eq!(wire.send(0, &numbered(1)).len(), 1, "the next tick serves again");
+    assert_eq!(wire.send(0, &numbered(1)).len(), 1, "the limit must reset at the next tick");
 }
 
 #[test]
-fn an_address_that_sends_over_100_handshakes_a_second_has_to_show_a_cookie() {
+fn an_address_that_sends_over_100_handshakes_per_second_needs_a_cookie() {
     let mut wire = Wire::new();
     let (here, elsewhere) = (wire.ways[0], Way::to("192.0.2.1:1".parse().unwrap()));
     let answer = |wire: &mut Wire, from| {
@@ -217,12 +217,12 @@ fn an_address_that_sends_over_100_handshakes_a_second_has_to_show_a_cookie() {
     let cookie = answer(&mut wire, here);
     assert_eq!((cookie[0], cookie.len()), (3, 64));
     assert!(!wire.arrive(0, wire.ways[1], &cookie).is_refused);
-    assert!(wire.arrive(0, wire.ways[1], &cookie).is_refused, "it counts once");
+    assert!(wire.arrive(0, wire.ways[1], &cookie).is_refused, "a cookie reply is accepted only once");
     assert_eq!([here, elsewhere].map(|from| answer(&mut wire, from)[0]), [2, 3]);
 }
 
 #[test]
-fn a_peer_that_moved_is_answered_there_but_only_after_an_authentic_packet() {
+fn a_peer_roams_to_a_new_address_only_with_an_authentic_packet() {
     let mut wire = Wire::new();
     wire.send(0, &numbered(1));
     let moved = Way { remote: "203.0.113.5:1234".parse().unwrap(), local: Some(ip("192.0.2.2")) };
@@ -234,7 +234,7 @@ fn a_peer_that_moved_is_answered_there_but_only_after_an_authentic_packet() {
     assert_eq!(next(&mut wire), wire.ways[0]);
     assert!(wire.arrive(1, moved, &authentic).packet.is_some());
     assert_eq!(next(&mut wire), moved);
-    // Neither a recorded packet nor a recorded initiation moves it back.
+    // Neither a replayed packet nor a replayed initiation moves the session back.
     let recorded = wire.seen.clone();
     for (_, _, datagram) in recorded.iter().filter(|(to, ..)| *to == 1) {
         wire.arrive(1, wire.ways[0], datagram);
@@ -243,7 +243,7 @@ fn a_peer_that_moved_is_answered_there_but_only_after_an_authentic_packet() {
 }
 
 #[test]
-fn an_address_that_this_host_lost_is_the_source_of_nothing_more() {
+fn a_removed_local_address_is_no_longer_used_as_the_source() {
     let mut wire = Wire::new();
     let contacted = Way { local: Some(ip("192.0.2.2")), ..wire.ways[0] };
     wire.send(0, &numbered(1));
@@ -251,14 +251,14 @@ fn an_address_that_this_host_lost_is_the_source_of_nothing_more() {
     wire.arrive(1, contacted, &out[0].datagram);
     let next = |wire: &mut Wire| wire.seal(1, &numbered(9))[0].way;
     assert_eq!(next(&mut wire), contacted);
-    assert_eq!(wire.ends[1].leave(Way::to(contacted.remote)), wire.ways[0], "a way that is nobody's");
+    assert_eq!(wire.ends[1].leave(Way::to(contacted.remote)), wire.ways[0], "no session uses this path");
     assert_eq!(next(&mut wire), contacted);
     assert_eq!(wire.ends[1].leave(contacted), wire.ways[0]);
     assert_eq!(next(&mut wire), wire.ways[0]);
 }
 
 #[test]
-fn a_peer_that_is_no_longer_trusted_is_heard_no_more() {
+fn rejects_datagrams_from_a_peer_that_is_no_longer_trusted() {
     let mut wire = Wire::new();
     wire.send(0, &numbered(1));
     let out = wire.seal(0, &numbered(2));
@@ -268,7 +268,7 @@ fn a_peer_that_is_no_longer_trusted_is_heard_no_more() {
 }
 
 #[test]
-fn an_initiation_without_an_answer_goes_to_the_next_address() {
+fn an_unanswered_initiation_is_retried_at_the_next_address() {
     let mut wire = Wire::new();
     wire.ends[0].set_addresses(id(2), vec![ip("192.0.2.2"), ip("192.0.2.3")], wire.now, &mut Outbox::default());
     let tried = [(); 3].map(|()| wire.initiate(0).way.remote.ip());

@@ -1,5 +1,6 @@
-//! The two macs behind a handshake message (§5.4.4, §5.4.7). By the first its sender shows that it knows the receiver's key; by
-//! the second, where it sends many, that it is at its address. Without them a message costs no Diffie-Hellman.
+//! The two MACs at the end of a WireGuard handshake message (§5.4.4, §5.4.7). mac1 proves that the sender knows the
+//! receiver's public key. mac2 proves that the sender owns its address, and is required only from senders of many
+//! handshakes. A message that fails these checks costs no Diffie-Hellman operation.
 
 use super::message::{self, COOKIE, COOKIE_NONCE};
 use crate::noise::StaticKey;
@@ -20,21 +21,22 @@ use std::{
 use subtle::ConstantTimeEq;
 
 pub const MAC_BYTES: usize = 16;
-/// Handshake messages of one address in a second before it has to show that it is there; and addresses that are counted.
+/// An address may send `UNPROVEN_MAX` handshake messages per second before it needs a cookie. At most `COUNTED_MAX`
+/// addresses are tracked.
 const UNPROVEN_MAX: u32 = 100;
 const COUNTED_FOR: Duration = Duration::from_secs(1);
 const COUNTED_MAX: usize = 4096;
-/// Of a cookie, and of the secret that it is made of.
+/// The lifetime of a cookie, and of the secret from which cookies are derived.
 const COOKIE_AGE_MAX: Duration = Duration::from_secs(120);
 
 type Mac = [u8; MAC_BYTES];
 
-fn mac(key: &[u8], said: &[u8]) -> Mac {
+fn mac(key: &[u8], covered: &[u8]) -> Mac {
     let mac = <Blake2sMac<U16> as blake2::digest::Mac>::new_from_slice(key).expect("no key is longer than a digest");
-    mac.chain_update(said).finalize().into_bytes().into()
+    mac.chain_update(covered).finalize().into_bytes().into()
 }
 
-/// What both ends make of the static key of a message's receiver.
+/// The keys that both ends derive from the static public key of a message's receiver.
 struct ReceiverKeys {
     mac1: [u8; 32],
     cookie: XChaCha20Poly1305,
@@ -48,10 +50,10 @@ impl ReceiverKeys {
     }
 }
 
-/// The sender's side, towards one peer.
+/// The sender's cookie state for one peer.
 pub(super) struct CookieJar {
     keys: ReceiverKeys,
-    /// A cookie is taken only in answer to the last message.
+    /// The mac1 of the last message sent. A cookie reply is accepted only for that message.
     last_mac1: Option<Mac>,
     cookie: Option<(Mac, Mono)>,
 }
@@ -61,7 +63,7 @@ impl CookieJar {
         Self { keys: ReceiverKeys::of(peer), last_mac1: None, cookie: None }
     }
 
-    /// The second one is zero without a cookie.
+    /// Appends mac1 and mac2 to a handshake message. mac2 is zero if there is no valid cookie.
     pub fn append_macs(&mut self, now: Mono, message: &mut Vec<u8>) {
         let mac1 = mac(&self.keys.mac1, message);
         self.last_mac1 = Some(mac1);
@@ -70,7 +72,7 @@ impl CookieJar {
         message.extend(cookie.map(|(cookie, _)| mac(&cookie, message)).unwrap_or_default());
     }
 
-    /// `None` for a cookie message that is not authentic, or was taken before.
+    /// Stores the cookie from a cookie reply. Returns `None` if the reply fails authentication or is a replay.
     pub fn take(&mut self, now: Mono, datagram: &[u8]) -> Option<()> {
         let sealed = Payload { msg: datagram.get(COOKIE_NONCE.end..)?, aad: &self.last_mac1? };
         let cookie = self.keys.cookie.decrypt(datagram.get(COOKIE_NONCE)?.try_into().ok()?, sealed).ok()?;
@@ -79,7 +81,7 @@ impl CookieJar {
     }
 }
 
-/// The receiver's side, for all who send.
+/// The receiver's cookie state, shared by all senders.
 pub struct CookieChecker {
     keys: ReceiverKeys,
     secret: Option<([u8; 32], Mono)>,
@@ -87,10 +89,10 @@ pub struct CookieChecker {
     counted_since: Mono,
 }
 
-/// A handshake message whose first mac is right.
+/// The verdict on a handshake message with a valid mac1.
 pub enum Checked {
     Passes,
-    /// Its sender gets this cookie message and nothing else.
+    /// The sender must prove its address first, and gets only this cookie reply.
     Unproven(Vec<u8>),
 }
 
@@ -99,7 +101,8 @@ impl CookieChecker {
         Self { keys: ReceiverKeys::of(own), secret: None, counted: BTreeMap::new(), counted_since: Mono::default() }
     }
 
-    /// `sender`: the index that the message names as its own.
+    /// Checks the MACs of a handshake message, and returns `None` if mac1 is invalid. `sender` is the message's sender
+    /// index.
     pub fn check(
         &mut self,
         now: Mono,
@@ -109,8 +112,8 @@ impl CookieChecker {
         rng: &mut Rng,
     ) -> Option<Checked> {
         let (with_mac1, mac2) = datagram.split_last_chunk::<MAC_BYTES>()?;
-        let (said, mac1) = with_mac1.split_last_chunk::<MAC_BYTES>()?;
-        if mac(&self.keys.mac1, said).ct_ne(mac1).into() {
+        let (covered, mac1) = with_mac1.split_last_chunk::<MAC_BYTES>()?;
+        if mac(&self.keys.mac1, covered).ct_ne(mac1).into() {
             return None;
         }
         if self.count(now, from.ip()) <= UNPROVEN_MAX {
@@ -129,7 +132,7 @@ impl CookieChecker {
         Some(Checked::Unproven(reply))
     }
 
-    /// How many have come from there of late, with this one.
+    /// Counts a handshake message, and returns how many the address has sent in the current interval.
     fn count(&mut self, now: Mono, from: IpAddr) -> u32 {
         if now - self.counted_since >= COUNTED_FOR || self.counted.len() >= COUNTED_MAX {
             self.counted.clear();
@@ -146,9 +149,9 @@ mod tests {
     use super::*;
     use arctic_core::model::hex;
 
-    /// Computed by the paper's formulas with Python's hashlib and libsodium.
+    /// The expected values were computed from the WireGuard paper's formulas with Python's hashlib and libsodium.
     #[test]
-    fn macs_and_cookies_are_those_of_the_paper_and_a_cookie_serves_for_120_s() {
+    fn macs_and_cookies_match_the_paper_and_a_cookie_expires_after_120_s() {
         let mut jar = CookieJar::new(&[7; 32]);
         let macs = |jar: &mut CookieJar, ms| {
             let mut message = b"said".to_vec();

@@ -32,14 +32,14 @@ impl WireGuardPeer {
         message
     }
 
-    /// An initiation without its MACs.
+    /// Builds an initiation without its MACs.
     pub fn initiation(&mut self, index: u32, timestamp: [u8; 12]) -> Option<Vec<u8>> {
         let (initiated, message) = self.identity.initiate(&self.remote, index, timestamp, &mut self.rng)?;
         self.initiated = Some(initiated);
         Some(message)
     }
 
-    /// A response without its MACs, if the datagram is an initiation.
+    /// Builds a response without its MACs, if the datagram is an initiation.
     pub fn response(&mut self, initiation: &[u8], index: u32) -> Option<Vec<u8>> {
         let Message::Initiation { sender } = Message::read(initiation)? else { return None };
         let (keys, message) = self.identity.read_initiation(initiation, &mut self.rng)?.respond(index, sender)?;
@@ -47,7 +47,7 @@ impl WireGuardPeer {
         Some(message)
     }
 
-    /// The cookie reply that an overloaded peer sends instead of a response.
+    /// Builds the cookie reply that an overloaded peer sends instead of a response.
     pub fn cookie(&mut self, now: Mono, from: SocketAddr, initiation: &[u8]) -> Option<Vec<u8>> {
         let Message::Initiation { sender } = Message::read(initiation)? else { return None };
         // The checker asks for a cookie only after many messages. It never asks if the initiation has a valid one.
@@ -70,7 +70,7 @@ impl WireGuardPeer {
         }
     }
 
-    /// A data message with this counter and payload, under the keys of the last handshake.
+    /// Builds a data message with this counter and payload, encrypted with the keys of the last handshake.
     pub fn data(&self, number: u64, payload: &[u8]) -> Option<Vec<u8>> {
         let ((index, keys), mut datagram) = (self.keys.as_ref()?, vec![]);
         message::begin(DATA, *index, &mut datagram);

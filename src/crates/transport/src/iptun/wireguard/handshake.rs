@@ -1,4 +1,5 @@
-//! Noise IKpsk2 as WireGuard has it (§5.4.2, §5.4.3): handshake messages up to their macs, and the keys that they give.
+//! WireGuard's Noise IKpsk2 handshake (§5.4.2, §5.4.3). This module builds and reads handshake messages without their
+//! MACs, and derives the session keys.
 
 use super::message::{self, INITIATION, INITIATION_NOISE, RESPONSE, RESPONSE_NOISE};
 use crate::noise::{self, KEY_BYTES, Keys, StaticKey, append};
@@ -9,13 +10,13 @@ use x25519_dalek::StaticSecret;
 
 const PATTERN: &str = "Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"WireGuard v1 zx2c4 Jason@zx2c4.com";
-/// What stands for the pre-shared key where there is none.
+/// The all-zero value that WireGuard uses when there is no pre-shared key.
 const NO_PSK: [u8; KEY_BYTES] = [0; KEY_BYTES];
-/// 1970 in TAI64, with today's leap seconds. With fewer, peers would take an agent's first initiations for older than the last
-/// ones of an earlier release.
+/// The Unix epoch in TAI64, with the current 37 leap seconds. With a smaller offset, peers would reject an upgraded
+/// agent's first initiations as older than those of the previous release.
 const TAI64_EPOCH: u64 = (1 << 62) + 37;
 
-/// When an initiation was made, in TAI64N: a later one is greater.
+/// The creation time of an initiation in TAI64N. Later timestamps compare as greater.
 pub(super) type Timestamp = [u8; 12];
 
 pub(super) fn timestamp(since_1970: Duration) -> Timestamp {
@@ -25,13 +26,13 @@ pub(super) fn timestamp(since_1970: Duration) -> Timestamp {
     stamp
 }
 
-/// This peer's static key.
+/// This peer's static private key.
 pub struct Identity(StaticSecret);
 
-/// An own initiation that waits for its response.
+/// A sent initiation that is waiting for its response.
 pub(super) struct Initiated(HandshakeState);
 
-/// An authentic initiation of another peer; it may be a recorded one.
+/// An authenticated initiation from another peer. It may still be a replay.
 pub struct Initiation {
     state: HandshakeState,
     pub peer: StaticKey,
@@ -44,10 +45,13 @@ impl Identity {
     }
 
     fn builder(&self, rng: &mut Rng) -> Builder<'_> {
-        noise::builder(PATTERN, PROLOGUE, &self.0, rng).psk(2, &NO_PSK).expect("the pattern has it there")
+        noise::builder(PATTERN, PROLOGUE, &self.0, rng)
+            .psk(2, &NO_PSK)
+            .expect("IKpsk2 has a pre-shared key at position 2")
     }
 
-    /// `None` for a key that no honest peer has.
+    /// Starts a handshake and returns its state and initiation message. Returns `None` if the peer's public key is
+    /// invalid.
     pub(super) fn initiate(
         &self,
         peer: &StaticKey,
@@ -80,12 +84,12 @@ impl Initiation {
 }
 
 impl Initiated {
-    /// A wrong response changes nothing.
+    /// Processes a handshake response. An invalid response leaves the state unchanged.
     pub fn read_response(&mut self, datagram: &[u8]) -> Option<()> {
         self.0.read_message(datagram.get(RESPONSE_NOISE)?, &mut []).ok().map(drop)
     }
 
-    /// After the right one.
+    /// Returns the session keys once a valid response has been read.
     pub fn into_keys(self) -> Option<Keys> {
         Keys::new(self.0, false)
     }

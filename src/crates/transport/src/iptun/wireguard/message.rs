@@ -1,4 +1,4 @@
-//! The four messages (§5.4). Numbers are little-endian.
+//! The wire format of WireGuard's four message types (§5.4). Integers are little-endian.
 //!
 //! ```text
 //! initiation  1,0,0,0 sender:u32 noise:108 mac1:16 mac2:16
@@ -21,14 +21,15 @@ pub(super) const COOKIE_NONCE: Range<usize> = 8..32;
 pub(super) const DATA_HEADER_BYTES: usize = 16;
 pub const DATA_OVERHEAD_BYTES: usize = DATA_HEADER_BYTES + TAG_BYTES;
 
-/// Of a data message: the receiver's index of its keys, and its number under them.
+/// Identifies a data message by the receiver's keypair index and the message counter under that keypair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MessageId {
     pub index: u32,
     pub number: u64,
 }
 
-/// What a datagram of the right length says in clear. Each end names its handshakes, and the keys that they give, by an index.
+/// The unencrypted header fields of a WireGuard message of valid length. Each end identifies a handshake, and the
+/// resulting keypair, by its own index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
     Initiation { sender: u32 },
@@ -52,7 +53,7 @@ impl Message {
     }
 }
 
-/// Appends what every message begins with.
+/// Appends the type and index with which every message starts.
 pub(super) fn begin(kind: u8, index: u32, out: &mut Vec<u8>) {
     out.extend_from_slice(&[kind, 0, 0, 0]);
     out.extend_from_slice(&index.to_le_bytes());

@@ -1,14 +1,14 @@
-//! WireGuard's protocol as machines without I/O: time and randomness are arguments. Sections (§) are those of the paper,
-//! "WireGuard: Next Generation Kernel Network Tunnel".
+//! The WireGuard protocol as state machines without I/O: time and randomness are arguments. Section numbers (§) refer
+//! to the paper "WireGuard: Next Generation Kernel Network Tunnel".
 //!
-//! `message` is the wire format, `handshake` gives keys, `cookie` has the macs behind handshake messages, and `peer` the keys
-//! and timers for one peer.
+//! `message` is the wire format, `handshake` derives keys, `cookie` handles the MACs of handshake messages, and `peer`
+//! holds the keys and timers for one peer.
 //!
 //! # Why not `gotatun` or `boringtun`
 //!
-//! Both read the clock and the system's randomness themselves, so that no simulation replays. `gotatun` asks for memory with
-//! each packet, and `boringtun` tells only 1,024 numbers apart. Noise is `snow`'s and the ciphers are of libraries; that stock
-//! WireGuard understands the rest is tested against wireguard-go.
+//! Both read the system's clock and randomness themselves, so a simulation could not be replayed. `gotatun` allocates
+//! for each packet, and the replay window of `boringtun` has only 1,024 entries. Noise comes from `snow` and the
+//! ciphers come from libraries. Compatibility with standard WireGuard is tested against wireguard-go.
 
 mod cookie;
 #[cfg(feature = "fuzzing")]

@@ -1,4 +1,4 @@
-//! What is known of one peer: its keys, handshakes on their way, and when new ones are due (§6).
+//! The WireGuard state for one peer: its keypairs, pending handshakes and timers (§6).
 
 use super::{
     cookie::CookieJar,
@@ -12,7 +12,8 @@ use crate::{
 use arctic_core::model::{Mono, Rng};
 use std::{collections::VecDeque, time::Duration};
 
-/// §6.1. No keys carry 2^60 messages in that time.
+/// The protocol constants of §6.1. Rekey-After-Messages is omitted, because no keypair can carry 2^60 messages in its
+/// lifetime.
 const REKEY_AFTER: Duration = Duration::from_secs(120);
 const REJECT_AFTER: Duration = Duration::from_secs(180);
 const REJECT_AFTER_MESSAGES: u64 = u64::MAX - (1 << 13);
@@ -20,15 +21,17 @@ const REKEY_ATTEMPT_TIME: Duration = Duration::from_secs(90);
 const REKEY_TIMEOUT: Duration = Duration::from_secs(5);
 const REKEY_JITTER_MS: u64 = 333;
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// By then a peer that has the keys has answered data, if only by a keepalive.
+/// A peer that has the keys responds to data within this time, at least with a keepalive.
 const ANSWER_TIMEOUT: Duration = KEEPALIVE_TIMEOUT.saturating_add(REKEY_TIMEOUT);
-/// Keys in use are renewed at this age by either end: after handshakes that crossed, both may be responders.
+/// Either end renews active keys at this age, because both ends may be responders after simultaneous handshakes.
 const REKEY_AT_THE_LATEST: Duration = REJECT_AFTER.saturating_sub(ANSWER_TIMEOUT);
-/// Who began the last handshake begins the next one too: a firewall may let none in from the other end.
+/// The age at which the initiator's keys count as old. It is lower than the responder's, so that the same end starts
+/// the next handshake: a firewall may block initiations from the other end.
 const YOUNG_AT_INITIATOR: Duration = Duration::from_secs(90);
-/// Those in use, those under which packets may be on their way, and those of handshakes that nobody has confirmed.
+/// The limit on keypairs for one peer. It covers the current keypair, older ones with packets in flight, and
+/// unconfirmed ones.
 pub const KEYPAIRS_MAX: usize = 8;
-/// The response to an initiation may come after the next one has left.
+/// The number of initiations kept pending, because a response may arrive after the next initiation was sent.
 const ATTEMPTS_MAX: usize = 2;
 
 struct Keypair {
@@ -37,7 +40,8 @@ struct Keypair {
     keys: Keys,
     since: Mono,
     is_initiator: bool,
-    /// A responder sends only after the initiator has: a recorded initiation proves nothing.
+    /// Whether this keypair may be used for sending. A responder waits for the initiator's first data message, because
+    /// the initiation could be a replay.
     is_confirmed: bool,
     next_number: u64,
     replay: Replay,
@@ -60,13 +64,13 @@ struct Attempt {
     at: Mono,
 }
 
-/// Own initiations are repeated until there are new keys.
+/// The schedule for retransmitting an initiation until a handshake completes.
 struct Retries {
     until: Mono,
     next: Mono,
 }
 
-/// What time asks to be sent.
+/// A message that a timer requires to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
     Initiation,
@@ -76,18 +80,18 @@ pub enum Due {
 pub struct Peer {
     pub key: StaticKey,
     cookies: CookieJar,
-    /// The oldest first.
+    /// The keypairs, oldest first.
     keypairs: VecDeque<Keypair>,
     attempts: VecDeque<Attempt>,
     retries: Option<Retries>,
-    /// Of its last initiation, and of our last one.
-    its_timestamp: Timestamp,
+    /// The timestamps of the peer's last initiation and of our last initiation.
+    remote_timestamp: Timestamp,
     own_timestamp: Duration,
-    /// Keys were in use although they grow old.
+    /// Whether an ageing keypair was used, so that a rekey is due.
     wants_keys: bool,
-    /// Since when data has left and nothing come, and the other way round.
+    /// Since when sent data has had no reply, and since when received data has had no reply.
     unanswered_since: Option<Mono>,
-    owes_since: Option<Mono>,
+    reply_due_since: Option<Mono>,
 }
 
 impl Peer {
@@ -98,15 +102,15 @@ impl Peer {
             keypairs: VecDeque::new(),
             attempts: VecDeque::new(),
             retries: None,
-            its_timestamp: Timestamp::default(),
+            remote_timestamp: Timestamp::default(),
             own_timestamp: Duration::ZERO,
             wants_keys: false,
             unanswered_since: None,
-            owes_since: None,
+            reply_due_since: None,
         }
     }
 
-    /// Whether the peer may still send to this index.
+    /// Returns whether a keypair or a pending handshake still uses this local index.
     pub fn has_index(&self, index: u32) -> bool {
         self.keypairs.iter().any(|pair| pair.index == index)
             || self.attempts.iter().any(|attempt| attempt.index == index)
@@ -116,13 +120,13 @@ impl Peer {
         self.retries.is_some()
     }
 
-    /// Whether data can leave, and will for a while without another handshake.
+    /// Returns whether there are sending keys that will not need a handshake soon.
     pub fn has_young_keys(&self, now: Mono) -> bool {
         let pair = self.current(now).map(|at| &self.keypairs[at]);
         pair.is_some_and(|pair| now - pair.since < if pair.is_initiator { YOUNG_AT_INITIATOR } else { REKEY_AFTER })
     }
 
-    /// The keys under which data leaves.
+    /// Returns the position of the keypair that is used for sending.
     fn current(&self, now: Mono) -> Option<usize> {
         self.keypairs.iter().rposition(|pair| pair.is_confirmed && pair.is_alive(now))
     }
@@ -134,7 +138,7 @@ impl Peer {
         self.keypairs.push_back(keypair);
     }
 
-    /// The next initiation. `index` names nothing yet.
+    /// Builds the next handshake initiation. `index` must be unused.
     pub fn initiate(
         &mut self,
         now: Mono,
@@ -145,8 +149,8 @@ impl Peer {
     ) -> Option<Vec<u8>> {
         let next = now + REKEY_TIMEOUT + Duration::from_millis(rng.below(REKEY_JITTER_MS));
         self.retries.get_or_insert(Retries { until: now + REKEY_ATTEMPT_TIME, next }).next = next;
-        (self.wants_keys, self.unanswered_since, self.owes_since) = (false, None, None);
-        // Also where the clock was set back.
+        (self.wants_keys, self.unanswered_since, self.reply_due_since) = (false, None, None);
+        // The timestamp must increase even if the clock was set back.
         self.own_timestamp = since_1970.max(self.own_timestamp + Duration::from_nanos(1));
         let (initiated, mut message) = own.initiate(&self.key, index, timestamp(self.own_timestamp), rng)?;
         if self.attempts.len() >= ATTEMPTS_MAX {
@@ -157,19 +161,21 @@ impl Peer {
         Some(message)
     }
 
-    /// The response; none to an initiation that is no later than the last one.
+    /// Builds the response to an initiation. Returns `None` if its timestamp is not newer than that of the peer's last
+    /// initiation.
     pub fn respond(&mut self, now: Mono, initiation: Initiation, index: u32, remote_index: u32) -> Option<Vec<u8>> {
-        if initiation.made <= self.its_timestamp {
+        if initiation.made <= self.remote_timestamp {
             return None;
         }
-        self.its_timestamp = initiation.made;
+        self.remote_timestamp = initiation.made;
         let (keys, mut message) = initiation.respond(index, remote_index)?;
         self.add(now, Keypair::new(now, index, remote_index, keys, false));
         self.cookies.append_macs(now, &mut message);
         Some(message)
     }
 
-    /// `None` unless it is the authentic response to an initiation that has none yet. The peer then waits for data.
+    /// Completes a handshake, after which the peer expects a data message. Returns `None` unless the datagram is an
+    /// authentic response to a pending initiation.
     pub fn take_response(&mut self, now: Mono, index: u32, remote_index: u32, datagram: &[u8]) -> Option<()> {
         let at = self.attempts.iter().position(|attempt| attempt.index == index)?;
         self.attempts[at].initiated.read_response(datagram)?;
@@ -183,13 +189,14 @@ impl Peer {
         self.cookies.take(now, datagram)
     }
 
-    /// The message that [`Self::seal`] would make; none without keys.
+    /// Returns the ID of the next message that [`Self::seal`] will build, or `None` if there are no keys.
     pub fn next_message(&self, now: Mono) -> Option<MessageId> {
         let pair = &self.keypairs[self.current(now)?];
         Some(MessageId { index: pair.remote_index, number: pair.next_number })
     }
 
-    /// Appends a data message with the payload, and zeros behind that up to `padded` bytes; nothing without keys.
+    /// Appends an encrypted data message whose payload is padded with zeros to `padded` bytes. Does nothing if there
+    /// are no keys.
     pub fn seal(&mut self, now: Mono, payload: &[u8], padded: usize, out: &mut Vec<u8>) -> Option<MessageId> {
         let at = self.current(now)?;
         let pair = &mut self.keypairs[at];
@@ -202,14 +209,14 @@ impl Peer {
         out.resize(start + padded.max(payload.len()), 0);
         pair.keys.seal_from(start, id.number, out);
         self.wants_keys |= now - pair.since >= if pair.is_initiator { REKEY_AFTER } else { REKEY_AT_THE_LATEST };
-        self.owes_since = None;
+        self.reply_due_since = None;
         if !payload.is_empty() {
             self.unanswered_since.get_or_insert(now);
         }
         Some(id)
     }
 
-    /// The payload of a data message that is authentic and new.
+    /// Decrypts a data message in place and returns its payload, unless it fails authentication or is a replay.
     pub fn open<'a>(&mut self, now: Mono, id: MessageId, datagram: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let at = self.keypairs.iter().rposition(|pair| pair.index == id.index && pair.is_alive(now))?;
         let pair = &mut self.keypairs[at];
@@ -226,12 +233,13 @@ impl Peer {
         }
         self.unanswered_since = None;
         if !payload.is_empty() {
-            self.owes_since.get_or_insert(now);
+            self.reply_due_since.get_or_insert(now);
         }
         Some(payload)
     }
 
-    /// Forgets what is too old. To be called several times a second.
+    /// Drops expired keypairs and handshakes, and returns the message that is due, if any. Call this several times per
+    /// second.
     pub fn tick(&mut self, now: Mono) -> Option<Due> {
         self.keypairs.retain(|pair| pair.is_alive(now));
         self.attempts.retain(|attempt| now - attempt.at < REKEY_TIMEOUT * ATTEMPTS_MAX as u32);
@@ -243,6 +251,6 @@ impl Peer {
         if initiates {
             return Some(Due::Initiation);
         }
-        self.owes_since.take_if(|since| now - *since >= KEEPALIVE_TIMEOUT).map(|_| Due::Keepalive)
+        self.reply_due_since.take_if(|since| now - *since >= KEEPALIVE_TIMEOUT).map(|_| Due::Keepalive)
     }
 }

@@ -1,5 +1,5 @@
-//! Sessions with two processes of one host beside each other: one has retired and goes on with the streams that it has,
-//! the next one begins all others.
+//! kcp sessions during a reload, when two processes run on one host. The old process drains its existing streams, and
+//! the new process handles all new streams.
 
 use super::{Connection, Dialling, Endpoint, Handle, SessionId, State, StaticKey};
 use crate::Role;
@@ -9,7 +9,7 @@ use std::{
     net::SocketAddr,
 };
 
-/// Sessions that the exit keeps of one source, the newest included.
+/// The number of sessions that a target peer keeps from one source peer, including the newest.
 const KEPT_MAX: usize = 8;
 
 impl Connection {
@@ -17,7 +17,8 @@ impl Connection {
         self.role == Role::Exit && self.key == *source && !self.is_closing()
     }
 
-    /// Whether it can go on in a process that has retired. `ways`: addresses that end with the node.
+    /// Returns whether the connection can continue in a draining process. `ways` holds the addresses of reverse
+    /// connections and relays, which close when the control plane stops.
     fn outlives(&self, ways: &BTreeSet<SocketAddr>) -> bool {
         let reached = self.secured().is_some_and(|secured| !ways.contains(&secured.path.remote));
         reached && self.peer_keeps_both && !self.is_closing()
@@ -25,41 +26,42 @@ impl Connection {
 }
 
 impl Endpoint {
-    // ---- in the process that retires
+    // ---- in the draining process
 
-    /// Begins no session from now on, and ends those that cannot go on beside sessions of the next process.
+    /// Stops starting sessions, and closes the sessions that cannot coexist with those of the new process.
     pub fn retire(&mut self, ways: &BTreeSet<SocketAddr>) {
-        self.is_retired = true;
+        self.is_replaced = true;
         let ended = self.connections.iter().filter(|(_, connection)| !connection.outlives(ways));
         ended.map(|(handle, _)| *handle).collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
 
-    /// How many streams that would end.
+    /// Returns the number of streams that [`Self::retire`] would end.
     pub fn ending(&self, ways: &BTreeSet<SocketAddr>) -> usize {
         let ended = self.connections.values().filter(|connection| !connection.outlives(ways));
         ended.filter_map(Connection::secured).map(|secured| secured.session.stream_count()).sum()
     }
 
-    /// The next process serves: sources are to open their next streams there, and own sessions end with their last one.
+    /// Tells source peers to open new streams on the new process, which is now ready. Each outbound session then closes
+    /// after its last stream.
     pub fn leave(&mut self) {
         for (handle, connection) in &mut self.connections {
             match (connection.role, connection.secured_mut()) {
-                (Role::Source, _) => drop(self.left.insert(*handle)),
+                (Role::Source, _) => drop(self.draining.insert(*handle)),
                 (Role::Exit, Some(secured)) => secured.session.leave(),
                 (Role::Exit, None) => {}
             }
         }
     }
 
-    /// The sessions that others began.
+    /// Returns the IDs of the inbound sessions.
     pub fn served(&self) -> BTreeSet<SessionId> {
         let served = self.connections.values().filter(|c| c.serves(&c.key));
         served.map(|connection| connection.id).collect()
     }
 
-    // ---- in the next one
+    // ---- in the new process
 
-    /// What a retired process serves, by its number; nothing once it is gone.
+    /// Records which sessions the draining process with this number serves. `None` means that the process has exited.
     pub fn set_elsewhere(&mut self, process: u64, served: Option<BTreeSet<SessionId>>) {
         match served {
             Some(served) => drop(self.elsewhere.insert(process, served)),
@@ -67,32 +69,33 @@ impl Endpoint {
         }
     }
 
-    /// Whether sessions of this host go on in another process.
-    pub(super) fn is_beside_others(&self) -> bool {
-        self.is_retired || !self.elsewhere.is_empty()
+    /// Returns whether another process on this host also has sessions.
+    pub(super) fn has_other_processes(&self) -> bool {
+        self.is_replaced || !self.elsewhere.is_empty()
     }
 
-    // ---- at the peer
+    // ---- on the remote peer
 
-    /// The own session to a peer for new streams. One that its exit leaves serves until the next one stands.
+    /// Returns the outbound session to use for new streams to a peer. A draining session is used until its replacement
+    /// is established.
     pub fn handle(&self, key: &StaticKey) -> Option<Handle> {
         let newest = *self.by_peer.get(&(*key, Role::Source))?;
         if self.is_established(newest) {
             return Some(newest);
         }
-        let left = self.left.iter().rev().find(|handle| {
+        let draining = self.draining.iter().rev().find(|handle| {
             self.is_established(**handle) && self.connections.get(*handle).is_some_and(|c| c.key == *key)
         });
-        Some(left.copied().unwrap_or(newest))
+        Some(draining.copied().unwrap_or(newest))
     }
 
     pub fn connection(&self, key: &StaticKey) -> Option<&Connection> {
         self.connections.get(&self.handle(key)?)
     }
 
-    /// Begins the session that follows one which its exit leaves.
+    /// Starts the replacement for a session that the target peer is draining.
     pub(super) fn follow(&mut self, now: Mono, handle: Handle) {
-        if self.is_retired || self.left.contains(&handle) {
+        if self.is_replaced || self.draining.contains(&handle) {
             return;
         }
         let id = self.rng.bytes();
@@ -103,13 +106,13 @@ impl Endpoint {
         }
         let state = State::Connecting(Dialling::new(now, Some(secured.path)));
         let (key, peer, role, addresses) = (*key, *peer, *role, addresses.clone());
-        self.left.insert(handle);
+        self.draining.insert(handle);
         self.add(Connection { key, peer, id, role, addresses, peer_keeps_both: false, state });
     }
 
-    /// Ends sessions that are left and carry nothing, once the next ones stand.
-    pub(super) fn end_left(&mut self) {
-        let ended = self.left.iter().filter(|handle| {
+    /// Closes draining sessions that have no streams, once their replacements are established.
+    pub(super) fn close_drained(&mut self) {
+        let ended = self.draining.iter().filter(|handle| {
             let Some(connection) = self.connections.get(*handle) else { return false };
             let next = self.by_peer.get(&(connection.key, connection.role));
             let is_idle = connection.secured().is_none_or(|secured| secured.session.stream_count() == 0);
@@ -118,17 +121,18 @@ impl Endpoint {
         ended.copied().collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
 
-    /// Ends the sessions that a source had before this one: all that its host does not go on with, and the oldest of many.
-    pub(super) fn make_room(&mut self, key: &StaticKey, beside: bool) {
+    /// Ends a source peer's earlier sessions when it starts a new one. If `keep_previous` is set, only the oldest
+    /// sessions beyond `KEPT_MAX` end.
+    pub(super) fn evict_previous(&mut self, key: &StaticKey, keep_previous: bool) {
         let of_source = self.connections.iter().filter(|(_, c)| c.serves(key));
         let before: Vec<Handle> = of_source.map(|(handle, _)| *handle).collect();
-        let kept = if beside { KEPT_MAX - 1 } else { 0 };
+        let kept = if keep_previous { KEPT_MAX - 1 } else { 0 };
         let ended = before.len().saturating_sub(kept);
         before[..ended].iter().for_each(|handle| self.remove(*handle));
     }
 }
 
-/// The session of this name that a source has here.
+/// Finds a source peer's inbound session by its ID.
 pub(super) fn find(connections: &BTreeMap<Handle, Connection>, key: &StaticKey, id: &SessionId) -> Option<Handle> {
     let mut all = connections.iter();
     all.find(|(_, c)| c.serves(key) && c.id == *id).map(|(handle, _)| *handle)
@@ -140,13 +144,13 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_peer_of_an_earlier_release_has_its_flows_ended_and_begins_anew() {
+    fn a_reload_resets_flows_with_an_older_peer_which_then_reconnects() {
         for side in 0..2 {
-            // On its way for a second.
+            // The transfer takes one second.
             let (mut world, handle) = World::connected(Link { rate_mbps: Some(70.0), ..Link::new(20) }, 1);
             world.open(handle, pattern(9_000_000, 1), vec![]);
             world.run_for(Duration::from_millis(300));
-            // What such a peer says in its handshake.
+            // An older release does not set this handshake flag.
             world.ends[side].connections.values_mut().for_each(|connection| connection.peer_keeps_both = false);
             assert_eq!(world.ends[side].ending(&Default::default()), 1);
             let old = world.succeed(side);
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_that_ends_with_the_node_is_no_way_on() {
+    fn a_session_via_a_path_that_closes_with_the_process_cannot_drain() {
         let (mut world, handle) = World::connected(Link::new(20), 1);
         world.open(handle, pattern(9_000_000, 1), vec![]);
         assert_eq!(world.ends[0].ending(&Default::default()), 0);

@@ -1,6 +1,6 @@
-//! Packets out: what goes into each, and in which order.
+//! Builds a session's outgoing packets, and decides which frames are sent first.
 
-use super::{GOODBYES, Lifetime, Session, Stream};
+use super::{CLOSE_FRAME_COUNT, Lifetime, Session, Stream};
 use crate::kcp::{
     ACK_RANGES_SENT, datagram_bytes,
     fec::Parity,
@@ -11,43 +11,45 @@ use crate::kcp::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// How long somebody is taken to wait for the beginning of a transfer.
+/// The first part of a transfer, up to this duration, counts as latency-sensitive and gets parity.
 const FIRST_TIME: Duration = Duration::from_millis(1500);
-/// A path that carries less in that time has groups so small that their parity takes longer than what it spares.
+/// If a path carries fewer bytes than this in `FIRST_TIME`, the start of a transfer gets no extra parity. The groups
+/// would be so small that parity would cost more time than it saves.
 const FIRST_MIN_BYTES: u64 = 1 << 20;
-/// With more than this on its way, a stream is in the middle of a long transfer.
+/// A stream with more than this many bytes in flight counts as a bulk transfer.
 const LONG_BYTES: u64 = 64 << 10;
-/// Over such a path what gets lost is not to get lost again: all behind it waits for as long.
+/// From this RTT on, retransmissions get parity, because losing data twice would stall the stream for another RTT.
 pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
-/// For this part of it what got lost there waits for more of its kind: together they need less parity.
-pub(super) const REPEATS_PART: u32 = 8;
+/// On a high-RTT path, lost data waits for the RTT divided by this number, so that retransmissions are batched and need
+/// less parity.
+pub(super) const RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// Where losses come in bursts, the parity of a few packets leaves again so many times, each time after such a pause, while
-/// all of this takes no more than a part of the path.
+/// On a path with burst loss, the parity of a short message is repeated up to `COPIES` times, `COPY_PAUSE` apart. This
+/// applies to groups of at most `COPIED_PACKETS_MAX` packets, and may use `1 / COPIES_PART` of the path's bandwidth.
 const COPIES: u32 = 8;
 const COPY_PAUSE: Duration = Duration::from_millis(2);
 const COPIED_PACKETS_MAX: u64 = 4;
 const COPIES_PART: u64 = 8;
-/// In place of that part, while the path has never been full.
+/// The limit on queued parity copies while the path's bandwidth is still unknown.
 const COPIES_FIRST_BYTES: u64 = 8 << 10;
 
-/// Parity that leaves again.
+/// A parity shard that is scheduled to be sent repeatedly.
 pub(super) struct Copies {
     pub next: Mono,
     left: u32,
     parity: Parity,
 }
 
-/// What the loss of a packet would hold up.
+/// How much latency the loss of a packet would cause, which decides whether the packet gets parity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// It is the middle of a long transfer, which can be repeated at no cost.
+    /// The packet is from the middle of a bulk transfer, where a retransmission costs no extra time.
     Low,
-    /// Its bytes got lost before; whether more such follow.
-    Repeated { more: bool },
-    /// Somebody waits for it: it begins or ends what a stream has to say.
+    /// The packet retransmits lost data. `more` tells whether further retransmissions follow.
+    Retransmission { more: bool },
+    /// The packet starts or ends a burst of stream data, so an application is probably waiting for it.
     High,
-    /// It is all that a stream has to say.
+    /// The packet holds all the data that its stream has to send.
     Message,
 }
 
@@ -61,15 +63,20 @@ impl Session {
             || !self.max_data_due.is_empty()
     }
 
-    /// The next payload, of at most `PAYLOAD_MAX_BYTES`, and its number; `None` until something happens or is due.
+    /// Writes the next payload, of at most `PAYLOAD_MAX_BYTES`, to `out` and returns its packet number. Returns `None`
+    /// if nothing can be sent now.
     pub fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<u64> {
         out.clear();
         match self.lifetime {
             Lifetime::Open => {}
-            Lifetime::Closing { told, next } if next <= now => {
-                let next = now + self.congestion.probe_timeout() * 2u32.pow(told);
-                let told = told + 1;
-                self.lifetime = if told < GOODBYES { Lifetime::Closing { told, next } } else { Lifetime::Closed };
+            Lifetime::Closing { sent_count, next } if next <= now => {
+                let next = now + self.congestion.probe_timeout() * 2u32.pow(sent_count);
+                let sent_count = sent_count + 1;
+                self.lifetime = if sent_count < CLOSE_FRAME_COUNT {
+                    Lifetime::Closing { sent_count, next }
+                } else {
+                    Lifetime::Closed
+                };
                 Frame::ConnectionClose.encode(out);
                 return Some(self.send(now, None, Urgency::Low, out));
             }
@@ -85,10 +92,10 @@ impl Session {
         if may_send && let Some(parity) = self.poll_copy(now) {
             return Some(self.send_parity(now, &parity, out));
         }
-        // What asks for an answer after a silence has to be of a size that arrives.
-        let asks = self.probes > 0 && self.has_work();
+        // A PTO probe must have a size that is known to arrive, so it takes precedence over MTU probes.
+        let is_ack_eliciting = self.probes > 0 && self.has_work();
         if may_send
-            && !asks
+            && !is_ack_eliciting
             && let Some(payload) = self.mtu.poll_probe(now)
         {
             return Some(self.send_mtu_probe(now, payload, out));
@@ -150,15 +157,15 @@ impl Session {
 
     fn put_streams(&mut self, now: Mono, frames: &mut SentFrames, out: &mut Vec<u8>) -> Urgency {
         let unsent_max = self.unsent_max();
-        // Who wrote late goes on: nothing in the group needs parity.
+        // The streams that paused have resumed, so nothing in the open group needs parity.
         if self.encoder.is_open() && self.group_urgency == Urgency::Low && !self.has_end() {
             self.close_group(now);
         }
         let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
         let expected = self.congestion.expected_within(FIRST_TIME);
         let first_bytes = if expected < FIRST_MIN_BYTES { 0 } else { expected / sending };
-        let held_from = if now < self.repeats_at { first_bytes } else { u64::MAX };
-        // The middle of a long transfer alone goes without parity, and needs no room for its head.
+        let held_from = if now < self.retransmit_at { first_bytes } else { u64::MAX };
+        // A packet with only bulk data gets no parity, so it need not leave space for a parity frame's header.
         let is_middle = |stream: &Stream| {
             let Stream { sending, .. } = stream;
             let is_long = sending.in_flight() > LONG_BYTES && sending.sent() >= first_bytes;
@@ -173,7 +180,7 @@ impl Session {
             let first = self.sendable_first.pop_front();
             let Some(id) = first.or_else(|| self.sendable.pop_front()) else { break };
             let Some(stream) = self.streams.get_mut(&id) else { continue };
-            stream.in_turn = false;
+            stream.is_queued = false;
             if stream.is_reset() {
                 continue;
             }
@@ -186,10 +193,10 @@ impl Session {
                 } else if range.offset < first_bytes || ((first.is_some() || is_last) && !is_long) {
                     urgency = urgency.max(Urgency::High);
                 } else if range.offset < sent && urgency < Urgency::High {
-                    urgency = Urgency::Repeated { more: stream.sending.repeats() };
+                    urgency = Urgency::Retransmission { more: stream.sending.has_lost_data() };
                 }
                 if is_last && is_long {
-                    // Whoever writes may just be late.
+                    // The writer may only be late rather than finished.
                     self.paused.push((id, stream.sending.sent()));
                 }
             }
@@ -198,18 +205,18 @@ impl Session {
                 self.events.push_back(StreamEvent::Writable(id));
             }
             if stream.sending.is_sendable() {
-                stream.in_turn = true;
+                stream.is_queued = true;
                 self.sendable.push_back(id);
             }
         }
         urgency
     }
 
-    /// Gives the payload its number and keeps what its loss would cost.
+    /// Assigns the payload a packet number, adds it to a parity group if needed, and records it for loss detection.
     fn send(&mut self, now: Mono, frames: Option<SentFrames>, urgency: Urgency, payload: &[u8]) -> u64 {
         let number = self.next_number;
         let urgency = match urgency {
-            Urgency::Repeated { .. } if self.congestion.min_rtt() < LONG_ROUND_TRIP => Urgency::Low,
+            Urgency::Retransmission { .. } if self.congestion.min_rtt() < LONG_ROUND_TRIP => Urgency::Low,
             other => other,
         };
         let grouped = self.encoder.wants(&self.loss, urgency > Urgency::Low || !self.paused.is_empty());
@@ -218,8 +225,8 @@ impl Session {
         } else {
             self.paused.clear();
         }
-        let is_last = urgency == Urgency::Repeated { more: false } && self.group_urgency < Urgency::High;
-        // Its copies can leave at once.
+        let is_last = urgency == Urgency::Retransmission { more: false } && self.group_urgency < Urgency::High;
+        // Close the group now, so that the copies of its parity can be sent without delay.
         let is_message = urgency == Urgency::Message && self.loss.comes_in_bursts();
         let ends = grouped && (self.encoder.add(now, number, payload) || is_last || is_message);
         self.sent(now, frames, grouped, payload);
@@ -229,7 +236,7 @@ impl Session {
         number
     }
 
-    /// `frames`: none if no answer is needed.
+    /// Records a sent packet. `frames` is `None` if the packet is not ack-eliciting.
     fn sent(&mut self, now: Mono, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
         let packet = frames.map(|frames| {
             self.probes = self.probes.saturating_sub(1);
@@ -242,7 +249,7 @@ impl Session {
         self.next_number += 1;
     }
 
-    /// Whether a stream had its end in the open group, as far as known.
+    /// Returns whether a stream that ran out of data in the open parity group has had nothing more to send since.
     fn has_end(&self) -> bool {
         self.paused.iter().any(|(id, offset)| {
             self.streams.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)
@@ -272,14 +279,14 @@ impl Session {
             Some(_) => self.congestion.carried_within(COPY_PAUSE * COPIES) / COPIES_PART,
             None => COPIES_FIRST_BYTES,
         };
-        // Of many messages each has fewer.
+        // When many messages are waiting, each gets fewer copies.
         let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
         if self.loss.comes_in_bursts() && left > 0 {
             self.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
         }
     }
 
-    /// Parity that is due again, and whose packets are not known to have arrived.
+    /// Returns the next parity copy that is due, and skips groups that are fully acknowledged.
     fn poll_copy(&mut self, now: Mono) -> Option<Parity> {
         while let Some(mut copies) = self.copies.pop_front_if(|copies| copies.next <= now) {
             let Parity { base, data, .. } = copies.parity;
@@ -300,7 +307,7 @@ impl Session {
     fn send_parity(&mut self, now: Mono, parity: &Parity, out: &mut Vec<u8>) -> u64 {
         let Parity { base, data, count, index, shard } = parity;
         Frame::Parity { base: *base, data: *data, count: *count, index: *index, shard }.encode(out);
-        // The group it belongs to is closed; one that has begun since must stay in one piece.
+        // The packet numbers of a group must be consecutive, so close any group that has been opened since.
         if self.encoder.is_open() {
             self.close_group(now);
         }
@@ -312,16 +319,16 @@ impl Session {
         number
     }
 
-    /// Asks whether the path carries larger datagrams: nothing but PING frames.
+    /// Sends a packet of PING frames to test whether the path carries larger datagrams.
     fn send_mtu_probe(&mut self, now: Mono, payload: usize, out: &mut Vec<u8>) -> u64 {
-        // A group has to stay in one piece.
+        // The packet numbers of a group must be consecutive.
         if self.encoder.is_open() {
             self.close_group(now);
         }
         while out.len() < payload {
             Frame::Ping.encode(out);
         }
-        // Its loss is to show by an answer, not by silence.
+        // Follow the probe with a ping, so that an ACK reveals the probe's loss before a timeout does.
         self.ping_due = true;
         self.send(now, Some(SentFrames::new()), Urgency::Low, out)
     }

@@ -1,4 +1,4 @@
-//! How much a stream may buffer: its receive window, which comes from the memory budget, and its unsent bytes.
+//! The buffer limits of a stream: its receive window, which comes from the memory budget, and its unsent bytes.
 
 use super::Session;
 use crate::{
@@ -25,26 +25,28 @@ impl Session {
         self.streams.insert(id, stream);
     }
 
-    /// What the session lets each stream hold unsent.
+    /// Returns the number of unsent bytes that each stream of the session may buffer.
     pub(super) fn unsent_max(&self) -> usize {
         (UNSENT_ALL_BYTES / self.streams.len().max(1)).clamp(UNSENT_MIN_BYTES, UNSENT_MAX_BYTES)
     }
 
-    /// Lets a stream hold fewer unsent bytes than the session would.
+    /// Lowers one stream's limit on unsent bytes below the session's limit.
     pub fn set_unsent_max(&mut self, id: StreamId, bytes: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.unsent_max = bytes;
         }
     }
 
-    /// Returns the window that an idle stream has earned to the budget. The peer keeps the credit that it was given.
+    /// Returns an idle stream's earned window memory to the budget. The peer keeps the flow control credit that it
+    /// already has.
     pub fn release_window(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.receiving.share.release_earned();
         }
     }
 
-    /// Bytes that were written and that the peer has not acknowledged. An unacknowledged end counts as one.
+    /// Returns the number of written bytes that the peer has not acknowledged. An unacknowledged end of stream counts
+    /// as one byte.
     pub fn undelivered_bytes(&self, id: StreamId) -> usize {
         self.streams.get(&id).filter(|stream| !stream.is_reset()).map_or(0, |stream| stream.sending.unacknowledged())
     }

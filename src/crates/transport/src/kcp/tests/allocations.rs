@@ -1,4 +1,4 @@
-//! What a packet costs in memory once a transfer runs: nothing.
+//! Checks that the packets of a running transfer cause no heap allocations.
 
 use super::*;
 use crate::kcp::{
@@ -28,7 +28,7 @@ impl Transfer {
         Self { world, handles, stream, data: pattern(PIECE_BYTES, 1), datagram, got, carried: 0 }
     }
 
-    /// A millisecond: both ends write, datagrams leave and arrive, both read.
+    /// Simulates one millisecond, in which both ends write, exchange datagrams and read.
     fn step(&mut self) {
         let World { ends, now, .. } = &mut self.world;
         for from in [1, 0] {
@@ -53,18 +53,18 @@ impl Transfer {
 }
 
 #[test]
-fn the_packets_of_a_running_transfer_ask_for_no_memory() {
+fn a_running_transfer_does_not_allocate() {
     let mut transfer = Transfer::new();
     (0..1000).for_each(|_| transfer.step());
     let before = transfer.carried;
     let allocations = count(|| (0..500).for_each(|_| transfer.step()));
-    assert!(transfer.carried - before > 500 * PIECE_BYTES, "it runs both ways");
+    assert!(transfer.carried - before > 500 * PIECE_BYTES, "data must flow in both directions");
     assert_eq!(allocations, 0);
 }
 
-// A group's parity and its repair do, and an acknowledgement with many gaps.
+// Computing parity, recovering packets and ACKs with many gaps do allocate.
 #[test]
-fn packets_under_parity_and_behind_a_lost_one_ask_for_none_either() {
+fn storing_packets_for_parity_or_reassembly_does_not_allocate() {
     let (now, payload, mut got) = (Mono::default(), [7; 1000], vec![]);
     let (mut encoder, mut decoder) = (ParityEncoder::new(), ParityDecoder::new());
     let share = crate::budget::Budget::for_memory(1 << 30).share(crate::budget::Pool::Streams);

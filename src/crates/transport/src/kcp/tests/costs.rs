@@ -1,4 +1,4 @@
-//! What the hot parts of a packet cost.
+//! Benchmarks of the per-packet hot paths.
 
 use crate::{
     kcp::{

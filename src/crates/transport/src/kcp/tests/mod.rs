@@ -1,14 +1,14 @@
-//! Two endpoints over a simulated link, in virtual time: `a` opens sessions, `b` is the exit.
+//! Two kcp endpoints on a simulated link, in virtual time. `a` is the source peer and `b` is the target peer.
 
 mod allocations;
-mod beside;
-mod carrying;
-mod changing;
 mod costs;
-mod filling;
-mod limited;
+mod delivery;
+mod fairness;
+mod path_changes;
+mod rate_limited;
+mod reload;
 mod security;
-mod succession;
+mod utilization;
 
 use super::{
     KnownPaths,
@@ -25,19 +25,19 @@ use x25519_dalek::StaticSecret;
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     pub delay: Duration,
-    /// Each datagram is late by a part of this, and so overtaken.
+    /// Each datagram gets a random extra delay of up to this duration, which causes reordering.
     pub jitter: Duration,
     pub loss: f64,
-    /// How many datagrams are lost in a row, on average.
+    /// The average number of consecutive datagrams in a loss burst.
     pub burst: f64,
     pub duplicates: f64,
     pub rate_mbps: Option<f64>,
-    /// Round trips of the link that may wait for it.
+    /// The size of the link's queue in RTTs.
     pub queue: u32,
-    /// In their place, so many full packets.
+    /// The size of the link's queue in full-size packets. It overrides `queue`.
     pub queue_packets: Option<u32>,
     pub cut: bool,
-    /// Larger datagrams get lost, and nobody tells.
+    /// The link silently drops larger datagrams.
     pub mtu_bytes: usize,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Datagram {
     pub bytes: Vec<u8>,
 }
 
-/// What one end does with a stream: sends all of `send`, then ends; keeps what it reads.
+/// The application at one end of a stream. It sends all of `send`, ends the stream, and stores what it reads.
 #[derive(Default)]
 pub(super) struct Work {
     pub send: Vec<u8>,
@@ -82,9 +82,9 @@ pub(super) struct Work {
     ended: bool,
     pub got: Vec<u8>,
     pub end: Option<Progress>,
-    /// Reads at most this much in all, until raised.
+    /// The total number of bytes to read. A test can raise it later.
     pub read_max: usize,
-    /// More is still to come behind `send`.
+    /// Keeps the stream open after `send`, because more data will follow.
     pub open: bool,
 }
 
@@ -99,9 +99,9 @@ impl Work {
 
 pub(super) struct World {
     pub now: Mono,
-    /// Of `a` and `b`, and behind them those that have retired.
+    /// The endpoints of `a` and `b`, followed by any draining endpoints.
     pub ends: Vec<Endpoint>,
-    /// At which side each of them is.
+    /// The side of the link that each endpoint is on.
     sides: Vec<usize>,
     pub keys: [StaticKey; 2],
     pub peers: [PeerId; 2],
@@ -110,19 +110,19 @@ pub(super) struct World {
     queue: BTreeMap<(Mono, u64), Datagram>,
     sequence: u64,
     free_at: [Mono; 2],
-    /// Whether the last datagram from there got lost.
+    /// Whether the last datagram from each side was lost.
     in_burst: [bool; 2],
-    /// Who sends from the side of `b` to that of `a`, too.
-    other: Option<beside::Cubic>,
+    /// A competing CUBIC flow from `b`'s side to `a`'s side.
+    other: Option<fairness::Cubic>,
     pub work: [BTreeMap<(Handle, StreamId), Work>; ENDS_MAX],
-    /// What `b` answers on each stream.
+    /// The response that `b` sends on each stream.
     pub answers: BTreeMap<StreamId, Vec<u8>>,
     pub established: [Vec<Handle>; ENDS_MAX],
     pub lost: [Vec<Handle>; ENDS_MAX],
     pub recorded: Option<Vec<Datagram>>,
     pub rejected: Vec<Reject>,
     pub wire_bytes: u64,
-    /// How many of the next datagrams from `a` get lost, whatever the link says.
+    /// The number of upcoming datagrams from `a` to drop, regardless of the link's settings.
     pub lose_next: usize,
     trace: Sha256,
 }
@@ -134,7 +134,7 @@ pub(super) fn address(end: usize) -> SocketAddr {
     ADDRESSES[end].parse().unwrap()
 }
 
-/// In words, for megabytes of it are made without optimization.
+/// Generates test data eight bytes at a time, because unoptimized builds generate megabytes of it.
 pub(super) fn pattern(length: usize, salt: u64) -> Vec<u8> {
     let mut bytes = vec![0; length];
     for (i, word) in bytes.chunks_mut(8).enumerate() {
@@ -181,7 +181,7 @@ impl World {
         world
     }
 
-    /// A world whose session is established.
+    /// Creates a simulation with an established session.
     pub fn connected(link: Link, seed: u8) -> (Self, Handle) {
         let mut world = Self::new(link, seed);
         let handle = world.connect();
@@ -193,7 +193,7 @@ impl World {
         self.ends[0].connect(self.now, self.keys[1], &[address(1)]).unwrap()
     }
 
-    /// Begins a process of `b` anew: it knows nothing but these.
+    /// Restarts `b` with no state except these saved bandwidth estimates.
     pub fn restart_b(&mut self, known_paths: KnownPaths) {
         let rng = self.rng.fork();
         self.ends[1] = Endpoint::new(StaticSecret::from([2; 32]), true, rng, known_paths);
@@ -202,7 +202,7 @@ impl World {
         self.established[1].clear();
     }
 
-    /// The process of a side retires and another one takes its place; where the old one is then.
+    /// Simulates a reload on one side. Returns the index of the old, draining endpoint.
     pub fn succeed(&mut self, side: usize) -> usize {
         let (rng, known) = (self.rng.fork(), self.ends[side].known_paths());
         let mut next = Endpoint::new(StaticSecret::from([side as u8 + 1; 32]), true, rng, known);
@@ -214,11 +214,11 @@ impl World {
         self.work[old] = std::mem::take(&mut self.work[side]);
         self.established[old] = std::mem::take(&mut self.established[side]);
         self.lost[old] = std::mem::take(&mut self.lost[side]);
-        self.tell_served();
+        self.publish_served();
         old
     }
 
-    fn tell_served(&mut self) {
+    fn publish_served(&mut self) {
         for old in 2..self.ends.len() {
             let served = self.ends[old].served();
             self.ends[self.sides[old]].set_elsewhere(old as u64, Some(served));
@@ -240,7 +240,7 @@ impl World {
     pub fn run_until(&mut self, limit: Duration, mut holds: impl FnMut(&mut Self) -> bool) {
         let end = self.now + limit;
         while !holds(self) {
-            assert!(self.now < end, "did not happen in {limit:?} of virtual time");
+            assert!(self.now < end, "the condition did not hold within {limit:?} of virtual time");
             self.step(end);
         }
     }
@@ -257,19 +257,19 @@ impl World {
             self.pump(end);
             self.transmit(end);
         }
-        self.tell_served();
+        self.publish_served();
         let arrival = self.queue.first_key_value().map(|((at, _), _)| *at);
         let timers = self.ends.iter().filter_map(Endpoint::poll_timeout).min();
-        let others = self.other.as_ref().and_then(beside::Cubic::due);
+        let others = self.other.as_ref().and_then(fairness::Cubic::due);
         let next = [arrival, timers, others].into_iter().flatten().min().unwrap_or(end).min(end);
-        // Time goes on even if a timer stays due: a machine that spins is found by the limit of its test.
+        // Time advances even if a timer stays due, so a busy-looping endpoint hits its test's time limit.
         self.now = self.now.max(next);
         if arrival.is_some_and(|at| at <= self.now) {
             let (_, datagram) = self.queue.pop_first().unwrap();
             self.deliver(&datagram);
         }
         if others.is_some_and(|at| at <= self.now) {
-            self.hear_other();
+            self.ack_cross_traffic();
         }
         for side in 0..self.ends.len() {
             if self.ends[side].poll_timeout().is_some_and(|at| at <= self.now) {

@@ -1,4 +1,4 @@
-//! Strangers, replays, restarts, revocation.
+//! Tests of untrusted senders, replays, restarts and revocation.
 
 use super::*;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ fn transmits(world: &mut World, side: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn strangers_get_no_answer() {
+fn untrusted_senders_get_no_response() {
     let mut world = World::new(Link::new(10), 1);
     let now = world.now;
     world.connect();
@@ -36,7 +36,7 @@ fn strangers_get_no_answer() {
     stranger.connect(now, world.keys[1], &[address(1)]).unwrap();
     let mut hello = vec![];
     stranger.poll_transmit(now, &mut hello).unwrap();
-    assert_eq!(take(&mut world, &hello), Err(Reject::Handshake), "a key that is not trusted ends in the handshake");
+    assert_eq!(take(&mut world, &hello), Err(Reject::Handshake), "an untrusted key must fail the handshake");
     assert!(transmits(&mut world, 1).is_empty());
 
     assert_eq!(take(&mut world, &initiation), Ok(()));
@@ -47,7 +47,7 @@ fn strangers_get_no_answer() {
 }
 
 #[test]
-fn a_changed_packet_changes_nothing() {
+fn a_modified_packet_is_rejected_and_changes_no_state() {
     let (mut world, handle) = World::connected(Link::new(10), 2);
     world.recorded = Some(vec![]);
     world.open(handle, pattern(3000, 1), pattern(3000, 2));
@@ -63,14 +63,14 @@ fn a_changed_packet_changes_nothing() {
         }
     }
     assert!(world.work[1].is_empty());
-    // Numbers and window are as before: the true packets are taken, once.
+    // The replay window is unchanged, so each original packet is accepted exactly once.
     for datagram in sent.iter().filter(|d| d.to == 1) {
         assert_eq!(world.ends[1].handle_datagram(now, address(0), None, &datagram.bytes), Ok(()));
         assert_eq!(world.ends[1].handle_datagram(now, address(0), None, &datagram.bytes), Err(Reject::Replay));
     }
 }
 
-/// Every datagram that was taken, and how often.
+/// Counts how often each datagram was accepted, by its hash.
 struct Taken(BTreeMap<[u8; 32], u32>);
 
 impl Taken {
@@ -83,9 +83,9 @@ impl Taken {
     }
 }
 
-// 100,000 datagrams, recorded across renewals of keys and a restart, again in five orders.
+// Records 100,000 datagrams across rekeys and a restart, and replays them in five different orders.
 #[test]
-fn no_recorded_datagram_is_taken_twice() {
+fn no_replayed_datagram_is_accepted_twice() {
     let (mut world, handle) = World::connected(Link { duplicates: 0.0, ..Link::lossy(5, 0.02) }, 3);
     world.recorded = Some(vec![]);
     let mut next = 0;
@@ -111,7 +111,7 @@ fn no_recorded_datagram_is_taken_twice() {
     let recorded = world.recorded.take().unwrap();
     assert!(recorded.len() >= 100_000, "{} datagrams", recorded.len());
     let lost_before = world.lost.clone();
-    // What was lost on the way the first time may arrive now; nothing else may.
+    // Only datagrams that were lost the first time may be accepted now.
     let mut taken = Taken(BTreeMap::new());
     let count = recorded.len();
     let mut shuffled: Vec<usize> = (0..count).collect();
@@ -128,14 +128,14 @@ fn no_recorded_datagram_is_taken_twice() {
     for order in orders {
         order.into_iter().for_each(|i| taken.deliver(&mut world, &recorded[i]));
     }
-    assert!(taken.0.values().all(|n| *n == 1), "taken twice");
-    assert!(taken.0.len() < count / 100, "{} of {count} were news", taken.0.len());
+    assert!(taken.0.values().all(|n| *n == 1), "a datagram was accepted twice");
+    assert!(taken.0.len() < count / 100, "{} of {count} replayed datagrams were accepted", taken.0.len());
     world.run_for(Duration::from_secs(1));
-    assert_eq!(world.lost, lost_before, "no replay ends a session");
+    assert_eq!(world.lost, lost_before, "a replay must not end a session");
 }
 
 #[test]
-fn a_restarted_exit_resets_the_flows_and_is_found_again() {
+fn a_restart_of_the_target_peer_resets_flows_and_the_source_reconnects() {
     let (mut world, handle) = World::connected(Link::new(20), 4);
     world.open(handle, pattern(100, 1), pattern(100, 2));
     world.run_until(Duration::from_secs(5), World::all_done_mut);
@@ -146,7 +146,7 @@ fn a_restarted_exit_resets_the_flows_and_is_found_again() {
     assert_eq!(world.lost[0], [handle]);
     world.run_until(Duration::from_secs(1), World::all_done_mut);
     let end = world.work[0].values().next().unwrap().end;
-    assert_eq!(end, Some(Progress::Reset { untouched: true }), "may be tried again");
+    assert_eq!(end, Some(Progress::Reset { untouched: true }), "the flow must be safe to retry");
     let again = world.established[0][1];
     world.work = Default::default();
     world.open(again, pattern(100, 1), pattern(100, 2));
@@ -155,7 +155,7 @@ fn a_restarted_exit_resets_the_flows_and_is_found_again() {
 }
 
 #[test]
-fn revocation_ends_the_session_at_once_on_either_side() {
+fn revocation_ends_the_session_immediately_on_either_side() {
     for side in 0..2 {
         let (mut world, handle) = World::connected(Link::new(20), 4);
         world.open(handle, vec![1; 90_000_000], vec![2; 90_000_000]);
@@ -165,16 +165,20 @@ fn revocation_ends_the_session_at_once_on_either_side() {
         world.pump(side);
         assert!(world.work[side].values().all(|work| matches!(work.end, Some(Progress::Reset { .. }))));
         let got = world.work[1].values().next().unwrap().got.len();
-        assert!(transmits(&mut world, side).is_empty(), "nothing is said any more");
+        assert!(transmits(&mut world, side).is_empty(), "nothing may be sent after revocation");
         world.run_for(Duration::from_secs(10));
         if side == 1 {
-            assert_eq!(world.work[1].values().next().unwrap().got.len(), got, "nothing is taken any more");
+            assert_eq!(
+                world.work[1].values().next().unwrap().got.len(),
+                got,
+                "nothing may be accepted after revocation"
+            );
         }
     }
 }
 
 #[test]
-fn a_clean_end_is_told() {
+fn closing_a_session_notifies_the_peer() {
     let (mut world, handle) = World::connected(Link::new(20), 4);
     world.open(handle, pattern(9_000_000, 1), vec![]);
     world.run_for(Duration::from_millis(100));

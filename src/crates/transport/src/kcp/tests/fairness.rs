@@ -1,28 +1,28 @@
-//! Beside a flow of others that sends as CUBIC does (RFC 9438), as most hosts do: both get their part.
+//! Checks that kcp shares a link fairly with a CUBIC flow (RFC 9438), which is what most hosts send.
 
 use super::*;
 
 const PACKET_BYTES: u64 = 1500;
 
-/// In packets; never idle.
+/// A simulated CUBIC sender that always has data. Its windows are counted in packets.
 #[derive(Default)]
 pub(super) struct Cubic {
     window: f64,
-    /// Before the last loss, and when that was; none yet: the window still doubles.
+    /// The window before the last loss, and the time of that loss. `cut_at` is `None` during slow start.
     largest: f64,
     cut_at: Option<Mono>,
     in_flight: f64,
     arrived: u64,
-    /// What it will hear, in order: when a packet had left, and whether it arrived.
-    heard: BTreeMap<(Mono, u64), (Mono, bool)>,
+    /// The pending ACKs and loss signals in time order, each with the packet's send time and whether it arrived.
+    feedback: BTreeMap<(Mono, u64), (Mono, bool)>,
 }
 
 impl Cubic {
     pub fn due(&self) -> Option<Mono> {
-        self.heard.first_key_value().map(|((at, _), _)| *at)
+        self.feedback.first_key_value().map(|((at, _), _)| *at)
     }
 
-    fn hear(&mut self, now: Mono, left: Mono, arrived: bool) {
+    fn on_feedback(&mut self, now: Mono, left: Mono, arrived: bool) {
         self.in_flight -= 1.0;
         self.arrived += u64::from(arrived);
         match self.cut_at {
@@ -43,12 +43,12 @@ impl Cubic {
 }
 
 impl World {
-    fn begin_other(&mut self) {
+    fn start_cross_traffic(&mut self) {
         self.other = Some(Cubic { window: 10.0, ..Cubic::default() });
-        self.send_other();
+        self.send_cross_traffic();
     }
 
-    fn send_other(&mut self) {
+    fn send_cross_traffic(&mut self) {
         let (Some(other), Some(rate)) = (&mut self.other, self.link.rate_mbps) else { return };
         while other.in_flight + 1.0 <= other.window {
             other.in_flight += 1.0;
@@ -59,21 +59,21 @@ impl World {
                 self.free_at[1] = sent;
             }
             self.sequence += 1;
-            other.heard.insert((sent + self.link.delay * 2, self.sequence), (self.now, arrives));
+            other.feedback.insert((sent + self.link.delay * 2, self.sequence), (self.now, arrives));
         }
     }
 
-    pub(super) fn hear_other(&mut self) {
+    pub(super) fn ack_cross_traffic(&mut self) {
         if let Some(other) = &mut self.other
-            && let Some((_, (left, arrived))) = other.heard.pop_first()
+            && let Some((_, (left, arrived))) = other.feedback.pop_first()
         {
-            other.hear(self.now, left, arrived);
-            self.send_other();
+            other.on_feedback(self.now, left, arrived);
+            self.send_cross_traffic();
         }
     }
 }
 
-/// Megabytes of a download and of the other flow within 20 s, once both have met.
+/// Returns the megabytes that a kcp download and the CUBIC flow each transfer in 20 s, after competing for 5 s.
 fn shares(queue: u32, is_known: bool, seed: u8) -> [f64; 2] {
     let link = Link { rate_mbps: Some(20.0), queue, ..Link::new(30) };
     let (mut world, handle) = World::connected(link, seed);
@@ -82,7 +82,7 @@ fn shares(queue: u32, is_known: bool, seed: u8) -> [f64; 2] {
         world.run_until(Duration::from_secs(20), World::all_done_mut);
         world.run_for(Duration::from_secs(1));
     }
-    world.begin_other();
+    world.start_cross_traffic();
     world.run_for(Duration::from_secs(5));
     let stream = world.open(handle, vec![], pattern(60_000_000, 2));
     let carried = |w: &World| {
@@ -96,10 +96,10 @@ fn shares(queue: u32, is_known: bool, seed: u8) -> [f64; 2] {
 }
 
 #[test]
-fn neither_gets_less_than_half_of_an_equal_part() {
+fn kcp_and_cubic_each_get_at_least_half_of_a_fair_share() {
     for (queue, is_known) in [(1, true), (1, false), (4, true), (4, false)] {
         let [own, other] = shares(queue, is_known, 1);
-        eprintln!("queue of {queue} round trips, path known: {is_known}: {own:.0} beside {other:.0} MB");
-        assert!(own.min(other) >= (own + other) / 4.0, "{own:.0} beside {other:.0} MB");
+        eprintln!("queue of {queue} RTTs, path known: {is_known}: kcp {own:.0} MB, CUBIC {other:.0} MB");
+        assert!(own.min(other) >= (own + other) / 4.0, "kcp {own:.0} MB, CUBIC {other:.0} MB");
     }
 }

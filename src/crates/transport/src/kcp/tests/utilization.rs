@@ -1,17 +1,17 @@
-//! How much of a link a transfer has, and how long it lets others wait for it.
+//! Tests of a transfer's link utilization and of the queueing delay that it causes.
 
 use super::*;
 
 struct Filled {
-    /// Of what TCP could carry.
+    /// The throughput as a fraction of the most that TCP could achieve on the link.
     part: f64,
-    /// For the link, in round trips.
+    /// The longest queueing delay at the link, in RTTs.
     longest_wait: f64,
-    /// What is sent, of what the link takes.
+    /// The send rate as a fraction of the link rate.
     offered: f64,
 }
 
-/// Of a download, from its third second on.
+/// Measures a download for `seconds`, after a 3-second warm-up.
 fn filled(link: Link, seconds: u32) -> Filled {
     let rate = link.rate_mbps.unwrap() * 125_000.0;
     let (mut world, handle) = World::connected(link.clone(), 2);
@@ -31,7 +31,7 @@ fn filled(link: Link, seconds: u32) -> Filled {
 }
 
 #[test]
-fn a_link_is_kept_busy_by_a_short_queue() {
+fn a_download_fills_the_link_with_a_short_queue() {
     for (loss, burst, least) in [(0.0, 1.0, 0.985), (0.02, 1.0, 0.97), (0.02, 5.0, 0.96)] {
         let Filled { part, longest_wait, .. } =
             filled(Link { rate_mbps: Some(20.0), burst, ..Link::lossy(50, loss) }, 6);
@@ -39,38 +39,38 @@ fn a_link_is_kept_busy_by_a_short_queue() {
     }
 }
 
-// Pantheon's path from Nepal to India, which holds three packets.
+// This is Pantheon's path from Nepal to India, whose bandwidth-delay product is three packets.
 #[test]
-fn a_very_slow_link_has_no_long_queue_either() {
+fn the_queue_stays_short_on_a_very_slow_link() {
     let link = Link { rate_mbps: Some(0.57), queue_packets: Some(14), ..Link::lossy(28, 0.0477) };
     let Filled { part, longest_wait, .. } = filled(link, 30);
     assert!(part >= 0.95 && longest_wait < 2.5, "{part:.3}, {longest_wait:.2}");
 }
 
 #[test]
-fn a_path_that_loses_a_third_keeps_its_rate() {
+fn throughput_holds_up_at_33_percent_loss() {
     let Filled { part, .. } = filled(Link { rate_mbps: Some(5.0), ..Link::lossy(30, 0.33) }, 20);
     assert!(part >= 0.7, "{part:.3}");
 }
 
 #[test]
-fn a_link_without_a_queue_is_not_overrun() {
+fn a_link_with_a_tiny_queue_is_not_overloaded() {
     let Filled { part, offered, .. } =
         filled(Link { rate_mbps: Some(20.0), queue_packets: Some(6), ..Link::new(50) }, 6);
     assert!(part >= 0.93 && offered < 1.08, "{part:.3}, {offered:.3}");
 }
 
 #[test]
-fn datagrams_are_as_large_as_the_path_lets_them_be_also_once_it_is_narrower() {
+fn the_datagram_size_follows_changes_of_the_path_mtu() {
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(5.0), ..Link::lossy(20, 0.005) }, 1);
     world.open(handle, vec![7; 20_000_000], vec![]);
-    // The link counts the headers of IPv6.
+    // The simulated link's MTU includes IPv6 headers.
     for (mtu_bytes, expected) in [(1520, 1472), (1500, 1452), (1420, 1350), (1280, 1232), (1520, 1472)] {
         world.link.mtu_bytes = mtu_bytes;
         world.run_for(Duration::from_secs(5));
         world.recorded = Some(vec![]);
         world.run_for(Duration::from_millis(500));
-        // Some leave room for the head of their parity.
+        // Some datagrams are 14 bytes shorter, to leave space for a parity frame's header.
         let full = world
             .recorded
             .take()

@@ -1,9 +1,9 @@
-//! Paths that change under a flow.
+//! Tests of paths that change during a flow.
 
 use super::*;
 use crate::{Role, kcp::congestion::Carried};
 
-/// Mbit/s that arrive in the next two seconds.
+/// Returns the download throughput in Mbit/s over the next two seconds.
 fn rate(world: &mut World) -> f64 {
     const SPAN: Duration = Duration::from_secs(2);
     let got = |world: &World| world.work[0].values().map(|work| work.got.len()).sum::<usize>();
@@ -13,8 +13,8 @@ fn rate(world: &mut World) -> f64 {
 }
 
 #[test]
-fn a_flow_soon_has_what_a_changed_path_carries() {
-    // Mbit/s and one-way milliseconds before and after, and the seconds that it may take.
+fn a_flow_quickly_adapts_to_a_new_rate_or_rtt() {
+    // Each case has the Mbit/s and one-way delay in ms before and after the change, and the seconds allowed to adapt.
     let cases = [
         ((20.0, 40), (5.0, 40), 3),
         ((5.0, 40), (20.0, 40), 4),
@@ -36,21 +36,21 @@ fn a_flow_soon_has_what_a_changed_path_carries() {
 }
 
 #[test]
-fn a_flow_goes_on_at_its_rate_after_a_black_hole() {
+fn a_flow_regains_its_rate_after_an_outage() {
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(20.0), ..Link::lossy(40, 0.002) }, 4);
     world.open(handle, vec![], pattern(40_000_000, 1));
     world.run_for(Duration::from_secs(5));
     world.link.cut = true;
     world.run_for(Duration::from_secs(5));
     world.link.cut = false;
-    // The last probe into the hole may have left just before its end.
+    // The last lost probe may have been sent just before the outage ended.
     world.run_for(Duration::from_secs(4));
     let found = rate(&mut world);
     assert!(found > 15.0, "{found:.1} Mbit/s");
 }
 
 #[test]
-fn a_later_session_begins_where_the_one_before_was() {
+fn a_new_session_starts_from_the_saved_bandwidth_estimate() {
     let link = Link { rate_mbps: Some(20.0), ..Link::new(150) };
     let first_seconds = |world: &mut World, handle| {
         world.open(handle, vec![], pattern(20_000_000, 1));
@@ -59,7 +59,7 @@ fn a_later_session_begins_where_the_one_before_was() {
     let (mut world, handle) = World::connected(link, 5);
     let cold = first_seconds(&mut world, handle);
     world.run_until(Duration::from_secs(60), World::all_done_mut);
-    // Both processes begin anew; the exit has what it knew in a file.
+    // Both processes restart, and the target peer loads its saved estimates.
     let (rng, known) = (world.rng.fork(), world.ends[1].known_paths());
     world.restart_b(known);
     world.ends[0] = Endpoint::new(StaticSecret::from([1; 32]), true, rng, KnownPaths::new());
@@ -70,9 +70,9 @@ fn a_later_session_begins_where_the_one_before_was() {
     assert!(warm > 1.1 * cold, "{cold:.1} Mbit/s at first, {warm:.1} later");
 }
 
-// Half of the rate for a round trip and then all of it, with parity from the first byte on.
+// The session sends at half the saved rate for one RTT and then at the full rate, with parity from the first byte.
 #[test]
-fn the_first_second_after_a_restart_has_most_of_a_satellite() {
+fn the_first_second_after_a_restart_uses_most_of_a_satellite_link() {
     let mut world = World::new(Link { rate_mbps: Some(50.0), ..Link::lossy(300, 0.01) }, 2);
     world.restart_b([((world.keys[0], Role::Exit), Carried::new(6.25e6, Duration::from_millis(600)))].into());
     let handle = world.connect();
@@ -85,7 +85,7 @@ fn the_first_second_after_a_restart_has_most_of_a_satellite() {
 }
 
 #[test]
-fn only_an_acknowledgement_answers() {
+fn only_an_acknowledgement_shows_that_the_peer_receives() {
     let (mut world, handle) = World::connected(Link::new(50), 4);
     let stream = world.open(handle, b"what is new?".to_vec(), pattern(1_000_000, 1));
     world.run_until(Duration::from_secs(10), |w| w.work[0][&(handle, stream)].got.len() > 100_000);
@@ -94,13 +94,13 @@ fn only_an_acknowledgement_answers() {
     world.open(handle, pattern(10_000, 2), vec![]);
     world.run_for(Duration::from_secs(3));
     let session = world.ends[0].session(handle).unwrap();
-    assert!(session.last_heard > before, "the peer goes on sending");
+    assert!(session.last_heard > before, "the peer must keep sending");
     let unanswered = world.now - session.unanswered_since.unwrap();
     assert!(unanswered + Duration::from_millis(200) > world.now - since, "{unanswered:?}");
 }
 
 #[test]
-fn a_peer_without_an_address_is_asked_where_its_own_session_came_from_until_it_answers() {
+fn a_peer_without_an_address_is_retried_on_the_path_of_its_inbound_session() {
     let mut world = World::new(Link::new(20), 6);
     let from_b = world.ends[1].connect(world.now, world.keys[0], &[address(0)]).unwrap();
     world.run_until(Duration::from_secs(5), |w| w.ends[1].is_established(from_b) && !w.established[0].is_empty());

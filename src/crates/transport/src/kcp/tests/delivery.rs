@@ -1,4 +1,4 @@
-//! Bytes arrive exactly, whatever the link does; and soon.
+//! Checks that streams are delivered intact and promptly over impaired links.
 
 use super::*;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ fn size() -> impl Strategy<Value = usize> {
     prop_oneof![Just(0usize), 1..100usize, 1000..5000usize, 50_000..400_000usize]
 }
 
-/// Runs streams to their end; the world afterwards.
+/// Runs streams with these upload and download sizes to completion, and returns the simulation.
 fn carry(link: Link, seed: u8, sizes: &[(usize, usize)]) -> World {
     let (mut world, handle) = World::connected(link, seed);
     for (n, (up, down)) in (0u64..).zip(sizes) {
@@ -39,12 +39,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_flow_arrives_exactly_whatever_the_link_does(
+    fn every_flow_arrives_intact_over_any_link(
         link in link(), seed: u8, sizes in proptest::collection::vec((size(), size()), 1..12),
     ) {
         let mut world = carry(link, seed, &sizes);
         prop_assert!(world.rejected.iter().all(|r| !matches!(r, Reject::Violation(_) | Reject::Seal)), "{:?}", world.rejected);
-        // Nothing is left of streams that are over, once the last acknowledgements are through.
+        // Finished streams are freed once the last acknowledgements have arrived.
         world.link = Link::new(5);
         world.run_for(Duration::from_secs(20));
         for side in 0..2 {
@@ -55,7 +55,7 @@ proptest! {
 }
 
 #[test]
-fn twin_runs_have_equal_traces() {
+fn identical_runs_have_identical_traces() {
     let run = || {
         let link = Link { jitter: Duration::from_millis(20), duplicates: 0.05, ..Link::lossy(40, 0.05) };
         carry(link, 7, &[(100_000, 3000), (10, 200_000), (0, 5)]).trace()
@@ -64,7 +64,7 @@ fn twin_runs_have_equal_traces() {
 }
 
 #[test]
-fn a_new_flow_is_answered_in_one_round_trip() {
+fn a_new_flow_gets_its_response_in_one_rtt() {
     let (mut world, handle) = World::connected(Link::new(100), 1);
     world.run_for(Duration::from_secs(5));
     let start = world.now;
@@ -74,9 +74,9 @@ fn a_new_flow_is_answered_in_one_round_trip() {
     assert!(took < Duration::from_millis(210), "{took:?}");
 }
 
-// The first packet of a lone request gets lost; its parity comes 10 ms behind.
+// The only packet of a request is lost, and its parity follows 10 ms later.
 #[test]
-fn a_lone_lost_packet_costs_no_round_trip() {
+fn losing_an_isolated_packet_costs_no_extra_rtt() {
     let (mut world, handle) = World::connected(Link::new(100), 1);
     world.run_for(Duration::from_secs(5));
     let start = world.now;
@@ -87,10 +87,10 @@ fn a_lone_lost_packet_costs_no_round_trip() {
     assert!(took < Duration::from_millis(225), "{took:?}");
 }
 
-// A direct TCP connection needs two round trips here, and one in three also waits for a retransmission timeout.
+// On this link a direct TCP connection needs two RTTs, and one in three also waits for a retransmission timeout.
 // accepts: 001-31, 002-14
 #[test]
-fn most_new_flows_are_answered_in_one_round_trip_although_a_tenth_of_the_packets_is_lost() {
+fn most_new_flows_get_a_response_in_one_rtt_at_10_percent_loss() {
     let round_trip = Duration::from_millis(100);
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(100.0), ..Link::new(50) }, 1);
     world.run_for(Duration::from_secs(1));
@@ -103,11 +103,11 @@ fn most_new_flows_are_answered_in_one_round_trip_although_a_tenth_of_the_packets
     let mut times: Vec<f64> = (0..200).map(|n| time_new_flow(n).div_duration_f64(round_trip)).collect();
     times.sort_by(f64::total_cmp);
     let [p50, p90] = [50, 90].map(|percent| times[times.len() * percent / 100]);
-    assert!(p50 < 1.1 && p90 < 1.2, "p50 {p50:.2} and p90 {p90:.2} round trips");
+    assert!(p50 < 1.1 && p90 < 1.2, "p50 {p50:.2} and p90 {p90:.2} RTTs");
 }
 
 #[test]
-fn a_slow_reader_stalls_nobody_else() {
+fn a_slow_reader_does_not_stall_other_streams() {
     let (mut world, handle) = World::connected(Link::lossy(20, 0.01), 3);
     for n in 0..5 {
         world.open(handle, vec![], pattern(3_000_000, n));
@@ -124,7 +124,7 @@ fn a_slow_reader_stalls_nobody_else() {
 }
 
 #[test]
-fn a_download_beside_idle_flows_begins_at_the_rate_of_the_path() {
+fn a_download_starts_at_the_path_rate_despite_idle_flows() {
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(40.0), ..Link::new(300) }, 3);
     world.open(handle, vec![], pattern(8_000_000, 1));
     world.run_until(LIMIT, World::all_done_mut);
@@ -134,13 +134,13 @@ fn a_download_beside_idle_flows_begins_at_the_rate_of_the_path() {
     }
     world.run_for(Duration::from_secs(2));
     let late = (handle, world.open(handle, vec![], pattern(4_000_000, 2)));
-    // A round trip, and 0.8 s for the bytes.
+    // Allow one RTT, plus 0.8 s to transfer the data.
     world.run_until(Duration::from_millis(1700), |w| w.work[0][&late].got.len() == 4_000_000);
 }
 
-// 200 ms, 2 % loss each way, 100 Mbit/s; and what crosses the wire for it.
+// Measures throughput and overhead at 200 ms RTT, 2 % loss in each direction and 100 Mbit/s.
 #[test]
-fn a_lossy_link_is_filled() {
+fn a_download_fills_a_lossy_link() {
     let link = Link { rate_mbps: Some(100.0), ..Link::lossy(100, 0.02) };
     let (mut world, handle) = World::connected(link, 5);
     let (start, before) = (world.now, world.wire_bytes);
@@ -149,14 +149,14 @@ fn a_lossy_link_is_filled() {
     world.run_until(LIMIT, World::all_done_mut);
     let mbps = bytes as f64 * 8.0 / 1e6 / (world.now - start).as_secs_f64();
     let cost = (world.wire_bytes - before) as f64 / bytes as f64;
-    eprintln!("lossy: {mbps:.1} Mbit/s, {cost:.2} wire bytes a byte");
+    eprintln!("lossy: {mbps:.1} Mbit/s, {cost:.2} wire bytes per byte");
     assert!(mbps > 65.0, "{mbps:.1} Mbit/s");
-    assert!(cost < 1.15, "{cost:.2} wire bytes a byte");
+    assert!(cost < 1.15, "{cost:.2} wire bytes per byte");
 }
 
-// What the first packets tell of the link keeps the search for its rate from overfilling the queue.
+// The bandwidth estimate from the first packets keeps startup from overflowing the queue.
 #[test]
-fn a_first_download_is_soon_as_fast_as_the_link() {
+fn the_first_download_quickly_reaches_the_link_rate() {
     for seed in [1, 9, 15] {
         let link = Link { rate_mbps: Some(100.0), ..Link::lossy(100, 0.02) };
         let (mut world, handle) = World::connected(link, seed);
@@ -167,14 +167,14 @@ fn a_first_download_is_soon_as_fast_as_the_link() {
     }
 }
 
-// What got lost together with its parity would come after two round trips.
+// A packet that is lost together with its parity would take two RTTs.
 #[test]
-fn losses_that_come_in_bursts_rarely_hold_up_a_short_exchange() {
+fn burst_loss_rarely_delays_a_short_exchange() {
     let link = Link { rate_mbps: Some(100.0), burst: 5.0, ..Link::lossy(100, 0.02) };
     let (mut late, all) = (0, 1500);
     for seed in 1..4 {
         let (mut world, handle) = World::connected(link.clone(), seed);
-        // The source has sent next to nothing, and has to know of the bursts all the same.
+        // The source peer sends almost nothing, but must still detect that losses come in bursts.
         world.open(handle, vec![], pattern(10_000_000, 1));
         world.run_until(LIMIT, World::all_done_mut);
         let mut open = VecDeque::new();
@@ -187,16 +187,16 @@ fn losses_that_come_in_bursts_rarely_hold_up_a_short_exchange() {
         }
     }
     eprintln!("bursts: {late} of {all} exchanges are late");
-    assert!(late * 100 <= all, "{late} of {all} exchanges took more than 1.1 round trips");
+    assert!(late * 100 <= all, "{late} of {all} exchanges took more than 1.1 RTTs");
 }
 
-// A writer that is always a little late says nothing that somebody waits for: the path is left to the transfer.
+// A writer that is always slightly late is still a bulk transfer, so its pauses must not trigger parity.
 #[test]
-fn a_transfer_that_pauses_again_and_again_costs_hardly_more() {
+fn frequent_pauses_add_little_overhead_to_a_transfer() {
     let cost = |piece: usize, each: Duration| {
         let link = Link { rate_mbps: Some(100.0), ..Link::lossy(100, 0.02) };
         let (mut world, handle) = World::connected(link, 5);
-        // The beginning has parity.
+        // The start of a transfer gets parity, so it is not measured.
         let at = (handle, world.open(handle, pattern(30_000_000, 1), vec![]));
         world.work[0].get_mut(&at).unwrap().open = true;
         world.run_until(LIMIT, |w| w.work[1].values().any(|work| work.got.len() == 30_000_000));
@@ -209,12 +209,12 @@ fn a_transfer_that_pauses_again_and_again_costs_hardly_more() {
         (world.wire_bytes - before) as f64 / 20e6
     };
     let (steady, pausing) = (cost(2_000_000, Duration::from_millis(200)), cost(50_000, Duration::from_millis(5)));
-    assert!(pausing < steady * 1.02, "{pausing:.3} and {steady:.3} wire bytes a byte");
+    assert!(pausing < steady * 1.02, "{pausing:.3} and {steady:.3} wire bytes per byte");
 }
 
-// What gets lost comes a round trip later, and holds up what is behind it that long; lost again, for another one.
+// Lost data stalls the stream for one RTT. If the retransmission is lost too, the stall lasts another RTT.
 #[test]
-fn a_transfer_over_a_long_path_rarely_waits_for_what_got_lost_twice() {
+fn a_high_rtt_transfer_rarely_stalls_on_a_lost_retransmission() {
     let waits = |seed| {
         let (mut world, handle) = World::connected(Link { rate_mbps: Some(10.0), ..Link::lossy(300, 0.03) }, seed);
         world.open(handle, vec![], pattern(20_000_000, 1));
@@ -228,11 +228,11 @@ fn a_transfer_over_a_long_path_rarely_waits_for_what_got_lost_twice() {
     };
     let waits = (1..4).map(waits).sum::<usize>();
     eprintln!("long: {waits} waits");
-    assert!(waits <= 10, "{waits} of 150 times nothing had come for 200 ms");
+    assert!(waits <= 10, "no data arrived in {waits} of 150 intervals of 200 ms");
 }
 
 #[test]
-fn the_middle_of_a_long_transfer_fills_its_datagrams() {
+fn a_bulk_transfer_sends_full_size_datagrams() {
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(50.0), ..Link::new(20) }, 1);
     world.open(handle, pattern(20_000_000, 1), vec![]);
     world.run_for(Duration::from_secs(2));
@@ -244,7 +244,7 @@ fn the_middle_of_a_long_transfer_fills_its_datagrams() {
 }
 
 #[test]
-fn flows_outlive_a_minute_without_a_path() {
+fn flows_survive_a_one_minute_outage() {
     let (mut world, handle) = World::connected(Link::lossy(30, 0.01), 4);
     world.open(handle, pattern(3_000_000, 1), pattern(1000, 2));
     world.run_for(Duration::from_millis(300));
@@ -257,7 +257,7 @@ fn flows_outlive_a_minute_without_a_path() {
 }
 
 #[test]
-fn a_path_that_becomes_longer_is_filled_again() {
+fn throughput_recovers_after_the_rtt_increases() {
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(50.0), ..Link::lossy(15, 0.005) }, 9);
     world.open(handle, vec![], pattern(30_000_000, 1));
     world.run_for(Duration::from_secs(1));
@@ -269,9 +269,9 @@ fn a_path_that_becomes_longer_is_filled_again() {
     assert!(mbps > 35.0, "{mbps:.1} Mbit/s");
 }
 
-// From the start, and from some moment on.
+// The MTU black hole exists from the start in the first case, and appears mid-transfer in the second.
 #[test]
-fn a_path_that_swallows_large_datagrams_carries_flows_too() {
+fn flows_survive_an_mtu_black_hole() {
     let narrow = Link { mtu_bytes: 1280, ..Link::lossy(20, 0.01) };
     carry(narrow.clone(), 8, &[(1_000_000, 1_000_000), (10, 10)]);
     let (mut world, handle) = World::connected(Link { rate_mbps: Some(50.0), ..Link::lossy(20, 0.01) }, 8);
@@ -286,7 +286,7 @@ fn a_path_that_swallows_large_datagrams_carries_flows_too() {
 }
 
 #[test]
-fn keys_are_renewed_under_running_flows() {
+fn keys_are_renewed_while_flows_run() {
     let (mut world, handle) = World::connected(Link::lossy(20, 0.02), 6);
     for n in 0..40 {
         world.open(handle, pattern(20_000, n), pattern(20_000, n + 1000));
@@ -294,7 +294,7 @@ fn keys_are_renewed_under_running_flows() {
     }
     world.run_until(LIMIT, World::all_done_mut);
     assert!(world.ends[1].handshakes >= 4, "{} handshakes in 400 s", world.ends[1].handshakes);
-    assert!(world.lost.iter().all(Vec::is_empty), "none of them costs a stream");
+    assert!(world.lost.iter().all(Vec::is_empty), "a rekey must not end a session");
     assert!((0..40).all(|n| world.work[0][&(handle, n)].got == pattern(20_000, n + 1000)));
 }
 

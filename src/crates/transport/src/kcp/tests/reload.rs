@@ -1,4 +1,4 @@
-//! A process retires, another one takes its place: flows go on, later ones begin with the next process.
+//! Tests of a reload: existing flows continue in the old process, and new flows start in the new process.
 
 use super::*;
 
@@ -9,17 +9,17 @@ fn is_whole(world: &World, end: usize, length: usize, salt: u64) -> bool {
 }
 
 #[test]
-fn an_exit_that_retires_goes_on_with_its_flows_and_has_the_next_ones_begin_elsewhere() {
-    // With the second seed no timer of the source is near when its last flow ends.
-    [1, 3].into_iter().for_each(an_exit_that_retires);
+fn a_draining_target_peer_finishes_its_flows_and_redirects_new_ones() {
+    // With the second seed, no timer of the source peer is about to expire when its last flow ends.
+    [1, 3].into_iter().for_each(drain_target_peer);
 }
 
-fn an_exit_that_retires(seed: u8) {
+fn drain_target_peer(seed: u8) {
     let (mut world, first) = World::connected(Link { rate_mbps: Some(50.0), ..Link::lossy(20, 0.02) }, seed);
     let stream = world.open(first, pattern(LONG, 1), pattern(LONG, 2));
     world.run_for(Duration::from_millis(300));
     let old = world.succeed(1);
-    // Until its peers are told they know no other session, and it serves still.
+    // Until its peers are told to move, the old process still accepts new streams.
     world.run_for(Duration::from_millis(300));
     world.open(first, pattern(1000, 3), vec![]);
     world.run_until(Duration::from_secs(5), |w| is_whole(w, old, 1000, 3));
@@ -28,7 +28,7 @@ fn an_exit_that_retires(seed: u8) {
     world.ends[old].leave();
     let key = world.keys[1];
     world.run_until(Duration::from_secs(5), |w| w.ends[0].handle(&key) != Some(first));
-    assert!(world.work[0][&(first, stream)].got.len() < LONG, "the first flow is still on its way");
+    assert!(world.work[0][&(first, stream)].got.len() < LONG, "the first flow must still be running");
     let second = world.ends[0].handle(&key).unwrap();
     assert!(world.ends[0].is_established(second));
     world.open(second, pattern(1000, 4), vec![]);
@@ -42,7 +42,7 @@ fn an_exit_that_retires(seed: u8) {
 }
 
 #[test]
-fn a_source_that_retires_goes_on_with_its_flows_beside_the_session_of_the_next_one() {
+fn a_draining_source_peer_finishes_its_flows_alongside_the_new_session() {
     let (mut world, first) = World::connected(Link { rate_mbps: Some(50.0), ..Link::lossy(20, 0.02) }, 2);
     world.open(first, pattern(LONG, 1), pattern(LONG, 2));
     world.run_for(Duration::from_millis(300));
@@ -53,18 +53,18 @@ fn a_source_that_retires_goes_on_with_its_flows_beside_the_session_of_the_next_o
     world.answers.clear();
     world.open(second, pattern(1000, 3), vec![]);
     world.run_until(Duration::from_secs(5), |w| is_whole(w, 1, 1000, 3));
-    assert!(!is_whole(&world, 1, LONG, 1), "the first flow is still on its way");
+    assert!(!is_whole(&world, 1, LONG, 1), "the first flow must still be running");
     world.run_until(Duration::from_secs(60), World::all_done_mut);
     assert!(is_whole(&world, 1, LONG, 1) && is_whole(&world, old, LONG, 2));
     world.link = Link::new(20);
     assert_eq!(world.ends[1].served().len(), 2);
-    // The old one tells of its end with the last flow.
+    // The old process closes its session after its last flow.
     world.run_until(Duration::from_secs(1), |w| w.ends[1].served().len() == 1);
     assert!(world.ends[0].is_established(second));
 }
 
 #[test]
-fn the_peer_hears_of_the_end_although_packets_get_lost() {
+fn the_peer_learns_of_a_close_despite_packet_loss() {
     let (mut world, _) = World::connected(Link::new(20), 1);
     world.ends[0].close();
     world.lose_next = 2;
@@ -73,7 +73,7 @@ fn the_peer_hears_of_the_end_although_packets_get_lost() {
 }
 
 #[test]
-fn keys_are_renewed_of_sessions_that_outlive_their_process() {
+fn draining_sessions_still_renew_their_keys() {
     for side in 0..2 {
         let (mut world, handle) = World::connected(Link::new(20), 3);
         let stream = world.open(handle, pattern(1000, 1), pattern(1000, 2));
@@ -94,11 +94,11 @@ fn keys_are_renewed_of_sessions_that_outlive_their_process() {
 }
 
 #[test]
-fn the_next_process_that_dies_does_not_hold_up_who_comes_after_it() {
+fn a_restart_after_a_crash_replaces_the_old_session() {
     let (mut world, first) = World::connected(Link::new(20), 4);
     world.open(first, pattern(1000, 1), pattern(90_000_000, 2));
     world.run_for(Duration::from_millis(300));
-    // One that follows nobody, as after a crash: what the exit had of its host ends.
+    // This process has no predecessor, as after a crash, so the target peer ends the host's old sessions.
     let rng = world.rng.fork();
     world.ends[0] = Endpoint::new(StaticSecret::from([1; 32]), true, rng, KnownPaths::new());
     world.ends[0].trust([(world.keys[1], world.peers[1])].into());
