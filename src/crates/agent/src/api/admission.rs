@@ -75,7 +75,7 @@ pub(super) async fn serve(
     let served = admit_and_handle(handler, request, body, deadline, &mut caller, &mut asked);
     let outcome = match tokio::time::timeout(deadline, served).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(Refused::new(Code::Internal, format!("no answer within {} s", deadline.as_secs()))),
+        Err(_) => Err(Refused::new(Code::Internal, format!("the request timed out after {} s", deadline.as_secs()))),
     };
     if let Some(asked) = asked {
         audit::note(&api, &endpoint, asked, &caller, &outcome);
@@ -161,12 +161,12 @@ async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes, Refused> {
     match Limited::new(body, max_bytes).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(e) if e.is::<LengthLimitError>() => Err(too_large(max_bytes)),
-        Err(e) => Err(invalid(format!("the body ended early: {}", clip(&e.to_string())))),
+        Err(e) => Err(invalid(format!("the request body is incomplete: {}", clip(&e.to_string())))),
     }
 }
 
 fn too_large(max_bytes: usize) -> Refused {
-    Refused::new(Code::PayloadTooLarge, format!("the body is larger than {max_bytes} bytes"))
+    Refused::new(Code::PayloadTooLarge, format!("the request body exceeds the limit of {max_bytes} bytes"))
 }
 
 /// The checks.
@@ -183,8 +183,9 @@ impl Request {
         if self.target.is_none() || self.endpoint.is_proxied() {
             return Ok(());
         }
-        let text = format!("{} is not proxied: call the agent of that peer itself", self.endpoint.path);
-        Err(invalid(text).with_hint(format!("leave {HEADER_TARGET_PEER} (--peer) out")))
+        let text =
+            format!("{} cannot be proxied to another peer; send the request directly to that peer", self.endpoint.path);
+        Err(invalid(text).with_hint(format!("remove the {HEADER_TARGET_PEER} header (the --peer option)")))
     }
 
     fn declared_bytes(&self) -> Option<u64> {
@@ -215,7 +216,8 @@ impl Request {
         }
         self.take_rate(RateClass::RecoveryFailure)?;
         tracing::warn!(path = self.path_and_query(), source = %self.source, "wrong recovery token");
-        Err(unauthorized("wrong recovery token").with_hint("each start of the agent writes a new one"))
+        Err(unauthorized("wrong recovery token")
+            .with_hint("the agent writes a new recovery token each time it starts; use the current one"))
     }
 
     fn check_license(&self, recovery: bool) -> Result<(), Refused> {
@@ -235,7 +237,7 @@ impl Request {
             Access::Peer => {
                 return match self.signed(body).await? {
                     (Claim { sender, on_behalf: None, .. }, body) => Ok((Caller::Peer(sender), body)),
-                    _ => Err(unauthorized("peers call this endpoint for themselves only")),
+                    _ => Err(unauthorized("a peer cannot call this endpoint on behalf of a client")),
                 };
             }
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
@@ -250,7 +252,7 @@ impl Request {
             let client = self.source.to_canonical();
             return Err(unauthorized(format!("a request for the metrics from {client} needs an access token"))
                 .with_hint(format!(
-                    "to admit Prometheus without one, add {client} to the agent's setting METRICS_FROM"
+                    "to let Prometheus scrape without a token, add {client} to the agent's METRICS_FROM setting"
                 )));
         }
         if self.endpoint.is_operators() && signed::is_signed(&self.headers) {
@@ -263,10 +265,11 @@ impl Request {
     /// A client whose request a peer brings: any that it sent to us, or a write that only we can make.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
-        let client = claim.on_behalf.ok_or_else(|| unauthorized("a peer calls this endpoint for a client only"))?;
+        let client =
+            claim.on_behalf.ok_or_else(|| unauthorized("a peer can call this endpoint only on behalf of a client"))?;
         let has_owner = matches!(self.endpoint.access, Access::ScopedOrForwarded(_) | Access::WriterOrForwarded);
         if !client.proxied && !has_owner {
-            return Err(unauthorized("this endpoint has no owner to forward to: a peer only proxies it"));
+            return Err(unauthorized("this endpoint accepts proxied requests from peers, but not forwarded writes"));
         }
         check_credential(&self.api, client.client_id, &client.scopes)?;
         Ok(Caller::Forwarded { by, client })
@@ -292,7 +295,7 @@ impl Request {
     /// removed, by whom.
     fn not_trusted(&self, peer: PeerId) -> Result<Refused, Refused> {
         let grounds = self.node().grounds_against(peer)?;
-        Ok(unauthorized(format!("{peer} is not a trusted peer here")).with_details(json!({ REVOCATIONS: grounds })))
+        Ok(unauthorized(format!("this agent does not trust {peer}")).with_details(json!({ REVOCATIONS: grounds })))
     }
 
     fn trusted_key(&self, id: PeerId) -> Result<Option<PublicKey>, Refused> {
@@ -303,12 +306,14 @@ impl Request {
         let mut values = self.headers.get_all(AUTHORIZATION).iter();
         let header = values.next().ok_or_else(|| {
             unauthorized("this request needs an access token")
-                .with_hint("POST /v1/oauth/token, then send `Authorization: Bearer TOKEN`")
+                .with_hint("get a token from POST /v1/oauth/token, then send it as `Authorization: Bearer TOKEN`")
         })?;
         let text = header.to_str().ok().filter(|_| values.next().is_none());
         let (scheme, token) = text.and_then(|t| t.split_once(' ')).unwrap_or_default();
         if !scheme.eq_ignore_ascii_case("bearer") {
-            return Err(unauthorized("expected one header `Authorization: Bearer TOKEN`"));
+            return Err(unauthorized(
+                "the request must have exactly one header of the form `Authorization: Bearer TOKEN`",
+            ));
         }
         let cluster = self.node().store().read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let audiences: Vec<_> = std::iter::once(cluster.cluster_id).chain(cluster.aliases).collect();
@@ -324,9 +329,9 @@ impl Request {
         if (login || operator) && self.is_internal() {
             return Err(Refused::new(
                 Code::ApiAccessInternal,
-                "this agent takes no operator requests (API_ACCESS=internal)",
+                "this agent does not accept operator requests (API_ACCESS=internal)",
             )
-            .with_hint("ask another agent of the cluster, or use the recovery token on this host"));
+            .with_hint("connect to another agent of the cluster, or use the recovery token on this agent's host"));
         }
         Ok(())
     }
@@ -341,7 +346,7 @@ impl Request {
                 Err(missing_scope(wanted))
             }
             Access::WriterOrForwarded if !WRITE_SCOPES.iter().any(|scope| self.caller.scopes().grants(*scope)) => {
-                Err(Refused::new(Code::Forbidden, "this request needs a scope that allows to write"))
+                Err(Refused::new(Code::Forbidden, "this request needs a credential with a write scope"))
             }
             _ => Ok(()),
         }
@@ -359,7 +364,7 @@ impl Request {
     fn check_precondition(&self) -> Result<(), Refused> {
         let is_write = self.endpoint.is_operators() && self.endpoint.method != Method::GET;
         if is_write && !self.endpoint.is_versioned && self.headers.contains_key(IF_MATCH) {
-            return Err(invalid("the header If-Match goes with updates and deletions of services and routes only"));
+            return Err(invalid("the If-Match header is supported only for updating or deleting a service or a route"));
         }
         Ok(())
     }
@@ -382,7 +387,7 @@ pub(super) fn check_credential(api: &Api, client_id: ClientId, scopes: &ScopeSet
             lock(&api.used).note(client_id, api.node.env().clock.unix());
             Ok(())
         }
-        Some(_) => Err(unauthorized("the credential no longer grants these scopes; ask for a new token")),
-        None => Err(unauthorized(format!("credential {client_id} is revoked or not known here"))),
+        Some(_) => Err(unauthorized("the credential no longer grants the scopes of this token; request a new token")),
+        None => Err(unauthorized(format!("credential {client_id} was revoked or is unknown to this agent"))),
     }
 }

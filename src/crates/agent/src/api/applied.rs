@@ -80,6 +80,6 @@ fn outcome(waiting_for: Vec<UnappliedView>) -> Value {
 pub(super) async fn question(r: Request) -> ApiResult {
     r.peer()?;
     let question: AppliedRequest =
-        serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed question: {e}")))?;
+        serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))?;
     ApiAnswer::ok(&r.node().applied_here(&question).await)
 }

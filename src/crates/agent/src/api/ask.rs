@@ -19,7 +19,7 @@ pub(super) async fn ping(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
     let count = r.query.get("count").map_or(Some(COUNT_DEFAULT), |text| text.parse().ok());
     let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
-    let count = count.ok_or_else(|| invalid(format!("parameter `count` is not a number from 1 to {COUNT_MAX}")))?;
+    let count = count.ok_or_else(|| invalid(format!("parameter `count` must be a number from 1 to {COUNT_MAX}")))?;
     let _place = r.caller.client_id().map(|client| r.api.proxied.enter(client)).transpose()?;
     let planes = r.node().ping(peer.peer_id, count).await.map(|plane| PlaneView {
         plane: plane.plane,
@@ -61,14 +61,17 @@ pub(super) async fn test(r: Request) -> ApiResult {
     };
     let fits = |ip: &&IpAddr| source.is_none_or(|source| source.is_ipv4() == ip.is_ipv4());
     let Some(ip) = addresses.iter().find(fits).map(|ip| ip.to_canonical()) else {
-        return Err(invalid(format!("{} has no address of that family here", dest.host())));
+        return Err(invalid(format!(
+            "{} does not resolve to a usable address on this host; if `src` is given, both must be IPv4 or both IPv6",
+            dest.host()
+        )));
     };
     let source = match source {
         Some(source) => source,
         None => {
             let to = Endpoint::new(&ip.to_string(), dest.port()).map_err(|e| invalid(e.to_string()))?;
             let own = r.node().env().net.own_address_towards(&to).await;
-            own.ok_or_else(|| invalid(format!("this host has no way to {ip}: name a client with `src`")))?
+            own.ok_or_else(|| invalid(format!("this host has no route to {ip}; set `src` to the address of a client")))?
         }
     };
     let flow = FirstPacket { source, dest: ip, protocol: TCP, dest_port: Some(dest.port()), interface: None };
@@ -84,7 +87,7 @@ pub(super) async fn test(r: Request) -> ApiResult {
         (_, Some(finding)) => ("refused", Some("firewall"), Some("host_firewall"), finding.cause),
         (None, None) => ("not_carried", Some("route"), None, route.message.clone()),
         (Some(dialled), None) => match &dialled.refused {
-            None => ("open", None, None, "the server answers".to_owned()),
+            None => ("open", None, None, "the server accepted the connection".to_owned()),
             Some(refused) => ("refused", Some(refused.by), Some(refused.reason), with_name(&refused.message, &route)),
         },
     };

@@ -20,7 +20,9 @@ pub(super) async fn bootstrap(r: Request) -> ApiResult {
     request.called_at = called_at(&r);
     if let Some(invitation) = invitation {
         if r.dry_run {
-            return Err(invalid("an invitation cannot be tried: it would be used by that"));
+            return Err(invalid(
+                "a dry run is not possible with an invitation, because checking the invitation would use it up",
+            ));
         }
         request.license = r.node().license_by(&invitation).await?;
     }
@@ -62,7 +64,7 @@ fn check_caller(r: &Request) -> Result<(), Refused> {
     // Scripts recognise an agent that is set up already by this answer, from wherever they run.
     r.node().check_unbootstrapped()?;
     let reason = match (&config.bootstrap_from, config.api_access) {
-        (Some(_), _) => "the agent's setting BOOTSTRAP_FROM does not list this address",
+        (Some(_), _) => "the agent's BOOTSTRAP_FROM setting does not list this address",
         (None, ApiAccess::Internal) => "the agent has API_ACCESS=internal",
         (None, ApiAccess::Public) => "this is not a loopback or private address",
     };
@@ -90,7 +92,9 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
     let invitation = fields.text("invitation")?.map(str::parse::<Invitation>).transpose();
     let invitation = invitation.map_err(|e| invalid(format!("field `invitation`: {e}")))?;
     let license = match (&invitation, fields.value("license")) {
-        (Some(_), Some(_)) => return Err(invalid("an invitation brings the license: leave the field `license` out")),
+        (Some(_), Some(_)) => {
+            return Err(invalid("send either `invitation` or `license`, not both; an invitation supplies the license"));
+        }
         (Some(_), None) => serde_json::Value::Null,
         (None, _) => license_of(&fields)?,
     };

@@ -41,18 +41,27 @@ impl Caller {
             Self::Client { client_id, scopes } => {
                 Ok(OnBehalf { client_id: *client_id, scopes: scopes.clone(), proxied })
             }
-            Self::Recovery => Err(Refused::new(Code::Forbidden, "a recovery token counts only on its own agent")
-                .with_hint("call the agent of that peer itself, or use a credential")),
+            Self::Recovery => Err(Refused::new(
+                Code::Forbidden,
+                "a recovery token is valid only on the agent that created it, so this request cannot be sent on \
+                 to another peer",
+            )
+            .with_hint("send the request directly to that peer, or use a credential")),
             Self::Forwarded { client: OnBehalf { proxied: true, .. }, .. } => Err(Refused::new(
                 Code::Conflict,
-                "this peer does not own the object, and a request is forwarded only once",
+                "this peer does not own the object, and a proxied request cannot be forwarded again",
             )
-            .with_hint("send the request without a target peer (without --peer), or to the owner of the object")),
+            .with_hint(
+                "send the request without a target peer (without --peer), or directly to the peer that owns the object",
+            )),
             Self::Forwarded { .. } => {
                 Err(Refused::new(Code::Conflict, "a forwarded request reached an agent that does not own the object")
-                    .with_hint("the cluster has not converged yet; try again"))
+                    .with_hint("the peers are not in sync yet; try again"))
             }
-            Self::Anonymous | Self::Peer(_) => Err(Refused::new(Code::Forbidden, "no client to forward for")),
+            Self::Anonymous | Self::Peer(_) => Err(Refused::new(
+                Code::Forbidden,
+                "only a request from an authenticated client can be forwarded to another peer",
+            )),
         }
     }
 

@@ -86,10 +86,10 @@ pub(super) async fn init(r: Request) -> ApiResult {
     let init = r.node().init_cluster(force, r.dry_run).await?;
     let message = match init.was_created {
         true if r.dry_run => {
-            format!("A new cluster would take the place of {}, without all state of other peers", init.cluster_id)
+            format!("A new cluster would replace {}, and all state from other peers would be dropped", init.cluster_id)
         }
-        true => format!("Cluster {} created; all state of other peers was dropped", init.cluster_id),
-        false => format!("Cluster {} exists already", init.cluster_id),
+        true => format!("Cluster {} created; all state from other peers was dropped", init.cluster_id),
+        false => format!("Cluster {} already exists", init.cluster_id),
     };
     ApiAnswer::ok(&sorted(&ClusterInitView {
         cluster_id: init.cluster_id,

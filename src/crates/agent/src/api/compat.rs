@@ -31,8 +31,8 @@ pub(super) fn admission_warning(members: &[PeerRow]) -> Option<String> {
     let names: Vec<String> = without_admission(members).map(PeerRow::display_name).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "approval is not enforced by members that run an older release: {}. Any host with the license can still \
-             join the cluster through them. Upgrade them.",
+            "approval is not enforced by peers that run an older release: {}. Any host with the license can \
+                 still join the cluster through them. Upgrade them.",
             names.join(", ")
         )
     })

@@ -96,11 +96,11 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     let services = fields.texts("services", SERVICES_MAX)?.ok_or_else(|| fields.missing("services"))?;
     let services: Vec<String> = services.into_iter().map(str::to_owned).collect();
     if services.is_empty() || services.iter().any(|s| s.is_empty() || s.len() > ID_MAX_BYTES) {
-        return Err(fields.wrong("services", "a list of ids or names of services"));
+        return Err(fields.wrong("services", "a list of service ids or names"));
     }
     let id = fields.text("id")?.map(str::to_owned);
     if id.as_ref().is_some_and(|id| id.is_empty() || id.len() > ID_MAX_BYTES) {
-        return Err(fields.wrong("id", "the id of the confirm that other owners gave"));
+        return Err(fields.wrong("id", "the id that another peer returned for the same pending change"));
     }
     if id.is_none()
         && let Some(other) = everywhere(&r).await?.0.first()
@@ -130,10 +130,10 @@ pub(super) async fn begin(r: Request) -> ApiResult {
 }
 
 fn already_pending(other: &PendingChange) -> Refused {
-    let text = format!("another change waits for its confirmation: {} at {}", other.id, other.peer_id);
+    let text = format!("another change is waiting for confirmation: {} on {}", other.id, other.peer_id);
     Refused::new(Code::Conflict, text)
         .with_details(other.json.clone())
-        .with_hint("confirm it (arctic compose confirm), or wait until it is undone")
+        .with_hint("confirm that change with `arctic compose confirm`, or wait until it is rolled back")
 }
 
 /// `DELETE`: what was changed stays.
@@ -141,7 +141,7 @@ pub(super) async fn confirm(r: Request) -> ApiResult {
     let wanted = r.query.get("id").map(str::to_owned);
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     if wanted.as_ref().is_some_and(|id| id.len() > ID_MAX_BYTES || !plain(id)) {
-        return Err(invalid("parameter `id` is not the id of a pending confirm"));
+        return Err(invalid("parameter `id` must be the id of a pending change"));
     }
     let more = wanted.as_ref().map_or(String::new(), |id| format!("&id={id}"));
     let (own_id, wanted) = (r.identity()?.peer_id, wanted);

@@ -55,9 +55,10 @@ impl OldSecrets {
     pub(super) fn findings(&mut self, now: UnixTime) -> Vec<Finding> {
         self.0.retain(|_, ends| *ends > now);
         let finding = |((client, source), ends): (&(ClientId, IpAddr), &UnixTime)| {
-            let cause = format!("{source} signs in as {client} with the old secret, which ends at {ends}");
+            let cause = format!("{source} logs in as {client} with the old secret, which expires at {ends}");
             let fix = format!(
-                "Give the new secret to {source}. There, run `arctic login --client-id {client} --client-secret-file FILE`."
+                "Give the new secret to {source}. On that host, run `arctic login --client-id {client} \
+                     --client-secret-file FILE`."
             );
             Finding::new("credential.rotation", cause, fix)
         };
@@ -98,7 +99,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
     let secret = transaction::write(&r, move |tx| {
         let issued = tx.credentials()?.into_iter().filter(|(issuer, _)| *issuer == author.peer_id).count();
         if issued >= ISSUED_MAX {
-            let text = format!("this agent has issued {ISSUED_MAX} credentials: revoke some first");
+            let text = format!("this agent has reached its limit of {ISSUED_MAX} credentials; revoke some first");
             return Err(invalid(text).with_hint("arctic credentials list"));
         }
         membership::issue_credential(tx, &author, new, &secret, now)?;
@@ -114,7 +115,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
 }
 
 fn more_than_held(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
-    let text = format!("nobody gives more than they have: {wanted} is more than the caller's {held}");
+    let text = format!("cannot grant the scopes {wanted}, because your credential has only {held}");
     Refused::new(Code::Forbidden, text)
 }
 
@@ -147,8 +148,8 @@ pub(super) async fn shared(r: Request) -> ApiResult {
 
 fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
     let none = || {
-        not_found("the cluster shares no credential: its issuer has left, or it was revoked")
-            .with_hint("make one for each client: arctic credentials create")
+        not_found("the cluster has no shared credential: it was revoked, or the peer that issued it has left")
+            .with_hint("create a credential for each client with `arctic credentials create`")
     };
     membership::shared_credential(view)?.ok_or_else(none)
 }
@@ -200,8 +201,9 @@ pub(super) fn rotate_own(
     let current = find_shared(tx)?;
     check_covers(held, &current)?;
     if current.issuer != author.peer_id {
-        let text = format!("the credential that the cluster shares has become another one, of {}", current.issuer);
-        return Err(Refused::new(Code::Conflict, text).with_hint("nothing was rotated; do it again to rotate that one"));
+        let text = format!("the cluster's shared credential was just replaced by one that {} issued", current.issuer);
+        return Err(Refused::new(Code::Conflict, text)
+            .with_hint("nothing was rotated; repeat the request to rotate the new shared credential"));
     }
     tx.check_caught_up()?;
     Ok(membership::rotate_credential(tx, author, &current.body, secret, by, now)?)

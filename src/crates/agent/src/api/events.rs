@@ -17,7 +17,7 @@ fn read_patterns(text: &str) -> Result<Vec<String>, Refused> {
     let patterns: Vec<String> = text.split(',').map(|pattern| pattern.trim().to_owned()).collect();
     match patterns.iter().find(|pattern| !EVENT_TYPES.iter().any(|kind| matches(pattern, kind))) {
         Some(unknown) => {
-            let refused = invalid(format!("parameter `type`: there are no events `{}`", clip(unknown)));
+            let refused = invalid(format!("parameter `type`: no event type matches `{}`", clip(unknown)));
             Err(suggestion(refused, unknown, &EVENT_TYPES))
         }
         None => Ok(patterns),

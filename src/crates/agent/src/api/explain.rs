@@ -50,7 +50,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     let (result, message, plane, mark) = match &explanation.outcome {
         CaptureVerdict::Captured { plane, mark } => {
             let trouble = explanation.trouble.iter().chain(&bypassed).map(|trouble| format!(", but {trouble}"));
-            let message = format!("a route takes it{}", trouble.collect::<String>());
+            let message = format!("a route captures this traffic{}", trouble.collect::<String>());
             ("captured", message, Some(plane_name(*plane)), Some(*mark))
         }
         CaptureVerdict::Excluded(why) => ("excluded", why.clone(), None, None),
@@ -85,7 +85,7 @@ fn read(body: &[u8]) -> Result<FirstPacket, Refused> {
     let fields = Fields::parse(body)?.only(&["src", "dst", "proto", "dport", "iface"])?;
     let (source, dest) = (address(&fields, "src")?, address(&fields, "dst")?);
     if source.is_ipv4() != dest.is_ipv4() {
-        return Err(invalid(format!("src {source} and dst {dest} are of different families")));
+        return Err(invalid(format!("src {source} and dst {dest} must both be IPv4 or both be IPv6")));
     }
     let dest_port = fields.integer("dport", u16::MAX.into())?;
     let interface = fields.text("iface")?;
@@ -94,7 +94,7 @@ fn read(body: &[u8]) -> Result<FirstPacket, Refused> {
             && name.chars().all(|c| !c.is_control() && !c.is_whitespace() && c != '/')
     };
     if interface.is_some_and(|name| !named(name)) {
-        return Err(fields.wrong("iface", "the name of an interface"));
+        return Err(fields.wrong("iface", "a valid interface name"));
     }
     Ok(FirstPacket { source, dest, protocol: protocol(&fields)?, dest_port, interface: interface.map(str::to_owned) })
 }
@@ -145,15 +145,17 @@ fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> Can
 fn reason_text(reason: &Reason, services: &BTreeMap<ServiceId, &Service>) -> (&'static str, String) {
     let fixed = |code, text: &str| (code, text.to_owned());
     match reason {
-        Reason::Wins => fixed("WINS", "the first that matches"),
+        Reason::Wins => fixed("WINS", "this is the first route that matches"),
         Reason::LessPreferred(first, criterion) => {
             let name = name_of(first, services);
-            ("LESS_PREFERRED", format!("{name} comes first: {criterion}"))
+            ("LESS_PREFERRED", format!("{name} takes precedence: {criterion}"))
         }
         Reason::Mismatch(mismatch) => fixed(mismatch.label(), mismatch.text()),
-        Reason::Excluded => fixed("EXCLUDED", "it matches, but such packets are never captured"),
-        Reason::NotCarried => fixed("NOT_CARRIED", "it matches, but nothing carries such packets"),
-        Reason::Inactive(why) => ("INACTIVE", format!("its rules are not in the kernel: {why}")),
+        Reason::Excluded => fixed("EXCLUDED", "the route matches, but this traffic is never captured"),
+        Reason::NotCarried => {
+            fixed("NOT_CARRIED", "the route matches, but no transport or tunnel carries this traffic")
+        }
+        Reason::Inactive(why) => ("INACTIVE", format!("the route's rules are not installed in the kernel: {why}")),
     }
 }
 

@@ -14,7 +14,7 @@ pub(super) struct Rule<T: 'static> {
 }
 
 pub(super) fn not(expected: &str) -> Refused {
-    invalid(format!(" is not {expected}"))
+    invalid(format!(" must be {expected}"))
 }
 
 pub(super) fn string(value: &Value) -> Result<&str, Refused> {
@@ -92,7 +92,7 @@ impl Fields {
     pub(super) fn read<T>(&self, field: &str, rule: &Rule<T>) -> Result<Option<T>, Refused> {
         let Some(value) = self.map.get(field) else { return Ok(None) };
         if value.is_null() && !rule.is_nullable {
-            return Err(self.about(field, invalid(" is null: leave it out to keep its value")));
+            return Err(self.about(field, invalid(" cannot be null; omit the field to keep its current value")));
         }
         (rule.read)(value).map(Some).map_err(|refused| match (refused.code, value.as_str()) {
             (Code::InvalidCidr, Some(text)) => {
@@ -165,7 +165,7 @@ impl Fields {
 
 fn syntax_text(e: &JsonError) -> String {
     match e {
-        JsonError::Encoding(e) => format!("the body is no text: {e}"),
+        JsonError::Encoding(e) => format!("the body cannot be decoded as text: {e}"),
         JsonError::Syntax(e) => {
             format!("malformed JSON at line {} column {}", e.line(), e.column())
         }
@@ -189,7 +189,7 @@ pub(super) fn suggestion(mut refused: Refused, given: &str, known: &[&str]) -> R
     if let Some(name) = nearest(&clip(given), known.iter().copied()) {
         refused.text.push_str(&format!(" (did you mean `{name}`?)"));
     }
-    if known.is_empty() { refused } else { refused.with_hint(format!("known: {}", known.join(", "))) }
+    if known.is_empty() { refused } else { refused.with_hint(format!("valid names: {}", known.join(", "))) }
 }
 
 #[cfg(test)]
@@ -215,11 +215,11 @@ mod tests {
     fn values_have_types_and_ranges() {
         let f = Fields::parse(br#"{"a":5,"b":"x","c":null,"d":[{"e":1}],"n":-1}"#).unwrap();
         assert_eq!(f.integer("a", 5), Ok(Some(5u64)));
-        assert_eq!(f.integer::<u64>("a", 4).unwrap_err().text, "field `a` is not a whole number from 0 to 4");
+        assert_eq!(f.integer::<u64>("a", 4).unwrap_err().text, "field `a` must be a whole number from 0 to 4");
         assert!(f.integer::<u64>("n", 4).is_err() && f.text("a").is_err() && f.flag("b").is_err());
         assert_eq!(f.text("c"), Ok(None));
         assert_eq!(f.required_text("zz").unwrap_err().code, Code::MissingField);
         let inner = f.objects("d", 9).unwrap().remove(0);
-        assert_eq!(inner.text("e").unwrap_err().text, "field `d[0].e` is not a string");
+        assert_eq!(inner.text("e").unwrap_err().text, "field `d[0].e` must be a string");
     }
 }

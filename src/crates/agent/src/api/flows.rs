@@ -50,7 +50,7 @@ pub(super) async fn traffic(r: Request) -> ApiResult {
 pub(super) async fn list(r: Request) -> ApiResult {
     let service = r.query.get("service_id").map(str::parse::<ServiceId>).transpose();
     let state = r.query.get("state").map(|text| {
-        let unknown = || invalid("parameter `state` is none of open, ended, refused");
+        let unknown = || invalid("parameter `state` must be open, ended or refused");
         FlowState::from_text(text).ok_or_else(unknown)
     });
     let filter = FlowFilter {

@@ -53,7 +53,7 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer
     if let Some(written) = &written
         && timeout(COPY_WAIT, held_here(r.node(), owner, written)).await.is_err()
     {
-        tracing::debug!(%owner, kind = written.kind, id = written.id, "answered before the change was here");
+        tracing::debug!(%owner, kind = written.kind, id = written.id, "responding before the forwarded change has reached this agent");
     }
     let answer = ApiAnswer::relayed(answer, |name: &HeaderName| [CONTENT_TYPE, ETAG, RETRY_AFTER].contains(name))?;
     Ok((if answer.is_error() { answer.under(r.request_id) } else { answer }, written))

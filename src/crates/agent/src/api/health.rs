@@ -54,7 +54,7 @@ fn database(node: &Node) -> Result<String, String> {
 
 fn identity(node: &Node) -> Result<String, String> {
     if node.is_contested() {
-        return Err(format!("another live copy of this identity is heard: {IDENTITY_CONFLICT_HINT}"));
+        return Err(format!("another running agent uses the same identity: {IDENTITY_CONFLICT_HINT}"));
     }
     match (node.identity(), node.entitlement()) {
         (Some(identity), Some(_)) => Ok(identity.peer_id.to_string()),

@@ -66,6 +66,10 @@ pub(super) fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
 
 /// Limits may have been lowered by an update.
 fn over_limit(noun: &str, used: usize, max: u32) -> Option<String> {
-    (used > max as usize)
-        .then(|| format!("{used} {noun} exist and the license allows {max}: they stay, no more can be added"))
+    (used > max as usize).then(|| {
+        format!(
+            "the cluster has {used} {noun} but the license allows {max}; the existing ones stay, but no more can \
+             be added"
+        )
+    })
 }

@@ -45,8 +45,11 @@ pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     let last = r.headers.get(&HEADER_LAST_EVENT_ID).map(|v| v.to_str().unwrap_or(""));
     let from = begin(&feed, last.or(r.query.get("since")))?;
     let place = r.api.streams.clone().try_acquire_owned().map_err(|_| {
-        Refused::new(Code::RateLimited, format!("{STREAMS_MAX} streams are open"))
-            .with_details(serde_json::json!({ RETRY_AFTER_S: 5 }))
+        Refused::new(
+            Code::RateLimited,
+            format!("this agent has reached its limit of {STREAMS_MAX} open event and log streams"),
+        )
+        .with_details(serde_json::json!({ RETRY_AFTER_S: 5 }))
     })?;
     let (chunks, received) = mpsc::channel(CHUNKS_MAX);
     let listener = Listener { api: r.api.clone(), caller: r.caller.clone(), feed, chunks, _place: place };
@@ -63,7 +66,7 @@ fn begin(feed: &impl Feed, last: Option<&str>) -> Result<Option<u64>, Refused> {
         return Ok(Some(0));
     }
     let parsed = last.split_once('-').and_then(|(start, number)| Some((start, number.parse().ok()?)));
-    let (start, number) = parsed.ok_or_else(|| invalid(format!("`{}` is not the id of an event", clip(last))))?;
+    let (start, number) = parsed.ok_or_else(|| invalid(format!("`{}` is not a valid event id", clip(last))))?;
     Ok(feed.place_of(start, number))
 }
 

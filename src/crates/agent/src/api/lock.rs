@@ -23,7 +23,8 @@ use std::time::Duration;
 /// The token that a request carries, if any.
 pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
     let Some(value) = headers.get(HEADER_LOCK) else { return Ok(None) };
-    let text = value.to_str().map_err(|_| invalid("the header X-Arctic-Lock is not text"))?;
+    let text =
+        value.to_str().map_err(|_| invalid("the X-Arctic-Lock header must contain only printable ASCII characters"))?;
     Ok(Some(Secret::from_input(text.trim())))
 }
 
@@ -61,7 +62,7 @@ pub(super) async fn take(r: Request) -> ApiResult {
     }
     let purpose = fields.required_text("purpose")?;
     if !is_purpose(purpose) {
-        return Err(fields.wrong("purpose", &format!("a text of 1 to {PURPOSE_MAX_CHARS} characters")));
+        return Err(fields.wrong("purpose", &format!("a string of 1 to {PURPOSE_MAX_CHARS} characters")));
     }
     let options = LockOptions {
         client_id: r.caller.client_id(),
@@ -120,9 +121,9 @@ pub(super) async fn clear(r: Request) -> ApiResult {
     if !force {
         if !is_holder(&r, &view)? {
             let text = format!("the cluster lock is held by {} for `{}`", view.holder_name, view.lease.purpose);
-            return Err(Refused::new(Code::ClusterLocked, text)
-                .with_details(sorted(&shown(&view, None)))
-                .with_hint("only its holder releases it; to end it anyway: arctic cluster lock clear --force"));
+            return Err(Refused::new(Code::ClusterLocked, text).with_details(sorted(&shown(&view, None))).with_hint(
+                "only the holder can release the lock; to override that, run `arctic cluster lock clear --force`",
+            ));
         }
         if view.lease.holder_peer != own_id {
             return forward::to_owner(&r, view.lease.holder_peer).await;

@@ -42,7 +42,7 @@ pub(super) async fn listen(r: Request) -> ApiResult {
         None => recent.level(),
         Some(text) => {
             let known = LEVELS.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(text));
-            known.ok_or_else(|| invalid("parameter `level` is none of error, warn, info, debug, trace"))?
+            known.ok_or_else(|| invalid("parameter `level` must be error, warn, info, debug or trace"))?
         }
     };
     let start = r.node().start_id().to_owned();

@@ -77,7 +77,7 @@ pub(super) async fn scrape(r: Request) -> ApiResult {
     let mut page = Page::default();
     page.add("build_info", "gauge", "Version of the agent.", [(vec![("version", VERSION)], 1.0)]);
     let up = r.node().env().clock.mono() - r.api.started_at;
-    page.gauge("up_seconds", "Time since the start of the agent.", up.as_secs_f64());
+    page.gauge("up_seconds", "Seconds since the agent started.", up.as_secs_f64());
     peers(&mut page, &r)?;
     services(&mut page, &r)?;
     reconcilers(&mut page, r.node());
@@ -90,13 +90,18 @@ pub(super) async fn scrape(r: Request) -> ApiResult {
     page.add(
         "api_requests_total",
         "counter",
-        "Answers of the API by HTTP status.",
+        "API responses by HTTP status code.",
         codes.iter().map(|(code, n)| (vec![("code", code.as_str())], *n as f64)),
     );
     let failures = counts.by_status.get(&StatusCode::UNAUTHORIZED.as_u16()).copied().unwrap_or(0);
-    page.add("auth_failures_total", "counter", "Requests without a valid proof.", [(vec![], failures as f64)]);
+    page.add("auth_failures_total", "counter", "API requests that failed authentication.", [(vec![], failures as f64)]);
     let dropped = counts.events_dropped as f64;
-    page.add("events_dropped_total", "counter", "Listeners to events that took none any more.", [(vec![], dropped)]);
+    page.add(
+        "events_dropped_total",
+        "counter",
+        "Event and log streams that were closed because the client stopped reading.",
+        [(vec![], dropped)],
+    );
     Ok(ApiAnswer::of_type(MEDIA_TYPE, page.0))
 }
 
@@ -112,18 +117,22 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
         })
     };
     let up = |h: &PeerHealth| Some(f64::from(u8::from(h.status == PeerStatus::Healthy)));
-    page.add("peer_up", "gauge", "Whether a trusted peer is healthy.", samples(up));
+    page.add("peer_up", "gauge", "Whether a trusted peer is healthy (1) or not (0).", samples(up));
     page.add(
         "peer_last_seen_timestamp_seconds",
         "gauge",
-        "When the last sign of life of a peer came.",
+        "Unix time of the last heartbeat from a peer.",
         samples(|h| Some(h.last_seen?.as_ms() as f64 / 1000.0)),
     );
     let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
-    page.add("peer_rtt_seconds", "gauge", "Round trip of the last call to a peer.", rtt);
+    page.add("peer_rtt_seconds", "gauge", "RTT of the last request to a peer, in seconds.", rtt);
     if own.is_some() {
         let converged = f64::from(u8::from(r.node().cluster_view().converged));
-        page.gauge("gossip_converged", "Whether every healthy peer reported the same registries.", converged);
+        page.gauge(
+            "gossip_converged",
+            "Whether this agent is in sync with every healthy peer (1) or not (0).",
+            converged,
+        );
     }
     Ok(())
 }
@@ -154,22 +163,27 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let bytes = split("direction", &|(_, _, t)| {
         vec![("to_target", t.carried.bytes_to_target), ("to_source", t.carried.bytes_to_source)]
     });
-    page.add("service_bytes_total", "counter", "Payload carried for a service.", bytes);
+    page.add("service_bytes_total", "counter", "Payload bytes carried for a service, by direction.", bytes);
     let active = one(&|(_, _, t)| t.active as f64);
-    page.add("service_connections", "gauge", "Connections of a service that are open.", active);
+    page.add("service_connections", "gauge", "Open connections of a service.", active);
     let results = split("result", &|(_, _, t)| [vec![("opened", t.opened)], counts(&t.refused)].concat());
-    page.add("service_connections_total", "counter", "Connections of a service by what became of them.", results);
+    page.add(
+        "service_connections_total",
+        "counter",
+        "Connections of a service, by result: opened, or the reason for refusal.",
+        results,
+    );
     // From the start, so that the first refusal is an increase; one line a service, whatever the reasons.
     let refusals = one(&|(_, _, t)| t.refused.values().sum::<u64>() as f64);
-    page.add("service_refusals_total", "counter", "Connections of a service that were refused.", refusals);
+    page.add("service_refusals_total", "counter", "Refused connections of a service.", refusals);
     if r.entitlement()?.document.features().allows(IP_TUNNEL) {
         let packets = one(&|(_, _, t)| t.tunnel_packets as f64);
         page.add("tunnel_packets_total", "counter", "Packets that the IP tunnel carried for a service.", packets);
         let repaired = one(&|(_, _, t)| t.tunnel_repaired as f64);
-        let help = "Lost packets of a service that the IP tunnel restored on this host.";
+        let help = "Lost packets of a service that the IP tunnel recovered on this host.";
         page.add("tunnel_repaired_packets_total", "counter", help, repaired);
         let parity = one(&|(_, _, t)| t.tunnel_parity_bytes as f64);
-        let help = "Parity that this host sent to repair packets of a service.";
+        let help = "Parity bytes that this host sent so that lost packets of a service can be recovered.";
         page.add("tunnel_parity_bytes_total", "counter", help, parity);
         let dropped = one(&|(_, _, t)| t.tunnel_drops.values().sum::<u64>() as f64);
         let help = "Packets of a service that the IP tunnel dropped.";
@@ -180,11 +194,21 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let unshaped: BTreeSet<PeerId> = peers.iter().filter(|p| !p.qos_enabled).map(|p| p.peer_id).collect();
     let limits =
         one(&|(_, s, _)| f64::from(s.body.limit_towards(!unshaped.contains(&s.body.target_peer_id))) * 1_000_000.0);
-    page.add("service_limit_bps", "gauge", "Limit of a service in bit/s; 0 is none.", limits);
+    page.add(
+        "service_limit_bps",
+        "gauge",
+        "Bandwidth limit of a service in bits per second; 0 means unlimited.",
+        limits,
+    );
     let transports = Surroundings::with(r, |surroundings| {
         Ok(split("transport", &|(_, s, _)| vec![(surroundings.effective_transport(s).text(), 1)]))
     })?;
-    page.add("service_effective_transport", "gauge", "The transport that carries a service.", transports);
+    page.add(
+        "service_effective_transport",
+        "gauge",
+        "The transport that new connections of a service use, given by the transport label.",
+        transports,
+    );
     Ok(())
 }
 
@@ -195,23 +219,42 @@ fn reconcilers(page: &mut Page, node: &Node) {
         let counts = [("success", s.passes - s.failures), ("failure", s.failures)];
         counts.map(|(result, n)| (vec![("reconciler", *name), ("result", result)], n as f64))
     });
-    page.add("reconcile_total", "counter", "Passes of a reconciler.", results);
+    page.add("reconcile_total", "counter", "Reconciler passes, by result.", results);
     let took = all.iter().map(|(name, s)| (vec![("reconciler", *name)], s.last_pass_ms as f64 / 1000.0));
-    page.add("reconcile_seconds", "gauge", "How long the last pass took.", took);
+    page.add("reconcile_seconds", "gauge", "Duration of a reconciler's last pass, in seconds.", took);
     let successes =
         all.iter().filter_map(|(name, s)| Some((vec![("reconciler", *name)], s.last_success?.as_ms() as f64 / 1000.0)));
-    page.add("reconcile_last_success_timestamp_seconds", "gauge", "When a pass succeeded last.", successes);
+    page.add(
+        "reconcile_last_success_timestamp_seconds",
+        "gauge",
+        "Unix time of a reconciler's last successful pass.",
+        successes,
+    );
     let repairs = all.iter().filter(|(name, _)| *name != Reconciler::Tproxy.text());
     let repairs = repairs.map(|(name, s)| (vec![("kind", *name)], s.drift_repairs as f64));
-    page.add("drift_repairs_total", "counter", "Times that own kernel state was put back.", repairs);
+    page.add(
+        "drift_repairs_total",
+        "counter",
+        "Number of times that the agent restored its kernel state after something else changed it.",
+        repairs,
+    );
 }
 
 fn license(page: &mut Page, node: &Node) {
     let Some(entitlement) = node.entitlement() else { return };
     let (now, end) = (entitlement.effective_time.as_ms() as f64, entitlement.document.expires_at().as_ms() as f64);
-    page.gauge("license_expires_seconds", "Time until the license expires; negative after that.", (end - now) / 1000.0);
+    page.gauge(
+        "license_expires_seconds",
+        "Seconds until the license expires; negative once it has expired.",
+        (end - now) / 1000.0,
+    );
     let samples = State::ALL.map(|s| (vec![("state", s.text())], f64::from(u8::from(s == entitlement.state))));
-    page.add("license_state", "gauge", "1 for the state that the license is in.", samples);
+    page.add(
+        "license_state",
+        "gauge",
+        "The current license state, given by the state label of the sample whose value is 1.",
+        samples,
+    );
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ fn described(text: &str) -> String {
 }
 
 fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
-    let text = std::str::from_utf8(&r.body).map_err(|_| invalid("the form is not UTF-8"))?;
+    let text = std::str::from_utf8(&r.body).map_err(|_| invalid("the form body is not valid UTF-8"))?;
     let form = Query::parse(text)?;
     match form.get("grant_type") {
         None => return Err(missing("grant_type").into()),
@@ -106,12 +106,12 @@ fn offered(headers: &HeaderMap, form: &Query) -> Result<(String, Secret), Refuse
     // Without a value it counts as left out (§3.2).
     let in_form = |name| form.get(name).filter(|value| !value.is_empty());
     if in_form("client_secret").is_some() {
-        return Err(invalid("the client authenticates twice: in the form and in the Authorization header"));
+        return Err(invalid("send the client secret either in the form or in the Authorization header, not in both"));
     }
     let (id, secret) =
         header.to_str().ok().and_then(basic).ok_or_else(|| unauthorized("malformed Basic credentials"))?;
     if in_form("client_id").is_some_and(|in_form| in_form != id) {
-        return Err(invalid("client_id of the form and of the Authorization header differ"));
+        return Err(invalid("the client_id in the form differs from the one in the Authorization header"));
     }
     Ok((id, secret))
 }
@@ -159,7 +159,7 @@ fn granted(held: &ScopeSet, asked: Option<&str>) -> Result<ScopeSet, Refused> {
     if held.covers(&asked) {
         Ok(asked)
     } else {
-        Err(invalid(format!("scope {asked} is more than the credential grants ({held})")))
+        Err(invalid(format!("the requested scope {asked} exceeds the scopes of the credential ({held})")))
     }
 }
 
@@ -167,7 +167,7 @@ fn granted(held: &ScopeSet, asked: Option<&str>) -> Result<ScopeSet, Refused> {
 fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let is_one = |host: &&str| host.parse::<Endpoint>().is_ok() && host.parse::<Ipv6Addr>().is_err();
-    let host = host.filter(is_one).ok_or_else(|| invalid("the header Host is missing or malformed"))?;
+    let host = host.filter(is_one).ok_or_else(|| invalid("the Host header is missing or malformed"))?;
     let is_secured = headers.get(FORWARDED_PROTO).is_some_and(|proto| proto.as_bytes().eq_ignore_ascii_case(b"https"));
     Ok(format!("{}://{host}", if is_secured { "https" } else { "http" }))
 }

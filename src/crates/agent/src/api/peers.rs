@@ -44,7 +44,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     }
     let Added { peer, warnings } = r.node().add_peer_with(wanted, r.caller.scopes().grants(Scope::Admin)).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
-    let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was added")))?;
+    let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was being added")))?;
     Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
 }
 
@@ -79,8 +79,9 @@ pub(super) async fn update(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?;
     let is_fixed = |field: &&&str| !PeerSettings::KEYS.contains(*field) && fields.has(field);
     if let Some(field) = PeerView::KEYS.iter().find(is_fixed) {
-        return Err(invalid(format!("field `{field}` of a peer cannot be changed"))
-            .with_hint("name and qos_enabled can; the peer's own settings give the rest"));
+        return Err(invalid(format!("field `{field}` of a peer cannot be changed")).with_hint(
+            "only name and qos_enabled can be changed here; the other fields come from the peer's own settings",
+        ));
     }
     let PeerSettings { name, qos_enabled } = PeerSettings::read(&fields.only(PeerSettings::KEYS)?)?;
     let id = find(&r)?.peer_id;
@@ -130,7 +131,7 @@ fn find(r: &Request) -> Result<PeerRow, Refused> {
 pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
     let peer = find(r)?;
     let is_own = r.identity()?.peer_id == peer.peer_id;
-    if is_own { Err(invalid("this is the peer of the called agent itself")) } else { Ok(peer) }
+    if is_own { Err(invalid("the chosen peer is this agent itself; choose another peer")) } else { Ok(peer) }
 }
 
 /// With `endpoints`, or its deprecated form `address`, which does not count beside it.
@@ -148,7 +149,10 @@ pub(super) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
 
 fn parse_status(text: &str) -> Result<PeerStatus, Refused> {
     PeerStatus::from_text(text).ok_or_else(|| {
-        invalid(format!("unknown status `{}`: discovered, handshaking, healthy, unhealthy or unreachable", clip(text)))
+        invalid(format!(
+            "unknown status `{}`: expected discovered, handshaking, healthy, unhealthy or unreachable",
+            clip(text)
+        ))
     })
 }
 

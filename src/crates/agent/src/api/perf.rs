@@ -71,19 +71,28 @@ fn judge(path: &PathPerf, max_mbps: u32) -> Option<(&'static str, String)> {
     let mut direct = path.ways.iter().filter(is_direct).filter(|way| way.mbps.is_some());
     let plain = direct.next()?;
     let (best, usual) = (rate(by_arctic), rate(plain));
-    let name = |way: &Measured| way.congestion.clone().unwrap_or_else(|| "its congestion control".to_owned());
+    let name = |way: &Measured| way.congestion.clone().unwrap_or_else(|| "the default congestion control".to_owned());
     let is_limited = |rate: f64| rate >= LIMITED * f64::from(max_mbps);
     if best <= 0.0 {
-        return Some(("slower", "Nothing gets through Arctic on this path: arctic doctor.".to_owned()));
+        return Some((
+            "slower",
+            "No traffic gets through Arctic on this path. Run `arctic doctor` to find out why.".to_owned(),
+        ));
     }
     if is_limited(best) && is_limited(usual) {
-        let text = format!("Both are as fast as this test may be, {max_mbps} Mbit/s: a higher limit tells them apart.");
+        let text = format!(
+            "Both Arctic and the direct connection reached the test's cap of {max_mbps} Mbit/s. Raise --max-mbps \
+             to compare them."
+        );
         return Some(("same", text));
     }
     let factor = best / usual.max(0.1);
     if factor < 1.0 / SAME {
         let percent = (factor * 100.0).round();
-        let text = format!("Arctic is slower on this path: {percent} % of a direct connection with {}.", name(plain));
+        let text = format!(
+            "Arctic is slower on this path: it reaches {percent} % of the throughput of a direct connection with {}.",
+            name(plain)
+        );
         return Some(("slower", text));
     }
     if factor <= SAME {
@@ -98,7 +107,7 @@ fn judge(path: &PathPerf, max_mbps: u32) -> Option<(&'static str, String)> {
         name(plain)
     );
     if let Some(other) = direct.find(|way| rate(way) * SAME >= best) {
-        text.push_str(&format!(" With {} on both hosts a direct one would be as fast.", name(other)));
+        text.push_str(&format!(" With {} on both hosts, a direct connection would be as fast.", name(other)));
     }
     Some(("faster", text))
 }
@@ -127,13 +136,16 @@ mod tests {
             "Through Arctic (transport kcp) this path is 13 times as fast as a direct connection with cubic."
         );
         let (_, text) = judged(&[slow[0], ("direct", "bbr", 155.0), slow[1], slow[2]]);
-        assert!(text.ends_with(" With bbr on both hosts a direct one would be as fast."), "{text}");
+        assert!(text.ends_with(" With bbr on both hosts, a direct connection would be as fast."), "{text}");
 
         let (verdict, text) = judged(&[("direct", "cubic", 90.0), ("tcp", "bbr", 88.0)]);
         assert_eq!((verdict, text.starts_with("Arctic gains nothing on this path")), ("same", true), "{text}");
         let (verdict, text) = judged(&[("direct", "cubic", 200.0), ("tcp", "bbr", 100.0)]);
         assert_eq!(verdict, "slower");
-        assert_eq!(text, "Arctic is slower on this path: 50 % of a direct connection with cubic.");
+        assert_eq!(
+            text,
+            "Arctic is slower on this path: it reaches 50 % of the throughput of a direct connection with cubic."
+        );
         let (verdict, text) = judged(&[("direct", "cubic", 249.0), ("tcp", "bbr", 240.0)]);
         assert_eq!((verdict, text.contains("250 Mbit/s")), ("same", true), "{text}");
         assert!(judged(&[("direct", "cubic", 10.0), ("tcp", "bbr", 249.0)]).1.contains("at least 25 times"));

@@ -53,7 +53,10 @@ pub(super) fn target(headers: &HeaderMap, own_id: Option<PeerId>) -> Result<Opti
     let Some(value) = values.next() else { return Ok(None) };
     let text = value.to_str().ok().filter(|_| values.next().is_none());
     let target = text.and_then(|t| t.trim().parse().ok()).ok_or_else(|| {
-        invalid(format!("the header {HEADER_TARGET_PEER} is not one peer id: `{}`", clip(text.unwrap_or(""))))
+        invalid(format!(
+            "the {HEADER_TARGET_PEER} header must contain exactly one peer id, but it is `{}`",
+            clip(text.unwrap_or(""))
+        ))
     })?;
     Ok((Some(target) != own_id).then_some(target))
 }
@@ -75,7 +78,7 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     }
     let asked = r.node().call_peer(target, &call, Some(&client));
     let answer = timeout(patience, asked).await.map_err(|_| {
-        let text = format!("peer {target} gave no answer within {} s", patience.as_secs());
+        let text = format!("peer {target} did not respond within {} s", patience.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)
     })??;
     let answer = match r.endpoint.id {

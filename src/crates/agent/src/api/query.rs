@@ -15,7 +15,9 @@ impl Query {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for part in text.split('&').filter(|p| !p.is_empty()) {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
-            let decoded = |t| decode(t).ok_or_else(|| invalid("malformed percent-encoding or text that is not UTF-8"));
+            let decoded = |t| {
+                decode(t).ok_or_else(|| invalid("a parameter has malformed percent-encoding or is not valid UTF-8"))
+            };
             let (key, value) = (decoded(key)?, decoded(value)?);
             if pairs.iter().any(|(k, _)| *k == key) {
                 return Err(invalid(format!("parameter `{}` occurs twice", super::answer::clip(&key))));
@@ -45,7 +47,7 @@ impl Query {
             None => Ok(None),
             Some("" | "true") => Ok(Some(true)),
             Some("false") => Ok(Some(false)),
-            Some(_) => Err(invalid(format!("parameter `{key}` is neither true nor false"))),
+            Some(_) => Err(invalid(format!("parameter `{key}` must be true or false"))),
         }
     }
 
@@ -54,7 +56,7 @@ impl Query {
         let Some(text) = self.get("limit") else { return Ok(default) };
         text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).ok_or_else(|| {
             let text = super::answer::clip(text);
-            invalid(format!("parameter `limit` is not a number from 1 to {LIMIT_MAX}: `{text}`"))
+            invalid(format!("parameter `limit` must be a number from 1 to {LIMIT_MAX}, but it is `{text}`"))
         })
     }
 }

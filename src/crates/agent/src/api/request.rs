@@ -39,7 +39,7 @@ pub(super) struct Connected {
 }
 
 pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
-    *request.extensions().get().expect("the server puts it into every request")
+    *request.extensions().get().expect("the server adds `Connected` to every request")
 }
 
 pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
@@ -89,7 +89,7 @@ impl Request {
     pub(super) fn peer(&self) -> Result<PeerId, Refused> {
         match self.caller {
             Caller::Peer(id) => Ok(id),
-            _ => Err(unauthorized("gossip is between peers")),
+            _ => Err(unauthorized("only peers can call the gossip endpoints")),
         }
     }
     pub(super) fn entitlement(&self) -> Result<Arc<Entitlement>, Refused> {
@@ -108,16 +108,16 @@ pub(super) fn wait_of(query: &Query) -> Result<Option<Duration>, Refused> {
         Some("applied") => {
             let seconds = query.get("timeout_s").map_or(Ok(WAIT_DEFAULT_S), str::parse);
             let seconds = seconds.ok().filter(|s| (1..=WAIT_MAX_S).contains(s));
-            let text = || invalid(format!("parameter `timeout_s` is not a number of seconds from 1 to {WAIT_MAX_S}"));
+            let text = || invalid(format!("parameter `timeout_s` must be a number of seconds from 1 to {WAIT_MAX_S}"));
             Ok(Some(Duration::from_secs(seconds.ok_or_else(text)?)))
         }
-        Some(_) => Err(invalid("parameter `wait` is not `applied`")),
+        Some(_) => Err(invalid("parameter `wait` must be `applied`")),
     }
 }
 
 pub(super) fn not_bootstrapped() -> Refused {
     Refused::new(Code::NotBootstrapped, "this agent is not bootstrapped")
-        .with_hint("arctic up --name NAME, on its host")
+        .with_hint("run `arctic up --name NAME` on the agent's host")
 }
 
 pub(super) fn missing_scope(wanted: Scope) -> Refused {

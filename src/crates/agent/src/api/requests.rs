@@ -84,7 +84,7 @@ const FALLBACKS: Rule<Vec<PeerId>> = Rule::new(
 pub(super) const DESCRIPTION: Rule<String> = Rule::new(
     |v| match string(v)? {
         text if text.len() > DESCRIPTION_MAX_BYTES => {
-            Err(not(&format!("a text of at most {DESCRIPTION_MAX_BYTES} bytes")))
+            Err(not(&format!("a string of at most {DESCRIPTION_MAX_BYTES} bytes")))
         }
         text => Ok(text.to_owned()),
     },
@@ -99,7 +99,7 @@ const SCOPES: Rule<ScopeSet> = Rule::new(
         let scopes = names.into_iter().map(str::parse).collect::<Result<_, arctic_core::model::UnknownScope>>();
         scopes.map(ScopeSet).map_err(|e| {
             let known = Scope::ALL.map(Scope::label).join(", ");
-            broken(Code::InvalidRequest, e).with_hint(format!("known: {known}"))
+            broken(Code::InvalidRequest, e).with_hint(format!("valid scopes: {known}"))
         })
     },
     || {

@@ -99,16 +99,22 @@ fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String
     let left = some(&|request, net| covers_among_others(request.source, request.dest, *net));
     let taken = some(&|request, net| request.dest.is_some_and(|dest| net.contains(&dest)));
     let left = Some(left).filter(|nets| !nets.is_empty()).map(|nets| {
-        format!("networks of the source peer itself are left alone: {nets}; to carry one as well, add a route for it")
+        format!(
+            "traffic to the source peer's local networks is not captured: {nets}; to capture one of them, add a \
+             route that names it"
+        )
     });
     let taken = Some(taken).filter(|nets| !nets.is_empty()).map(|nets| {
-        format!("the source peer is itself in {nets}: what the new routes name there is no longer reached directly")
+        format!(
+            "the source peer is attached to {nets}; addresses there that match the new routes are no longer \
+             reached directly"
+        )
     });
     left.into_iter().chain(taken).collect()
 }
 
 fn just_deleted() -> Refused {
-    not_found("service was just deleted")
+    not_found("the service was just deleted")
 }
 
 fn already_there(same: &Route) -> Refused {
@@ -131,11 +137,13 @@ fn append(
             return Err(already_there(same));
         }
         if body.routes.len() >= ROUTES_PER_SERVICE_MAX {
-            return Err(invalid(format!("a service has at most {ROUTES_PER_SERVICE_MAX} routes")));
+            return Err(invalid(format!(
+                "cannot add the routes, because a service can have at most {ROUTES_PER_SERVICE_MAX} routes"
+            )));
         }
         let id = body.next_route_id;
         let next =
-            id.checked_add(1).ok_or_else(|| invalid("this service has used up its route ids: make a new one"))?;
+            id.checked_add(1).ok_or_else(|| invalid("this service has used up its route ids; create a new service"))?;
         body.next_route_id = next;
         body.routes.push(Route {
             id,
@@ -285,10 +293,10 @@ mod tests {
         let networks = ["10.71.1.0/24", "10.70.0.0/24", "fd71:1::/64"].map(|net| net.parse().unwrap()).into();
         let told = |route: &str| warnings(&requests(&format!(r#"{{"routes":[{route}]}}"#)), &networks);
         let everything = told(r#"{"dest_cidr":"0.0.0.0/0"}"#);
-        assert!(everything[0].contains("left alone: 10.70.0.0/24, 10.71.1.0/24;"), "{everything:?}");
+        assert!(everything[0].contains("not captured: 10.70.0.0/24, 10.71.1.0/24;"), "{everything:?}");
         assert_eq!(told(r#"{"source_cidr":"10.9.0.0/16"}"#), everything);
         let named = told(r#"{"dest_cidr":"10.71.1.0/24"}"#);
-        assert!(named.len() == 1 && named[0].contains("itself in 10.71.1.0/24"), "{named:?}");
+        assert!(named.len() == 1 && named[0].contains("attached to 10.71.1.0/24"), "{named:?}");
         assert_eq!(told(r#"{"dest_cidr":"10.71.1.7/32"}"#), named);
         assert!(told(r#"{"dest_cidr":"10.71.2.0/24"}"#).is_empty());
     }

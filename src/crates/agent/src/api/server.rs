@@ -57,26 +57,30 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
         let (stream, source) = match accepted {
             Ok(accepted) => accepted,
             Err(e) => {
-                tracing::warn!(error = %e, "api connection was not accepted");
+                tracing::warn!(error = %e, "cannot accept an API connection");
                 tokio::time::sleep(ACCEPT_RETRY).await;
                 continue;
             }
         };
         let Some(slot) = slots.take(source.ip()) else {
-            tracing::debug!(%source, "api connection closed: {CONNECTIONS_MAX} other sources have one open");
+            tracing::debug!(%source, "rejected an API connection, because {CONNECTIONS_MAX} other source addresses each have one open");
             continue;
         };
         let connection = serve_connection(api.clone(), router.clone(), stream, source.ip(), shutdown.clone());
         connections.spawn(async move {
             if slot.run(connection).await.is_none() {
-                tracing::debug!(%source, "api connection closed to make room: its source has the most connections");
+                tracing::debug!(%source, "closed an API connection at the connection limit, because its source address had the most \
+                     connections");
             }
         });
     }
     drop(listener);
     connections.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        tracing::warn!("api requests still ran {} s after the stop and were cut off", DRAIN_TIMEOUT.as_secs());
+        tracing::warn!(
+            "aborted the API requests that were still running {} s after the shutdown began",
+            DRAIN_TIMEOUT.as_secs()
+        );
     }
 }
 
@@ -109,7 +113,7 @@ async fn serve_connection(
         }
     };
     if let Err(e) = ended {
-        tracing::debug!(%source, error = %e, "api connection ended");
+        tracing::debug!(%source, error = %e, "an API connection ended with an error");
     }
 }
 
@@ -143,7 +147,8 @@ async fn answer(
 fn router(api: &Arc<Api>) -> Router {
     let mut router = Router::new();
     for (endpoint, handler) in rows() {
-        let filter = MethodFilter::try_from(endpoint.method.clone()).expect("the table has usual methods only");
+        let filter =
+            MethodFilter::try_from(endpoint.method.clone()).expect("the endpoint table uses only standard methods");
         let (api, path, endpoint) = (api.clone(), endpoint.path, Arc::new(endpoint));
         let serve = move |params: Result<RawPathParams, RawPathParamsRejection>, request: Request<Body>| {
             dispatch(api.clone(), endpoint.clone(), handler, params, request)
@@ -161,14 +166,18 @@ async fn dispatch(
     request: Request<Body>,
 ) -> Response {
     let Ok(params) = params else {
-        return refusal(&not_found("no such object: the path is not UTF-8"), connected(&request).request_id);
+        return refusal(
+            &not_found("object not found: the request path is not valid UTF-8"),
+            connected(&request).request_id,
+        );
     };
     let params = params.iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
     admission::serve(api, endpoint, handler, params, request).await
 }
 
 async fn wrong_method(request: Request<Body>) -> Response {
-    let text = format!("{} does not take {}", super::answer::clip(request.uri().path()), request.method());
+    let text =
+        format!("{} does not support the method {}", super::answer::clip(request.uri().path()), request.method());
     refusal(&Refused::new(Code::MethodNotAllowed, text), connected(&request).request_id)
 }
 

@@ -51,7 +51,7 @@ impl UnprovenBodies {
             return reading.await;
         }
         let crowded = || {
-            Refused::new(Code::RateLimited, "too many large requests arrive at once; try again in 1 s")
+            Refused::new(Code::RateLimited, "too many large requests are arriving at the same time; try again in 1 s")
                 .with_details(json!({ RETRY_AFTER_S: 1 }))
         };
         self.0.take(source).ok_or_else(crowded)?.run(reading).await.ok_or_else(crowded)?
@@ -114,7 +114,9 @@ impl Claim {
         if request.verify(key, &self.signature) {
             Ok(())
         } else {
-            Err(unauthorized(format!("signature does not match the request, or was not made for {target}")))
+            Err(unauthorized(format!(
+                "the signature does not match the request, or the request was signed for a peer other than {target}"
+            )))
         }
     }
 

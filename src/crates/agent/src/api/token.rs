@@ -66,7 +66,8 @@ pub(super) fn verify(
     }
     let header = jsonwebtoken::decode_header(token).map_err(|_| forged())?;
     let issuer = issuer_of(&header).ok_or_else(forged)?;
-    let key = key_of(issuer)?.ok_or_else(|| unauthorized("token was issued by a peer not trusted here"))?;
+    let key =
+        key_of(issuer)?.ok_or_else(|| unauthorized("the token was issued by a peer that this agent does not trust"))?;
     let mut rules = Validation::new(Algorithm::EdDSA);
     rules.validate_exp = false;
     rules.set_required_spec_claims(&["iss", "sub", "aud", "exp"]);
@@ -74,16 +75,16 @@ pub(super) fn verify(
     rules.set_audience(audiences);
     let key = DecodingKey::from_ed_der(key.as_bytes());
     let verified = jsonwebtoken::decode::<Claims>(token, &key, &rules).map_err(|e| match e.kind() {
-        jsonwebtoken::errors::ErrorKind::InvalidAudience => unauthorized("token is for another cluster"),
+        jsonwebtoken::errors::ErrorKind::InvalidAudience => unauthorized("the token was issued for another cluster"),
         _ => forged(),
     });
     let claims = verified?.claims;
     let expires_at = UnixTime::from_secs(claims.exp);
     if expires_at.plus(LEEWAY) <= now {
-        return Err(Refused::new(Code::TokenExpired, format!("token expired at {expires_at}; ask for a new one")));
+        return Err(Refused::new(Code::TokenExpired, format!("the token expired at {expires_at}; request a new one")));
     }
     if expires_at > now.plus(TOKEN_LIFETIME + CLOCK_WINDOW) {
-        return Err(unauthorized("token outlives what a peer may issue, or the clocks of the peers differ"));
+        return Err(unauthorized("the token expires too far in the future; check that the clocks of the peers agree"));
     }
     Ok((canonical(&claims.sub).ok_or_else(forged)?, claims.scope.parse().map_err(|_| forged())?))
 }
@@ -108,7 +109,7 @@ fn canonical<I: std::str::FromStr + ToString>(text: &str) -> Option<I> {
 }
 
 fn forged() -> Refused {
-    unauthorized("token is not valid")
+    unauthorized("the token is not valid")
 }
 
 #[cfg(test)]
@@ -258,7 +259,7 @@ pub(super) mod tests {
         assert_eq!(f.verify(&token), Ok((f.client, ScopeSet::admin())));
         assert!(
             f.verify(&signed(&f.author.key, &f.header(), &f.claims())).is_ok(),
-            "the corpus starts from a good one"
+            "the token from which the forgeries are derived is valid"
         );
         let late = Forge { now: f.now.plus(TOKEN_LIFETIME + Duration::from_secs(29)), ..Forge::new() };
         assert!(late.verify(&token).is_ok());

@@ -30,7 +30,7 @@ pub(super) fn set_interface_conditions(status: &mut Status, desired: &Desired, w
             None => specs.iter().find(|spec| spec.service == service.id).and_then(|spec| spec.shortfall(worked)),
         };
         let about_it = worked.facts.contains_key(&service.id) || said.is_some();
-        let applied = || Condition::applied(by, "its interface is in the kernel", service.version, at);
+        let applied = || Condition::applied(by, "the service's interface is set up", service.version, at);
         let condition = said.map_or_else(applied, |skipped| skipped.condition(by, service.version, at));
         if about_it {
             status.set_condition(service.id, condition);
@@ -51,11 +51,15 @@ pub(super) fn set_conditions(
         let skipped = |by| compiled.skipped.get(&(id, by)).map(|s| s.condition(by, version, at));
         let applied = |by, message| Condition::applied(by, message, version, at);
         let tproxy = skipped(Reconciler::Tproxy);
-        status.set_condition(id, tproxy.unwrap_or_else(|| applied(Reconciler::Tproxy, "the engine carries it")));
+        status.set_condition(
+            id,
+            tproxy.unwrap_or_else(|| applied(Reconciler::Tproxy, "the TCP proxy carries this service")),
+        );
         let tunnelled = compiled.ruleset.tunnel.is_some() && compiled.forwarding.services.contains_key(&id);
         match skipped(Reconciler::Iptun) {
             Some(tunnel) => status.set_condition(id, tunnel),
-            None if tunnelled => status.set_condition(id, applied(Reconciler::Iptun, "the IP tunnel carries the rest")),
+            None if tunnelled => status
+                .set_condition(id, applied(Reconciler::Iptun, "the IP tunnel carries the service's non-TCP traffic")),
             None => status.drop_condition(id, Reconciler::Iptun),
         }
         if !compiled.outgoing.contains(&id) {
@@ -65,7 +69,7 @@ pub(super) fn set_conditions(
         let holds = |c: &Condition| c.observed_version == version && c.status == ConditionStatus::Applied;
         let condition = match (firewall, skipped(by)) {
             (_, Some(skipped)) => skipped,
-            (Ok(()), None) => applied(by, "its rules are in the kernel"),
+            (Ok(()), None) => applied(by, "the service's firewall rules are installed"),
             // The last good state stays, and it was of this version.
             (Err(_), None) if intact && status.condition(id, by).is_some_and(holds) => continue,
             (Err(reason), None) => Skipped::failed("KERNEL_REFUSED", reason).condition(by, version, at),

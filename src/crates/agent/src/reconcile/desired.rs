@@ -183,7 +183,11 @@ impl Source for StoreSource {
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         self.store.read(|v| v.marks()).unwrap_or_else(|e| {
-            log!(warn, Reconciler::Firewall, format_args!("services get new marks: {e}"));
+            log!(
+                warn,
+                Reconciler::Firewall,
+                format_args!("cannot read the saved fwmarks, so services will get new ones: {e}")
+            );
             BTreeMap::new()
         })
     }
@@ -304,7 +308,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
         let is_outgoing = outgoing.contains(&service.id);
         let unmarked = || {
             let lacks_mark = is_outgoing && marks.of(service.id).is_none();
-            lacks_mark.then(|| Skipped::failed("MARKS_EXHAUSTED", "FWMARK_MASK has no mark left for this service"))
+            lacks_mark
+                .then(|| Skipped::failed("MARKS_EXHAUSTED", "FWMARK_MASK has no free fwmark left for this service"))
         };
         match obstacle(desired, service).or_else(unmarked) {
             Some(reason) => {
@@ -319,14 +324,15 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     for service in carried.iter().filter(|s| outgoing.contains(&s.id)) {
         if desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down) {
             let is_only = service.body.fallback_peer_ids.is_empty();
-            let message = if is_only { "the target does not answer" } else { "none of the targets answers" };
+            let message =
+                if is_only { "the target peer is not responding" } else { "none of the target peers is responding" };
             let down = Skipped::failed(TARGET_UNREACHABLE, message);
             skipped.insert((service.id, Reconciler::Tproxy), down);
         }
     }
     if !desired.features.allows(IP_TUNNEL) {
         let tcp_only =
-            || lacks_feature(format!("the license does not include the feature {IP_TUNNEL}: only TCP is carried"));
+            || lacks_feature(format!("the license does not include the feature {IP_TUNNEL}, so only TCP is carried"));
         let without = carried.iter().filter(|s| outgoing.contains(&s.id));
         skipped.extend(without.map(|s| ((s.id, Reconciler::Iptun), tcp_only())));
     }
@@ -377,28 +383,37 @@ fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
     let is_outgoing = Some(body.source_peer_id) == desired.local;
     let other = if is_outgoing { body.target_peer_id } else { body.source_peer_id };
     if !desired.data_plane_runs {
-        return Some(Skipped::pending("LICENSE_SUSPENDED", "the license does not permit traffic"));
+        return Some(Skipped::pending(
+            "LICENSE_SUSPENDED",
+            "the license is suspended or missing, so no traffic is carried",
+        ));
     }
     if desired.contested {
-        return Some(Skipped::pending("IDENTITY_CONFLICT", "another live copy of this peer's identity exists"));
+        return Some(Skipped::pending(
+            "IDENTITY_CONFLICT",
+            "another running agent uses the same identity as this peer",
+        ));
     }
     if let Some(feature) = desired.features.missing_for(body) {
         return Some(lacks_feature(format!("the license does not include the feature {feature}")));
     }
     if body.transport_type != Transport::Tcp && body.fully_transparent {
-        return Some(Skipped::failed("TRANSPORT_UNAVAILABLE", "a fully transparent service needs transport tcp"));
+        return Some(Skipped::failed("TRANSPORT_UNAVAILABLE", "a fully transparent service needs the tcp transport"));
     }
     if body.fully_transparent && !body.requires_interface {
         return Some(Skipped::failed(
             "TRANSPARENT_UNAVAILABLE",
-            "transparent mode needs an interface and transport tcp",
+            "a fully transparent service needs its own interface and the tcp transport",
         ));
     }
     if Some(other) == desired.local {
-        return Some(Skipped::failed("SAME_PEER", "source and target are this peer"));
+        return Some(Skipped::failed("SAME_PEER", "this peer is both the source and the target of the service"));
     }
     if !desired.peers.contains_key(&other) {
-        return Some(Skipped::pending("PEER_UNKNOWN", format!("{other} is not a trusted peer with a known record")));
+        return Some(Skipped::pending(
+            "PEER_UNKNOWN",
+            format!("{other} is not a trusted peer, or its record has not reached this agent yet"),
+        ));
     }
     None
 }
@@ -457,7 +472,7 @@ pub(super) fn unheard(captures: &[Capture], intercept: Intercept) -> BTreeMap<Se
             None if Family::BOTH.into_iter().all(deaf) => "IPv4 or IPv6",
             _ => continue,
         };
-        let message = format!("the engine has no listener for {name}, so route {capture} captures nothing");
+        let message = format!("the TCP proxy has no listener for {name}, so route {capture} captures nothing");
         found.entry(capture.service).or_insert_with(|| Skipped::failed("ENGINE_UNAVAILABLE", message));
     }
     found

@@ -96,7 +96,8 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
         explanation.candidates.iter().any(is_guarded) && exclusion(&status.ruleset, &view(host), flow).is_none();
     let outcome = match explanation.outcome {
         CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_) if is_dropped => CaptureVerdict::NotCaptured(
-            "it is dropped, because a fail-closed service covers it and cannot carry it now".to_owned(),
+            "the traffic is dropped, because a fail-closed service covers it and cannot carry it at the moment"
+                .to_owned(),
         ),
         outcome => outcome,
     };
@@ -150,7 +151,9 @@ fn judge(
     let outcome = match (excluded, mark, carried) {
         (Some(why), ..) => CaptureVerdict::Excluded(why),
         (None, None, _) => match own {
-            Some(own) => CaptureVerdict::Excluded(format!("no route names {own}, a network of this host")),
+            Some(own) => CaptureVerdict::Excluded(format!(
+                "{own} is a local network of this host, and no route names it explicitly"
+            )),
             None => CaptureVerdict::NotCaptured("no route matches".to_owned()),
         },
         (None, Some(_), Err(why)) => CaptureVerdict::NotCaptured(why),
@@ -167,14 +170,14 @@ fn plane(ruleset: &Ruleset, flow: &FirstPacket) -> Result<Plane, String> {
     if flow.protocol != TCP {
         return match ruleset.tunnel {
             Some(_) => Ok(Plane::Iptun),
-            None => Err("no IP tunnel runs on this host: only TCP is carried".to_owned()),
+            None => Err("the IP tunnel is not running on this host, so only TCP is carried".to_owned()),
         };
     }
     if let Some(expression) = ruleset.tcp_lacks() {
-        return Err(format!("the kernel has no nftables expression `{}`: TCP is not captured", expression.text()));
+        return Err(format!("the kernel has no nftables expression `{}`, so TCP is not captured", expression.text()));
     }
     let family = Family::of(flow.dest);
-    let deaf = || format!("the engine has no listener for {}", family.name());
+    let deaf = || format!("the TCP proxy has no listener for {}", family.name());
     ruleset.intercept.of(family).map(|_| Plane::Tproxy).ok_or_else(deaf)
 }
 
@@ -182,7 +185,7 @@ fn plane(ruleset: &Ruleset, flow: &FirstPacket) -> Result<Plane, String> {
 fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<String> {
     let dest = flow.dest;
     if host.not_forwarded.contains(&dest) {
-        return Some(format!("{dest} is an address of this host, or a broadcast address of its networks"));
+        return Some(format!("{dest} is an address of this host, or the broadcast address of one of its networks"));
     }
     if let Some((net, what)) = special_networks().find(|(net, _)| net.contains(&dest)) {
         return Some(format!("{dest} is {what} ({net})"));
@@ -191,11 +194,11 @@ fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<S
     let set = if flow.protocol == TCP { TCP } else { UDP };
     let hits = |p: &arctic_host::kernel::PeerSocket| p.ip == dest && p.protocol == flow.protocol && p.port == port;
     if ruleset.peers.iter().filter(|p| p.protocol == set).any(hits) {
-        return Some(format!("{dest} port {port} is a port of a peer's agent"));
+        return Some(format!("{dest} port {port} is used by the agent of another peer"));
     }
     let bridge = flow.interface.as_ref().filter(|name| host.bridges.contains(*name));
     if let Some(bridge) = bridge.filter(|_| flow.protocol == TCP && ruleset.bridged.contains(&Family::of(dest))) {
-        return Some(format!("br_netfilter is on, which hides TCP that enters by bridge {bridge}"));
+        return Some(format!("br_netfilter is enabled, so TCP that arrives on bridge {bridge} cannot be captured"));
     }
     (flow.protocol == UDP && DHCP_PORTS.contains(&port)).then(|| "DHCP is never captured".to_owned())
 }
@@ -217,7 +220,7 @@ fn inactive(status: &Status, service: ServiceId) -> String {
     let conditions = status.conditions.get(&service).map_or(&[][..], Vec::as_slice);
     let obstacle = conditions.iter().find(|c| c.status != super::ConditionStatus::Applied);
     obstacle.map_or_else(
-        || "it has not been applied yet".to_owned(),
+        || "the service has not been applied yet".to_owned(),
         |c| format!("{}: {} ({})", c.reconciler.text(), c.message, c.reason),
     )
 }

@@ -102,8 +102,8 @@ impl Firewall {
 
 fn compare(owned: &Owned, tables: Fingerprint, policy: &PolicyRouting) -> Option<&'static str> {
     match owned.tables {
-        None => Some("tables are gone"),
-        Some(found) if found != tables => Some("tables were changed"),
+        None => Some("the nftables tables were deleted"),
+        Some(found) if found != tables => Some("the nftables tables were changed"),
         Some(_) if owned.policy != policy.items => Some("policy rules or routes were changed"),
         Some(_) => None,
     }

@@ -23,7 +23,7 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
             compiled.ruleset.tunnel = Some(Tunnel { device: device.clone(), index: *index });
             for (id, service) in &compiled.forwarding.services {
                 let at = [service.source, service.target].iter().find_map(|end| silent.get(end));
-                let unheard = |at| format!("no answer from {at}/udp: UDP and ICMP are being dropped");
+                let unheard = |at| format!("no response from {at}/udp, so UDP and ICMP are being dropped");
                 let skipped = at.map(|at| Skipped::failed(PEER_UNREACHABLE, unheard(at)));
                 compiled.skipped.extend(skipped.map(|skipped| ((*id, Reconciler::Iptun), skipped)));
             }

@@ -147,7 +147,7 @@ impl Lessee {
             match heard {
                 Heard::Frame(Ok(frame)) => {
                     if let Err(reason) = client.handle_frame(now, &frame, &mut self.rng) {
-                        log!(debug, Network, "a frame of DHCP was passed over", service = %self.service, %reason);
+                        log!(debug, Network, "ignored a DHCP frame", service = %self.service, %reason);
                     }
                 }
                 // The link is down or went away; after a pause it may be back, as another one.
@@ -166,7 +166,7 @@ impl Lessee {
         }
         client.handle_release(self.clock.mono(), &mut self.rng);
         if !send(&mut client, &mut port) {
-            log!(debug, Network, "the lease was not given back", service = %self.service);
+            log!(debug, Network, "cannot release the DHCP lease", service = %self.service);
         }
         self.publish(&client);
     }
@@ -201,7 +201,7 @@ fn send(client: &mut Client, port: &mut Option<Box<dyn FramePort>>) -> bool {
         match port.as_ref().map(|port| port.send(&frame)) {
             Some(Ok(())) => {}
             Some(Err(e)) => {
-                log!(debug, Network, "a frame of DHCP was not sent", error = %e);
+                log!(debug, Network, "cannot send a DHCP frame", error = %e);
                 *port = None;
                 all = false;
             }
@@ -237,6 +237,6 @@ mod tests {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(10 * PORT_RETRY, again).await.expect("it is looked at again");
+        timeout(10 * PORT_RETRY, again).await.expect("the link is retried");
     }
 }

@@ -45,7 +45,8 @@ pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
 }
 
 fn led_away(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
-    let cause = format!("policy rule `{rule}` of {} takes captured packets before Arctic's rules can", rule.owner());
+    let cause =
+        format!("policy rule `{rule}` of {} diverts captured packets before they reach Arctic's rules", rule.owner());
     let services: Vec<ServiceId> = compiled.ruleset.captures.iter().map(|capture| capture.service).collect();
     skip(compiled, services, Reconciler::Firewall, "POLICY_RULE_BEFORE", &cause);
     let ip = if rule.family == Family::V4 { "ip" } else { "ip -6" };
@@ -58,11 +59,11 @@ fn led_away(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
 pub fn lacking(expression: Expression) -> Finding {
     let loss = match expression {
         Expression::Socket | Expression::Tproxy => "TCP is not captured",
-        Expression::Masquerade => "what is not TCP does not leave here",
-        Expression::SourceNat => "what others masquerade may miss the routes that name its source",
+        Expression::Masquerade => "non-TCP traffic cannot be delivered from this host",
+        Expression::SourceNat => "traffic that other software masquerades may not match routes for its original source",
     };
     let module = format!("nft_{}", expression.text());
-    let cause = format!("the kernel has no nftables expression `{}` (module {module}): {loss}", expression.text());
+    let cause = format!("the kernel has no nftables expression `{}` (module {module}), so {loss}", expression.text());
     // The kernel loads modules on demand, so the module is more likely missing than not loaded.
     let fix =
         format!("Check whether `modprobe {module}` succeeds. If not, install the module or a kernel that has it.");
@@ -113,8 +114,8 @@ fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Findin
     };
     let settings: Vec<&str> = bridged.iter().map(setting).collect();
     let cause = format!(
-        "{}=1, as container engines and firewalls of virtual machines set it, hides TCP that enters by a bridge{names}: it \
-         is not captured and takes its plain way",
+        "TCP cannot be captured when it arrives on a bridge{names}: {}=1 is set, typically by a container \
+             engine or a virtual machine firewall, so that traffic is routed normally",
         settings.join("=1, "),
     );
     skip(compiled, hidden, Reconciler::Firewall, "HIDDEN_BY_BRIDGE", &cause);

@@ -34,13 +34,20 @@ impl InterfaceSpec {
     /// What is missing of the interface though nothing is wrong.
     pub(super) fn shortfall(&self, worked: &Worked) -> Option<Skipped> {
         let (reason, message) = match worked.facts.get(&self.service) {
-            None => ("NOT_CREATED", "its interface is not there yet"),
-            Some(_) if !self.up => ("NOT_CARRIED", "nothing may be carried: its interface is down"),
+            None => ("NOT_CREATED", "the service's interface has not been created yet"),
+            Some(_) if !self.up => (
+                "NOT_CARRIED",
+                "the service's interface is down, because this peer may not carry traffic at the moment",
+            ),
             Some(facts) if facts.ipv4.is_some() || facts.ipv6.is_some() => return None,
-            Some(_) if self.leases => ("NO_ADDRESS", "its interface has no address yet: no DHCP server has leased one"),
-            Some(_) => {
-                ("NO_ADDRESS", "its interface has no address yet: its network is asked whether somebody has that")
+            Some(_) if self.leases => {
+                ("NO_ADDRESS", "the service's interface has no address yet; waiting for a DHCP lease")
             }
+            Some(_) => (
+                "NO_ADDRESS",
+                "the service's interface has no address yet; checking that no other device uses the \
+                     requested address",
+            ),
         };
         Some(Skipped::pending(reason, message))
     }
@@ -128,18 +135,18 @@ fn wanted(
         let kind = link.kind.as_deref().unwrap_or("a device");
         return Err(Skipped::failed(
             "NAME_TAKEN",
-            format!("another device is named {name} already ({kind}): remove or rename it"),
+            format!("another device ({kind}) is already named {name}; remove or rename that device"),
         ));
     }
     for net in &spec.addresses {
         let own = |link: &Link| link.is_ours() || link.is_of(spec.service);
         let holds = |link: &&Link| !own(link) && link.addresses.iter().any(|held| held.addr() == net.addr());
         if let Some(link) = host.links.values().find(holds) {
-            let message = format!("{} is an address of {} already", net.addr(), link.name);
+            let message = format!("{} is already assigned to interface {}", net.addr(), link.name);
             return Err(Skipped::failed("ADDRESS_IN_USE", message));
         }
         if let Some(other) = taken.get(&host_net(net)) {
-            let message = format!("{} is the address of service {other} already", net.addr());
+            let message = format!("{} is already assigned to service {other}", net.addr());
             return Err(Skipped::failed("ADDRESS_IN_USE", message));
         }
     }
@@ -158,15 +165,15 @@ fn choose_parent<'a>(
     let ethernet = |link: &Link| link.mac.is_some() && !link.is_ours() && !link.is_of(spec.service);
     let suitable = |link: &Link| ethernet(link) && !link.wireless;
     let unfit = |link: &Link| match link.wireless {
-        true => "is a station of a Wi-Fi network, which delivers to its own MAC only",
-        false => "cannot carry a MACVLAN",
+        true => "is a Wi-Fi client, which receives frames only for its own MAC address",
+        false => "cannot be the parent of a MACVLAN interface",
     };
     if let Some(name) = parent {
         let (index, link) = host
             .links
             .iter()
             .find(|(_, link)| link.name == name)
-            .ok_or_else(|| format!("PARENT_INTERFACE={name} names no interface of this host"))?;
+            .ok_or_else(|| format!("PARENT_INTERFACE={name} is not an interface of this host"))?;
         return if suitable(link) {
             Ok((*index, link))
         } else {
@@ -190,12 +197,15 @@ fn choose_parent<'a>(
     let default = default_link.and_then(|index| Some((index, host.links.get(&index)?)));
     match default {
         Some((index, link)) if suitable(link) => Ok((index, link)),
-        Some((_, link)) => Err(format!("{}, where the default route leads, {}: {SET_IT}", link.name, unfit(link))),
-        None => Err(format!("no interface has a network of {}, and there is no default route: {SET_IT}", nets(spec))),
+        Some((_, link)) => Err(format!("{}, which has the default route, {}; {SET_IT}", link.name, unfit(link))),
+        None => Err(format!(
+            "no interface is on the same network as {}, and there is no default route; {SET_IT}",
+            nets(spec)
+        )),
     }
 }
 
-const SET_IT: &str = "set PARENT_INTERFACE";
+const SET_IT: &str = "set PARENT_INTERFACE to a suitable interface";
 
 fn nets(spec: &InterfaceSpec) -> String {
     let nets: Vec<String> = spec.addresses.iter().map(IpNet::to_string).collect();
@@ -269,7 +279,7 @@ impl Network {
         match kernel.set_host_settings(&settings).await {
             Ok(change) => {
                 worked.lines.extend(change.set.into_iter().map(|text| format!("set {text}")));
-                worked.lines.extend(change.restored.into_iter().map(|text| format!("put back {text}")));
+                worked.lines.extend(change.restored.into_iter().map(|text| format!("restored {text}")));
             }
             Err(e) => worked.failure = worked.failure.take().or(Some(e.to_string())),
         }
@@ -391,13 +401,14 @@ fn obstacle(
     };
     if let Some((address, mac)) = answer.held.first_key_value() {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
-        let cause = format!("{address} belongs to {mac} already, in the network of {parent}");
+        let cause = format!("{address} is already used by the device {mac} on the network of {parent}");
         let fix = format!("arctic services update {service} --desired-{family} ADDRESS/LENGTH");
         return Some(found("ADDRESS_IN_USE", "address.in_use", cause, fix));
     }
     if let Some(gateway) = answer.one_mac {
         let cause = format!(
-            "the network of {parent} delivers to one MAC only: {gateway} answers {parent}, and not the service's interface"
+            "the network of {parent} allows only one MAC address: {gateway} responds to {parent} but not to \
+                 the service's interface"
         );
         let fix = format!(
             "Check that the network of {parent} allows several MAC addresses (VMware: forged transmits, Hyper-V: MAC \
@@ -405,7 +416,8 @@ fn obstacle(
         );
         return Some(found("ONE_MAC_ONLY", "network.one_mac", cause, fix));
     }
-    let unknown = |e: &KernelError| format!("whether somebody has its address is not known yet: {e}");
+    let unknown =
+        |e: &KernelError| format!("cannot check yet whether another device uses the interface's address: {e}");
     answer.failure.as_ref().map(|e| (Skipped::pending("NO_ADDRESS", unknown(e)), None))
 }
 

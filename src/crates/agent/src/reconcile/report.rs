@@ -48,7 +48,7 @@ impl Report {
 
     pub fn failure(&mut self, reason: &str) {
         if self.status.failure.as_deref() != Some(reason) {
-            self.warn(&format!("failed, the last good state stays: {reason}"));
+            self.warn(&format!("failed, so the last good state stays in place: {reason}"));
             self.status.failure = Some(reason.to_owned());
         }
     }

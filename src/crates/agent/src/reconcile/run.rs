@@ -247,7 +247,7 @@ impl<S: Source> Reconcile<S> {
                     sleep(self.settings.pace.coalesce).await;
                     let now = *hints.borrow_and_update();
                     if now.put_back != seen.put_back {
-                        self.reports.firewall.repaired("tables are gone");
+                        self.reports.firewall.repaired("the nftables tables were deleted");
                         self.publish(|_| {});
                     }
                     let ours = (now.tables, now.policy) != (seen.tables, seen.policy);
@@ -309,8 +309,11 @@ impl<S: Source> Reconcile<S> {
         }
         match timeout(MARKS_KEPT_WITHIN, self.source.keep_marks(marks.clone())).await {
             Ok(Ok(())) => self.kept_marks = marks,
-            Ok(Err(e)) => self.reports.firewall.debug(&format!("the marks of services are not kept: {e}")),
-            Err(_) => self.reports.firewall.debug("the marks of services are not kept yet: the disk does not answer"),
+            Ok(Err(e)) => self.reports.firewall.debug(&format!("cannot save the fwmarks of services: {e}")),
+            Err(_) => self
+                .reports
+                .firewall
+                .debug("the fwmarks of services are not saved yet, because the disk write timed out"),
         }
     }
 
@@ -345,7 +348,8 @@ impl<S: Source> Reconcile<S> {
         };
         self.settings.findings.set("settings", change.refused.iter().map(read_only).collect());
         if !change.set.is_empty() {
-            let what = format!("settings of the host were changed, they are again {}", change.set.join(", "));
+            let what =
+                format!("another program changed the host's sysctl settings; restored {}", change.set.join(", "));
             self.reports.network.repaired(&what);
             self.publish(|_| {});
         }
@@ -377,17 +381,17 @@ impl<S: Source> Reconcile<S> {
 
     async fn stop(&mut self) {
         if self.settings.hands_over.is_cancelled() {
-            return self.reports.firewall.info("stopped, the next agent has the kernel state");
+            return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }
         let is_guarded = self.firewall.applied().is_some_and(|ruleset| !ruleset.guards.is_empty());
         if !self.settings.clear_on_stop {
-            self.reports.firewall.info("stopped, kernel state is kept");
+            self.reports.firewall.info("stopped; the kernel state was kept");
         } else if let Err(e) = self.firewall.clear(&*self.kernel).await {
             self.reports.firewall.failure(&e.to_string());
         } else if is_guarded {
             self.reports.firewall.info("stopped; fail-closed services drop their traffic until the agent runs again");
         } else {
-            self.reports.firewall.info("stopped, kernel state is removed");
+            self.reports.firewall.info("stopped; the kernel state was removed");
         }
         self.delete_flows(bindings::bound_to_tunnel(self.settings.mask)).await;
         if self.settings.clear_on_stop
@@ -398,11 +402,11 @@ impl<S: Source> Reconcile<S> {
         self.reports.iptun.info("stopped");
         if self.settings.clear_on_stop {
             match self.network.clear(&*self.kernel, &mut self.leases, &mut self.probes).await {
-                Ok(()) => self.reports.network.info("stopped, interfaces are removed"),
+                Ok(()) => self.reports.network.info("stopped; the service interfaces were removed"),
                 Err(e) => self.reports.network.failure(&e.to_string()),
             }
         } else {
-            self.reports.network.info("stopped, interfaces are kept");
+            self.reports.network.info("stopped; the service interfaces were kept");
         }
         publish(&self.settings.forwarding, &Forwarding::default());
         self.reports.tproxy.info("stopped");
@@ -410,8 +414,11 @@ impl<S: Source> Reconcile<S> {
 }
 
 fn read_only(setting: &HostSetting) -> Finding {
-    let cause =
-        format!("{} has to be {}, and may not be set from here", setting.key().replace('/', "."), setting.value());
+    let cause = format!(
+        "{} must be {}, but the agent is not allowed to change that setting",
+        setting.key().replace('/', "."),
+        setting.value()
+    );
     Finding::new(
         "setting.read_only",
         cause,

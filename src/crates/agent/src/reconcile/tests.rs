@@ -195,7 +195,7 @@ proptest! {
             }
         }
         prop_assert_eq!(steps.last(), Some(&FirewallStep::Tables(new.clone())));
-        prop_assert_eq!(plan(Some(&new), &new).len(), 2, "without a change: the policy is asked for, the tables are written");
+        prop_assert_eq!(plan(Some(&new), &new).len(), 2, "without a change, the plan still sets the policy and writes the tables");
     }
 
     #[test]
@@ -362,7 +362,7 @@ impl Running {
 
     async fn wait(&mut self, what: &str, good: impl Fn(&Status) -> bool) {
         let waited = timeout(Duration::from_secs(5), self.status.wait_for(good)).await;
-        waited.unwrap_or_else(|_| panic!("never: {what}")).expect("the loop runs");
+        waited.unwrap_or_else(|_| panic!("timed out waiting for: {what}")).expect("the loop is still running");
     }
 
     async fn in_sync(&mut self, with: &Desired) {
@@ -418,14 +418,14 @@ async fn a_mark_stays_with_its_service_when_the_agent_starts_anew_though_older_s
     let start = |first| Running::start_with(first, Duration::from_secs(60), true, kept.clone());
     let (older, used) = (outgoing(10, "10.1.0.0/16"), outgoing(11, "10.2.0.0/16"));
     let mut before = start(at_revision(1, vec![older, used.clone()]));
-    before.wait("both have a mark", |s| s.fwmarks.len() == 2).await;
+    before.wait("both services have a mark", |s| s.fwmarks.len() == 2).await;
     let mark = before.status.borrow().fwmarks[&used.id];
     before.set(&at_revision(2, vec![used.clone()]));
-    before.wait("the older one is gone", |s| s.fwmarks.len() == 1).await;
+    before.wait("the older service is removed", |s| s.fwmarks.len() == 1).await;
     before.stop.cancel();
     before.task.await.unwrap();
     let mut after = start(at_revision(2, vec![used.clone()]));
-    after.wait("it has a mark", |s| !s.fwmarks.is_empty()).await;
+    after.wait("the service has a mark", |s| !s.fwmarks.is_empty()).await;
     assert_eq!(after.status.borrow().fwmarks[&used.id], mark);
 }
 
@@ -439,7 +439,7 @@ async fn routes_exist_before_rules_and_rules_before_captures() {
     let route = at(|o| matches!(o, Operation::AddPolicy(arctic_host::kernel::PolicyItem::LocalDefault { .. })));
     let rule = at(|o| matches!(o, Operation::AddPolicy(arctic_host::kernel::PolicyItem::Rule { .. })));
     assert!(route < rule && rule < at(|o| *o == Operation::ReplaceTables));
-    assert!(running.forwarding.has_changed().unwrap(), "the engine knew it");
+    assert!(running.forwarding.has_changed().unwrap(), "the engines got the new configuration");
 }
 
 // accepts: 001-71, 001-80
@@ -542,7 +542,7 @@ async fn without_engines_there_are_base_tables_and_failed_conditions_until_they_
     let deaf = compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).ruleset;
     let owned = running.kernel.read_owned().await.unwrap();
     assert_eq!(owned.tables, Some(running.kernel.fingerprint(&deaf)));
-    assert!(owned.policy.is_empty(), "nothing is marked, so no mark needs a way");
+    assert!(owned.policy.is_empty(), "nothing is marked, so no policy routing is needed");
     for reconciler in [Reconciler::Firewall, Reconciler::Tproxy] {
         let (status, reason, _) = running.reason(10, reconciler).unwrap();
         assert_eq!((status, reason.as_str()), (ConditionStatus::Failed, "ENGINE_UNAVAILABLE"));
@@ -563,7 +563,7 @@ fn a_peer_that_does_not_answer_the_tunnel_is_named_with_address_and_port() {
     let state = TunnelState::Ready { device: "arctic-tun0".into(), index: 3, silent: silent_at };
     iptun::complete(&mut compiled, &desired, &state);
     let skipped = compiled.skipped.get(&(silent.id, Reconciler::Iptun)).unwrap();
-    assert_eq!(skipped.message, "no answer from 192.0.2.2:51840/udp: UDP and ICMP are being dropped");
+    assert_eq!(skipped.message, "no response from 192.0.2.2:51840/udp, so UDP and ICMP are being dropped");
     assert!(compiled.ruleset.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));
 }
 
@@ -579,7 +579,7 @@ async fn a_family_without_a_listener_needs_no_policy() {
         }
     })
     .await
-    .expect("the policy of IPv6 goes");
+    .expect("the IPv6 policy routing is removed");
     assert!(running.kernel.read_owned().await.unwrap().policy.iter().any(|i| i.family() == Family::V4));
 }
 
@@ -600,7 +600,7 @@ async fn liveness_is_fed_only_while_something_is_captured() {
         }
     })
     .await
-    .expect("fed again");
+    .expect("liveness is refreshed again");
 }
 
 #[tokio::test(start_paused = true)]
@@ -654,6 +654,6 @@ async fn any_sequence_of_faults_ends_in_sync() {
             }
         })
         .await
-        .unwrap_or_else(|_| panic!("seed {seed} never in sync"));
+        .unwrap_or_else(|_| panic!("seed {seed} never got in sync"));
     }
 }

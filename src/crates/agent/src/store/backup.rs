@@ -25,7 +25,7 @@ pub enum BackupError {
     Unreadable { path: PathBuf, source: std::io::Error },
     #[error("{path} is not a valid backup: {reason}")]
     Unsound { path: PathBuf, reason: String },
-    #[error("{path} exists")]
+    #[error("{path} already exists")]
     Exists { path: PathBuf },
     #[error("cannot write {path}")]
     Unwritable { path: PathBuf, source: std::io::Error },
@@ -95,7 +95,7 @@ impl Backup {
 
     pub fn open(path: &Path) -> Result<Self, BackupError> {
         let unsound = |reason: String| BackupError::Unsound { path: path.to_owned(), reason };
-        let foreign = || unsound("`arctic backup save` did not write it".into());
+        let foreign = || unsound("it was not written by `arctic backup save`".into());
         // SQLite's own errors for a missing or foreign file do not help an operator.
         let mut beginning = Vec::new();
         let length = Self::MAGIC.len() as u64;
@@ -112,8 +112,8 @@ impl Backup {
         }
         let found = content.query_row("SELECT identity, saved_at FROM backup", [], row).optional();
         let (identity, saved_at) =
-            found.map_err(|e| unsound(e.to_string()))?.ok_or_else(|| unsound("it is empty".into()))?;
-        let saved_at = saved_at.parse().map_err(|_| unsound(format!("its time is {saved_at}")))?;
+            found.map_err(|e| unsound(e.to_string()))?.ok_or_else(|| unsound("it contains no identity".into()))?;
+        let saved_at = saved_at.parse().map_err(|_| unsound(format!("its timestamp `{saved_at}` is malformed")))?;
         let files = host_files(&content).map_err(|e| unsound(e.to_string()))?;
         migrate::upgrade(&mut content, path)?;
         match integrity::check(&content) {

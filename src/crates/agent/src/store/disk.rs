@@ -54,8 +54,10 @@ impl Disk {
             && mode != "wal"
         {
             let path = self.path.display();
-            let cause =
-                format!("the file system of {path} takes no write-ahead log: reads and writes hold each other up");
+            let cause = format!(
+                "the file system of {path} does not support a write-ahead log, so database reads and writes \
+                     block each other"
+            );
             let fix = "Move the data directory to a local disk and set DATA_DIR to it.";
             self.findings.set("journal", vec![Finding::new("database.journal", cause, fix)]);
         }
@@ -142,15 +144,17 @@ impl Disk {
     fn finding(&self, failure: &StoreError) -> Option<Finding> {
         let (path, directory) = (self.path.display(), self.path.parent().unwrap_or(&self.path).display());
         if let StoreError::Locked = failure {
-            let cause = format!("another program holds {path} locked: changes are refused");
+            let cause = format!("another program has locked {path}, so changes cannot be saved");
             return Some(Finding::new(
                 "database.locked",
                 cause,
-                format!("Check which program it is: `fuser -v {path}`."),
+                format!("Find out which program it is with `fuser -v {path}`."),
             ));
         }
         let reason = failure.disk_refused()?;
-        let cause = format!("{path} cannot be written ({reason}): changes are refused, what is configured goes on");
+        let cause = format!(
+            "{path} cannot be written ({reason}), so changes cannot be saved; the existing configuration keeps working"
+        );
         let fix = format!("Check that the disk has free space and is mounted read-write: `df -h {directory}`.");
         Some(Finding::new("database.disk", cause, fix))
     }
@@ -214,7 +218,7 @@ mod tests {
         fs::create_dir(&obstacle).unwrap();
         let findings = Findings::default();
         let store = Store::open_telling(&killed, findings.clone()).unwrap();
-        assert_eq!(counted(&store), 7, "what stood in the log only is there");
+        assert_eq!(counted(&store), 7, "data that was only in the write-ahead log is served");
         assert!(matches!(count(&store, 8).await, Err(StoreError::Disk(_))));
         assert_eq!((counted(&store), found(&findings)), (7, vec!["database.disk"]));
         fs::remove_dir(&obstacle).unwrap();

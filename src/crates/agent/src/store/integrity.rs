@@ -151,8 +151,8 @@ mod tests {
             fs::write(&path, &bytes).unwrap();
             match content(&path) {
                 Err(StoreError::Damaged { kept, .. }) => {
-                    assert_eq!(fs::read(&kept).unwrap(), bytes, "what was found is kept as it was");
-                    assert!(!path.exists(), "and not served by a later start");
+                    assert_eq!(fs::read(&kept).unwrap(), bytes, "the damaged file is kept unchanged");
+                    assert!(!path.exists(), "a later start cannot serve the damaged file");
                     fs::remove_file(kept).unwrap();
                     detected += 1;
                 }
@@ -184,7 +184,7 @@ mod tests {
         rusqlite::Connection::open(&path).unwrap().execute(later, []).unwrap();
         let error = Store::open(&path).err().unwrap();
         assert!(matches!(error, StoreError::NewerFact { what: "cluster", .. }), "{error:?}");
-        assert!(path.exists(), "and stays for the version that wrote it");
+        assert!(path.exists(), "the file stays for the version that wrote it");
     }
 
     #[tokio::test]
@@ -197,6 +197,6 @@ mod tests {
         for part in ["arctic.db is damaged", "arctic.db.damaged-1", "bootstrap", "peer.key"] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert!(Store::open(&path).is_ok(), "the next start begins anew");
+        assert!(Store::open(&path).is_ok(), "the next start creates a new database");
     }
 }

@@ -202,7 +202,7 @@ pub(super) fn check_hashes(view: &View<'_>) -> Result<(), StoreError> {
     while let Some(row) = rows.next()? {
         let record = read_record(row)?;
         if record.head()?.hash != row.get::<_, [u8; 32]>(7)? {
-            return Err(StoreError::corrupt("record", format_args!("{:?} has another hash", record.key)));
+            return Err(StoreError::corrupt("record", format_args!("{:?} does not match its stored hash", record.key)));
         }
     }
     Ok(())

@@ -34,7 +34,7 @@ pub(super) fn length(path: &Path) -> u64 {
 /// Drops the log of another database than the one that is there.
 pub(super) fn drop_foreign(path: &Path) -> Result<(), StoreError> {
     if length(path) > 0 && is_foreign(path).unwrap_or(false) {
-        tracing::warn!(database = %path.display(), "another database was put in place: the log of the one before is dropped");
+        tracing::warn!(database = %path.display(), "the database file was replaced; deleting the write-ahead log of the previous database");
         remove_journals(path)?;
     }
     Ok(())
@@ -164,7 +164,7 @@ mod tests {
         assert!(!store.settle());
         drop(reader);
         assert!(store.settle());
-        assert!(length(&path) < 8192, "only its number is left");
+        assert!(length(&path) < 8192, "the log contains only the application id");
     }
 
     #[tokio::test]

@@ -47,7 +47,9 @@ fn open_sound(path: &Path) -> Result<Connection, StoreError> {
             drop(connection);
             Err(integrity::put_aside(path, reason))
         }
-        Err(Flaw::Unread(StoreError::Sql(source))) => Err(failed("cannot be read now, and stays where it is")(source)),
+        Err(Flaw::Unread(StoreError::Sql(source))) => {
+            Err(failed("cannot be read at the moment; the file was left in place")(source))
+        }
         Err(Flaw::Unread(e)) => Err(e),
     }
 }
@@ -99,7 +101,7 @@ fn schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreError> {
 /// Fails for a schema that a later version wrote.
 fn known_schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreError> {
     let found = schema_of(connection, path)?;
-    let known = u32::try_from(MIGRATIONS.len()).expect("a handful of migrations");
+    let known = u32::try_from(MIGRATIONS.len()).expect("the number of migrations fits in a u32");
     if found > known {
         return Err(StoreError::NewerSchema { path: path.to_owned(), found, known });
     }

@@ -36,8 +36,8 @@ use std::{
 use tokio::sync::watch;
 
 /// What an operator can do while a restored database is behind the cluster (operations.md §6).
-pub const BEHIND_HINT: &str = "Check that another member runs and can be reached. If none can, and nothing has changed \
-    since the backup, restore it again with --allow-changes.";
+pub const BEHIND_HINT: &str = "Check that another peer is running and reachable. If none is, and nothing has changed since the backup, \
+     restore the backup again with --allow-changes.";
 
 /// Counts commits of this process; starts at 0 with each open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -48,40 +48,45 @@ pub enum StoreError {
     #[error("database {path}: {action}")]
     Open { path: PathBuf, action: &'static str, source: rusqlite::Error },
     #[error(
-        "database {path} has schema {found}, newer than {known} of this version: run the version that wrote it, or put {path}.pre-{known} in its place, after deleting {path}-wal and {path}-shm"
+        "database {path} has schema version {found}, but this release supports only up to {known}; run the \
+             release that wrote it, or delete {path}-wal and {path}-shm and replace it with {path}.pre-{known}"
     )]
     NewerSchema { path: PathBuf, found: u32, known: u32 },
     #[error(
-        "database {path} is damaged ({reason}) and is not used; it is kept as {kept}: put a backup in place of {path}, or start the agent again and bootstrap it; its identity stays in peer.key, and its peers bring the cluster's state back"
+        "database {path} is damaged ({reason}) and was moved to {kept}; restore a backup to {path}, or start \
+             the agent again and bootstrap it; the agent's identity is still in peer.key, and its peers will \
+             send the cluster's state again"
     )]
     Damaged { path: PathBuf, kept: PathBuf, reason: String },
-    #[error("database files of {path}")]
+    #[error("cannot access the database file {path}")]
     Files { path: PathBuf, source: std::io::Error },
-    #[error("database commit: {0}")]
+    #[error("cannot commit to the database: {0}")]
     Commit(String),
-    #[error("database commit: another program holds the database")]
+    #[error("cannot commit to the database: another program has locked it")]
     Locked,
     /// The disk refused, as opposed to the database: full, or failing.
-    #[error("database commit: the disk refuses it: {0}")]
+    #[error("cannot commit to the database: the disk rejected the write: {0}")]
     Disk(String),
-    #[error("database query")]
+    #[error("a database query failed")]
     Sql(#[from] rusqlite::Error),
-    #[error("database holds a {what} that cannot be read: {text}")]
+    #[error("the database contains an unreadable {what}: {text}")]
     Corrupt { what: &'static str, text: String },
     #[error(
-        "database holds a {what} of a form that this version does not know ({text}): run the version that wrote it"
+        "the database contains a {what} in a format that this release does not know ({text}); run the \
+             release that wrote it"
     )]
     NewerFact { what: &'static str, text: String },
     #[error(transparent)]
     IdentityConflict(#[from] IdentityConflict),
     #[error(
-        "this host was restored from a backup of {saved_at} and has not caught up with a peer yet, so the change could overwrite newer ones"
+        "this host was restored from a backup of {saved_at} and has not caught up with a peer yet, so this \
+             change could overwrite newer changes"
     )]
     Behind { saved_at: UnixTime },
     /// Not yet, or not any more.
     #[error("agent is not bootstrapped")]
     NotAMember,
-    #[error("record to be stored")]
+    #[error("cannot store a record")]
     Record(#[from] arctic_core::wire::record::RecordError),
 }
 
@@ -141,13 +146,14 @@ impl From<StoreError> for Refused {
             return Refused::new(Code::Conflict, e.to_string()).with_hint(BEHIND_HINT);
         }
         if let StoreError::Locked = e {
-            let text = "the change was not saved, nothing has changed: another program holds the database";
-            return Refused::new(Code::Internal, text).with_hint("`fuser -v` on arctic.db names it; then try again");
+            let text = "the change was not saved, because another program has locked the database";
+            return Refused::new(Code::Internal, text)
+                .with_hint("run `fuser -v` on arctic.db to find the program, stop it, and try again");
         }
         let Some(reason) = e.disk_refused() else { return Refused::internal(e) };
-        tracing::error!(reason, "the disk refuses a write of the database");
-        Refused::new(Code::Internal, format!("the change was not saved, nothing has changed: {reason}"))
-            .with_hint("free space in the agent's DATA_DIR, or see to its disk; then try again")
+        tracing::error!(reason, "cannot write the database to disk");
+        Refused::new(Code::Internal, format!("the change was not saved, because the disk rejected the write: {reason}"))
+            .with_hint("free some space in the agent's DATA_DIR or repair its disk, and then try again")
     }
 }
 

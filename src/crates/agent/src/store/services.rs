@@ -102,7 +102,7 @@ mod tests {
             assert_eq!(wrote.await.is_err(), what == 1);
             let kept = store.read(|v| v.services()).map_err(|e: StoreError| e).unwrap();
             let again = store.read(|v| v.services()).map_err(|e: StoreError| e).unwrap();
-            assert!(Arc::ptr_eq(&kept, &again), "nothing was written between");
+            assert!(Arc::ptr_eq(&kept, &again), "nothing was written between the two reads");
             let fresh = Store::open(&path).unwrap().read(|v| v.services()).map_err(|e: StoreError| e).unwrap();
             assert_eq!(kept, fresh, "step {step}");
         }

@@ -61,7 +61,7 @@ async fn writes_at_once_all_stay_and_those_that_fail_undo_only_themselves() {
         })
         .collect();
     for task in tasks {
-        tokio::time::timeout(Duration::from_secs(60), task).await.expect("no write is left behind").unwrap();
+        tokio::time::timeout(Duration::from_secs(60), task).await.expect("every write finishes").unwrap();
     }
     assert_eq!(counted(&store), WRITES / 4 * 3);
 }

@@ -22,7 +22,8 @@ pub(super) fn document(endpoints: &[Endpoint]) -> Value {
         "info": {
             "title": "Arctic agent",
             "version": VERSION,
-            "description": "Every agent of a cluster serves this API. v1 only grows.",
+            "description": "Every agent in a cluster serves this API. Later releases only add to v1, so existing clients \
+                 keep working.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "paths": paths,
@@ -30,11 +31,12 @@ pub(super) fn document(endpoints: &[Endpoint]) -> Value {
             "schemas": schemas::all(),
             "securitySchemes": {
                 "token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT",
-                          "description": "Access token of POST /v1/oauth/token."},
+                          "description": "An access token from POST /v1/oauth/token."},
                 "recovery": {"type": "apiKey", "in": "header", "name": "X-Arctic-Recovery",
-                             "description": "Recovery token of the agent's host; admin for one request."},
+                             "description": "The recovery token from the agent's host. It grants the admin scope for the \
+                                  request that carries it."},
                 "peer": {"type": "apiKey", "in": "header", "name": "X-Arctic-Signature",
-                         "description": "Signature of a trusted peer over the request."},
+                         "description": "A trusted peer's signature of the request."},
             },
         },
     })
@@ -50,7 +52,7 @@ fn described(endpoint: &Endpoint) -> Value {
         "security": security(endpoint.access),
     });
     if let Access::Scoped(scope) | Access::ScopedOrForwarded(scope) = endpoint.access {
-        described["description"] = json!(format!("Needs the scope {scope}."));
+        described["description"] = json!(format!("Requires the scope {scope}."));
     }
     if let (Some(schema), Some(media)) = (endpoint.request, endpoint.media_type()) {
         described["requestBody"] = json!({"required": true, "content": {media: {"schema": refer(schema)}}});
@@ -71,23 +73,28 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     }
     let header = |name: &str, schema: Value, description: &str| json!({"name": name, "in": "header", "schema": schema, "description": description});
     if endpoint.is_versioned {
-        let text = "The version that is to be changed; refused with CONFLICT if there is a later one.";
+        let text =
+            "The version that you expect to change. The request fails with CONFLICT if the current version differs.";
         parameters.push(header("If-Match", json!({"type": "string", "pattern": "^(\"?[0-9]{1,18}\"?|\\*)$"}), text));
     }
     if endpoint.is_locked_out() {
-        let text = "The token of the cluster lock, while it is held.";
+        let text = "The token of the cluster lock. It is required while the lock is held.";
         parameters.push(header("X-Arctic-Lock", json!({"type": "string"}), text));
     }
     if endpoint.is_proxied() {
-        let text = "The peer that is to serve the request; the called one forwards it.";
+        let text = "The id of the peer that should serve the request. This agent proxies the request to that peer.";
         parameters.push(header("X-Arctic-Target-Peer", json!({"type": "string"}), text));
     }
     if endpoint.id == "listServices" {
-        let text = "`return=representation`: each service with its routes, not with their number.";
+        let text = "Send `return=representation` to get the routes of each service instead of only their count.";
         parameters.push(header("Prefer", json!({"type": "string"}), text));
     }
     if endpoint.streams {
-        parameters.push(header("Last-Event-ID", json!({"type": "string"}), "The last event that the listener has."));
+        parameters.push(header(
+            "Last-Event-ID",
+            json!({"type": "string"}),
+            "The id of the last event that the client received. The stream resumes after it.",
+        ));
     }
     parameters
 }
@@ -136,12 +143,12 @@ fn responses(endpoint: &Endpoint) -> Value {
 
 fn description(status: u16) -> &'static str {
     match status {
-        201 => "Made.",
-        204 => "Done; there is nothing to say.",
-        304 => "What the caller holds is still right.",
-        308 => "It is at `Location`.",
-        503 => "Not well.",
-        _ => "As asked.",
+        201 => "Created.",
+        204 => "Success. The response has no body.",
+        304 => "Not modified. The cached copy is still valid.",
+        308 => "Permanent redirect to the URL in `Location`.",
+        503 => "The agent is unhealthy or not ready.",
+        _ => "Success.",
     }
 }
 
@@ -185,7 +192,7 @@ mod tests {
     #[test]
     fn every_endpoint_is_described() {
         let ids: BTreeSet<&str> = endpoints().iter().map(|e| e.id).collect();
-        assert_eq!(ids.len(), endpoints().len(), "an operation id stands twice");
+        assert_eq!(ids.len(), endpoints().len(), "an operation id is used twice");
         for endpoint in endpoints() {
             let name = format!("{} {}", endpoint.method, endpoint.path);
             assert!(endpoint.summary.len() > 8 && endpoint.summary.ends_with('.'), "{name}");

@@ -20,32 +20,37 @@ use serde_json::{Value, json};
 /// One parameter of a query.
 pub(super) fn parameter(name: &str) -> Value {
     let (schema, description) = match name {
-        "dry_run" => (flag(), "Only validate; nothing changes."),
-        "wait" => (json!({"enum": ["applied"]}), "Answer once the reconcilers of both ends have applied the change."),
-        "timeout_s" => (whole(1, 120), "How long to wait; goes with wait=applied. 30 if left out."),
-        "is_local" => (flag(), "Only the agent itself, or only others."),
-        "requires_interface" => (flag(), "Only services with an interface, or only those without."),
-        "status" => (json!({"enum": PeerStatus::ALL}), "Only peers of this status."),
-        "source_peer_id" | "target_peer_id" => (id(), "Only services of this peer."),
-        "service_id" => (id(), "Only flows of this service."),
-        "state" => (json!({"enum": FlowState::ALL}), "Only flows that are open, that ended, or that were refused."),
-        "busiest" => (flag(), "Only open ones, the one that carries most at present first."),
-        "force" => (flag(), "Whoever holds it."),
-        "local" => (flag(), "Only the called agent."),
-        "id" => (text_of(64), "Only this one."),
+        "dry_run" => (flag(), "Validate the request without changing anything."),
+        "wait" => (
+            json!({"enum": ["applied"]}),
+            "Respond only after the source peer and the target peer have applied the change.",
+        ),
+        "timeout_s" => (whole(1, 120), "How many seconds to wait with wait=applied. The default is 30."),
+        "is_local" => (flag(), "If true, list only this agent. If false, list only the other peers."),
+        "requires_interface" => {
+            (flag(), "If true, list only services with their own interface. If false, list only those without one.")
+        }
+        "status" => (json!({"enum": PeerStatus::ALL}), "List only peers with this status."),
+        "source_peer_id" | "target_peer_id" => (id(), "List only services that have this peer at the named end."),
+        "service_id" => (id(), "List only flows of this service."),
+        "state" => (json!({"enum": FlowState::ALL}), "List only flows in this state."),
+        "busiest" => (flag(), "List only open flows, sorted by current throughput with the highest first."),
+        "force" => (flag(), "Release the lock even if someone else holds it."),
+        "local" => (flag(), "Apply the request only to this agent, not to the other peers."),
+        "id" => (text_of(64), "Confirm only the pending change with this id."),
         "type" => (
             json!({"type": "array", "minItems": 1, "items": {"enum": event_patterns()}}),
-            "Only events of this type, or family as peer.*; several between commas.",
+            "Send only events that match these comma-separated types or patterns, such as peer.*.",
         ),
-        "since" => (text_of(64), "Id of the last event that the listener has; 0: begin with all events that are kept."),
+        "since" => (text_of(64), "Resume after the event with this id. Use 0 to start with all retained events."),
         "level" => (
             one_of(["error", "warn", "info", "debug", "trace"]),
-            "The least that is told; that of the agent's log if left out.",
+            "The lowest log level to send. The default is the agent's own log level.",
         ),
-        "limit" => (whole(1, 10_000), "How many."),
-        "count" => (whole(1, 100), "How many questions by each way; 5 if left out."),
-        "verbose" => (flag(), "Has no effect: every check is always shown."),
-        "exclude" => (text_of(256), "Checks that are left out, between commas."),
+        "limit" => (whole(1, 10_000), "The maximum number of entries to return."),
+        "count" => (whole(1, 100), "The number of probes to send over each transport. The default is 5."),
+        "verbose" => (flag(), "This parameter has no effect, because every check is always shown."),
+        "exclude" => (text_of(256), "A comma-separated list of checks to skip."),
         _ => (text(), ""),
     };
     json!({"schema": schema, "description": description, "required": false, "explode": false})
@@ -220,10 +225,11 @@ fn confirm() -> Schemas {
 fn license() -> Schemas {
     Vec::from(fields! {
         LicenseState: LicenseStateView::schema(),
-        UpdateLicense: json!({"type": "object", "description": "A license document, bare or as `license`."}),
+        UpdateLicense: json!({"type": "object", "description": "A license document, either as the whole body or in the `license` field."}),
         Bootstrap: json!({
             "type": "object",
-            "description": "A license document, bare or as `license` beside the fields below, or an invitation.",
+            "description": "Either a license document as the whole body, or an object with the fields below that contains \
+                 `license` or `invitation`.",
             "properties": {"license": {"type": "object"}, "invitation": text(), "name": text(),
                 "description": (DESCRIPTION.schema)(), "endpoints": (ENDPOINTS.schema)()},
         }),

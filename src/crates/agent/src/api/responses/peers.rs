@@ -1,4 +1,4 @@
-//! Peers, invitations and admission.
+//! The response types for peers, invitations and admission.
 
 use super::view;
 use crate::api::schema::{list, one_of, refer};
@@ -10,46 +10,46 @@ use std::net::IpAddr;
 
 view! {
     pub struct PeerView => Peer {
-        /// Unique id; its name or a beginning will do as an argument
+        /// Unique id; commands also accept the peer's name or a prefix
         id: PeerId,
-        /// Name that the called agent gives the peer; other members may use another
+        /// Name that this agent uses for the peer; other peers may use a different name
         name: String,
-        /// Name that the peer gives itself
+        /// Name that the peer uses for itself
         self_name: Option<String>,
-        /// Whether it is the peer of the called agent
+        /// Whether the peer is the agent you are connected to
         is_local: bool,
-        /// discovered, handshaking, healthy, unhealthy or unreachable
+        /// Health of the peer: discovered, handshaking, healthy, unhealthy or unreachable
         status: PeerStatus,
-        /// Why it is not healthy, where that is known
+        /// Reason why the peer is not healthy, if known
         reason: Option<String>,
-        /// The first of its endpoints
+        /// First of the peer's endpoints
         address: Option<Endpoint>,
-        /// Addresses of its API, in the order they are tried
+        /// Addresses of the peer's API, in the order in which they are tried
         endpoints: Vec<Endpoint>,
-        /// How the called agent calls it: endpoint, reverse (by connections that the peer keeps open) or relay with a name
+        /// How this agent reaches the peer: endpoint (directly), reverse (reverse connection) or relay NAME
         reached_by: Option<String>,
-        /// Where it has taken connections of services from the called agent: transport, address and port
+        /// Transports, addresses and ports on which the peer has accepted service traffic from this agent
         services_at: Vec<String>,
-        /// Time of its last heartbeat
+        /// Time of the peer's last heartbeat
         last_seen: Option<UnixTime>,
-        /// Round trip of heartbeats in milliseconds
+        /// RTT of heartbeats in milliseconds
         rtt_ms: Option<f64>,
-        /// Version of its agent
+        /// Arctic version that the peer runs
         version: Option<String>,
-        /// Whether traffic to this peer is shaped, as the called agent does it
+        /// Whether this agent applies bandwidth limits to traffic that it sends to the peer
         qos_enabled: bool,
-        /// Who may call it: public or internal; decided on its own host
+        /// Whether the peer accepts operator requests (public) or not (internal); set on the peer's own host
         api_access: Option<ApiAccess>,
-        /// Id of its license
+        /// Id of the peer's license
         license_id: Option<LicenseId>,
-        /// State of its license
+        /// State of the peer's license
         license_state: Option<String>,
-        /// Ed25519 key of the peer, base64
+        /// Ed25519 public key of the peer, in base64
         public_key: PublicKey,
-        /// When it became known
+        /// Time when this agent first learned of the peer
         created_at: UnixTime,
         ;
-        /// What the operator should know of a peer that was just added
+        /// Warnings about a peer that was just added
         warnings: Vec<String>,
     }
 
@@ -57,7 +57,7 @@ view! {
         peers: Vec<PeerView> = list(refer("Peer")),
     }
 
-    /// A dry run has neither field.
+    /// A newly created invitation. In a dry run, both fields are null.
     pub struct NewInvitationView => NewInvitation {
         invitation: Option<String>,
         expires_at: Option<UnixTime>,

@@ -1,4 +1,4 @@
-//! Services, routes, flows, and what the response to a write adds to them.
+//! The response types for services, routes and flows, and the extra fields of a response to a write.
 
 use super::view;
 use crate::{
@@ -10,68 +10,68 @@ use ipnet::IpNet;
 
 view! {
     pub struct ServiceView => Service {
-        /// Unique id; its first 15 characters name its interface
+        /// Unique id; its first 15 characters are the name of the service's interface
         id: ServiceId,
-        /// Unique name, 1 to 63 of A-Z a-z 0-9 . _ -
+        /// Unique name of 1 to 63 characters from A-Z a-z 0-9 . _ -
         name: String,
-        /// Peer where the traffic enters; it owns the service
+        /// Peer that captures the traffic and owns the service
         source_peer_id: PeerId,
-        /// Its name
+        /// Name of the source peer
         source_peer_name: Option<String>,
-        /// Peer where the traffic leaves
+        /// Peer that delivers the traffic to its destination
         target_peer_id: PeerId,
-        /// Its name
+        /// Name of the target peer
         target_peer_name: Option<String>,
-        /// Peers that take its place while it does not answer, most preferred first
+        /// Peers that take over while the target peer is not responding, most preferred first
         fallback_peer_ids: Vec<PeerId>,
-        /// active: it carries what its routes take; inactive: a condition says why not
+        /// active if the service carries the traffic of its routes; otherwise inactive, and a condition says why
         state: ServiceState,
-        /// What carries TCP flows: tcp; kcp, over UDP, for long paths and those with loss; or auto, whichever serves the path
+        /// Transport for TCP flows: tcp, kcp (over UDP, for long or lossy paths) or auto (chosen for the path)
         transport_type: Transport,
-        /// What carries new ones now, as far as the called agent knows; but for auto it differs only with a failed condition
+        /// Transport that new flows use, as far as this agent knows; shows the current choice if auto is set
         effective_transport: Transport,
-        /// Limit in Mbit/s, 0 is unlimited
+        /// Bandwidth limit in Mbit/s; 0 means unlimited
         bandwidth_limit_mbps: u32,
-        /// Whether it has an interface of its own (MACVLAN)
+        /// Whether the service has its own MACVLAN interface
         requires_interface: bool,
-        /// Whether the destination sees the client's own address; TCP only
+        /// Whether the destination sees the client's own address (TCP only)
         fully_transparent: bool,
-        /// Whether its traffic is dropped, instead of using plain routing, while it is inactive or the agent is gone
+        /// Whether traffic is dropped rather than routed normally while the service is inactive or the agent is down
         fail_closed: bool,
-        /// IPv4 address of that interface with its prefix
+        /// Requested IPv4 address and prefix length for the service's interface
         desired_ipv4_cidr: Option<IpNet>,
-        /// IPv6 address of that interface with its prefix
+        /// Requested IPv6 address and prefix length for the service's interface
         desired_ipv6_cidr: Option<IpNet>,
-        /// Its interface
+        /// Name of the service's interface
         interface_name: Option<String>,
-        /// Hardware address of its interface
+        /// MAC address of the service's interface
         interface_mac: Option<String>,
-        /// IPv4 address that its interface has
+        /// Current IPv4 address of the service's interface
         interface_ipv4_cidr: Option<IpNet>,
-        /// IPv6 address that its interface has
+        /// Current IPv6 address of the service's interface
         interface_ipv6_cidr: Option<IpNet>,
-        /// Mark that its packets carry inside of the host
+        /// Firewall mark that the service's packets carry inside the host
         fwmark: Option<u32>,
-        /// Counts its changes; If-Match refuses a change of another version
+        /// Version that increases with each change; send it in If-Match to detect concurrent changes
         version: u64,
-        /// When it was created
+        /// Time when the service was created
         created_at: UnixTime,
-        /// When it was last changed
+        /// Time when the service was last changed
         updated_at: UnixTime,
-        /// What each reconciler made of it: applied, pending or failed, and why
+        /// Status of the service in each reconciler (applied, pending or failed), with the reason
         conditions: Vec<ConditionView>,
-        /// What the called agent saw of it; none where that agent is no end of it
+        /// Traffic counters on this agent; null if this agent is neither the source peer nor a target peer
         traffic: Option<TrafficView> = nullable(refer("Traffic")),
         ;
-        /// Their names
+        /// Names of the fallback peers
         fallback_peer_names: Vec<Option<String>>,
-        /// The target that new traffic goes to now, as the source knows it
+        /// Target peer that new flows currently go to, as known to the source peer
         current_target_peer_id: PeerId,
-        /// Why auto chose it
+        /// Reason why auto chose the current transport
         transport_reason: String,
-        /// How many routes it has
+        /// Number of routes in the service
         route_count: usize,
-        /// Its routes, most preferred first
+        /// Routes of the service, most preferred first
         routes: Vec<RouteView> = list(refer("Route")),
     }
 
@@ -79,7 +79,7 @@ view! {
         services: Vec<ServiceView>,
     }
 
-    /// What one reconciler made of a service.
+    /// The status of a service in one reconciler.
     pub struct ConditionView => Condition {
         reconciler: Reconciler = one_of(Reconciler::ALL.map(Reconciler::text)),
         status: ConditionStatus = one_of(ConditionStatus::ALL.map(ConditionStatus::text)),
@@ -90,17 +90,17 @@ view! {
     }
 
     pub struct RouteView => Route {
-        /// Number in its service, never used again
+        /// Number of the route within its service; never reused
         id: RouteId,
-        /// 0 to 65535; among equally specific routes the higher value wins
+        /// Priority from 0 to 65535; among equally specific routes, the higher value wins
         priority: u16,
-        /// Traffic from this network; none means any source
+        /// Source network that the route matches; null matches any source
         source_cidr: Option<IpNet>,
-        /// Traffic to this network; none means any destination
+        /// Destination network that the route matches; null matches any destination
         dest_cidr: Option<IpNet>,
-        /// Version of the service when it was last changed
+        /// Version of the service at the route's last change
         version: u64,
-        /// When it was added
+        /// Time when the route was added
         created_at: UnixTime,
     }
 
@@ -136,36 +136,36 @@ view! {
         notices: Vec<String>,
     }
 
-    /// Payload and connections of a service.
+    /// The payload and connection counters of a service.
     #[derive(Default)]
     pub struct TrafficView => Traffic {
-        /// Bytes to the target since the agent was started
+        /// Bytes sent towards the target peer since the agent started
         bytes_to_target: u64,
-        /// Bytes to the source
+        /// Bytes sent towards the source peer since the agent started
         bytes_to_source: u64,
-        /// Bits a second to the target, over the last seconds
+        /// Throughput towards the target peer in bit/s, over the last few seconds
         bps_to_target: u64,
-        /// Bits a second to the source
+        /// Throughput towards the source peer in bit/s, over the last few seconds
         bps_to_source: u64,
-        /// Connections that are open
+        /// Number of open connections
         connections: u64,
-        /// Connections that were opened since the agent was started
+        /// Number of connections opened since the agent started
         connections_total: u64,
-        /// Connections that were refused
+        /// Number of refused connections
         refused_total: u64,
-        /// Lost datagrams that were repaired where they arrive, if that is here
+        /// Number of lost datagrams that this agent recovered as the receiver
         repaired_total: u64,
     }
 
-    /// As little of a service as tells its traffic, for who asks each second.
+    /// A service reduced to its name, limit and traffic counters, for clients that poll every second.
     pub struct ServiceTrafficView => ServiceTraffic {
-        /// Its id
+        /// Id of the service
         id: ServiceId,
-        /// Its name
+        /// Name of the service
         name: String,
-        /// Limit in Mbit/s, 0 is unlimited
+        /// Bandwidth limit in Mbit/s; 0 means unlimited
         bandwidth_limit_mbps: u32,
-        /// What the called agent saw of it
+        /// Traffic counters of the service on this agent
         traffic: TrafficView = refer("Traffic"),
     }
 
@@ -174,41 +174,41 @@ view! {
     }
 
     pub struct FlowView => Flow {
-        /// Tells it from others
+        /// Unique id of the flow
         id: String,
-        /// Service that carries it
+        /// Service that carries the flow
         service_id: ServiceId,
-        /// Its name
+        /// Name of the service
         service_name: Option<String>,
-        /// Who opened it, as ADDRESS:PORT
+        /// Client that opened the flow, as ADDRESS:PORT
         client: String,
-        /// Where it leads, as ADDRESS:PORT; port 0 where its protocol has none
+        /// Destination of the flow, as ADDRESS:PORT; the port is 0 if the protocol has no ports
         destination: String,
-        /// tcp, udp, icmp, icmpv6, or a number
+        /// IP protocol: tcp, udp, icmp, icmpv6 or a protocol number
         protocol: String,
-        /// What carries it to the target peer: tcp, kcp, or the IP tunnel
+        /// How the flow is carried to the target peer: tcp, kcp or the IP tunnel
         carrier: FlowCarrier,
-        /// Peer where it leaves
+        /// Peer that delivers the flow to its destination
         target_peer_id: PeerId,
-        /// Its name
+        /// Name of the target peer
         target_peer_name: Option<String>,
-        /// open, ended, or refused
+        /// State of the flow: open, ended or refused
         state: FlowState,
-        /// Bytes of the client
+        /// Bytes sent by the client
         bytes_to_target: u64,
-        /// Bytes of the destination
+        /// Bytes sent by the destination
         bytes_to_source: u64,
-        /// Bits a second of the client, over the last seconds
+        /// Throughput from the client in bit/s, over the last few seconds
         bps_to_target: u64,
-        /// Bits a second of the destination
+        /// Throughput from the destination in bit/s, over the last few seconds
         bps_to_source: u64,
-        /// Round trip between the two peers, in ms
+        /// RTT between the source peer and the target peer, in milliseconds
         rtt_ms: Option<f64>,
-        /// When it was opened or refused
+        /// Time when the flow was opened or refused
         started_at: UnixTime,
-        /// When it ended
+        /// Time when the flow ended
         ended_at: Option<UnixTime>,
-        /// How it ended, or why it was refused
+        /// Reason why the flow ended or was refused
         reason: Option<String>,
     }
 

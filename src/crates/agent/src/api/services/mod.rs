@@ -117,9 +117,11 @@ fn check_mark_is_left(services: &[Service], source: PeerId, mask: MarkMask) -> R
     if services.iter().filter(|s| s.body.source_peer_id == source).count() < marks {
         return Ok(());
     }
-    let text = format!("the source host has no packet mark left: its FWMARK_MASK {mask} allows {marks} services");
+    let text = format!(
+        "the source peer has no free fwmark for another service: its FWMARK_MASK {mask} allows {marks} services"
+    );
     Err(Refused::new(Code::ServiceLimitExceeded, text)
-        .with_hint("put more routes into fewer services, or give FWMARK_MASK more bits on that host"))
+        .with_hint("combine the routes into fewer services, or give FWMARK_MASK more bits on that host"))
 }
 
 fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &str) -> Result<(), Refused> {
@@ -177,7 +179,7 @@ pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) ->
 pub(super) async fn to_source(r: &Request, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     if !r.node().store().read(|v| v.peer(source))?.is_some_and(|p| p.trusted) {
-        let text = format!("the source of service {} has left the cluster: it can only be deleted", service.id);
+        let text = format!("service {} can only be deleted, because its source peer has left the cluster", service.id);
         return Err(Refused::new(Code::Conflict, text));
     }
     let (answer, written) = forward::to_owner_of(r, source).await?;
@@ -251,8 +253,10 @@ pub(super) async fn delete(r: Request) -> ApiResult {
 /// The owner has left the cluster, so any peer deletes for it, on the word of an administrator (cluster.md §5).
 async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) -> Result<(), Refused> {
     if !r.caller.scopes().grants(Scope::Admin) {
-        let text =
-            format!("the source of service {} has left the cluster: deleting it needs the scope admin", service.id);
+        let text = format!(
+            "deleting service {} needs the admin scope, because its source peer has left the cluster",
+            service.id
+        );
         return Err(Refused::new(Code::Forbidden, text));
     }
     check_version(wanted, service.version)?;
@@ -270,13 +274,13 @@ async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) 
 pub(super) fn if_match(r: &Request) -> Result<Option<u64>, Refused> {
     let Some(value) = r.headers.get(IF_MATCH).filter(|value| *value != "*") else { return Ok(None) };
     let version = value.to_str().ok().and_then(|t| t.trim().trim_matches('"').parse().ok());
-    version.map(Some).ok_or_else(|| invalid("the header If-Match is not a version number"))
+    version.map(Some).ok_or_else(|| invalid("the If-Match header must be a version number"))
 }
 
 pub(super) fn check_version(wanted: Option<u64>, current: u64) -> Result<(), Refused> {
     match wanted {
         Some(wanted) if wanted != current => {
-            Err(Refused::new(Code::Conflict, format!("version {wanted} is stale: the current one is {current}")))
+            Err(Refused::new(Code::Conflict, format!("version {wanted} is stale; the current version is {current}")))
         }
         _ => Ok(()),
     }

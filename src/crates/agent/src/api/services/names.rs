@@ -44,7 +44,9 @@ pub(super) fn mint_id(services: &[Service], now: UnixTime, rng: &mut Rng) -> Res
         let at = now.plus(Duration::from_millis(n / ID_TRIES_PER_MS));
         ServiceId::mint(at, rng)
     });
-    tries.find(|id| !taken(id)).ok_or_else(|| Refused::new(Code::Internal, "no free service id was found; try again"))
+    tries
+        .find(|id| !taken(id))
+        .ok_or_else(|| Refused::new(Code::Internal, "cannot find an unused service id; try again"))
 }
 
 #[cfg(test)]

@@ -33,8 +33,8 @@ impl ServiceRequest {
 pub(super) fn read_change(body: &[u8]) -> Result<ServiceSettings, Refused> {
     let fields = Fields::parse(body)?;
     if let Some(end) = ServiceEnds::KEYS.iter().find(|end| fields.has(end)) {
-        return Err(invalid(format!("{end} of a service cannot be changed"))
-            .with_hint("delete the service and create another between the other peers"));
+        return Err(invalid(format!("the {end} of a service cannot be changed"))
+            .with_hint("delete the service and create a new one between the peers that you want"));
     }
     ServiceSettings::read(&fields.only(ServiceSettings::KEYS)?)
 }

@@ -74,7 +74,7 @@ impl Surroundings<'_> {
             Some(Choice { transport: Transport::Tcp, reason: reason.into(), unanswered: Duration::ZERO })
         };
         if body.fully_transparent {
-            return by_tcp("a transparent service goes by tcp");
+            return by_tcp("a fully transparent service always uses tcp");
         }
         if !self.entitlement.document.features().allows(KCP) {
             return by_tcp("the license does not include kcp");

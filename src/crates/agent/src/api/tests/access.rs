@@ -76,7 +76,7 @@ async fn raw(agent: &Agent, bytes: &[u8]) -> String {
     drop(stream.write_all(bytes).await);
     let mut answer = vec![0; 4096];
     let read = tokio::time::timeout(DEADLINE, stream.read(&mut answer)).await;
-    let length = read.expect("the agent answers or hangs up").unwrap_or(0);
+    let length = read.expect("the agent responds or closes the connection").unwrap_or(0);
     String::from_utf8_lossy(&answer[..length]).into_owned()
 }
 

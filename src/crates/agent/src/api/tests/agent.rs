@@ -172,7 +172,7 @@ impl Agent {
 
     /// Why a restart with a build that trusts `vendor` fails.
     pub(super) async fn refused_restart(&self, vendor: &SigningKey) -> StartError {
-        try_start(self.clock.clone(), self.dir.path(), 1, vendor, |_| {}).await.err().expect("no start")
+        try_start(self.clock.clone(), self.dir.path(), 1, vendor, |_| {}).await.err().expect("the agent must not start")
     }
 
     pub(super) fn data_dir(&self) -> &Path {

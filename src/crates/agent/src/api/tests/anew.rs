@@ -64,7 +64,7 @@ async fn what_gossip_had_yet_to_commit_does_not_get_into_the_new_cluster() {
     let refusing = "CREATE TRIGGER refused BEFORE INSERT ON records WHEN new.kind = 'cluster' \
                     BEGIN SELECT RAISE(ABORT, 'refused'); END";
     raw.execute_batch(refusing).unwrap();
-    assert_eq!(push(&agent, (old, 9), vec![record]).await, 500, "the machine has it, the store has not");
+    assert_eq!(push(&agent, (old, 9), vec![record]).await, 500, "gossip has the record, but the store does not");
     raw.execute_batch("DROP TRIGGER refused").unwrap();
     agent.caller.delete(&format!("/v1/peers/{old}")).await.expect(204);
 

@@ -50,7 +50,7 @@ async fn what_nobody_confirms_becomes_what_it_was() {
     let other = a.caller.post(PATH, json!({"within_s": 3600, "services": ["x"]})).await;
     assert_eq!(other.refusal(), (409, "CONFLICT"));
     let elsewhere = at(&a, &b, json!({"within_s": 3600, "services": ["x"]})).await;
-    assert_eq!(elsewhere.refusal(), (409, "CONFLICT"), "one for the cluster: {}", elsewhere.text);
+    assert_eq!(elsewhere.refusal(), (409, "CONFLICT"), "a cluster has only one pending change: {}", elsewhere.text);
     at(&a, &b, json!({"within_s": 3600, "services": ["x"], "id": id})).await.expect(201);
 
     a.caller.delete(&format!("{path}/routes/1")).await;
@@ -69,11 +69,11 @@ async fn what_nobody_confirms_becomes_what_it_was() {
     a.caller.post(PATH, json!({"within_s": 5, "services": ["fresh"], "id": id})).await.expect(201);
     until(same).await;
     let left = a.caller.get(PATH).await.expect(200);
-    assert_eq!(left["pending"].as_array().unwrap().len(), 1, "that of the other owner still runs: {left}");
+    assert_eq!(left["pending"].as_array().unwrap().len(), 1, "the other owner's change is still pending: {left}");
     until(|| services(&b).iter().any(|(_, body)| body.name == "changed")).await;
     let added = json!({"routes": [{"dest_cidr": "10.1.0.0/16"}]});
     let ids = a.caller.post(&format!("{path}/routes"), added).await.expect(201);
-    assert_eq!(ids["route_ids"], json!([2]), "ids are not used twice");
+    assert_eq!(ids["route_ids"], json!([2]), "route ids are not reused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -47,7 +47,7 @@ fn find<'a>(document: &'a Value, method: &Method, path: &str) -> Option<&'a Valu
 fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let pointer = reference.trim_start_matches('#');
-        return conforms(document, document.pointer(pointer).ok_or("a reference leads nowhere")?, value);
+        return conforms(document, document.pointer(pointer).ok_or("a reference does not resolve")?, value);
     }
     if let Some(any) = schema["anyOf"].as_array().filter(|_| schema["type"].is_null()) {
         let failures: Vec<String> = any.iter().filter_map(|s| conforms(document, s, value).err()).collect();
@@ -65,10 +65,10 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), Strin
         Some(other) => return Err(format!("schema has type {other}")),
     };
     if !is_type {
-        return Err(format!("{value} is no {}", schema["type"]));
+        return Err(format!("{value} is not of type {}", schema["type"]));
     }
     if schema["enum"].as_array().is_some_and(|words| !words.contains(value)) {
-        return Err(format!("{value} is none of {}", schema["enum"]));
+        return Err(format!("{value} is not one of {}", schema["enum"]));
     }
     if schema.get("const").is_some_and(|only| only != value) {
         return Err(format!("{value} is not {}", schema["const"]));

@@ -68,7 +68,11 @@ async fn a_credential_lives_until_it_is_revoked_and_its_tokens_no_longer() {
     assert_eq!(agent.caller.delete(&format!("{path}?dry_run=true")).await.expect(200), json!({"deleted": true}));
     client.get("/v1/services").await.expect(200);
     assert_eq!(agent.caller.delete(&path).await.expect(200), json!({"deleted": true}));
-    assert_eq!(client.get("/v1/services").await.refusal(), (401, "UNAUTHORIZED"), "its tokens die at once");
+    assert_eq!(
+        client.get("/v1/services").await.refusal(),
+        (401, "UNAUTHORIZED"),
+        "its tokens stop working immediately"
+    );
     let refused = agent.caller.form("/v1/oauth/token", &form_of(&made)).await;
     assert_eq!(refused.refusal(), (401, "UNAUTHORIZED"));
     assert!(find(&agent.caller.get("/v1/credentials").await.expect(200), id).is_none());
@@ -89,12 +93,12 @@ async fn nobody_gives_more_scopes_than_they_have() {
         assert_eq!(refused.refusal(), (403, "FORBIDDEN"), "{more}");
     }
     let same = clerk.post("/v1/credentials", json!({})).await.expect(201);
-    assert_eq!(same["scopes"], made["scopes"], "by default it gets what its maker has");
+    assert_eq!(same["scopes"], made["scopes"], "by default a credential gets its creator's scopes");
     clerk.post("/v1/credentials", json!({"scopes": ["services.read"]})).await.expect(201);
     let narrowed = agent.caller.token_for(&format!("{}&scope=credentials.write", form_of(&made))).await;
     let narrow = Caller { token: Some(narrowed), ..agent.caller.clone() };
     let refused = narrow.post("/v1/credentials", json!({"scopes": ["services.read"]})).await;
-    assert_eq!(refused.refusal(), (403, "FORBIDDEN"), "what the token was narrowed to counts");
+    assert_eq!(refused.refusal(), (403, "FORBIDDEN"), "the token's narrower scopes apply");
     // The shared credential is an administrator's.
     let rotate = clerk
         .send(Method::POST, ROTATE, &[("authorization", &format!("Bearer {}", clerk.token.as_deref().unwrap()))], "")
@@ -192,7 +196,11 @@ async fn a_credential_is_revoked_and_rotated_from_any_agent() {
 
     let shared = a.caller.get("/v1/cluster/credentials").await.expect(200);
     until(|| b.node.cluster_view().converged && a.node.cluster_view().converged).await;
-    assert_eq!(b.caller.get("/v1/cluster/credentials").await.expect(200), shared, "all members share one");
+    assert_eq!(
+        b.caller.get("/v1/cluster/credentials").await.expect(200),
+        shared,
+        "all peers share the same credential"
+    );
     let rotated = [&a.caller, &b.caller];
     for caller in rotated {
         let rotated = caller.post(ROTATE, json!({})).await.expect(200);

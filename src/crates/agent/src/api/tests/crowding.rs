@@ -57,7 +57,7 @@ impl Port {
 
 async fn status_of(stream: &mut DuplexStream) -> String {
     let mut line = [0; 12];
-    stream.read_exact(&mut line).await.expect("the connection was closed without an answer");
+    stream.read_exact(&mut line).await.expect("the connection was closed without a response");
     String::from_utf8_lossy(&line[9..]).into_owned()
 }
 
@@ -73,7 +73,7 @@ async fn an_address_that_holds_every_connection_locks_nobody_out() {
     for source in [PEER, STRANGER] {
         assert_eq!(status_of(&mut port.send(source, PROBE).await).await, "200", "{source}");
     }
-    assert_eq!(held[0].read(&mut [0]).await.unwrap(), 0, "the oldest connection made room");
+    assert_eq!(held[0].read(&mut [0]).await.unwrap(), 0, "the oldest connection was evicted");
 }
 
 #[tokio::test]
@@ -95,7 +95,7 @@ async fn an_address_that_stalls_large_bodies_does_not_block_those_of_a_peer() {
     }
     let mut answer = String::new();
     stalled[0].read_to_string(&mut answer).await.unwrap();
-    assert!(answer.contains("HTTP/1.1 429"), "the oldest body made room: {answer}");
+    assert!(answer.contains("HTTP/1.1 429"), "the oldest body was evicted: {answer}");
 }
 
 #[tokio::test]

@@ -159,7 +159,7 @@ async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_
             VERSION => Value::Null,
             _ => json!(format!("Upgrade the agent on this host to {version}.")),
         };
-        assert_eq!(check("version.skew")["fix"], expected, "the older one is upgraded");
+        assert_eq!(check("version.skew")["fix"], expected, "the fix upgrades the older agent");
         assert_eq!(check("gossip.convergence")["status"], "pass");
     }
 }
@@ -342,5 +342,5 @@ async fn an_unreachable_peer_is_tried_at_the_endpoint_that_gossip_tells_of() {
     let record = Record::sign(&away_key, away, kind::PEER, &away.to_string(), 1, body).unwrap();
     push(&agent.node, &agent.caller, (friend, &friend_key), record).await;
     let called = tokio::time::timeout(DEADLINE, listener.accept()).await;
-    called.expect("the new endpoint is called").unwrap();
+    called.expect("the agent connects to the new endpoint").unwrap();
 }

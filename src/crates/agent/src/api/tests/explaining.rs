@@ -50,7 +50,7 @@ async fn a_packet_is_told_its_service_and_every_other_route_why_not() {
     let expected = |list: [(u64, &str); 3]| list.map(|(id, reason)| (id, reason.to_owned())).to_vec();
     assert_eq!(reasons(&told), expected([(2, "WINS"), (1, "LESS_PREFERRED"), (3, "OTHER_FAMILY")]));
     let beaten = told["candidates"][1]["message"].as_str().unwrap();
-    assert_eq!(beaten, "route 2 of wide comes first: its source prefix is longer (rule 3)");
+    assert_eq!(beaten, "route 2 of wide takes precedence: its source prefix is longer (rule 3)");
 
     let wide = ask("10.2.0.1", "192.168.100.9", "tcp").await;
     assert_eq!(

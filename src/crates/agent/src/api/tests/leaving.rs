@@ -35,7 +35,7 @@ async fn an_administrator_takes_the_agent_out_and_gets_its_signed_word() {
     assert_eq!(agent.caller.get("/v1/cluster/identity").await.expect(200)["peer_id"], "");
     let (records, version) =
         agent.node.store().read::<_, StoreError>(|v| Ok((v.all_records()?, v.own_version()?))).unwrap();
-    assert_eq!((records, version), (vec![], said.version), "only what it counts is left");
+    assert_eq!((records, version), (vec![], said.version), "only the version counter remains");
     let mut agent = agent.restarted(|_| {}).await;
     assert_eq!(std::fs::read(agent.data_dir().join("peer.key")).unwrap(), key);
     let again = agent.caller.bootstrap(license(terms(1))).await;
@@ -119,7 +119,7 @@ async fn no_write_is_acknowledged_that_nobody_will_ever_hear_of() {
             acknowledged.push(format!("{} {}: {} {}", write.0, write.1, reply.status, reply.text));
         }
     }
-    assert!(acknowledged.is_empty(), "while it leaves: {acknowledged:#?}");
+    assert!(acknowledged.is_empty(), "while leaving: {acknowledged:#?}");
     assert_eq!(records(&agent), before);
 
     agent.node.store().write::<_, StoreError, _>(|tx| tx.clear_membership()).await.unwrap();

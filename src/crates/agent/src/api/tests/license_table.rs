@@ -223,21 +223,21 @@ fn every_endpoint_has_a_row_and_every_row_an_endpoint() {
     let served: BTreeSet<(String, String)> =
         endpoints().iter().map(|e| (e.method.to_string(), e.path.to_owned())).collect();
     let written: BTreeSet<(String, String)> = ROWS.iter().map(|r| (r.method.to_owned(), r.path.to_owned())).collect();
-    assert_eq!(written.len(), ROWS.len(), "a row stands twice");
+    assert_eq!(written.len(), ROWS.len(), "a row is listed twice");
     let missing: Vec<String> = served
         .difference(&written)
         .map(|(method, path)| {
             format!(
-                "{method} {path} has no row in ROWS of {}: add `row(\"{method}\", \"{path}\", …)` with its line of the \
-                 allow-lists in licensing.md §3 and the status it answers without a token, with an admin's, and with \
-                 the recovery token",
+                "{method} {path} has no row in ROWS of {}: add `row(\"{method}\", \"{path}\", …)` with its \
+                     allow-list from licensing.md §3 and its expected status without a token, with an admin token \
+                     and with the recovery token",
                 file!()
             )
         })
         .collect();
     assert!(missing.is_empty(), "{}", missing.join("\n"));
     let unserved: Vec<_> = written.difference(&served).collect();
-    assert!(unserved.is_empty(), "{unserved:?} have rows in ROWS of {} and are not served: take them out", file!());
+    assert!(unserved.is_empty(), "{unserved:?} have rows in ROWS of {} but are not served; remove those rows", file!());
 }
 
 // accepts: 003-10, 003-11, 003-12, 003-13, 003-14, 003-16

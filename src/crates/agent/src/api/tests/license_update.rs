@@ -57,7 +57,11 @@ async fn a_renewal_counts_at_once_and_keeps_the_cluster() {
         let own = agent.caller.get("/v1/peers?is_local=true").await.expect(200);
         assert_eq!(own["peers"][0]["license_id"], renewed.license_id.to_string());
         assert_eq!(own["peers"][0]["license_state"], "valid");
-        assert_eq!(agent.node.store().read(|v| v.own_version()).unwrap(), before + 1, "the peer record, once");
+        assert_eq!(
+            agent.node.store().read(|v| v.own_version()).unwrap(),
+            before + 1,
+            "the peer record is written once"
+        );
         let wish = json!({"target_peer_id": target(&agent, 9).await});
         let made = agent.caller.post("/v1/services", wish).await.expect(201);
         assert_eq!(made["state"], "active");
@@ -86,10 +90,10 @@ async fn what_is_no_renewal_is_refused_and_changes_nothing() {
     for (name, offered, code) in [
         ("forged", forged, "LICENSE_INVALID"),
         ("incomplete", incomplete, "LICENSE_INVALID"),
-        ("of another vendor", stranger.as_value().clone(), "LICENSE_INVALID"),
-        ("of another customer", license(other), "LICENSE_MISMATCH"),
-        ("past its grace", license(past_grace), "LICENSE_EXPIRED"),
-        ("of the future", license(future), "LICENSE_INVALID"),
+        ("from another vendor", stranger.as_value().clone(), "LICENSE_INVALID"),
+        ("for another customer", license(other), "LICENSE_MISMATCH"),
+        ("past its grace period", license(past_grace), "LICENSE_EXPIRED"),
+        ("issued in the future", license(future), "LICENSE_INVALID"),
     ] {
         for body in [offered.clone(), json!({ "license": offered })] {
             let refused = agent.caller.put("/v1/license", body).await;
@@ -296,7 +300,7 @@ async fn a_peer_is_renewed_through_another() {
     let answer = a.caller.send(Method::PUT, "/v1/license", &headers, body).await.expect(200);
     assert_eq!(answer["license"]["license_id"], renewed.license_id.to_string());
     assert_eq!(b.node.entitlement().unwrap().document.license_id(), renewed.license_id);
-    assert_eq!(a.node.entitlement().unwrap().document.license_id(), before, "each agent is updated for itself");
+    assert_eq!(a.node.entitlement().unwrap().document.license_id(), before, "each agent has its own license");
 }
 
 // accepts: 003-09
@@ -316,7 +320,7 @@ async fn every_state_is_resumed_after_a_restart_whatever_the_clock_says() {
         assert_eq!(agent.node.entitlement().unwrap().state, state);
         agent.clock.set_unix(START.minus(20 * 365 * DAY));
         let agent = agent.restarted(|_| {}).await;
-        assert_eq!(agent.node.entitlement().unwrap().state, state, "a clock turned back gains nothing");
+        assert_eq!(agent.node.entitlement().unwrap().state, state, "setting the clock back has no effect");
         assert!(!agent.node.entitlement().unwrap().clock_suspect);
     }
 }
@@ -332,7 +336,7 @@ async fn a_restart_resets_neither_the_doubt_nor_the_mark_nor_the_day_of_the_warn
     let agent = agent.restarted(|_| {}).await;
     agent.node.tick_license().await;
     agent.node.persist_license_clock().await;
-    assert_eq!(kept(&agent)["warned_at"], warned, "not yet a day ago");
+    assert_eq!(kept(&agent)["warned_at"], warned, "the last warning was less than a day ago");
     agent.clock.advance(DAY / 2);
     agent.node.tick_license().await;
     assert_ne!(kept(&agent)["warned_at"], warned);
@@ -340,7 +344,11 @@ async fn a_restart_resets_neither_the_doubt_nor_the_mark_nor_the_day_of_the_warn
     let mark = kept(&agent)["mark"].clone();
     agent.clock.jump(100 * DAY);
     agent.node.tick_license().await;
-    assert_eq!(agent.node.entitlement().unwrap().state, State::ReadOnly, "no worse while in doubt");
+    assert_eq!(
+        agent.node.entitlement().unwrap().state,
+        State::ReadOnly,
+        "the state stops at read-only while the clock is suspect"
+    );
     let mut agent = agent;
     for hours in [0, 8, 8] {
         agent.clock.advance(hours * DAY / 24);

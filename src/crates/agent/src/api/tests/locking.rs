@@ -47,7 +47,7 @@ async fn a_held_lock_keeps_writes_out_unless_they_carry_its_token() {
     for (method, path) in [(Method::POST, "/v1/services"), (Method::POST, "/v1/peers"), (Method::DELETE, "/v1/peers/x")]
     {
         let refused = with_token(caller, method.clone(), path, "sec_other", "{").await;
-        assert_eq!(refused.refusal(), (409, "CLUSTER_LOCKED"), "{method} {path}: lock comes before body");
+        assert_eq!(refused.refusal(), (409, "CLUSTER_LOCKED"), "{method} {path}: the lock is checked before the body");
         for part in ["london", "compose apply"] {
             assert!(refused.error().contains(part), "{}", refused.text);
         }
@@ -66,9 +66,9 @@ async fn a_held_lock_keeps_writes_out_unless_they_carry_its_token() {
     agent.clock.advance(Duration::from_secs(50));
     caller.post(PATH, json!({ "token": token })).await.expect(200);
     agent.clock.advance(Duration::from_secs(50));
-    assert_eq!(caller.post("/v1/services", json!({})).await.refusal(), (409, "CLUSTER_LOCKED"), "it was renewed");
+    assert_eq!(caller.post("/v1/services", json!({})).await.refusal(), (409, "CLUSTER_LOCKED"), "the lock was renewed");
     agent.clock.advance(Duration::from_secs(10));
-    assert_eq!(caller.post("/v1/services", json!({})).await.refusal(), (400, "MISSING_FIELD"), "it expires by itself");
+    assert_eq!(caller.post("/v1/services", json!({})).await.refusal(), (400, "MISSING_FIELD"), "the lock has expired");
     assert_eq!(caller.post(PATH, json!({ "token": token })).await.refusal(), (409, "CONFLICT"));
     assert_eq!(caller.delete(PATH).await.expect(200), json!({"cleared": null}));
 
@@ -153,13 +153,13 @@ async fn a_lock_record_is_renewed_and_withdrawn_only_as_what_it_was_judged_to_be
     let write = agent.node.store().write(move |tx| tx.delete_own(&by, kind::LOCK, LEASE_ID).map(drop));
     write.await.map_err(|e: StoreError| e).unwrap();
     let renewed = agent.caller.post(PATH, json!({ "token": token })).await;
-    assert_eq!((renewed.refusal(), held().deleted), ((409, "CONFLICT"), true), "it was withdrawn");
+    assert_eq!((renewed.refusal(), held().deleted), ((409, "CONFLICT"), true), "the lease was withdrawn");
 
     take(&agent.caller).await;
     let write = agent.node.store().write(move |tx| tx.put_own(&author, kind::LOCK, LEASE_ID, &lease).map(drop));
     write.await.map_err(|e: StoreError| e).unwrap();
     agent.caller.delete(PATH).await.expect(200);
-    assert!(!held().deleted, "that is another lease");
+    assert!(!held().deleted, "a different lease is not released");
 }
 
 /// Its peer has died a moment ago and counts as healthy still, so the claim waits for it.
@@ -203,7 +203,7 @@ async fn init_names_the_cluster_and_makes_a_new_one_only_by_force_and_alone() {
     assert_ne!(made["cluster_id"], there["cluster_id"]);
     let own = a.id();
     let records = a.node.store().read(|v| v.all_records()).unwrap();
-    assert!(records.iter().all(|r| r.key.owner == own), "nothing foreign is left");
+    assert!(records.iter().all(|r| r.key.owner == own), "no record of another peer remains");
     assert_eq!(a.node.store().read(|v| v.cluster()).unwrap().unwrap().cluster_id.to_string(), made["cluster_id"]);
     // A token of the old cluster is for another one; the credential is not.
     assert_eq!(a.caller.get("/v1/services").await.refusal(), (401, "UNAUTHORIZED"));

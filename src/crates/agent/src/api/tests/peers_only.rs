@@ -133,7 +133,7 @@ async fn large_bodies_of_unproven_senders_are_few() {
         });
     }
     for _ in 0..4 {
-        let answer = tokio::time::timeout(DEADLINE, calls.join_next()).await.expect("four calls are refused");
+        let answer = tokio::time::timeout(DEADLINE, calls.join_next()).await.expect("four requests are rejected");
         assert_eq!(answer.unwrap().unwrap(), "HTTP/1.1 429");
     }
     let more = tokio::time::timeout(Duration::from_millis(200), calls.join_next()).await;
@@ -223,7 +223,7 @@ async fn writes_for_another_source_go_to_that_peer() {
     assert!(b.node.store().read(|v| v.service(id)).unwrap().is_some());
     assert_eq!(a.caller.post("/v1/services", wish).await.refusal(), (409, "ALREADY_EXISTS"));
 
-    assert!(a.node.store().read(|v| v.service(id)).unwrap().is_some(), "its caller reads what it wrote");
+    assert!(a.node.store().read(|v| v.service(id)).unwrap().is_some(), "the caller can read its own write");
     let routes = format!("/v1/services/{id}/routes");
     let added = a.caller.post(&routes, json!({"routes": [{"dest_cidr": "10.0.0.0/8"}]})).await.expect(201);
     assert_eq!(added, json!({"route_ids": [1], "count": 1}));
@@ -232,7 +232,7 @@ async fn writes_for_another_source_go_to_that_peer() {
     let bearer = format!("Bearer {}", a.caller.token.clone().unwrap());
     let stale = [("if-match", "99999"), ("authorization", bearer.as_str())];
     let refused = a.caller.send(Method::DELETE, &format!("/v1/services/{id}"), &stale, "").await;
-    assert_eq!(refused.refusal(), (409, "CONFLICT"), "the owner sees the condition");
+    assert_eq!(refused.refusal(), (409, "CONFLICT"), "the owner checks If-Match");
     assert_eq!(a.caller.delete(&format!("{routes}/1")).await.status, 204);
     assert_eq!(a.caller.get(&routes).await.expect(200), json!({ "routes": [] }));
 
@@ -259,11 +259,11 @@ async fn a_forwarded_write_waits_for_the_very_version_that_was_written() {
     let wait = held_here(&agent.node, owner.id, &written);
     tokio::pin!(wait);
     let mut is_over = async || std::future::poll_fn(|cx| Poll::Ready(wait.as_mut().poll(cx).is_ready())).await;
-    assert!(!is_over().await, "nothing has come");
+    assert!(!is_over().await, "no record has arrived yet");
     record(kind::STATUS, "svc_1", 9, json!({})).await;
     record(kind::SERVICE, "svc_2", 8, json!({})).await;
     record(kind::SERVICE, "svc_1", 6, json!({})).await;
-    assert!(!is_over().await, "newer records of the owner, but not this one");
+    assert!(!is_over().await, "newer records of the owner do not end the wait");
     record(kind::SERVICE, "svc_1", 7, json!({})).await;
     assert!(is_over().await);
 }
@@ -338,5 +338,5 @@ pub(super) async fn until(mut done: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, waited).await.expect("it never came true");
+    tokio::time::timeout(DEADLINE, waited).await.expect("timed out waiting for the condition");
 }

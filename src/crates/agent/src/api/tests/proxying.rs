@@ -64,7 +64,7 @@ async fn the_first_peer_brings_the_answer_of_the_named_one_unchanged() {
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
     let of_b = format!("{path}?dry_run=true");
     let stale = through_with(&a, &b_id, (Method::DELETE, &of_b), &[("if-match", "99999")], Value::Null).await;
-    assert_eq!(stale.refusal(), (409, "CONFLICT"), "query and condition travel");
+    assert_eq!(stale.refusal(), (409, "CONFLICT"), "the query and If-Match are proxied");
     let refused = through(&a, &b_id, Method::POST, "/v1/services", json!({})).await;
     assert_eq!(refused.refusal(), (400, "MISSING_FIELD"));
     assert_eq!(refused.body["request_id"], refused.headers["x-request-id"].to_str().unwrap());
@@ -86,7 +86,7 @@ async fn a_request_travels_one_hop_and_only_where_it_may() {
     assert_eq!(get("tokyo", &[]).await.refusal(), (400, "INVALID_REQUEST"));
     let rescue = get(&b_id, &[RESCUE]).await;
     assert_eq!(rescue.refusal(), (403, "FORBIDDEN"));
-    assert!(rescue.error().contains("own agent"), "{}", rescue.text);
+    assert!(rescue.error().contains("only on the agent that created it"), "{}", rescue.text);
     assert_eq!(get(&a_id, &[RESCUE]).await.status, 200);
     let headers = [("x-arctic-target-peer", b_id.as_str())];
     for path in ["/v1/services", "/livez"] {
@@ -132,7 +132,7 @@ async fn every_operator_endpoint_is_proxied_and_nothing_else() {
         assert_eq!(reply.headers.contains_key("x-arctic-via"), operators || probes, "{name}: {}", reply.text);
         if !operators && !probes {
             assert_eq!(reply.status, 400, "{name}: {}", reply.text);
-            assert!(reply.error().contains("not proxied"), "{name}: {}", reply.text);
+            assert!(reply.error().contains("cannot be proxied"), "{name}: {}", reply.text);
         }
     }
 }

@@ -65,7 +65,7 @@ async fn settings_of_a_start_are_published_in_the_peer_record() {
     };
     let (before, _, version) = own(&agent);
     let agent = agent.restarted(|_| {}).await;
-    assert_eq!(own(&agent).2, version, "nothing changed, nothing is published");
+    assert_eq!(own(&agent).2, version, "nothing is published if nothing changed");
     let elsewhere: Endpoint = "198.51.100.7:8080".parse().unwrap();
     let advertised = elsewhere.clone();
     let agent = agent
@@ -94,7 +94,7 @@ async fn a_clock_in_doubt_is_persisted_at_once() {
     let start = agent.clock.unix();
     agent.clock.advance(Duration::from_secs(60));
     agent.node.tick_license().await;
-    assert_eq!((kept().mark, kept().lead), marked(start), "a quiet hour writes nothing");
+    assert_eq!((kept().mark, kept().lead), marked(start), "a normal tick within the hour writes nothing");
     agent.clock.jump(Duration::from_secs(3 * 86_400));
     agent.node.tick_license().await;
     assert!(kept().lead.is_some());

@@ -40,7 +40,7 @@ async fn an_update_of_a_service_changes_what_it_names() {
         assert!(updated["version"].as_u64() > made["version"].as_u64());
     }
     let before = agent.caller.get(&path).await.expect(200);
-    assert_eq!(agent.caller.put(&path, json!({})).await.expect(200), before, "nothing is written for nothing");
+    assert_eq!(agent.caller.put(&path, json!({})).await.expect(200), before, "an empty update writes nothing");
     let same = json!({"name": before["name"], "bandwidth_limit_mbps": 0});
     assert_eq!(agent.caller.put(&path, same).await.expect(200), before);
 
@@ -157,7 +157,11 @@ async fn an_update_of_a_peer_is_of_name_and_qos_only() {
     assert_eq!(agent.caller.put(&path, both).await.expect(200), dry);
     assert_eq!(agent.caller.get(&path).await.expect(200), dry);
     let named = agent.caller.put(&path, json!({"name": "prod"})).await.expect(200);
-    assert_eq!((&named["name"], &named["qos_enabled"]), (&json!("prod"), &json!(false)), "what is left out stays");
+    assert_eq!(
+        (&named["name"], &named["qos_enabled"]),
+        (&json!("prod"), &json!(false)),
+        "omitted fields are unchanged"
+    );
     let shaped = agent.caller.put(&path, json!({"qos_enabled": true})).await.expect(200);
     assert_eq!((&shaped["name"], &shaped["qos_enabled"]), (&json!("prod"), &json!(true)));
     for field in before.as_object().unwrap().keys().filter(|f| !["name", "qos_enabled"].contains(&f.as_str())) {

@@ -33,7 +33,7 @@ impl Listener {
 
     async fn line(&mut self) -> Option<String> {
         let next = tokio::time::timeout(DEADLINE, self.lines.next_line());
-        next.await.expect("nothing came").ok().flatten()
+        next.await.expect("timed out waiting for a line").ok().flatten()
     }
 
     /// The next event; none at the end of the stream.
@@ -114,12 +114,12 @@ async fn what_happens_is_told_at_every_agent_and_a_stream_resumes_without_a_gap(
     while place["id"] == "" {
         place["id"] = json!(quiet.line().await.unwrap().strip_prefix("id: ").unwrap_or_default());
     }
-    assert_eq!(quiet.line().await.unwrap(), ": live", "who got no event can resume as well");
+    assert_eq!(quiet.line().await.unwrap(), ": live", "a client that got no event can also resume");
     let mut later = Listener::open(&a.caller, "", &[("Last-Event-ID", place["id"].as_str().unwrap())]).await;
     a.caller.post("/v1/credentials", json!({})).await.expect(201);
     assert_eq!(number(&later.next().await.unwrap()), number(&place) + 1);
     let mut lost = Listener::open(&a.caller, "?type=agent.*", &[("Last-Event-ID", "00000000-7")]).await;
-    assert_eq!(lost.next().await.unwrap()["type"], "events.lost", "of another start");
+    assert_eq!(lost.next().await.unwrap()["type"], "events.lost", "the id is from another agent run");
     assert_eq!(lost.next().await.unwrap()["type"], "agent.started");
     let mut peers = Listener::open(&a.caller, "?type=peer.*&since=0", &[]).await;
     assert_eq!(peers.next().await.unwrap()["type"], "peer.added");

@@ -45,7 +45,7 @@ impl<S: Source> Reconcile<S> {
         let mut desired = match self.source.desired() {
             Ok(desired) => desired,
             Err(e) => {
-                let reason = format!("reading the store: {e}");
+                let reason = format!("cannot read the database: {e}");
                 self.finish(started, None, [Err(reason.as_str()); 4], intact);
                 return false;
             }
@@ -189,13 +189,13 @@ impl<S: Source> Reconcile<S> {
         report.skipped(skipped_by(compiled, Reconciler::Iptun));
         let Ok(change @ (TunnelChange::Applied | TunnelChange::Repaired)) = change else { return };
         if *change == TunnelChange::Repaired {
-            report.repaired("the device of the tunnel was gone");
+            report.repaired("the IP tunnel's device was deleted");
         }
         let took = self.clock.mono().saturating_since(started).as_millis();
         let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
         let revision = compiled.forwarding.revision;
         let way = match &compiled.ruleset.tunnel {
-            Some(tunnel) => format!("by {}", tunnel.device),
+            Some(tunnel) => format!("via {}", tunnel.device),
             None => "without a device".to_owned(),
         };
         report.info(&format!(

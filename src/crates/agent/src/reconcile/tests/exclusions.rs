@@ -57,13 +57,13 @@ fn exclusions_win_over_every_route() {
     }
     let (opening, connection_mark) = (false, Some(MarkMask::default().service(1)));
     let later = Packet { opening, connection_mark, ..captured.clone() };
-    assert!(matches!(verdict(&later), Verdict::Captured { .. }), "of a captured connection");
+    assert!(matches!(verdict(&later), Verdict::Captured { .. }), "a later packet of a captured connection");
     let established = Packet { transparent_socket: true, ..entered(captured.clone()) };
     assert_eq!(verdict(&Packet { opening: false, reply: true, ..established.clone() }), Verdict::Diverted);
-    assert!(matches!(verdict(&established), Verdict::Captured { .. }), "a new connection where an old one rests");
+    assert!(matches!(verdict(&established), Verdict::Captured { .. }), "a new connection that matches an old socket");
     let (opening, reply) = (false, true);
     let from_elsewhere = entered(Packet { opening, reply, connection_mark, ..captured.clone() });
-    assert_eq!(verdict(&from_elsewhere), Verdict::Dropped, "the engine answers a captured connection");
+    assert_eq!(verdict(&from_elsewhere), Verdict::Dropped, "only the engine may reply on a captured connection");
     host.alive = false;
     assert!(matches!(classify(&tables, &captured, &host), Verdict::Excluded(_)), "without liveness");
 }
@@ -134,7 +134,7 @@ fn a_route_for_everything_leaves_the_networks_of_the_host_alone_unless_a_route_n
         ..packet("10.8.0.1", "10.1.2.7")
     };
     let deaf = classify(&compiled.ruleset.tables(), &later, &HostView { listener_v4: false, ..view() });
-    assert_eq!(deaf, Verdict::Dropped, "what was captured does not go on in clear");
+    assert_eq!(deaf, Verdict::Dropped, "a captured connection must not continue unencrypted");
 }
 
 #[test]
@@ -145,5 +145,5 @@ fn without_a_listener_a_forwarded_packet_is_plain() {
     assert_eq!(verdict, Verdict::Plain);
     let later = Packet { opening: false, connection_mark: Some(MarkMask::default().service(1)), ..packet };
     let verdict = classify(&tables, &later, &HostView { listener_v4: false, ..view() });
-    assert_eq!(verdict, Verdict::Dropped, "what was captured does not go on in clear");
+    assert_eq!(verdict, Verdict::Dropped, "a captured connection must not continue unencrypted");
 }

@@ -50,7 +50,7 @@ async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
         let (compiled, findings) = beside(&kernel, found, vec![outgoing(10, "10.1.0.0/16"), incoming(11)]).await;
         assert_eq!(reasons(&compiled), conditions, "{lacking:?}");
         assert!(findings[0].fix.contains(&format!("`modprobe nft_{}`", lacking.text())));
-        kernel.replace_tables(&compiled.ruleset).await.expect("nothing else needs it");
+        kernel.replace_tables(&compiled.ruleset).await.expect("the remaining rules do not use the missing expression");
         let is_captured = |protocol| {
             let packet = Packet { protocol, ..packet("192.0.2.9", "10.1.0.1") };
             matches!(kernel.classify(&packet, &view()), Verdict::Captured { .. })
@@ -66,7 +66,7 @@ async fn our_rules_go_before_those_of_others_and_a_rule_that_leaves_no_room_is_n
     running.in_sync(&first).await;
     for (others, place) in [(vec![rule(9999)], 9998), (vec![rule(9999), rule(9990)], 9989), (vec![], 10_000)] {
         running.kernel.set_neighbours(Neighbours { rules: others, ..Neighbours::default() });
-        running.wait("the place", |s| s.ruleset.place == place).await;
+        running.wait("the new rule priority", |s| s.ruleset.place == place).await;
         let ruleset = Ruleset { place, ..compiled(&first).ruleset };
         let owned = running.kernel.read_owned().await.unwrap();
         assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);

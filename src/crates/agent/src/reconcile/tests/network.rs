@@ -64,7 +64,7 @@ fn the_parent_is_the_named_one_else_that_with_the_network_else_that_of_the_defau
     ]);
     let plan = |addresses: &[&str], default, named| plan_interfaces(&[spec(1, addresses)], &host, default, named);
     assert_eq!(parent_of(&plan(&["10.5.9.9/16"], Some(2), None)), Some(3));
-    assert_eq!(parent_of(&plan(&["10.5.7.9/24"], Some(2), None)), Some(4), "the longest network");
+    assert_eq!(parent_of(&plan(&["10.5.7.9/24"], Some(2), None)), Some(4), "the longest prefix wins");
     assert_eq!(parent_of(&plan(&["fd05::9/64"], Some(2), None)), Some(3));
     assert_eq!(parent_of(&plan(&["172.16.0.1/24"], Some(2), None)), Some(2));
     assert_eq!(parent_of(&plan(&[], Some(2), None)), Some(2));
@@ -87,7 +87,7 @@ fn a_macvlan_on_a_macvlan_is_on_the_link_below_and_none_is_on_a_station_of_a_wif
         let wanted = plan_interfaces(&specs, &host(&[(2, parent.clone())]), None, None).wanted[&service_id(1)].clone();
         assert_eq!((wanted.parent, wanted.carrier), (2, parent.parent));
         let there = host(&[(2, parent), (7, made(&wanted))]);
-        assert_eq!(plan_interfaces(&specs, &there, None, None).steps, [], "it stays as it is");
+        assert_eq!(plan_interfaces(&specs, &there, None, None).steps, [], "the existing interface is unchanged");
     }
     let wlan0 = host(&[(2, Link { wireless: true, ..ethernet("wlan0", &["192.0.2.2/24"]) })]);
     for named in [None, Some("wlan0")] {
@@ -104,7 +104,7 @@ fn foreign_devices_and_addresses_are_left_alone() {
     let taken = host(&[eth0.clone(), (3, Link { kind: Some("dummy".into()), ..ethernet(&name, &[]) })]);
     let plan = plan_interfaces(&[spec(1, &[]), spec(2, &["192.0.2.9/24"])], &taken, Some(2), None);
     assert_eq!(reasons(&plan), ["NAME_TAKEN"]);
-    assert_eq!(plan.steps.len(), 1, "one that cannot be made does not hold up the other");
+    assert_eq!(plan.steps.len(), 1, "an interface that cannot be created does not block the other");
 
     let twice = [spec(1, &["192.0.2.9/24"]), spec(2, &["192.0.2.9/16"]), spec(3, &["192.0.2.2/24"])];
     let plan = plan_interfaces(&twice, &host(&[eth0]), None, None);
@@ -169,7 +169,7 @@ async fn an_interface_comes_with_its_service_and_goes_with_it() {
     let mut running = with_eth0(at_revision(1, vec![service.clone()]));
     running.wait("the interface", |s| s.interfaces.contains_key(&service.id) && is_ready(&s.network)).await;
     running
-        .wait("its condition", |s| {
+        .wait("the applied condition", |s| {
             s.condition(service.id, Reconciler::Network).is_some_and(|c| c.status == ConditionStatus::Applied)
         })
         .await;
@@ -205,7 +205,7 @@ async fn an_address_that_somebody_has_is_left_to_them() {
     assert!(found[0].id == "address.in_use" && found[0].cause.contains("02:00:00:00:00:09"), "{found:?}");
 
     running.set(&at_revision(2, vec![with_interface(10, Some("192.0.2.10/24"))]));
-    running.wait("another one", has_reason(&service, "APPLIED")).await;
+    running.wait("the new address", has_reason(&service, "APPLIED")).await;
     assert_eq!(running.status.borrow().interfaces[&service.id].ipv4, net("192.0.2.10/24"));
     assert!(running.findings.all().is_empty());
 }
@@ -230,11 +230,11 @@ async fn networks_of_the_host_are_left_alone_as_they_come_and_go() {
     let own = |s: &Status| s.ruleset.own_networks.iter().map(IpNet::to_string).collect::<Vec<_>>();
     running.wait("the route", |s| s.ruleset.captures.len() == 1).await;
     running.kernel.set_link(2, Some(ethernet("eth0", &["10.71.1.1/24", "fd71::1/64"])));
-    running.wait("its network", |s| own(s) == ["10.71.1.0/24"]).await;
+    running.wait("the link's network", |s| own(s) == ["10.71.1.0/24"]).await;
     // A gateway may be in none of them.
     let gateway = Some("172.31.1.1".parse().unwrap());
     running.kernel.set_default_route(Some(DefaultRoute { link: 2, gateway }));
-    running.wait("its gateway", |s| own(s) == ["10.71.1.0/24", "172.31.1.1/32"]).await;
+    running.wait("the gateway", |s| own(s) == ["10.71.1.0/24", "172.31.1.1/32"]).await;
     running.kernel.set_link(2, None);
     running.wait("none", |s| own(s) == ["172.31.1.1/32"]).await;
     assert_eq!(running.forwarding.borrow().own_networks, running.status.borrow().ruleset.own_networks);
@@ -261,7 +261,7 @@ async fn a_missing_parent_is_said_and_looked_for_at_each_change_of_links() {
     let mut running = Running::new(at_revision(1, vec![service.clone(), outgoing(11, "10.9.0.0/16")]));
     running.wait("skipped", |s| s.condition(service.id, Reconciler::Network).is_some()).await;
     assert_eq!(running.reason(10, Reconciler::Network).unwrap().1, "NO_PARENT");
-    running.wait("the rest", |s| is_ready(&s.network) && s.applied_revision == 1).await;
+    running.wait("the other service", |s| is_ready(&s.network) && s.applied_revision == 1).await;
     assert_eq!(running.reason(11, Reconciler::Firewall).unwrap().0, ConditionStatus::Applied);
     running.kernel.set_link(2, Some(ethernet("eth0", &["192.0.2.2/24"])));
     running.wait("the interface", |s| s.interfaces.contains_key(&service.id)).await;
