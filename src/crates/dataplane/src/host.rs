@@ -24,7 +24,7 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
     match sockets::local_addresses() {
         Ok(local) => local.contains(&ip.to_canonical()),
         Err(e) => {
-            tracing::warn!("cannot list the addresses of this host, so {ip} counts as one: {e}");
+            tracing::warn!("cannot list this host's addresses, so {ip} is treated as a local address: {e}");
             true
         }
     }

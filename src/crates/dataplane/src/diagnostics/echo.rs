@@ -62,7 +62,10 @@ impl Prober {
     }
 
     async fn connect_tcp(&self, peer: PeerId, path: &PeerPath) -> Result<TlsStream, EchoError> {
-        let target = self.pools.passing(peer, path).ok_or_else(|| EchoError::Silent("no TLS for it".to_owned()))?;
+        let target = self
+            .pools
+            .passing(peer, path)
+            .ok_or_else(|| EchoError::Silent("cannot create a TLS configuration for the peer".to_owned()))?;
         target.dial_for_flow().await.map_err(|e| EchoError::Silent(e.to_string()))
     }
 
@@ -93,8 +96,8 @@ impl Prober {
         let asked = self.tunnel.try_send((peer, answer)).is_ok();
         match timeout(self.connect_timeout, answered).await {
             Ok(Ok(echo)) => Ok(echo),
-            Err(_) if asked => Err(EchoError::Silent("no answer".to_owned())),
-            _ => Err(EchoError::Off("the IP tunnel does not run")),
+            Err(_) if asked => Err(EchoError::Silent("no response".to_owned())),
+            _ => Err(EchoError::Off("the IP tunnel is not running")),
         }
     }
 }
@@ -120,7 +123,7 @@ async fn exchange<S: Carrier>(carrier: &mut S, header: &[u8]) -> Result<Duration
     compat::check_probe_reply(reply)?;
     match reply {
         Err(StreamRefusal::ForbiddenDestination) => Ok(asked_at.elapsed()),
-        answered => Err(EchoError::Silent(format!("an answer that does not fit: {answered:?}"))),
+        answered => Err(EchoError::Silent(format!("unexpected response to the probe: {answered:?}"))),
     }
 }
 

@@ -44,13 +44,13 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(3);
 pub enum EngineError {
     #[error("cannot listen for captured connections on {addr}")]
     Intercept { addr: SocketAddr, source: io::Error },
-    #[error("port {port}/tcp for other engines cannot be bound: free it, or set TPROXY_PORT")]
+    #[error("port {port}/tcp for peer traffic cannot be bound; free it, or set TPROXY_PORT to another port")]
     Listen { port: u16, source: io::Error },
-    #[error("port {port}/udp for other engines cannot be bound: free it, or set KCP_PORT")]
+    #[error("port {port}/udp for peer traffic cannot be bound; free it, or set KCP_PORT to another port")]
     ListenKcp { port: u16, source: io::Error },
-    #[error("the system gives no randomness for keys: {0}")]
+    #[error("cannot get random bytes for keys from the operating system: {0}")]
     Randomness(String),
-    #[error("cannot read the size of the memory, which limits the buffers of connections: check that /proc is mounted")]
+    #[error("cannot read this host's memory size, which limits connection buffers; check that /proc is mounted")]
     Memory(#[source] io::Error),
     #[error("cannot use the identity key for TLS")]
     Identity(#[source] rustls::Error),
@@ -118,7 +118,10 @@ impl Engine {
         let host = Arc::new(Host { id: config.local, own_mark: config.own_mark, own_ports });
         let repeater = ports.and_then(|_| {
             let made = Repeater::new();
-            made.inspect_err(|e| tracing::info!("small segments leave once, also where packets get lost: {e}")).ok()
+            made.inspect_err(|e| {
+                tracing::info!("cannot enable duplication of small TCP segments, so lossy paths will be slower: {e}")
+            })
+            .ok()
         });
 
         let control = Control::new();
@@ -135,7 +138,7 @@ impl Engine {
         let beside_tunnel = ports.map(|_| sockets::wan_datagrams_beside_tunnel(tunnel_port, config.own_mark));
         let beside_tunnel = beside_tunnel.and_then(|bound| {
             bound
-                .inspect_err(|e| tracing::warn!("kcp comes in at port {kcp_port} alone, not at {tunnel_port}: {e}"))
+                .inspect_err(|e| tracing::warn!("cannot share the IP tunnel's port {tunnel_port}, so kcp is reachable only on port {kcp_port}: {e}"))
                 .ok()
         });
         let accepting = exit.clone();
@@ -205,7 +208,9 @@ impl Engine {
         match sockets::tune_edge(&client) {
             Ok(()) => self.gate.admit(client, source, dest),
             // The connection is gone already: nothing to refuse.
-            Err(e) => tracing::debug!("connection {source} to {dest} ended before it was carried: {e}"),
+            Err(e) => {
+                tracing::debug!("the connection from {source} to {dest} closed before it could be forwarded: {e}")
+            }
         }
     }
 
@@ -357,14 +362,22 @@ async fn maintain(source: Arc<Source>) {
 fn report_congestion(listener: &TcpListener, findings: &Findings) {
     match sockets::congestion(listener) {
         Ok(name) => findings.set("congestion", without_bbr(&name).into_iter().collect()),
-        Err(e) => tracing::warn!("cannot tell the congestion control of connections between engines: {e}"),
+        Err(e) => tracing::warn!("cannot determine the congestion control algorithm of connections between peers: {e}"),
     }
 }
 
 /// Where connections between engines send by another congestion control.
 fn without_bbr(name: &str) -> Option<Finding> {
-    let cause = format!("the kernel has no BBR: `tcp` sends by {name}, which is slow where packets get lost");
-    (name != "bbr").then(|| Finding::new("kernel.cc", cause, "Check whether `modprobe tcp_bbr` succeeds, and then reload the agent. If it fails, install a kernel that has BBR."))
+    let cause = format!(
+        "the kernel has no BBR, so the `tcp` transport uses {name} congestion control, which is slow on lossy paths"
+    );
+    (name != "bbr").then(|| {
+        Finding::new(
+            "kernel.cc",
+            cause,
+            "Run `modprobe tcp_bbr`, then reload the agent. If that command fails, install a kernel that includes BBR.",
+        )
+    })
 }
 
 #[cfg(test)]
@@ -375,6 +388,6 @@ mod tests {
     fn a_kernel_without_bbr_is_named() {
         assert_eq!(without_bbr("bbr"), None);
         let found = without_bbr("cubic").expect("a finding");
-        assert!(found.cause.contains("`tcp` sends by cubic") && found.fix.contains("tcp_bbr"), "{found:?}");
+        assert!(found.cause.contains("`tcp` transport uses cubic") && found.fix.contains("tcp_bbr"), "{found:?}");
     }
 }

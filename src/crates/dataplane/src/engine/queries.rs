@@ -26,7 +26,7 @@ pub(super) struct Queries {
 
 impl Queries {
     fn prober(&self) -> Result<Arc<Prober>, EchoError> {
-        self.prober.upgrade().ok_or(EchoError::Off("the engines do not run"))
+        self.prober.upgrade().ok_or(EchoError::Off("the data plane is not running"))
     }
 }
 

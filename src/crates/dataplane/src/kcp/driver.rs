@@ -46,7 +46,9 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         self.move_until(&lifecycle, Phase::is_retired).await;
         self.socket.ports.truncate(1);
         if let Err(e) = self.socket.ports[0].share_port() {
-            tracing::warn!("the next agent cannot use the port of kcp before this one has ended: {e}");
+            tracing::warn!(
+                "cannot share the kcp port, so the new agent process cannot use it until this process exits: {e}"
+            );
         }
         self.shared.run_as_driver(|state| state.endpoint.retire(&state.ways()));
         lifecycle.spawn_session(self.drain(lifecycle.clone()));
@@ -140,7 +142,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
                 Reject::Handshake => counters.refuse(Refusal::Handshake, format_args!("{from}: {reject}")),
                 Reject::Busy => counters.refuse(Refusal::Busy, format_args!("{from}: {reject}")),
                 Reject::Violation(_) => counters.refuse(Refusal::Protocol, format_args!("{from}: {reject}")),
-                _ => tracing::trace!("datagram of {from} dropped: {reject}"),
+                _ => tracing::trace!("dropped a kcp datagram from {from}: {reject}"),
             }
         }
         Some(datagrams)

@@ -37,7 +37,7 @@ pub(crate) async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Retir
     for mut stream in streams {
         match timeout(limit, read(&mut stream)).await {
             Ok(Ok(Message::Served(served))) => found.push(Retired { stream, served }),
-            _ => tracing::debug!("engines of a retired agent do not answer: what they carry by kcp ends"),
+            _ => tracing::debug!("a draining agent process did not respond, so its kcp flows will end"),
         }
     }
     found
@@ -94,7 +94,7 @@ impl Kcp {
                     if let Err(reject) =
                         shared.run(|state| state.endpoint.handle_datagram(now, remote, local, &datagram))
                     {
-                        tracing::trace!("datagram of {remote} dropped: {reject}");
+                        tracing::trace!("dropped a kcp datagram from {remote}: {reject}");
                     }
                 }
             };

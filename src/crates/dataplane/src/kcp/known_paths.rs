@@ -20,7 +20,7 @@ pub(super) fn load(file: &Path) -> KnownPaths {
     let read = fs::read(file).and_then(|text| Ok(serde_json::from_slice::<Vec<KnownPath>>(&text)?));
     let known = read.unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
-            tracing::info!(file = %file.display(), "what paths carried is learned again: {e}");
+            tracing::info!(file = %file.display(), "cannot load the saved bandwidth estimates, so paths will be measured again: {e}");
         }
         vec![]
     });

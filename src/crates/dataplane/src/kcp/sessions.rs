@@ -127,9 +127,9 @@ impl Kcp {
             let handle = state.endpoint.handle(&key).filter(|handle| state.endpoint.is_established(*handle))?;
             Some((handle, state.endpoint.session(handle).and_then(|session| session.open(self.shared.now()))))
         });
-        let unreachable = "no session with the peer: it does not answer on its kcp port, or does not trust this peer";
+        let unreachable = "no kcp session: the peer does not respond on its kcp port, or does not trust this agent";
         let (handle, stream) = timeout(limit, opened).await.map_err(|_| (Refusal::TargetUnreachable, unreachable))?;
-        let full = "as many flows are open in the session with the peer as may be";
+        let full = "the kcp session with the peer has reached its limit of open flows";
         Ok(KcpStream::new(self.shared.clone(), handle, stream.ok_or((Refusal::Busy, full))?))
     }
 
@@ -169,7 +169,7 @@ impl Kcp {
                 let (file, paths) = (file.clone(), known.clone());
                 let saved = tokio::task::spawn_blocking(move || known_paths::save(&file, &paths)).await;
                 if let Ok(Err(e)) = saved {
-                    tracing::debug!("what paths carry is not kept: {e}");
+                    tracing::debug!("cannot save the bandwidth estimates of paths: {e}");
                 }
                 written = known;
             }

@@ -63,7 +63,7 @@ impl Socket {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => None,
             Err(e) => {
                 // News of an earlier datagram, for example that its port is closed.
-                tracing::trace!("receiving datagrams: {e}");
+                tracing::trace!("cannot receive kcp datagrams: {e}");
                 None
             }
         })
@@ -132,7 +132,7 @@ impl Socket {
         if size > BASE_MTU_BYTES / 2
             && let Err(e) = port.allow_fragments(size <= COMMON_MTU_BYTES)
         {
-            return tracing::debug!("datagrams to {} were not sent: {e}", path.remote);
+            return tracing::debug!("cannot send kcp datagrams to {}: {e}", path.remote);
         }
         let mut sent = port.send(way, contents, size).await;
         if contents.len() > size && sent.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::AddrNotAvailable) {
@@ -147,7 +147,7 @@ impl Socket {
             }
         }
         if let Err(e) = sent {
-            tracing::trace!("not all datagrams to {} were sent: {e}", path.remote);
+            tracing::trace!("some kcp datagrams to {} could not be sent: {e}", path.remote);
         }
     }
 }

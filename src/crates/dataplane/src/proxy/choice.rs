@@ -25,15 +25,15 @@ pub(super) fn transport_of(service: &ForwardedService, forwarding: &Snapshots, k
 /// The transport, and why.
 pub(crate) fn choose(udp: Option<UdpPath>) -> (Transport, String) {
     let Some(UdpPath { round_trip, unanswered }) = udp else {
-        return (Transport::Tcp, "the target does not answer by UDP".to_owned());
+        return (Transport::Tcp, "the target peer does not respond over UDP".to_owned());
     };
     let ms = round_trip.as_secs_f64() * 1e3;
     if unanswered > SILENT + SILENT_ROUND_TRIPS * round_trip {
-        (Transport::Tcp, "the target does not answer by UDP any more".to_owned())
+        (Transport::Tcp, "the target peer has stopped responding over UDP".to_owned())
     } else if round_trip < NEAR {
-        (Transport::Tcp, format!("the target is near: {ms:.1} ms there and back"))
+        (Transport::Tcp, format!("the RTT to the target peer is low ({ms:.1} ms)"))
     } else {
-        (Transport::Kcp, format!("the target is far: {ms:.0} ms there and back"))
+        (Transport::Kcp, format!("the RTT to the target peer is high ({ms:.0} ms)"))
     }
 }
 

@@ -81,7 +81,7 @@ impl Deliveries {
     fn log_undelivered(&self, timeout: Duration) {
         let left: Vec<Awaited> = lock(&self.flows).awaited.values().copied().collect();
         for Awaited { client, destination, bytes } in left.iter().take(LOGGED_FLOWS_MAX) {
-            tracing::warn!(%client, %destination, bytes, "the stop resets a connection that has undelivered data");
+            tracing::warn!(%client, %destination, bytes, "resetting a connection with undelivered data because the agent is shutting down");
         }
         if !left.is_empty() {
             let (connections, bytes) = (left.len(), left.iter().map(|flow| flow.bytes).sum::<usize>());
@@ -89,8 +89,9 @@ impl Deliveries {
             tracing::warn!(
                 connections,
                 bytes,
-                "not all data was delivered within {seconds} s of the stop, because a reader or the path was too slow; \
-                 repeat these transfers, and use `systemctl reload arctic` to replace an agent without ending connections"
+                "not all data was delivered within {seconds} s of the shutdown request, because a reader or \
+                     the path was too slow; repeat these transfers, and use `systemctl reload arctic` to replace \
+                     an agent without closing connections"
             );
         }
     }

@@ -99,9 +99,9 @@ impl Default for Admission {
 enum HeaderError {
     #[error(transparent)]
     Codec(#[from] StreamError),
-    #[error("connection ended within the header")]
+    #[error("the connection closed before the stream header was complete")]
     Ended,
-    #[error("header did not arrive in time")]
+    #[error("timed out waiting for the stream header")]
     TooSlow,
 }
 
@@ -114,7 +114,9 @@ impl Exit {
 
     fn enter(self: &Arc<Self>, tcp: TcpStream, from: SocketAddr) {
         let Some(permit) = self.admission.handshakes.take(prefix(from.ip().to_canonical())) else {
-            return self.counters.refuse(Refusal::Busy, format_args!("{from}: too many handshakes in progress"));
+            return self
+                .counters
+                .refuse(Refusal::Busy, format_args!("{from}: too many TLS handshakes are in progress"));
         };
         self.lifecycle.spawn_flow(self.clone().admit(permit, tcp, from));
     }
@@ -125,8 +127,7 @@ impl Exit {
             match accepted {
                 Ok((tcp, from)) => self.enter(tcp, from),
                 Err(e) => {
-                    self.counters
-                        .refuse(Refusal::Busy, format_args!("cannot accept a connection of another engine: {e}"));
+                    self.counters.refuse(Refusal::Busy, format_args!("cannot accept a connection from a peer: {e}"));
                     sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -147,19 +148,19 @@ impl Exit {
         let (carrier, peer, key) = match timeout(self.timing.handshake, self.handshake(tcp)).await {
             Ok(Ok(admitted)) => admitted,
             Ok(Err(e)) => return self.counters.refuse(Refusal::Handshake, format_args!("{from}: {e}")),
-            Err(_) => return self.counters.refuse(Refusal::Handshake, format_args!("{from}: no handshake in time")),
+            Err(_) => {
+                return self.counters.refuse(Refusal::Handshake, format_args!("{from}: the TLS handshake timed out"));
+            }
         };
         drop(permit);
         let Some(idle) = self.admission.idle.take(peer) else {
-            return self
-                .counters
-                .refuse(Refusal::Busy, format_args!("{peer} keeps too many connections without a stream"));
+            return self.counters.refuse(Refusal::Busy, format_args!("peer {peer} has too many idle connections"));
         };
         let revoked =
             snapshots::until(&self.forwarding, move |f| f.peers.get(&peer).is_none_or(|p| p.public_key != key));
         tokio::select! {
             biased;
-            () = revoked => tracing::debug!(%peer, "connection cut: the peer or its key is not trusted any more"),
+            () = revoked => tracing::debug!(%peer, "closed a connection because the peer or its key is no longer trusted"),
             () = self.serve_streams(carrier, peer, idle) => {}
         }
     }
@@ -176,7 +177,8 @@ impl Exit {
 
     async fn handshake(&self, mut tcp: TcpStream) -> io::Result<(TlsStream, PeerId, PublicKey)> {
         let secured = tls::accept(self.tls.clone(), &mut tcp).await?;
-        let unknown = || io::Error::new(io::ErrorKind::PermissionDenied, "the key belongs to no trusted peer");
+        let unknown =
+            || io::Error::new(io::ErrorKind::PermissionDenied, "the presented key does not belong to a trusted peer");
         let key = secured.certificate.as_ref().and_then(tls::presented_key).ok_or_else(unknown)?;
         let forwarding = self.forwarding.borrow().clone();
         let (peer, _) = forwarding.peers.iter().find(|(_, path)| path.public_key == key).ok_or_else(unknown)?;
@@ -202,7 +204,7 @@ impl Exit {
                 None
             }
             Err(e) => {
-                self.counters.refuse(Refusal::Protocol, format_args!("stream of {peer}: {e}"));
+                self.counters.refuse(Refusal::Protocol, format_args!("stream from peer {peer}: {e}"));
                 self.refuse(carrier, StreamRefusal::BadHeader).await
             }
         }
@@ -301,7 +303,7 @@ impl Exit {
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f)) => {
-                tracing::debug!(%service, "flow cut: its service is gone");
+                tracing::debug!(%service, "reset a flow because its service was removed");
                 None
             }
             // A connection that waits for its next stream does not hold this memory.
@@ -328,7 +330,10 @@ impl Exit {
             self.counters.refuse_service(*service, peer, Refusal::Exit(refusal), detail);
             self.counters.flows.refuse(self.ends_of(header, by), refusal.text().into());
         } else {
-            self.counters.refuse(Refusal::Exit(refusal), format_args!("{source} to {dest} for {service} of {peer}"));
+            self.counters.refuse(
+                Refusal::Exit(refusal),
+                format_args!("{source} to {dest} for service {service} from peer {peer}"),
+            );
         }
     }
 

@@ -37,7 +37,7 @@ impl Intercept {
         // A transparent socket is bound even to an address that is not there, as while IPv6 is switched off.
         match Listener::new((Ipv6Addr::LOCALHOST, 0).into(), mark) {
             Err(ListenError { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
-                tracing::info!("this kernel has no IPv6: only IPv4 is captured");
+                tracing::info!("this kernel does not support IPv6, so only IPv4 traffic is captured");
                 Ok(Self { v4, v6: None })
             }
             v6 => Ok(Self { v4, v6: Some(v6?) }),

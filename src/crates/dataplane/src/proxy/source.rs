@@ -129,7 +129,9 @@ impl Source {
                 let most = flows_max();
                 refused(
                     Refusal::Busy,
-                    format_args!("{most} at most: each takes two of the files that the agent may have open"),
+                    format_args!(
+                        "the limit is {most} flows, because each flow uses two of the agent's file descriptors"
+                    ),
                 )
             })?;
             let opened = match opened {
@@ -191,7 +193,10 @@ impl Source {
             let Some(_permit) = self.copier.take_permit() else { return Ahead::Refused };
             self.open(service, client, dest, None).await
         } else {
-            Err(refused(Refusal::TargetUnreachable, "the client's SYN is not answered until the target is back"))
+            Err(refused(
+                Refusal::TargetUnreachable,
+                "the client's SYN gets no response until the target peer is reachable again",
+            ))
         };
         match opened {
             Ok(opened) => Ahead::Opened(Box::new(opened)),
@@ -240,7 +245,7 @@ impl Source {
             {
                 return Err(refused(
                     Refusal::NoReply,
-                    "the target failed after it had received the start of the stream",
+                    "the target peer failed after it had received the start of the stream",
                 ));
             }
             (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
@@ -310,7 +315,10 @@ impl Source {
 
     fn choose(&self, forwarding: &Forwarding, known: &ForwardedService) -> Result<Via, NotOpened> {
         if known.transparent && known.transport != Transport::Tcp {
-            return Err(refused(Refusal::TransportUnavailable, "kcp does not keep the client's address"));
+            return Err(refused(
+                Refusal::TransportUnavailable,
+                "kcp cannot preserve the client's address, so a fully transparent service must use tcp",
+            ));
         }
         let target = known.target;
         let path = forwarding.peers.get(&target).ok_or_else(|| refused(Refusal::UnknownTarget, target))?;
@@ -335,7 +343,7 @@ fn entered_by(forwarding: &Forwarding, client: &TcpStream) -> Option<String> {
         return None;
     }
     sockets::entered_by(client).unwrap_or_else(|e| {
-        tracing::debug!("cannot tell by which interface a captured connection entered: {e}");
+        tracing::debug!("cannot determine the input interface of a captured connection: {e}");
         None
     })
 }
@@ -363,7 +371,7 @@ impl<'a> SourceFlow<'a> {
         tokio::select! {
             biased;
             () = snapshots::until(&self.source.forwarding, |f| !still_valid(f)) => {
-                tracing::debug!(service = %self.service, "flow cut: its service or its target is gone");
+                tracing::debug!(service = %self.service, "reset a flow because its service or target peer was removed");
                 Err(NotOpened::Cut)
             }
             done = work => done,

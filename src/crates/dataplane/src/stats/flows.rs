@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Kept of those that ended, and as many of those that were refused.
 const PAST_MAX: usize = 1000;
 /// A flow whose task was given up, as its service, its target or its trust went.
-const CUT: &str = "cut: its service or its peer is gone";
+const CUT: &str = "reset because the service or peer was removed";
 
 /// How many there may be is up to those who open them.
 #[derive(Default)]

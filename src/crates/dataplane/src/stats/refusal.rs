@@ -49,15 +49,15 @@ impl Refusal {
 
     fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::NotCaptured => ("not_captured", "connection was not captured but dialled directly"),
-            Self::NoRoute => ("no_route", "no route covers the flow"),
-            Self::UnknownTarget => ("unknown_target", "target is not a trusted peer"),
+            Self::NotCaptured => ("not_captured", "a client connected directly to the proxy's internal port"),
+            Self::NoRoute => ("no_route", "no route matches the flow"),
+            Self::UnknownTarget => ("unknown_target", "the target peer is not trusted"),
             Self::TransportUnavailable => ("transport_unavailable", "transport not available"),
-            Self::Busy => ("busy", "limit of concurrent connections reached"),
-            Self::NoPort => ("no_port", "no local port is left (net.ipv4.ip_local_port_range)"),
-            Self::TargetUnreachable => ("target_unreachable", "target peer could not be connected"),
-            Self::NoReply => ("no_reply", "connection to the target ended before it answered"),
-            Self::Protocol => ("protocol", "peer broke the stream protocol"),
+            Self::Busy => ("busy", "reached a limit on concurrent connections"),
+            Self::NoPort => ("no_port", "no free local port is left (see net.ipv4.ip_local_port_range)"),
+            Self::TargetUnreachable => ("target_unreachable", "cannot connect to the target peer"),
+            Self::NoReply => ("no_reply", "the target peer did not reply"),
+            Self::Protocol => ("protocol", "the peer violated the stream protocol"),
             Self::Handshake => ("handshake", "handshake failed"),
             Self::Exit(refusal) => (refusal.label(), refusal.text()),
             Self::Tunnel(refusal) => (refusal.label(), refusal.text()),

@@ -78,7 +78,7 @@ impl Duplication {
         let Some(repeater) = &self.repeater else { return };
         let loses = self.lock().get(&peer).is_some_and(|path| path.loses(Instant::now()));
         if let Err(e) = repeater.set(tcp, loses) {
-            tracing::debug!("small segments leave once: {e}");
+            tracing::debug!("cannot configure duplication of small TCP segments on a connection: {e}");
         }
     }
 

@@ -67,15 +67,15 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
-    #[error("no address of the peer is known")]
+    #[error("no address is known for the peer")]
     NoAddress,
-    #[error("no local port is left for {addr}")]
+    #[error("no free local port is left for a connection to {addr}")]
     NoPort { addr: SocketAddr },
-    #[error("connect to {addr}: {source}")]
+    #[error("the TCP connection to {addr} failed: {source}")]
     Connect { addr: SocketAddr, source: io::Error },
-    #[error("TLS handshake with {addr}: {source}")]
+    #[error("the TLS handshake with {addr} failed: {source}")]
     Handshake { addr: SocketAddr, source: io::Error },
-    #[error("as many flows are dialling this peer as may at once")]
+    #[error("too many connection attempts to this peer are in progress")]
     Busy,
 }
 
@@ -229,7 +229,7 @@ impl Pools {
         let target = match Target::new(self, peer, path) {
             Ok(target) => Arc::new(target),
             Err(e) => {
-                tracing::error!(%peer, "cannot make a TLS configuration for the peer: {e}");
+                tracing::error!(%peer, "cannot create a TLS configuration for the peer: {e}");
                 return None;
             }
         };
@@ -620,7 +620,7 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
             Some(dialled) = dials.join_next() => match dialled {
                 Ok(Ok(stream)) => {
                     if down {
-                        tracing::info!(peer = %target.peer, "target peer answers again");
+                        tracing::info!(peer = %target.peer, "the target peer is reachable again");
                     }
                     (down, backoff.until) = (false, None);
                     target.add(stream);
@@ -628,12 +628,12 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
                 Ok(Err(DialError::NoPort { .. })) => backoff.pause(Instant::now()),
                 Ok(Err(e)) => {
                     if !down {
-                        tracing::warn!(peer = %target.peer, "target peer cannot be connected: {e}");
+                        tracing::warn!(peer = %target.peer, "cannot connect to the target peer: {e}");
                     }
                     down = true;
                     backoff.fail(Instant::now());
                 }
-                Err(e) => tracing::error!(peer = %target.peer, "a dial broke off: {e}"),
+                Err(e) => tracing::error!(peer = %target.peer, "the task that connects to the target peer failed: {e}"),
             },
             () = target.alarm.0.notified() => match target.drop_dead() {
                 Some(true) => backoff.fail(Instant::now()),

@@ -49,7 +49,7 @@ async fn both_ends_tell_who_uses_a_service_and_how_it_ended() {
         drop(client);
         let ended = newest(&pair, FlowState::Ended).await;
         let reasons = ended.each_ref().map(|flow| flow.reason.as_deref().unwrap());
-        assert_eq!(reasons, ["reset by the client", "reset by the client, or on the way from it"]);
+        assert_eq!(reasons, ["reset by the client", "reset by the client, the source peer or the network"]);
         for (open, ended) in open.iter().zip(&ended) {
             assert_eq!((ended.number, ended.carried.bytes_to_target), (open.number, 8));
             assert_eq!((ended.carried.bps_to_target, ended.round_trip), (0, None));
@@ -80,7 +80,7 @@ async fn a_service_that_goes_ends_its_flows_and_says_so() {
     pair.publish_a(|f| f.services.clear());
     assert_reset(&mut client).await;
     let ended = listed(&pair.a, ALL).flows.remove(0);
-    assert_eq!(ended.reason.as_deref(), Some("cut: its service or its peer is gone"));
+    assert_eq!(ended.reason.as_deref(), Some("reset because the service or peer was removed"));
 }
 
 #[tokio::test]

@@ -271,7 +271,7 @@ async fn a_stream_cut_behind_its_end_stops_the_server_at_once() {
     // The timeout for a blocked writer would have given another reason.
     let filter = FlowFilter { service: None, state: None, busiest: false, limit: 1 };
     let flow = RunningEngines::questions(pair.b.engine()).unwrap().flows(&filter).flows.remove(0);
-    assert_eq!(flow.reason.as_deref(), Some("reset by the client, or on the way from it"));
+    assert_eq!(flow.reason.as_deref(), Some("reset by the client, the source peer or the network"));
 }
 
 #[tokio::test]

@@ -68,13 +68,13 @@ pub(crate) struct Tunnel {
 /// Why the tunnel does not run.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TunnelError {
-    #[error("port {port}/udp for other engines cannot be bound: free it, or set IPTUN_PORT")]
+    #[error("port {port}/udp for the IP tunnel cannot be bound; free it, or set IPTUN_PORT to another port")]
     Bind { port: u16, source: io::Error },
-    #[error("cannot make the device of the IP tunnel")]
+    #[error("cannot create the IP tunnel's TUN device")]
     Device(#[source] io::Error),
-    #[error("the device of the IP tunnel is gone")]
+    #[error("the IP tunnel's TUN device has disappeared")]
     DeviceGone(#[source] io::Error),
-    #[error("the socket of the IP tunnel failed")]
+    #[error("the IP tunnel's UDP socket failed")]
     Socket(#[source] io::Error),
 }
 
@@ -309,7 +309,7 @@ impl TunnelDriver {
         self.trains.drain(|frame| {
             if let Err(e) = device.write(frame) {
                 // The kernel says no to one frame, or the device is gone, which the next read tells.
-                tracing::debug!("the device took no frame of {} bytes: {e}", frame.len());
+                tracing::debug!("cannot write a frame of {} bytes to the TUN device: {e}", frame.len());
             }
         });
     }
@@ -464,7 +464,7 @@ impl TunnelDriver {
             }
             if let Err(e) = sent {
                 refuse(tunnel, TunnelRefusal::Unreachable, None);
-                tracing::debug!("cannot send to {}: {e}", way.remote);
+                tracing::debug!("cannot send IP tunnel datagrams to {}: {e}", way.remote);
             }
         }
         self.out.clear();

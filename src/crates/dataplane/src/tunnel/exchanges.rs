@@ -54,7 +54,7 @@ impl Exchanges {
             exchange.silent_looks += 1;
             let goes_on = exchange.silent_looks <= SILENT_LOOKS_MAX;
             if !goes_on {
-                exchange.flow.ends("no datagram for a minute");
+                exchange.flow.ends("no packets for one minute");
             }
             goes_on
         });

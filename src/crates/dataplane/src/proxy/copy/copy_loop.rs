@@ -91,8 +91,8 @@ impl End {
             (Self::Closed, _) => "closed",
             (Self::EdgeReset, Role::Source) => "reset by the client",
             (Self::EdgeReset, Role::Exit) => "reset by the destination",
-            (Self::CarrierReset, Role::Source) => "reset by the destination, or on the way to it",
-            (Self::CarrierReset, Role::Exit) => "reset by the client, or on the way from it",
+            (Self::CarrierReset, Role::Source) => "reset by the destination, the target peer or the network",
+            (Self::CarrierReset, Role::Exit) => "reset by the client, the source peer or the network",
             (Self::WriterBlocked, _) => "reset by one end while the other kept writing without reading",
         }
     }

@@ -105,8 +105,8 @@ impl Copier {
         self.counters.refuse(
             Refusal::Busy,
             format_args!(
-                "{source} to {dest}: connections with slow readers fill the memory budget of {mebibytes} MiB; \
-             find them with `arctic flows`, or give the agent more memory"
+                "{source} to {dest}: connections with slow readers have used up the memory budget of \
+                     {mebibytes} MiB; find them with `arctic flows`, or give the agent more memory"
             ),
         );
         false

@@ -274,7 +274,7 @@ impl<'a> HedgedAttempt<'a> {
             }
             let limit = if owes_delivery() && self.outlast_outage(status) { OUTAGE_MAX } else { self.timing.reply };
             if now - wait.since >= limit {
-                return self.fail(refused(Refusal::NoReply, "the exit did not answer in time"));
+                return self.fail(refused(Refusal::NoReply, "timed out waiting for the reply"));
             }
             wait.next_check = now + self.timing.reply / REPLY_CHECKS;
         }

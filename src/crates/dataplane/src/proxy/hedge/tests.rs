@@ -23,7 +23,7 @@ fn failed(refusal: Refusal, detail: impl fmt::Display) -> Action {
 }
 
 fn no_reply() -> Action {
-    failed(Refusal::NoReply, "the exit did not answer in time")
+    failed(Refusal::NoReply, "timed out waiting for the reply")
 }
 
 fn opened(leg: Leg) -> Action {

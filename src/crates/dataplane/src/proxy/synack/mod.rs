@@ -47,11 +47,13 @@ const ASKED_AGAIN_WITHIN: Duration = Duration::from_secs(4);
 /// Listens for answers; without it every client is answered at once.
 pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
     let opened = MarkMask::new(own_mark).map(Answers::open)?;
-    let found = opened.as_ref().err().map(|e| {
-        let (why, fix) = match other_listener() {
+    let found =
+        opened.as_ref().err().map(|e| {
+            let (why, fix) = match other_listener() {
             Some(process) => (
-                format!("process {process} listens to nflog group {ANSWERS_GROUP}"),
-                format!("Check what process {process} is. Stop it or give it another group, then restart the agent."),
+                format!("process {process} is already listening on nflog group {ANSWERS_GROUP}"),
+                format!("Find out which program process {process} is. Stop it or configure it to use another nflog \
+                     group, then restart the agent."),
             ),
             None => (
                 e.to_string(),
@@ -60,12 +62,12 @@ pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
                     .to_owned(),
             ),
         };
-        let cause = format!(
-            "the agent cannot hold back SYN-ACKs, so clients can connect to closed ports and to targets that are \
-             down: {why}"
-        );
-        Finding::new("answers.unheard", cause, fix)
-    });
+            let cause = format!(
+                "the agent cannot hold back SYN-ACKs, so a client's connect succeeds even if the destination \
+                 port is closed or the target peer is down: {why}"
+            );
+            Finding::new("answers.unheard", cause, fix)
+        });
     findings.set("answers", found.into_iter().collect());
     opened.ok()
 }
@@ -147,7 +149,8 @@ impl SynAckGate {
         let answers = Arc::new(answers);
         if let Some(Err(e)) = self.lifecycle.run_until(Phase::is_retired, self.decide_all(&answers, mask)).await {
             tracing::error!(
-                "cannot read held SYN-ACKs any more, so new connections fail until the agent restarts: {e}"
+                "cannot read held SYN-ACKs any more, so new connections will fail until the agent is \
+                     restarted: {e}"
             );
         }
     }
@@ -226,7 +229,7 @@ impl SynAckGate {
 /// A client that gets no answer sends its SYN again a second later.
 fn log_failure(sent: io::Result<()>, answer: &SynAck) {
     if let Err(e) = sent {
-        tracing::debug!("cannot answer {} for {}: {e}", answer.client, answer.dest);
+        tracing::debug!("cannot respond to the SYN from {} to {}: {e}", answer.client, answer.dest);
     }
 }
 

@@ -81,7 +81,7 @@ impl Pace {
         let is_due = restart.look(now, &sending, Bbr::of(&*self.connection));
         self.bound(rate.map(|rate| rate as u64).into_iter().chain(restart.held()).min());
         if is_due && let Err(e) = sockets::find_rate_anew(&*self.connection) {
-            tracing::debug!("a flow keeps the pauses of its congestion control: {e}");
+            tracing::debug!("cannot restart congestion control on a connection: {e}");
         }
     }
 
@@ -90,14 +90,14 @@ impl Pace {
             return;
         }
         if let Err(e) = sockets::yield_to_loss(&*self.connection, yields) {
-            tracing::debug!("a flow keeps its congestion control: {e}");
+            tracing::debug!("cannot switch the congestion control of a connection: {e}");
         }
         self.yields = yields;
     }
 
     fn bound(&self, bytes_per_s: Option<u64>) {
         if let Err(e) = sockets::set_rate_max(&*self.connection, bytes_per_s) {
-            tracing::debug!("a flow is not paced: {e}");
+            tracing::debug!("cannot set the pacing rate of a connection: {e}");
         }
     }
 }

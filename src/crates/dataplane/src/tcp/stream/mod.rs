@@ -395,7 +395,7 @@ impl Carrier for TlsStream {
 }
 
 fn truncated() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "connection ended without close_notify")
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the connection closed without a TLS close_notify")
 }
 
 fn seal_frame(records: &mut Records, frame: &[u8], out: &mut &mut [u8]) -> io::Result<()> {

@@ -71,7 +71,7 @@ async fn shake<Side>(
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         read += HEADER_BYTES + length;
         if read > HANDSHAKE_MAX_BYTES || header[1] != 3 {
-            return Err(invalid("not the TLS handshake of an engine"));
+            return Err(invalid("the received data is not a TLS handshake from an Arctic agent"));
         }
         arrived.extend(header);
         let start = arrived.len();
@@ -114,7 +114,7 @@ fn encode<Side>(data: &mut EncodeTlsData<'_, Side>, flight: &mut Vec<u8>) -> io:
 
 fn ended_early(e: io::Error) -> io::Error {
     match e.kind() {
-        kind @ io::ErrorKind::UnexpectedEof => io::Error::new(kind, "the connection ended within the handshake"),
+        kind @ io::ErrorKind::UnexpectedEof => io::Error::new(kind, "the connection closed during the TLS handshake"),
         _ => e,
     }
 }

@@ -129,7 +129,7 @@ macro_rules! raw_ed25519_keys {
             _certificate: &CertificateDer<'_>,
             _proof: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            Err(Error::General("TLS 1.2 is not spoken here".into()))
+            Err(Error::General("TLS 1.2 is not supported".into()))
         }
         fn verify_tls13_signature(
             &self,

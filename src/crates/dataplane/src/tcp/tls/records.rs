@@ -45,7 +45,7 @@ impl Direction {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&AES_256_GCM, key, iv),
             ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
-            _ => return Err(invalid("a cipher that was not offered")),
+            _ => return Err(invalid("TLS negotiated a cipher that was not offered")),
         };
         Ok(Self { key: LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(invalid)?), iv, number })
     }
@@ -146,7 +146,7 @@ impl Records {
                 *input = &[];
                 Ok(0)
             }
-            Arrivals::Broken => Err(invalid("TLS takes no more bytes")),
+            Arrivals::Broken => Err(invalid("the TLS connection has already failed")),
         }
     }
 
@@ -176,7 +176,10 @@ impl Records {
         let opened = self.opening.key.open_separate_gather(nonce, Aad::from(header), text, tag, plain);
         opened.map_err(|_| invalid(rustls::Error::DecryptError))?;
         // Zeros may follow the type.
-        let length = plain.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record without a type"))?;
+        let length = plain
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .ok_or_else(|| invalid("received a TLS record without a content type"))?;
         match (plain[length], &plain[..length]) {
             (DATA, _) if length <= CONTENT_MAX_BYTES => return Ok(length),
             (ALERT, &[_, 0]) => self.arrivals = Arrivals::Closed,
@@ -186,7 +189,7 @@ impl Records {
                 self.rekey_at = 0;
                 self.follow_rekey()?;
             }
-            _ => return Err(invalid("a record that no engine sends")),
+            _ => return Err(invalid("received an unexpected TLS record")),
         }
         Ok(0)
     }
@@ -206,7 +209,7 @@ fn record_bytes(begun: &[u8]) -> io::Result<Option<usize>> {
     let Some(&[kind, _, _, high, low]) = begun.first_chunk() else { return Ok(None) };
     let length = usize::from(u16::from_be_bytes([high, low]));
     if kind != DATA || !(TAG_BYTES + 1..=SEALED_MAX_BYTES).contains(&length) {
-        return Err(invalid("not a sealed record of TLS 1.3"));
+        return Err(invalid("received data that is not an encrypted TLS 1.3 record"));
     }
     Ok(Some(HEADER_BYTES + length))
 }
