@@ -1,8 +1,9 @@
-//! How fast one flow is through two engines, against the same bytes over plain loopback and through two plain relays.
-//! Only the ratios mean anything: client, both engines and server share the processor.
+//! Measures the throughput and latency of one flow through two engines, and compares them with a direct connection and
+//! with two plain TCP relays. Only the ratios are meaningful, because the client, both engines and the server share the
+//! CPU.
 //!
-//! `cargo bench --bench relay`. Needs a non-loopback IPv4 address on the host, since no exit dials loopback; the bytes
-//! stay on the host all the same.
+//! Run it with `cargo bench --bench relay`. The host needs a non-loopback IPv4 address, because a target peer never
+//! connects to loopback. The traffic still stays on the host.
 
 use arctic::{
     dataplane::Engine,
@@ -26,7 +27,7 @@ const PIECE_BYTES: usize = 128 << 10;
 const ROUNDS: usize = 3;
 const EXCHANGES: usize = 2_000;
 const NEW_FLOWS: usize = 200;
-/// Six descriptors each.
+/// The number of idle flows in the memory measurement. Each flow uses six file descriptors.
 const IDLE_FLOWS: usize = 150;
 
 struct Side {
@@ -64,7 +65,7 @@ fn path(side: &Side) -> PeerPath {
     }
 }
 
-/// One service from `a` to `b` for every IPv4 destination.
+/// Configures both engines with one service from `a` to `b` that covers every IPv4 destination.
 fn publish(a: &Side, b: &Side) {
     let id = ServiceId::mint(UnixTime::from_ms(3), &mut Rng::from_seed([3; 32]));
     let all = "0.0.0.0/0".parse().ok();
@@ -92,7 +93,8 @@ fn publish(a: &Side, b: &Side) {
     b.snapshot.send_replace(snapshot);
 }
 
-/// Answers a first byte `u` with nothing but reading, `d` with bulk, and anything else with an echo.
+/// Serves one connection according to its first byte: `u` reads an upload, `d` sends a download, and anything else
+/// echoes.
 async fn serve(mut stream: TcpStream) -> std::io::Result<()> {
     let mut buf = vec![0; PIECE_BYTES];
     match stream.read_u8().await? {
@@ -117,7 +119,7 @@ async fn serve(mut stream: TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Relays to `to`, as plain as a relay can be.
+/// Starts a minimal TCP relay to `to`, and returns its address.
 async fn plain_relay(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let addr = listener.local_addr().expect("an address");
@@ -136,15 +138,15 @@ async fn plain_relay(to: SocketAddr) -> SocketAddr {
 }
 
 #[derive(Clone)]
-enum Way {
+enum Setup {
     To(SocketAddr),
     Engine { a: Arc<Side>, entry: Arc<TcpListener>, dest: SocketAddr },
 }
 
-impl Way {
+impl Setup {
     async fn connect(&self) -> TcpStream {
         match self {
-            Self::To(addr) => TcpStream::connect(addr).await.expect("the server answers"),
+            Self::To(addr) => TcpStream::connect(addr).await.expect("the server accepts the connection"),
             Self::Engine { a, entry, dest } => {
                 let addr = entry.local_addr().expect("an address");
                 let (client, accepted) = tokio::join!(TcpStream::connect(addr), entry.accept());
@@ -160,8 +162,8 @@ fn gbits(bytes: u64, took: Duration) -> f64 {
     bytes as f64 * 8.0 / took.as_secs_f64() / 1e9
 }
 
-async fn upload(way: &Way) -> f64 {
-    let (mut stream, piece, start) = (way.connect().await, vec![0; PIECE_BYTES], Instant::now());
+async fn upload(setup: &Setup) -> f64 {
+    let (mut stream, piece, start) = (setup.connect().await, vec![0; PIECE_BYTES], Instant::now());
     stream.write_all(b"u").await.expect("sent");
     for _ in 0..BULK_BYTES / PIECE_BYTES as u64 {
         stream.write_all(&piece).await.expect("sent");
@@ -171,8 +173,8 @@ async fn upload(way: &Way) -> f64 {
     gbits(BULK_BYTES, start.elapsed())
 }
 
-async fn download(way: &Way) -> f64 {
-    let (mut stream, mut buf, start) = (way.connect().await, vec![0; PIECE_BYTES], Instant::now());
+async fn download(setup: &Setup) -> f64 {
+    let (mut stream, mut buf, start) = (setup.connect().await, vec![0; PIECE_BYTES], Instant::now());
     stream.write_all(b"d").await.expect("sent");
     let mut got = 0;
     while got < BULK_BYTES {
@@ -187,7 +189,7 @@ async fn download(way: &Way) -> f64 {
 async fn echo(stream: &mut TcpStream) -> Duration {
     let (start, mut hundred) = (Instant::now(), [b'e'; 100]);
     stream.write_all(&hundred).await.expect("sent");
-    // The first byte told the server what to do, and is not echoed.
+    // The first byte selects the server's mode and is not echoed.
     stream.read_exact(&mut hundred[..99]).await.expect("echoed");
     start.elapsed()
 }
@@ -197,8 +199,8 @@ fn median_us(mut all: Vec<Duration>) -> f64 {
     all[all.len() / 2].as_secs_f64() * 1e6
 }
 
-async fn kept_open(way: &Way) -> f64 {
-    let mut stream = way.connect().await;
+async fn kept_open(setup: &Setup) -> f64 {
+    let mut stream = setup.connect().await;
     stream.set_nodelay(true).expect("no delay");
     echo(&mut stream).await;
     let (mut all, mut hundred) = (vec![], [b'e'; 100]);
@@ -211,11 +213,11 @@ async fn kept_open(way: &Way) -> f64 {
     median_us(all)
 }
 
-async fn new_flow(way: &Way) -> f64 {
+async fn new_flow(setup: &Setup) -> f64 {
     let mut all = vec![];
     for _ in 0..NEW_FLOWS {
         let start = Instant::now();
-        echo(&mut way.connect().await).await;
+        echo(&mut setup.connect().await).await;
         all.push(start.elapsed());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -227,12 +229,13 @@ fn resident_kib() -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok())
 }
 
-/// Memory of one idle flow in one engine: both run here, so half of what the process grew by.
-async fn idle_memory(way: &Way) -> Option<f64> {
+/// Returns the memory of one idle flow in one engine, in KiB. Both engines run in this process, so its growth is
+/// halved.
+async fn idle_memory(setup: &Setup) -> Option<f64> {
     let before = resident_kib()?;
     let mut flows = vec![];
     for _ in 0..IDLE_FLOWS {
-        let mut flow = way.connect().await;
+        let mut flow = setup.connect().await;
         echo(&mut flow).await;
         flows.push(flow);
     }
@@ -251,7 +254,7 @@ async fn best(mut runs: impl AsyncFnMut() -> f64) -> f64 {
 async fn main() {
     let own = sockets::local_addresses().expect("addresses").into_iter().find(|ip| ip.is_ipv4() && !ip.is_loopback());
     let Some(own) = own else {
-        eprintln!("this host has only loopback addresses, which no exit dials");
+        eprintln!("this benchmark needs a non-loopback IPv4 address, because a target peer never connects to loopback");
         std::process::exit(1);
     };
     let listener = TcpListener::bind((own, 0)).await.expect("a free port");
@@ -269,25 +272,25 @@ async fn main() {
     }
     let entry = Arc::new(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));
     let relays = plain_relay(plain_relay(server).await).await;
-    let ways = [
-        ("direct", Way::To(server)),
-        ("two plain relays", Way::To(relays)),
-        ("two engines", Way::Engine { a, entry, dest: server }),
+    let setups = [
+        ("direct", Setup::To(server)),
+        ("two plain relays", Setup::To(relays)),
+        ("two engines", Setup::Engine { a, entry, dest: server }),
     ];
     println!("{:<18}{:>10}{:>10}{:>14}{:>14}", "", "up Gbit/s", "down", "kept-open us", "new flow us");
     let mut rows = vec![];
-    for (name, way) in &ways {
+    for (name, setup) in &setups {
         let row = [
-            best(async || upload(way).await).await,
-            best(async || download(way).await).await,
-            kept_open(way).await,
-            new_flow(way).await,
+            best(async || upload(setup).await).await,
+            best(async || download(setup).await).await,
+            kept_open(setup).await,
+            new_flow(setup).await,
         ];
         println!("{name:<18}{:>10.2}{:>10.2}{:>14.0}{:>14.0}", row[0], row[1], row[2], row[3]);
         rows.push(row);
     }
-    if let Some(kib) = idle_memory(&ways[2].1).await {
-        println!("an idle flow: {kib:.0} KiB in each engine, the server's and client's share included");
+    if let Some(kib) = idle_memory(&setups[2].1).await {
+        println!("an idle flow uses {kib:.0} KiB in each engine, including the share of the server and the client");
     }
     for (what, against) in [("direct", 0), ("plain relays", 1)] {
         let ratio: Vec<String> = (0..4).map(|i| format!("{:.2}", rows[2][i] / rows[against][i])).collect();

@@ -1,9 +1,10 @@
-//! How many small writes a second the store acknowledges, each on the disk when it is acknowledged, beside the same
-//! disk taking one commit at a time. The goal is 5,000/s with p99 at most 25 ms (A3).
+//! Measures how many small durable writes per second the store acknowledges, and compares that with one commit at a
+//! time on the same disk. The goal is 5,000 writes per second with a p99 latency of at most 25 ms.
 //!
-//! `cargo bench --bench store`. `STORE_BENCH_DIR` names a directory on the disk to measure; the default is `target/`.
+//! Run it with `cargo bench --bench store`. `STORE_BENCH_DIR` names a directory on the disk to measure, and defaults to
+//! `target/`.
 
-// Real time is the subject here.
+// This benchmark measures real time.
 #![allow(clippy::disallowed_methods)]
 
 use arctic::{
@@ -18,7 +19,7 @@ use std::{
 
 const LASTS: Duration = Duration::from_secs(5);
 const WRITERS: [usize; 4] = [1, 16, 64, 256];
-/// Records that writers take turns to rewrite, so that the database keeps its size.
+/// The number of records that each writer rewrites in rotation, so that the database does not grow.
 const RECORDS_EACH: u64 = 8;
 
 struct Figures {
@@ -45,7 +46,7 @@ fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in(on).expect("a scratch directory")
 }
 
-/// The bare disk: one small row, one commit, one sync, again.
+/// Measures the baseline: plain SQLite, with one commit and one sync for each small row.
 fn bare() -> Figures {
     let dir = directory();
     let connection = rusqlite::Connection::open(dir.path().join("bare.db")).expect("a database");
@@ -64,7 +65,7 @@ fn bare() -> Figures {
     Figures::of(took, started.elapsed())
 }
 
-/// The store: signed records of one peer, as the API writes them, from so many tasks at once.
+/// Measures the store with `writers` concurrent tasks, which write signed records of one peer as the API does.
 async fn store(writers: usize) -> Figures {
     let dir = directory();
     let store = Store::open(&dir.path().join("arctic.db")).expect("a store");

@@ -1,10 +1,12 @@
-//! Random faults over production nodes: `cargo run --release -p sim --example chaos -- 1..51 [seconds of chaos]`.
+//! Runs production nodes under random faults: `cargo run --release -p sim --example chaos -- 1..51 [seconds of
+//! faults]`.
 //!
-//! `speed` instead of seeds prints how fast the harness runs (S3).
+//! Pass `speed` instead of a range of seeds to measure the speed of the harness (S3 in simulation.md §7).
 //!
-//! `SIM_FAULTS=0,3` keeps only those faults of each seed's list; `shrink` after the seconds leaves out what is not needed.
+//! `SIM_FAULTS=0,3` keeps only the faults at those positions in each seed's list. Pass `shrink` after the seconds to
+//! find the faults that a failure needs.
 
-// The speed of the simulator in real time is a subject here.
+// This program measures the simulator's speed, so it needs the real clock.
 #![allow(clippy::disallowed_methods)]
 
 use sim::chaos::{Shape, idle, run_chosen, shrink, sweep};
@@ -14,7 +16,7 @@ use std::{
 };
 
 const THREADS: usize = 2;
-/// Nodes, and simulated seconds left alone.
+/// The speed measurements. Each has a number of nodes, and the simulated seconds for which they stay idle.
 const SPEED_RUNS: [(usize, u64); 4] = [(3, 600), (5, 600), (10, 200), (30, 30)];
 
 fn main() -> ExitCode {
@@ -24,21 +26,21 @@ fn main() -> ExitCode {
             let started = Instant::now();
             let simulated = idle(nodes, Duration::from_secs(seconds));
             let speed = simulated.as_secs_f64() / started.elapsed().as_secs_f64();
-            println!("S3 {nodes:>3} nodes: {speed:.0} simulated seconds a second");
+            println!("S3 {nodes:>3} nodes: {speed:.0} simulated seconds per second");
         }
         return ExitCode::SUCCESS;
     }
     let bounds = arguments.first().and_then(|range| range.split_once(".."));
     let Some((Ok(from), Ok(to))) = bounds.map(|(from, to)| (from.parse::<u64>(), to.parse::<u64>())) else {
-        eprintln!("which seeds? give a range such as 1..51");
+        eprintln!("give a range of seeds, such as 1..51");
         return ExitCode::FAILURE;
     };
     let seconds = arguments.get(1).and_then(|s| s.parse().ok()).map(Duration::from_secs);
     let shape = Shape { chaos: seconds.unwrap_or(Shape::default().chaos), ..Shape::default() };
     let summary = sweep(from..to, THREADS, |seed| run_chosen(seed, shape), |outcome| println!("{outcome}"));
     println!("{summary}");
-    for knob in summary.never_fired() {
-        println!("never fired        {knob}");
+    for fault_name in summary.never_fired() {
+        println!("never fired        {fault_name}");
     }
     if arguments.iter().any(|word| word == "shrink") {
         for outcome in &summary.failed {

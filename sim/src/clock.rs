@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-/// Wall-clock time at which every simulation starts: 2026-01-01T00:00:00Z.
+/// The wall-clock time at which every run of harness B starts: 2026-01-01T00:00:00Z.
 pub const EPOCH: UnixTime = UnixTime::from_secs(1_767_225_600);
 
-/// How far a host's wall clock is ahead, in milliseconds; it may be set at any time. Clones are one clock.
+/// The offset of a host's wall clock from the true time, which may be changed at any moment. Clones share one offset.
 #[derive(Debug, Clone, Default)]
 pub struct Skew {
     ahead_ms: Arc<AtomicI64>,
-    /// Millionths by which it is too fast, and since when.
+    /// The clock's drift in parts per million, and the simulated time at which the drift began.
     drift: Arc<Mutex<Option<(i64, Duration)>>>,
 }
 
@@ -24,12 +24,12 @@ impl Skew {
         self.ahead_ms.store(ahead, Ordering::Relaxed);
     }
 
-    /// From `since` on, a time since the start, the clock is too fast by so many millionths.
+    /// Makes the clock run fast by `ppm` parts per million from `since`, which is measured from the start of the run.
     pub fn drift(&self, ppm: i64, since: Duration) {
         *self.drift.lock().unwrap_or_else(PoisonError::into_inner) = Some((ppm, since));
     }
 
-    /// The clock goes right again, and shows the right time.
+    /// Ends the drift and discards the error that it has accumulated.
     pub fn end_drift(&self) {
         *self.drift.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -41,12 +41,12 @@ impl Skew {
     }
 }
 
-/// How far a clock is off after a while.
+/// Returns the error in milliseconds of a clock that has drifted by `ppm` for the time `after`.
 pub(crate) fn drifted_ms(ppm: i64, after: Duration) -> i64 {
     i64::try_from(after.as_millis()).unwrap_or(i64::MAX).saturating_mul(ppm) / 1_000_000
 }
 
-/// Virtual time of the host that asks. A wall clock before 1970 shows 1970.
+/// The virtual clock of the calling host. A wall-clock time before 1970 reads as 1970.
 #[derive(Default)]
 pub struct SimClock {
     pub skew: Skew,

@@ -1,6 +1,6 @@
 //! A cluster of production nodes on simulated hosts.
 
-use crate::{Names, Operator, SimClock, SimNet, Skew, StreamFaults, Walls};
+use crate::{BlockedAddresses, Names, Operator, SimClock, SimNet, Skew, StreamFaults};
 use arctic_agent::node::{Config, Node};
 use arctic_cluster::license::{Features, LicenseDocument, Terms, TrustRoots};
 use arctic_core::{
@@ -29,16 +29,16 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// What a run is made of.
+/// The parameters of a run of harness B.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub seed: u64,
-    /// Hosts are named n1, n2, …
+    /// The number of hosts, which are named n1, n2 and so on.
     pub nodes: usize,
     pub max_latency: Duration,
     pub duration: Duration,
-    /// How long an operator waits for an answer.
-    pub patience: Duration,
+    /// How long the operator waits for a response.
+    pub timeout: Duration,
 }
 
 impl Options {
@@ -48,20 +48,20 @@ impl Options {
             nodes,
             max_latency: Duration::from_millis(50),
             duration: Duration::from_secs(3600),
-            patience: Duration::from_secs(90),
+            timeout: Duration::from_secs(90),
         }
     }
 }
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// What of a host outlives its crashes.
+/// The state of a simulated host that survives a crash.
 pub struct SimHost {
     pub kernel: Arc<FakeKernel>,
     pub skew: Skew,
     pub streams: Arc<StreamFaults>,
     pub names: Arc<Names>,
-    walls: Arc<Walls>,
+    blocked: Arc<BlockedAddresses>,
     dir: TempDir,
 }
 
@@ -71,11 +71,11 @@ impl SimHost {
     }
 }
 
-/// Nodes n1…
+/// A simulated cluster of production nodes named n1, n2 and so on.
 pub struct Cluster {
     sim: turmoil::Sim<'static>,
     hosts: BTreeMap<String, SimHost>,
-    /// Where each leads to.
+    /// The host to which each gateway forwards, by gateway name.
     gateways: BTreeMap<String, Rc<RefCell<String>>>,
     vendor: SigningKey,
     seed: u64,
@@ -104,7 +104,7 @@ impl Cluster {
                 skew: Skew::default(),
                 streams: Arc::default(),
                 names: Arc::default(),
-                walls: Arc::default(),
+                blocked: Arc::default(),
                 dir: scratch_directory(),
             };
             let software = HostSoftware {
@@ -114,7 +114,7 @@ impl Cluster {
                 skew: host.skew.clone(),
                 streams: host.streams.clone(),
                 names: host.names.clone(),
-                walls: host.walls.clone(),
+                blocked: host.blocked.clone(),
                 data_dir: host.data_dir().to_owned(),
                 roots: TrustRoots::from_keys([vendor.public()]),
                 starts: Rc::new(Cell::new(0)),
@@ -122,16 +122,17 @@ impl Cluster {
             hosts.insert(name.clone(), host);
             sim.host(name.as_str(), move || software.clone().run());
         }
-        let operator = Operator::with_patience(options.patience);
+        let operator = Operator::with_timeout(options.timeout);
         Self { sim, hosts, gateways: BTreeMap::new(), vendor, seed: options.seed, operator, acts: 0 }
     }
 
-    /// A license of this run's vendor; equal `customer` gives one customer id, and another limit another issue.
+    /// Issues a license that is valid for a year. Equal values of `customer` give the same customer id, and each value
+    /// of `max_nodes` gives a different license id.
     pub fn license(&self, customer: u8, max_nodes: u32) -> Value {
         self.license_until(customer, max_nodes, crate::EPOCH.plus(YEAR))
     }
 
-    /// The same with another end, up to which it lasted for a year.
+    /// Issues a license that expires at `expires_at` and was issued a year earlier.
     pub fn license_until(&self, customer: u8, max_nodes: u32, expires_at: UnixTime) -> Value {
         let mut rng = Rng::from_seed(derive(self.seed, "customer", u64::from(customer)));
         let mut issue = Rng::from_seed(derive(self.seed, "license", u64::from(customer) << 32 | u64::from(max_nodes)));
@@ -149,8 +150,8 @@ impl Cluster {
         LicenseDocument::issue(&self.vendor, terms).expect("well-formed terms").as_value().clone()
     }
 
-    /// A host `name` that passes every connection to port 8080 on to `to`: another endpoint of the same agent, which a
-    /// partition takes away.
+    /// Adds a host `name` that forwards every connection on port 8080 to the host `to`. This gives the agent a second
+    /// endpoint, which a partition can cut off.
     pub fn gateway(&mut self, name: &str, to: &str) {
         let to = self.gateways.entry(name.to_owned()).or_insert_with(|| Rc::new(RefCell::new(to.to_owned()))).clone();
         self.sim.host(name, move || {
@@ -169,7 +170,7 @@ impl Cluster {
         });
     }
 
-    /// From now on the gateway leads to another host.
+    /// Makes the gateway forward new connections to another host.
     pub fn redirect(&mut self, gateway: &str, to: &str) {
         crate::record(format_args!("redirect {gateway} to {to}"));
         to.clone_into(&mut self.gateways[gateway].borrow_mut());
@@ -187,7 +188,7 @@ impl Cluster {
         &self.host(host).kernel
     }
 
-    /// What the rules of `host` do with a new TCP connection that enters it for `dest`.
+    /// Returns what the rules of `host` do with a new incoming TCP connection to `dest`.
     pub fn verdict(&self, host: &str, dest: &str) -> Verdict {
         verdict(self.kernel(host), dest)
     }
@@ -196,12 +197,13 @@ impl Cluster {
         captures(self.kernel(host), dest)
     }
 
-    /// Simulated time since the start.
+    /// Returns the simulated time since the start of the run.
     pub fn elapsed(&self) -> Duration {
         self.sim.elapsed()
     }
 
-    /// Lets an operator act until it is done; nodes run on meanwhile. A panic of anyone fails the run.
+    /// Runs an operator's script to its end while the nodes keep running. A panic in the script or in a node fails the
+    /// run.
     pub fn act<F, Fut>(&mut self, script: F)
     where
         F: FnOnce(Operator) -> Fut,
@@ -210,7 +212,7 @@ impl Cluster {
         self.act_while(script, |_| {});
     }
 
-    /// The same, and `before_step` sees the cluster before each step of 5 ms.
+    /// Runs a script as `act` does, and calls `before_step` before each 5 ms step of the simulation.
     pub fn act_while<F, Fut>(&mut self, script: F, mut before_step: impl FnMut(&mut Self))
     where
         F: FnOnce(Operator) -> Fut,
@@ -230,10 +232,11 @@ impl Cluster {
         }
     }
 
-    /// Like a power cut: the host stops at once, and nobody is told.
+    /// Stops the host as a power cut would, without notifying anyone.
     ///
-    /// The runtime drops its tasks in an order that depends on how many were spawned before in this process, so what
-    /// they still send must neither travel nor leave its order in the trace.
+    /// The runtime drops the host's tasks in an order that depends on how many tasks this process has spawned before.
+    /// Whatever they send while being dropped must therefore not be delivered, and its order must not show in the
+    /// trace.
     pub fn crash(&mut self, host: &str) {
         crate::record(format_args!("crash {host}"));
         self.for_others(host, |sim, other| sim.partition(host, other));
@@ -263,19 +266,19 @@ impl Cluster {
         self.for_pairs(one, other, |sim, a, b| sim.repair(a, b));
     }
 
-    /// From now on `from` opens no connection to `to`; those that `to` opens work.
-    pub fn wall(&mut self, from: &str, to: &str) {
+    /// Blocks new connections from `from` to `to`. Connections that `to` opens still work.
+    pub fn block_connections(&mut self, from: &str, to: &str) {
         crate::record(format_args!("wall {from} -> {to}"));
-        self.host(from).walls.add(self.sim.lookup(to));
+        self.host(from).blocked.add(self.sim.lookup(to));
     }
 
-    /// Nothing of what `from` sends arrives at `to`.
+    /// Drops everything that `from` sends to `to`.
     pub fn partition_oneway(&mut self, from: &str, to: &str) {
         crate::record(format_args!("partition {from} -> {to}"));
         self.sim.partition_oneway(from, to);
     }
 
-    /// Keeps back what the two send each other, until `release` lets all of it go at once.
+    /// Holds back all messages between the two hosts until `release` delivers them at once.
     pub fn hold(&mut self, one: &str, other: &str) {
         crate::record(format_args!("hold {one} | {other}"));
         self.sim.hold(one, other);
@@ -286,7 +289,7 @@ impl Cluster {
         self.sim.release(one, other);
     }
 
-    /// How long a message takes at most between the two.
+    /// Sets the maximum latency of the link between the two hosts.
     pub fn set_max_latency(&mut self, one: &str, other: &str, latency: Duration) {
         crate::record(format_args!("latency {one} | {other} {latency:?}"));
         self.sim.set_link_max_message_latency(one, other, latency);
@@ -309,7 +312,7 @@ struct HostSoftware {
     skew: Skew,
     streams: Arc<StreamFaults>,
     names: Arc<Names>,
-    walls: Arc<Walls>,
+    blocked: Arc<BlockedAddresses>,
     data_dir: PathBuf,
     roots: TrustRoots,
     starts: Rc<Cell<u64>>,
@@ -320,7 +323,7 @@ impl HostSoftware {
         let start = self.starts.get();
         self.starts.set(start + 1);
         let env = Env::new(
-            Arc::new(SimNet { faults: self.streams, names: self.names, walls: self.walls }),
+            Arc::new(SimNet { faults: self.streams, names: self.names, blocked: self.blocked }),
             self.kernel,
             Arc::new(SimClock { skew: self.skew }),
             Arc::new(SimEngines),
@@ -333,7 +336,7 @@ impl HostSoftware {
     }
 }
 
-/// What the rules in `kernel` do with a new TCP connection that enters its host for `dest`.
+/// Returns what the rules in `kernel` do with a new incoming TCP connection to `dest`.
 pub fn verdict(kernel: &FakeKernel, dest: &str) -> Verdict {
     let packet = Packet {
         arrival: Arrival::Entered { interface: "eth0".into() },
@@ -355,7 +358,8 @@ pub fn captures(kernel: &FakeKernel, dest: &str) -> bool {
     matches!(verdict(kernel, dest), Verdict::Captured { .. })
 }
 
-/// In memory where the system offers it: what a disk loses is not the subject here, and syncs to one take long.
+/// Creates a data directory, in memory if the system allows it. Harness B does not test disk failures, and syncing to a
+/// real disk is slow.
 fn scratch_directory() -> TempDir {
     const MEMORY: &str = "/dev/shm";
     let made = if Path::new(MEMORY).is_dir() { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() };
@@ -366,7 +370,7 @@ pub(crate) fn derive(seed: u64, label: &str, n: u64) -> [u8; 32] {
     Sha256::new().chain_update(seed.to_be_bytes()).chain_update(n.to_be_bytes()).chain_update(label).finalize().into()
 }
 
-/// Packets are not simulated: the engines of a simulated host accept every configuration and carry nothing.
+/// Stub engines that accept every configuration and carry no traffic, because packets are not simulated.
 struct SimEngines;
 
 impl Engines for SimEngines {

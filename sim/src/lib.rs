@@ -1,8 +1,9 @@
-//! The deterministic simulator (simulation.md). One seed gives one run; the trace of two runs is equal byte for byte.
+//! The deterministic simulator (simulation.md). Two runs with the same seed produce identical traces.
 //!
-//! - [`tickless`], harness A: the pure machines of many nodes on one event queue, thousands of seeds, `scripts/sweep`.
-//! - The rest, harness B: production nodes (`arctic_agent::node`) with real HTTP and SQLite on a simulated network, virtual
-//!   time and a kernel kept in memory.
+//! - Harness A, in [`tickless`], runs the state machines of many nodes on one event queue. `scripts/sweep` runs it with
+//!   thousands of seeds.
+//! - Harness B, in the other modules, runs production nodes (`arctic_agent::node`) with real HTTP and SQLite. The
+//!   network and the time are simulated, and the kernel is an in-memory fake.
 
 pub mod chaos;
 mod clock;
@@ -18,8 +19,8 @@ mod trace;
 
 pub use clock::{EPOCH, SimClock, Skew};
 pub use cluster::{Cluster, Options, SimHost, captures, verdict};
-pub use net::{BadNames, Names, SimNet, Walls};
-pub use operator::{AgentAnswer, Operator};
+pub use net::{BadNames, BlockedAddresses, Names, SimNet};
+pub use operator::{AgentResponse, Operator};
 pub use processes::equal_in_two_processes;
 pub use seeds::{KnownSeed, known_seeds};
 pub use streams::{StreamFault, StreamFaults};
@@ -30,9 +31,12 @@ use std::{ops::Range, process::Command};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// turmoil reports panics of spawned tasks only under `tokio_unstable`; without it a broken node would look healthy.
-/// The flag is set by `.cargo/config.toml`, and an environment RUSTFLAGS replaces that file.
-#[allow(clippy::assertions_on_constants, reason = "a run-time failure says what to do; a build failure would hide it")]
+/// Panics unless the build has `--cfg tokio_unstable`. Without that flag turmoil ignores panics in spawned tasks, so a
+/// broken node would look healthy. `.cargo/config.toml` sets the flag, but a RUSTFLAGS variable overrides that file.
+#[allow(
+    clippy::assertions_on_constants,
+    reason = "a run-time failure can say how to fix the build; a build failure could not"
+)]
 pub fn assert_panics_are_reported() {
     assert!(
         cfg!(tokio_unstable),
@@ -40,7 +44,7 @@ pub fn assert_panics_are_reported() {
     );
 }
 
-/// The commit that was built from, as `a1b2c3d (dirty)`.
+/// Returns the checked-out commit, in a form such as `a1b2c3d (dirty)`.
 pub fn commit() -> String {
     let git = |arguments: &[&str]| {
         let here = env!("CARGO_MANIFEST_DIR");
@@ -52,14 +56,15 @@ pub fn commit() -> String {
     if is_dirty { format!("{id} (dirty)") } else { id }
 }
 
-/// Seeds that a test takes in a build without optimization, where a run is ten times as slow.
+/// The number of seeds that a test runs in a debug build, where a run is ten times slower.
 const DEBUG_SEEDS: u64 = 1;
 
-/// The seeds that a test is to take of its own: `SIM_SEED` names one instead, `SIM_SEEDS` says how many, also beyond
-/// them. A build without optimization takes the first.
+/// Returns the seeds that a test should run, given its default range `own`. `SIM_SEED` selects one seed, and
+/// `SIM_SEEDS` sets the number of seeds, which may exceed the range. Without either, a debug build runs only the first
+/// seed.
 pub fn chosen_seeds(own: Range<u64>) -> Range<u64> {
     let number =
-        |name| std::env::var(name).ok().map(|s| s.parse::<u64>().unwrap_or_else(|_| panic!("{name} is a number")));
+        |name| std::env::var(name).ok().map(|s| s.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number")));
     match (number("SIM_SEED"), number("SIM_SEEDS")) {
         (Some(seed), _) => seed..seed + 1,
         (None, Some(count)) => own.start..own.start + count,
@@ -68,12 +73,12 @@ pub fn chosen_seeds(own: Range<u64>) -> Range<u64> {
     }
 }
 
-/// Runs a scenario twice with each of the chosen seeds and demands equal traces.
+/// Runs a scenario twice with each seed from `chosen_seeds`, and panics if the two traces differ.
 pub fn twin_run(scenario: &str, seeds: Range<u64>, run: impl Fn(u64)) {
     chosen_seeds(seeds).for_each(|seed| twin_run_with(seed, scenario, &run));
 }
 
-/// Runs a scenario twice with this very seed, whatever seeds are chosen, and demands equal traces.
+/// Runs a scenario twice with exactly this seed, ignoring `SIM_SEED` and `SIM_SEEDS`, and panics if the traces differ.
 pub fn twin_run_with(seed: u64, scenario: &str, run: impl Fn(u64)) {
     assert_panics_are_reported();
     let first = trace::recorded(scenario, seed, || run(seed));
@@ -81,7 +86,7 @@ pub fn twin_run_with(seed: u64, scenario: &str, run: impl Fn(u64)) {
     first.assert_equal(&second, scenario, seed);
 }
 
-/// Runs a scenario once; the digest of its trace.
+/// Runs a scenario once and returns the digest of its trace.
 pub fn trace_digest(scenario: &str, seed: u64, run: impl Fn(u64)) -> String {
     assert_panics_are_reported();
     trace::recorded(scenario, seed, || run(seed)).digest()

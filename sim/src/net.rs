@@ -13,20 +13,20 @@ use std::{
 };
 use turmoil::net::{TcpListener, TcpStream};
 
-/// The simulated network, as the host that asks sees it; `faults` meet the connections that it opens, `names` what it asks
-/// for by name.
+/// The simulated network as one host sees it. `faults` affects the connections that the host opens, and `names` affects
+/// its DNS lookups.
 #[derive(Default)]
 pub struct SimNet {
     pub faults: Arc<StreamFaults>,
     pub names: Arc<Names>,
-    pub walls: Arc<Walls>,
+    pub blocked: Arc<BlockedAddresses>,
 }
 
-/// Addresses to which one host cannot open connections: what it asks is dropped without a word.
+/// The addresses to which a host cannot open connections. Its connection attempts are silently dropped.
 #[derive(Default)]
-pub struct Walls(Mutex<BTreeSet<IpAddr>>);
+pub struct BlockedAddresses(Mutex<BTreeSet<IpAddr>>);
 
-impl Walls {
+impl BlockedAddresses {
     pub fn add(&self, address: IpAddr) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(address);
     }
@@ -38,15 +38,15 @@ impl Walls {
     }
 }
 
-/// What a host's name server says of every name.
+/// The wrong response that a host's DNS server gives for every name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BadNames {
     Unknown,
-    /// All lead to this host.
+    /// Every name resolves to this host.
     LeadTo(String),
 }
 
-/// The name server of one host, which may go wrong.
+/// The DNS server of one host, which can be made to respond wrongly.
 #[derive(Default)]
 pub struct Names {
     bad: Mutex<Option<BadNames>>,
@@ -54,12 +54,12 @@ pub struct Names {
 }
 
 impl Names {
-    /// `None`: it says the truth again.
+    /// Sets the wrong response. `None` restores correct responses.
     pub fn set(&self, bad: Option<BadNames>) {
         *self.bad.lock().unwrap_or_else(PoisonError::into_inner) = bad;
     }
 
-    /// How often it was asked while it was wrong.
+    /// Returns the number of lookups that got a wrong response.
     pub fn misled(&self) -> u64 {
         self.asked.load(Ordering::Relaxed)
     }
@@ -92,7 +92,7 @@ impl Net for SimNet {
     fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(async move {
             let host = if to.ip().is_some() { to.host().into() } else { self.names.resolve(to.host())? };
-            self.walls.meet(turmoil::lookup(&*host)).await;
+            self.blocked.meet(turmoil::lookup(&*host)).await;
             let stream = TcpStream::connect((&*host, to.port())).await?;
             Ok(StreamFaults::meet(&self.faults, stream))
         })

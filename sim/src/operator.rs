@@ -1,4 +1,4 @@
-//! An operator with an HTTP client, inside the simulation.
+//! A simulated operator, who sends HTTP requests to the agents from inside the simulation.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -10,15 +10,15 @@ use turmoil::net::TcpStream;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An answer of an agent; status 0 when none came.
+/// An agent's HTTP response. The status is 0 if no response arrived.
 #[derive(Debug, Clone)]
-pub struct AgentAnswer {
+pub struct AgentResponse {
     pub status: u16,
     pub body: Value,
 }
 
-impl AgentAnswer {
-    /// Panics unless the status is as expected.
+impl AgentResponse {
+    /// Returns the body, and panics if the response has a different status.
     #[track_caller]
     pub fn expect(self, status: u16) -> Value {
         assert_eq!(self.status, status, "{}", self.body);
@@ -26,61 +26,61 @@ impl AgentAnswer {
     }
 }
 
-/// A token is used this long, then asked for anew.
+/// How long the operator uses a token before requesting a new one.
 const TOKEN_USE: Duration = Duration::from_secs(30);
 
-/// Remembers the credential that each host's bootstrap gave.
+/// An API client that remembers the credential from each host's bootstrap.
 #[derive(Clone)]
 pub struct Operator {
     credentials: Rc<RefCell<BTreeMap<String, (String, String)>>>,
-    /// By host, with when it was given.
+    /// The cached token for each host, with the time at which it was issued.
     tokens: Rc<RefCell<BTreeMap<String, (Duration, String)>>>,
-    patience: Duration,
-    /// Sent as `X-Arctic-Lock`.
+    timeout: Duration,
+    /// The token of the cluster lock, which is sent in the `X-Arctic-Lock` header.
     lock: Option<String>,
 }
 
 impl Operator {
-    pub(crate) fn with_patience(patience: Duration) -> Self {
-        Self { credentials: Rc::default(), tokens: Rc::default(), patience, lock: None }
+    pub(crate) fn with_timeout(timeout: Duration) -> Self {
+        Self { credentials: Rc::default(), tokens: Rc::default(), timeout, lock: None }
     }
 
-    /// The same operator with the token of the cluster lock.
+    /// Returns a copy of this operator that sends the given token of the cluster lock.
     pub fn holding(&self, token: &str) -> Self {
         Self { lock: Some(token.to_owned()), ..self.clone() }
     }
 
     /// Bootstraps `host` and keeps its credential.
     pub async fn bootstrap(&self, host: &str, license: &Value) -> Value {
-        let answer = self.ask_bootstrap(host, license).await.expect(201);
-        self.keep_credential(host, &answer);
-        answer
+        let response = self.ask_bootstrap(host, license).await.expect(201);
+        self.keep_credential(host, &response);
+        response
     }
 
-    /// The same, with the endpoints at which the agent is reached, in order.
+    /// Bootstraps `host` with this ordered list of endpoints, and keeps its credential.
     pub async fn bootstrap_at(&self, host: &str, license: &Value, endpoints: &[&str]) -> Value {
         let body = serde_json::json!({"license": license, "name": host, "endpoints": endpoints});
-        let answer = self.call(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201);
-        self.keep_credential(host, &answer);
-        answer
+        let response = self.call(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201);
+        self.keep_credential(host, &response);
+        response
     }
 
-    /// The same as `bootstrap`; false when it was refused or not answered.
+    /// Bootstraps `host` and keeps its credential. Returns false if the request was rejected or got no response.
     pub async fn try_bootstrap(&self, host: &str, license: &Value) -> bool {
-        let answer = self.ask_bootstrap(host, license).await;
-        if answer.status == 201 {
-            self.keep_credential(host, &answer.body);
+        let response = self.ask_bootstrap(host, license).await;
+        if response.status == 201 {
+            self.keep_credential(host, &response.body);
         }
-        answer.status == 201
+        response.status == 201
     }
 
-    async fn ask_bootstrap(&self, host: &str, license: &Value) -> AgentAnswer {
+    async fn ask_bootstrap(&self, host: &str, license: &Value) -> AgentResponse {
         let body = serde_json::json!({"license": license, "name": host});
         self.call(host, Method::POST, "/v1/bootstrap", Some(body), None).await
     }
 
-    fn keep_credential(&self, host: &str, answer: &Value) {
-        let text = |key: &str| answer[key].as_str().expect("a string").to_owned();
+    fn keep_credential(&self, host: &str, response: &Value) {
+        let text = |key: &str| response[key].as_str().expect("a string").to_owned();
         self.credentials.borrow_mut().insert(host.to_owned(), (text("client_id"), text("client_secret")));
         self.tokens.borrow_mut().remove(host);
     }
@@ -96,53 +96,53 @@ impl Operator {
         Some(token)
     }
 
-    /// A token from `host` for the credential that the bootstrap of `issued_by` gave.
+    /// Requests a token from `host` with the credential that the bootstrap of `issued_by` returned.
     pub async fn token(&self, host: &str, issued_by: &str) -> Option<String> {
         let (id, secret) = self.credentials.borrow().get(issued_by).cloned()?;
         self.token_of(host, &id, &secret).await
     }
 
-    /// A token from `host` for a credential.
+    /// Requests a token from `host` with the given client id and secret.
     pub async fn token_of(&self, host: &str, id: &str, secret: &str) -> Option<String> {
         let form = format!("grant_type=client_credentials&client_id={id}&client_secret={secret}");
-        let answer = self
+        let response = self
             .send(host, Method::POST, "/v1/oauth/token", "application/x-www-form-urlencoded", form.into(), None)
             .await;
-        answer.body["access_token"].as_str().map(str::to_owned)
+        response.body["access_token"].as_str().map(str::to_owned)
     }
 
-    /// With a token of the caller's choice, or with none.
-    pub async fn post_with(&self, host: &str, path: &str, body: Value, token: Option<&str>) -> AgentAnswer {
+    /// Sends a POST request with the given token, or without a token.
+    pub async fn post_with(&self, host: &str, path: &str, body: Value, token: Option<&str>) -> AgentResponse {
         self.call(host, Method::POST, path, Some(body), token.map(str::to_owned)).await
     }
 
-    pub async fn put(&self, host: &str, path: &str, body: Value) -> AgentAnswer {
+    pub async fn put(&self, host: &str, path: &str, body: Value) -> AgentResponse {
         self.authorized(host, Method::PUT, path, Some(body)).await
     }
 
-    pub async fn get(&self, host: &str, path: &str) -> AgentAnswer {
+    pub async fn get(&self, host: &str, path: &str) -> AgentResponse {
         self.authorized(host, Method::GET, path, None).await
     }
 
-    /// With a token that was got earlier, maybe from another agent.
-    pub async fn get_with(&self, host: &str, path: &str, token: &str) -> AgentAnswer {
+    /// Sends a GET request with the given token, which may come from another agent.
+    pub async fn get_with(&self, host: &str, path: &str, token: &str) -> AgentResponse {
         self.call(host, Method::GET, path, None, Some(token.to_owned())).await
     }
 
-    pub async fn post(&self, host: &str, path: &str, body: Value) -> AgentAnswer {
+    pub async fn post(&self, host: &str, path: &str, body: Value) -> AgentResponse {
         self.authorized(host, Method::POST, path, Some(body)).await
     }
 
-    pub async fn delete(&self, host: &str, path: &str) -> AgentAnswer {
+    pub async fn delete(&self, host: &str, path: &str) -> AgentResponse {
         self.authorized(host, Method::DELETE, path, None).await
     }
 
-    /// A token that has lost its force is replaced once.
-    async fn authorized(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> AgentAnswer {
+    /// Sends a request with the cached token. After a 401 response, it gets a new token and retries once.
+    async fn authorized(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> AgentResponse {
         let token = self.own_token(host).await;
-        let answer = self.call(host, method.clone(), path, body.clone(), token).await;
-        if answer.status != 401 || self.tokens.borrow_mut().remove(host).is_none() {
-            return answer;
+        let response = self.call(host, method.clone(), path, body.clone(), token).await;
+        if response.status != 401 || self.tokens.borrow_mut().remove(host).is_none() {
+            return response;
         }
         let token = self.own_token(host).await;
         self.call(host, method, path, body, token).await
@@ -155,7 +155,7 @@ impl Operator {
         path: &str,
         body: Option<Value>,
         token: Option<String>,
-    ) -> AgentAnswer {
+    ) -> AgentResponse {
         let bytes = body.map(|b| Bytes::from(b.to_string())).unwrap_or_default();
         self.send(host, method, path, "application/json", bytes, token).await
     }
@@ -168,7 +168,7 @@ impl Operator {
         content_type: &str,
         body: Bytes,
         token: Option<String>,
-    ) -> AgentAnswer {
+    ) -> AgentResponse {
         let exchange = async {
             let stream = TcpStream::connect((host, 8080)).await.ok()?;
             let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
@@ -184,31 +184,35 @@ impl Operator {
             let response = sender.send_request(request.body(Full::new(body)).ok()?).await.ok()?;
             let status = response.status().as_u16();
             let bytes = response.into_body().collect().await.ok()?.to_bytes();
-            Some(AgentAnswer { status, body: serde_json::from_slice(&bytes).unwrap_or(Value::Null) })
+            Some(AgentResponse { status, body: serde_json::from_slice(&bytes).unwrap_or(Value::Null) })
         };
-        let none = AgentAnswer { status: 0, body: Value::Null };
-        tokio::time::timeout(self.patience, exchange).await.ok().flatten().unwrap_or(none)
+        let none = AgentResponse { status: 0, body: Value::Null };
+        tokio::time::timeout(self.timeout, exchange).await.ok().flatten().unwrap_or(none)
     }
 
-    /// Asks again every 100 ms of simulated time until `holds`, at most `bound` long; gives the time it took.
+    /// Polls `path` every 100 ms of simulated time until the response satisfies `holds`, and returns how long that
+    /// took. Panics if it takes longer than `bound`.
     #[track_caller]
     pub fn eventually<'a>(
         &'a self,
         host: &'a str,
         path: &'a str,
         bound: Duration,
-        holds: impl Fn(&AgentAnswer) -> bool + 'a,
+        holds: impl Fn(&AgentResponse) -> bool + 'a,
     ) -> impl Future<Output = Duration> + 'a {
         let asked_from = std::panic::Location::caller();
         async move {
             let start = turmoil::elapsed();
             loop {
-                let answer = self.get(host, path).await;
+                let response = self.get(host, path).await;
                 let waited = turmoil::elapsed() - start;
-                if holds(&answer) {
+                if holds(&response) {
                     return waited;
                 }
-                assert!(waited < bound, "{asked_from}: {host}{path} still not as wanted after {bound:?}: {answer:?}");
+                assert!(
+                    waited < bound,
+                    "{asked_from}: {host}{path} still gives an unexpected response after {bound:?}: {response:?}"
+                );
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }

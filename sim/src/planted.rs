@@ -1,5 +1,5 @@
-//! Bugs that are put in on purpose, to see that the simulator finds them (simulation.md §5). Each thread switches its own
-//! on. `sim/planted.patch` puts them into a copy of the product, which then takes this file as a module of its own.
+//! Bugs that are planted on purpose to check that the simulator finds them (simulation.md §5). Each thread enables its
+//! own set of bugs. `sim/planted.patch` adds the bugs to a copy of the product, which includes this file as a module.
 
 use std::cell::Cell;
 
@@ -9,47 +9,47 @@ thread_local! {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A record is taken without a look at the version that is held.
+    /// A record is accepted without comparing its version with the stored one.
     VersionCheckSkipped,
-    /// Of two versions the one written later by the wall clock wins.
+    /// The wall-clock time of a write decides which of two versions wins.
     WallClockDecidesOrder,
-    /// A start forgets what was deleted.
+    /// A node forgets its tombstones when it starts.
     TombstonesForgotten,
-    /// A message may be played again.
+    /// A replayed request is accepted.
     ReplayCheckOff,
     /// A write is acknowledged before it is on disk.
     AckBeforeCommit,
-    /// Whoever fell silent is never called again.
+    /// An unhealthy peer gets no more heartbeats.
     UnhealthyPeersNotCalled,
-    /// A new ruleset is written in part.
+    /// Only half of a new ruleset is applied.
     HalfARulesetApplied,
-    /// The customer of a license is not compared.
+    /// The handshake does not compare the customers of the two licenses.
     ForeignCustomerMerged,
-    /// Nothing bounds how often a stranger may call.
+    /// An unknown host may open any number of handshake sessions.
     NoRateLimit,
-    /// Some wrong signatures pass.
+    /// Signature verification is not strict, so some invalid signatures pass.
     LaxSignatureCheck,
-    /// A nonce serves twice.
+    /// Request nonces repeat.
     NonceReused,
-    /// A revocation names the record that was seen, instead of the identity.
+    /// A revocation applies only if both the peer id and the key match, so it does not cover the whole identity.
     RevocationByBlobHash,
-    /// A handshake is signed without what makes it a new one.
+    /// The handshake signature omits the responder's challenge, which is what makes it fresh.
     FieldLeftUnsigned,
-    /// The signature of who opens a handshake is not looked at.
+    /// The responder does not verify the initiator's signature.
     HandshakeSignatureSkipped,
-    /// License, members and record are told to whoever has signed, reached or not.
+    /// The responder sends its license, member list and peer record even if the callback to the initiator failed.
     ToldBeforeCallBack,
-    /// The keys of a handshake are kept until the process ends.
+    /// The keys of an expired handshake are kept until the process ends.
     KeysOutliveHandshake,
-    /// What a stranger shows is verified, whatever has been found wrong before.
+    /// A failed handshake costs the responder an extra signature verification.
     StrangerCostsTwice,
-    /// Of two contents of one version the smaller hash wins.
+    /// If two records have the same version, the one with the smaller hash wins.
     SmallerHashWins,
-    /// A cluster forgets the id of the one that it merged with.
+    /// A cluster forgets the id of a cluster that it has merged with.
     MergeForgetsId,
-    /// A license past its grace lets operators write.
+    /// Operators can still write after the license's grace period has ended.
     WritesPastGrace,
-    /// A start takes the database as it is.
+    /// A node starts on a damaged database instead of setting it aside.
     DamageServed,
 }
 
@@ -78,12 +78,12 @@ impl Bug {
         Bug::DamageServed,
     ];
 
-    /// Whether this thread has it.
+    /// Returns whether this bug is enabled on the current thread.
     pub fn is_planted(self) -> bool {
         PLANTED.get() & (1 << self as u32) != 0
     }
 
-    /// The word of `scripts/sweep --plant`.
+    /// Returns the name that `scripts/sweep --plant` takes for this bug.
     pub fn name(self) -> &'static str {
         match self {
             Bug::VersionCheckSkipped => "version-check-skipped",
@@ -111,7 +111,7 @@ impl Bug {
     }
 }
 
-/// Gives this thread exactly these bugs.
+/// Enables exactly these bugs on the current thread.
 pub fn plant(bugs: &[Bug]) {
     PLANTED.set(bugs.iter().fold(0, |set, bug| set | 1 << *bug as u32));
 }

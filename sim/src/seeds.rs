@@ -1,19 +1,20 @@
-//! Seeds that once failed: files in `sim/seeds` that only grow, and that a sweep runs first.
+//! Regression seeds, which are seeds that once failed. The files in `sim/seeds` only grow, and a sweep runs them first.
 
 use std::path::PathBuf;
 
-/// A line of a file: which story, and the seed.
+/// One line of a seed file: the name of a scenario, or `chaos`, and a seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownSeed {
-    pub story: String,
+    pub run_kind: String,
     pub seed: u64,
 }
 
-/// Those of `sim/seeds/<name>.txt`, oldest first. An error names the file, and the line that is not `STORY SEED # why`.
+/// Reads the seeds in `sim/seeds/<name>.txt`, oldest first. An error names the file and any line that does not have the
+/// form `SCENARIO SEED # reason`.
 pub fn known_seeds(name: &str) -> Result<Vec<KnownSeed>, String> {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("seeds/{name}.txt"));
     let text = std::fs::read_to_string(&file).map_err(|e| format!("cannot read {}: {e}", file.display()))?;
-    read(&text).map_err(|line| format!("{}: no story and seed in the line {line:?}", file.display()))
+    read(&text).map_err(|line| format!("{}: expected a scenario and a seed in the line {line:?}", file.display()))
 }
 
 fn read(text: &str) -> Result<Vec<KnownSeed>, String> {
@@ -24,9 +25,9 @@ fn read(text: &str) -> Result<Vec<KnownSeed>, String> {
             continue;
         }
         let parts: Vec<&str> = entry.split_whitespace().collect();
-        let &[story, seed] = parts.as_slice() else { return Err(line.to_owned()) };
+        let &[run_kind, seed] = parts.as_slice() else { return Err(line.to_owned()) };
         let seed = seed.parse().map_err(|_| line.to_owned())?;
-        known.push(KnownSeed { story: story.to_owned(), seed });
+        known.push(KnownSeed { run_kind: run_kind.to_owned(), seed });
     }
     Ok(known)
 }
@@ -36,8 +37,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_that_names_no_seed_is_an_error_and_a_remark_is_not() {
-        let known = |story: &str, seed| KnownSeed { story: story.to_owned(), seed };
+    fn ignores_comments_and_rejects_malformed_lines() {
+        let known = |run_kind: &str, seed| KnownSeed { run_kind: run_kind.to_owned(), seed };
         assert_eq!(read("# remark\n\nchaos 7 # why\nsplit 9\n"), Ok(vec![known("chaos", 7), known("split", 9)]));
         for line in ["chaos", "7", "chaos x", "chaos 7 8"] {
             assert_eq!(read(&format!("chaos 1\n{line}")), Err(line.to_owned()));
@@ -46,9 +47,9 @@ mod tests {
     }
 
     #[test]
-    fn both_harnesses_have_seeds_that_once_failed() {
+    fn both_harnesses_have_regression_seeds() {
         for name in ["tickless", "turmoil"] {
-            assert!(!known_seeds(name).expect("a sound file").is_empty());
+            assert!(!known_seeds(name).expect("a valid seed file").is_empty());
         }
     }
 }

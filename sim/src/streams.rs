@@ -1,4 +1,4 @@
-//! Connections that go wrong after they were made: cut in the middle, ended early, slow, or answered by nobody.
+//! Faults on established connections: resets, truncation, slow delivery, silence and flipped bits.
 
 use arctic_host::env::BoxStream;
 use std::{
@@ -15,21 +15,21 @@ use tokio::{
 };
 use turmoil::net::TcpStream;
 
-/// Bytes that a dripping connection lets pass at one time, and the pause after them.
+/// The number of bytes that a slow connection passes at a time. `DRIP_PAUSE` follows each piece.
 const DRIP_BYTES: usize = 16;
 const DRIP_PAUSE: Duration = Duration::from_millis(5);
 
-/// What befalls a connection.
+/// A fault that affects one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamFault {
-    /// Reset when this many bytes have come back.
+    /// The connection is reset after this many bytes have been received.
     ResetAfter(usize),
-    /// Ends as if complete when this many bytes have come back.
+    /// The connection ends normally after this many bytes have been received.
     EndAfter(usize),
     Drip,
-    /// What is sent vanishes and nothing ever comes back.
+    /// Everything that is sent is lost, and nothing is ever received.
     HalfOpen,
-    /// In this byte of what is sent a bit is turned.
+    /// One bit is flipped in the sent byte at this offset.
     FlipAt(usize),
 }
 
@@ -45,7 +45,7 @@ impl StreamFault {
     }
 }
 
-/// Faults in wait for the next connections that one host opens, one each.
+/// A queue of faults for one host. Each new connection that the host opens takes one fault.
 #[derive(Default)]
 pub struct StreamFaults {
     waiting: Mutex<VecDeque<StreamFault>>,
@@ -57,12 +57,12 @@ impl StreamFaults {
         locked(&self.waiting).push_back(fault);
     }
 
-    /// Nothing goes wrong with connections from now on, except with those that a fault has met already.
+    /// Discards the queued faults. A connection that has already taken a fault keeps it.
     pub fn clear(&self) {
         locked(&self.waiting).clear();
     }
 
-    /// How often a fault of each name has shown in a connection.
+    /// Returns how often each kind of fault has affected a connection, by name.
     pub fn fired(&self) -> BTreeMap<&'static str, u64> {
         locked(&self.fired).clone()
     }

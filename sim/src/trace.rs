@@ -1,4 +1,4 @@
-//! The trace of a run: every event of every crate at every level, in order, as text.
+//! The trace of a run of harness B: every log event of every crate at every level, in order, as text.
 
 use sha2::{Digest, Sha256};
 use std::{
@@ -14,7 +14,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Trace>> = const { RefCell::new(None) };
 }
 
-/// Lines of one run.
+/// The trace lines of one run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     lines: Vec<String>,
@@ -25,23 +25,23 @@ impl Trace {
         &self.lines
     }
 
-    /// SHA-256 over its lines, hex.
+    /// Returns the SHA-256 hash of the lines, in hexadecimal.
     pub fn digest(&self) -> String {
         let hash = self.lines.iter().fold(Sha256::new(), |hash, line| hash.chain_update(line).chain_update(b"\n"));
         hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Writes it to a file below `target/sim`.
+    /// Writes the trace to a file under `target/sim`, and returns the file's path.
     pub(crate) fn save(&self, scenario: &str, seed: u64, name: &str) -> PathBuf {
         let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../target/sim/{scenario}.{seed}"));
         let file = dir.join(name);
         if let Err(e) = std::fs::create_dir_all(&dir).and_then(|()| std::fs::write(&file, self.lines.join("\n"))) {
-            eprintln!("trace was not saved: {e}");
+            eprintln!("cannot save the trace: {e}");
         }
         file
     }
 
-    /// Panics with the first difference and the command that reproduces it.
+    /// Panics if the two traces differ. The message shows the first difference and the command that reproduces it.
     pub fn assert_equal(&self, other: &Trace, scenario: &str, seed: u64) {
         let common = self.lines.iter().zip(&other.lines).take_while(|(a, b)| a == b).count();
         if common == self.lines.len() && common == other.lines.len() {
@@ -64,7 +64,7 @@ fn reproduce(scenario: &str, seed: u64) -> String {
     format!("reproduce   SIM_SEED={seed} cargo test -p sim {scenario} -- --nocapture")
 }
 
-/// Runs `f` and returns its trace. A panic inside leaves the trace in a file and prints where.
+/// Runs `f` and returns its trace. If `f` panics, the trace is saved to a file whose path is printed.
 pub(crate) fn recorded(scenario: &str, seed: u64, f: impl FnOnce()) -> Trace {
     install();
     CURRENT.set(Some(Trace::default()));
@@ -82,13 +82,13 @@ pub(crate) fn recorded(scenario: &str, seed: u64, f: impl FnOnce()) -> Trace {
     trace
 }
 
-/// A line of the scenario itself.
+/// Adds a line from the scenario itself to the trace.
 pub fn record(line: impl fmt::Display) {
     push(format!("scenario {line}"));
 }
 
-/// Runs `f` and sorts the lines that it causes. Outside of any host turmoil reads the real clock for their time, which
-/// shows when the machine is slower than the simulation: they get none.
+/// Runs `f`, sorts the trace lines that it causes, and sets their time to 0. Outside a host, turmoil derives that time
+/// from the real clock, so it would vary when the machine is slower than the simulation.
 pub(crate) fn unordered(f: impl FnOnce()) {
     let lines = || CURRENT.with_borrow(|trace| trace.as_ref().map_or(0, |t| t.lines.len()));
     let before = lines();
@@ -117,7 +117,8 @@ fn push(line: String) {
     });
 }
 
-/// One global sink for the life of the process: tracing caches callsites globally, so a sink per test loses lines.
+/// Installs one global subscriber for the life of the process. `tracing` caches call sites globally, so a subscriber
+/// per test would lose lines.
 fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -160,7 +161,7 @@ struct Text(String);
 impl Visit for Text {
     fn record_debug(&mut self, field: &tracing::field::Field, value: &dyn fmt::Debug) {
         let value = format!("{value:?}");
-        // Scratch directories have random names.
+        // Scratch directories have random names, which must not appear in the trace.
         let value = value.split_once("/.tmp").and_then(|(_, name)| name.get(6..)).unwrap_or(&value);
         let _ = write!(self.0, "{}={value} ", field.name());
     }

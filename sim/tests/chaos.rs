@@ -1,4 +1,4 @@
-//! Random faults over production nodes, then calm: every invariant holds in time.
+//! Runs production nodes under random faults, and checks that every invariant holds soon after the faults end.
 
 use sim::chaos::{Shape, check, known_seeds};
 use sim::{twin_run, twin_run_with};
@@ -8,13 +8,13 @@ const SEEDS: std::ops::Range<u64> = 1..4;
 const SHORT: Shape = Shape { chaos: Duration::from_secs(60), nodes: None };
 
 #[test]
-fn faults_pass_and_every_invariant_holds() {
-    twin_run("faults_pass_and_every_invariant_holds", SEEDS, |seed| check(seed, SHORT));
+fn every_invariant_holds_after_random_faults() {
+    twin_run("every_invariant_holds_after_random_faults", SEEDS, |seed| check(seed, SHORT));
 }
 
 #[test]
-fn seeds_that_once_failed_pass() {
+fn regression_seeds_pass() {
     for seed in known_seeds().expect("the list of seeds") {
-        twin_run_with(seed, "seeds_that_once_failed_pass", |seed| check(seed, Shape::default()));
+        twin_run_with(seed, "regression_seeds_pass", |seed| check(seed, Shape::default()));
     }
 }

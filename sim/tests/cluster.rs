@@ -1,11 +1,11 @@
-//! Production nodes in the simulator: joining, spreading state, partitions, crashes.
+//! Tests of production nodes in the simulator: joining, gossip, partitions and crashes.
 
 use serde_json::{Value, json};
-use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
+use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..11;
-/// One heartbeat round and the push before it, generously.
+/// A generous time limit for a push and one heartbeat round.
 const CONVERGENCE: Duration = Duration::from_secs(60);
 
 fn three_joined(seed: u64) -> Cluster {
@@ -27,8 +27,8 @@ fn three_joined(seed: u64) -> Cluster {
     cluster
 }
 
-fn everyone_is_healthy(answer: &AgentAnswer) -> bool {
-    let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
+fn everyone_is_healthy(response: &AgentResponse) -> bool {
+    let peers = response.body["peers"].as_array().cloned().unwrap_or_default();
     peers.len() == 3 && peers.iter().all(|p| p["status"] == "healthy")
 }
 
@@ -45,18 +45,18 @@ async fn create_service(op: &Operator, host: &str, target: &str, dest: &str) -> 
     id
 }
 
-fn peer_count(answer: &Value) -> usize {
-    answer["peers"].as_array().map_or(0, Vec::len)
+fn peer_count(response: &Value) -> usize {
+    response["peers"].as_array().map_or(0, Vec::len)
 }
 
-fn service_count(answer: &Value) -> usize {
-    answer["services"].as_array().map_or(0, Vec::len)
+fn service_count(response: &Value) -> usize {
+    response["services"].as_array().map_or(0, Vec::len)
 }
 
 // accepts: 000-29
 #[test]
-fn a_service_written_on_one_agent_acts_on_another() {
-    twin_run("a_service_written_on_one_agent_acts_on_another", SEEDS, |seed| {
+fn a_service_reaches_every_peer_and_only_its_source_captures() {
+    twin_run("a_service_reaches_every_peer_and_only_its_source_captures", SEEDS, |seed| {
         let mut cluster = three_joined(seed);
         cluster.act(|op| async move {
             let id = create_service(&op, "n1", "n2", "10.9.0.0/16").await;
@@ -72,19 +72,19 @@ fn a_service_written_on_one_agent_acts_on_another() {
 
 // accepts: 002-15
 #[test]
-fn a_service_of_another_peer_can_be_read_where_it_was_written() {
-    twin_run("a_service_of_another_peer_can_be_read_where_it_was_written", SEEDS, |seed| {
+fn a_service_created_for_another_peer_is_readable_on_the_same_agent() {
+    twin_run("a_service_created_for_another_peer_is_readable_on_the_same_agent", SEEDS, |seed| {
         let mut cluster = three_joined(seed);
         cluster.act(|op| async move {
             let [source, target] = [peer_id(&op, "n2").await, peer_id(&op, "n3").await];
-            let wish = json!({"source_peer_id": source, "target_peer_id": target});
-            let service = op.post("n1", "/v1/services", wish).await.expect(201);
+            let request = json!({"source_peer_id": source, "target_peer_id": target});
+            let service = op.post("n1", "/v1/services", request).await.expect(201);
             assert_eq!(service["source_peer_id"], source.as_str());
             let path = format!("/v1/services/{}/routes", service["id"].as_str().expect("an id"));
             op.post("n1", &path, json!({"routes": [{"dest_cidr": "10.7.0.0/16"}]})).await.expect(201);
             let routes = op.get("n1", &path).await.expect(200);
             assert_eq!(routes["routes"][0]["dest_cidr"], "10.7.0.0/16");
-            let applied = |a: &AgentAnswer| {
+            let applied = |a: &AgentResponse| {
                 let firewall =
                     a.body["conditions"].as_array().into_iter().flatten().find(|c| c["reconciler"] == "firewall");
                 firewall.is_some_and(|c| c["status"] == "applied" && c["observed_version"] == a.body["version"])
@@ -97,13 +97,13 @@ fn a_service_of_another_peer_can_be_read_where_it_was_written() {
 
 // accepts: 000-35
 #[test]
-fn all_three_come_to_trust_each_other_through_one_introducer() {
-    twin_run("all_three_come_to_trust_each_other_through_one_introducer", SEEDS, |seed| {
+fn peers_added_on_one_agent_all_trust_each_other() {
+    twin_run("peers_added_on_one_agent_all_trust_each_other", SEEDS, |seed| {
         let mut cluster = three_joined(seed);
         cluster.act(|op| async move {
             let ids = [op.get("n1", "/v1/cluster/status").await, op.get("n3", "/v1/cluster/status").await];
             let [one, other] = ids.map(|a| a.expect(200)["cluster_id"].clone());
-            assert_eq!(one, other, "the smaller cluster id is everyone's");
+            assert_eq!(one, other, "all peers use the smallest cluster id");
             for (host, known_through) in [("n1:8080", "a handshake"), ("n3:8080", "gossip")] {
                 let again = op.post("n2", "/v1/peers", json!({ "endpoints": [host] })).await.expect(409);
                 assert_eq!(again["error"], "peer already exists in cluster", "{known_through}");
@@ -133,8 +133,8 @@ fn a_partition_heals_and_the_cut_off_peer_catches_up() {
 }
 
 #[test]
-fn a_crashed_agent_keeps_what_it_acknowledged_and_catches_up() {
-    twin_run("a_crashed_agent_keeps_what_it_acknowledged_and_catches_up", SEEDS, |seed| {
+fn a_crashed_agent_keeps_acknowledged_writes_and_catches_up() {
+    twin_run("a_crashed_agent_keeps_acknowledged_writes_and_catches_up", SEEDS, |seed| {
         let mut cluster = three_joined(seed);
         cluster.act(|op| async move {
             create_service(&op, "n2", "n3", "10.8.0.0/16").await;
@@ -154,8 +154,8 @@ fn a_crashed_agent_keeps_what_it_acknowledged_and_catches_up() {
 }
 
 #[test]
-fn a_peer_of_another_customer_is_refused_and_nothing_changes() {
-    twin_run("a_peer_of_another_customer_is_refused_and_nothing_changes", SEEDS, |seed| {
+fn a_peer_of_another_customer_is_rejected_and_nothing_changes() {
+    twin_run("a_peer_of_another_customer_is_rejected_and_nothing_changes", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 2));
         let (ours, theirs) = (cluster.license(1, 10), cluster.license(2, 10));
         cluster.act(|op| async move {
@@ -172,8 +172,9 @@ fn a_peer_of_another_customer_is_refused_and_nothing_changes() {
     });
 }
 
-/// n1 has taken in n2 and n3, between which there is no path, and is cut off before it leads one to the other.
-fn three_of_which_two_cannot_meet(seed: u64) -> Cluster {
+/// Returns a cluster in which n1 has added n2 and n3, which cannot reach each other. n1 is then cut off before it can
+/// relay between them.
+fn cluster_with_an_unreachable_pair(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(&Options::new(seed, 3));
     let license = cluster.license(1, 10);
     cluster.partition(&["n2"], &["n3"]);
@@ -199,9 +200,9 @@ fn three_of_which_two_cannot_meet(seed: u64) -> Cluster {
 
 // accepts: 001-38, 001-59
 #[test]
-fn a_restart_lets_failed_handshakes_run_anew() {
-    twin_run("a_restart_lets_failed_handshakes_run_anew", SEEDS, |seed| {
-        let mut cluster = three_of_which_two_cannot_meet(seed);
+fn a_restart_retries_failed_handshakes() {
+    twin_run("a_restart_retries_failed_handshakes", SEEDS, |seed| {
+        let mut cluster = cluster_with_an_unreachable_pair(seed);
         cluster.act(|op| async move {
             for _ in 0..CONVERGENCE.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -226,9 +227,9 @@ fn a_restart_lets_failed_handshakes_run_anew() {
 }
 
 #[test]
-fn members_that_could_not_meet_do_so_by_themselves_once_there_is_a_path() {
-    twin_run("members_that_could_not_meet_do_so_by_themselves_once_there_is_a_path", SEEDS, |seed| {
-        let mut cluster = three_of_which_two_cannot_meet(seed);
+fn unreachable_members_connect_automatically_once_a_path_exists() {
+    twin_run("unreachable_members_connect_automatically_once_a_path_exists", SEEDS, |seed| {
+        let mut cluster = cluster_with_an_unreachable_pair(seed);
         cluster.heal(&["n2"], &["n3"]);
         cluster.heal(&["n1"], &["n2", "n3"]);
         cluster.act(|op| async move {
@@ -241,8 +242,8 @@ fn members_that_could_not_meet_do_so_by_themselves_once_there_is_a_path() {
 
 // accepts: 000-51, 000-52, 000-54
 #[test]
-fn a_deleted_peer_is_gone_everywhere_until_an_operator_takes_it_back() {
-    twin_run("a_deleted_peer_is_gone_everywhere_until_an_operator_takes_it_back", SEEDS, |seed| {
+fn a_deleted_peer_is_gone_everywhere_until_an_operator_readmits_it() {
+    twin_run("a_deleted_peer_is_gone_everywhere_until_an_operator_readmits_it", SEEDS, |seed| {
         let mut cluster = three_joined(seed);
         cluster.act(|op| async move {
             let lost = create_service(&op, "n3", "n1", "10.7.0.0/16").await;
@@ -266,7 +267,7 @@ fn a_deleted_peer_is_gone_everywhere_until_an_operator_takes_it_back() {
             op.eventually("n3", "/v1/peers", CONVERGENCE, |a| peer_count(&a.body) == 1).await;
             tokio::time::sleep(CONVERGENCE).await;
             let peers = op.get("n2", "/v1/peers").await.expect(200);
-            assert_eq!(peer_count(&peers), 2, "nothing brings it back by itself");
+            assert_eq!(peer_count(&peers), 2, "a removed peer does not return by itself");
 
             for _ in 0..2 {
                 op.post("n1", "/v1/peers", json!({"endpoints": ["n3:8080"]})).await.expect(201);

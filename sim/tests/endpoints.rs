@@ -1,20 +1,22 @@
-//! Endpoint lists (cluster.md §6): failover, return to the first, and endpoints where somebody else answers.
+//! Tests of endpoint lists (cluster.md §6): failover, return to the first endpoint, and endpoints at which the wrong
+//! peer responds.
 
 use serde_json::{Value, json};
-use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
+use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
-/// Ten simulated minutes each.
+/// Only two seeds are run, because each simulates ten minutes.
 const SEEDS: std::ops::Range<u64> = 31..33;
 const CONVERGENCE: Duration = Duration::from_secs(60);
-/// Five minutes after the failover the next heartbeat, 12 s at most, tries the first endpoint again.
+/// The time limit for returning to the first endpoint. It is retried five minutes after a failover, by the next
+/// heartbeat, which takes at most 12 s more.
 const RETURN: Duration = Duration::from_secs(315);
 
 async fn id(op: &Operator, host: &str) -> String {
     op.get(host, "/v1/cluster/identity").await.expect(200)["peer_id"].as_str().expect("an id").to_owned()
 }
 
-/// Three agents; n2 has these endpoints, in this order.
+/// Joins three agents, of which n2 has these endpoints in this order.
 fn three_with(cluster: &mut Cluster, endpoints: &'static [&'static str]) {
     let license = cluster.license(1, 10);
     cluster.act(move |op| async move {
@@ -30,20 +32,20 @@ fn three_with(cluster: &mut Cluster, endpoints: &'static [&'static str]) {
     });
 }
 
-fn healthy_peers(answer: &AgentAnswer) -> usize {
-    let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
+fn healthy_peers(response: &AgentResponse) -> usize {
+    let peers = response.body["peers"].as_array().cloned().unwrap_or_default();
     peers.iter().filter(|p| p["status"] == "healthy").count()
 }
 
-/// Where `peer` answered last, as `cluster status` says it.
-fn answered_at(answer: &AgentAnswer, peer: &str) -> Value {
-    let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
+/// Returns the endpoint at which `peer` last responded, according to `cluster status`.
+fn last_endpoint(response: &AgentResponse, peer: &str) -> Value {
+    let peers = response.body["peers"].as_array().cloned().unwrap_or_default();
     peers.into_iter().find(|p| p["id"] == peer).map_or(Value::Null, |p| p["endpoint"].clone())
 }
 
 #[test]
-fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
-    twin_run("a_dead_first_endpoint_is_passed_over_and_taken_up_again", SEEDS, |seed| {
+fn fails_over_from_a_dead_first_endpoint_and_later_returns_to_it() {
+    twin_run("fails_over_from_a_dead_first_endpoint_and_later_returns_to_it", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         cluster.gateway("g2", "n2");
         three_with(&mut cluster, &["g2:8080", "n2:8080"]);
@@ -52,7 +54,7 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
             for host in ["n1", "n3"] {
                 let listed = op.get(host, &format!("/v1/peers/{n2}")).await.expect(200);
                 assert_eq!(listed["endpoints"], json!(["g2:8080", "n2:8080"]), "all members know the whole list");
-                let used = |a: &AgentAnswer| answered_at(a, &n2) == "g2:8080";
+                let used = |a: &AgentResponse| last_endpoint(a, &n2) == "g2:8080";
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, used).await;
             }
         });
@@ -60,7 +62,7 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
         cluster.act(|op| async move {
             let n2 = id(&op, "n2").await;
             for host in ["n1", "n3"] {
-                let used = |a: &AgentAnswer| answered_at(a, &n2) == "n2:8080";
+                let used = |a: &AgentResponse| last_endpoint(a, &n2) == "n2:8080";
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, used).await;
             }
         });
@@ -69,10 +71,10 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
             let n2 = id(&op, "n2").await;
             let start = turmoil::elapsed();
             for host in ["n1", "n3"] {
-                let used = |a: &AgentAnswer| {
+                let used = |a: &AgentResponse| {
                     let peers = a.body["peers"].as_array().cloned().unwrap_or_default();
-                    assert!(peers.iter().all(|p| p["status"] == "healthy"), "nobody was out of reach: {}", a.body);
-                    answered_at(a, &n2) == "g2:8080"
+                    assert!(peers.iter().all(|p| p["status"] == "healthy"), "every peer stays healthy: {}", a.body);
+                    last_endpoint(a, &n2) == "g2:8080"
                 };
                 op.eventually(host, "/v1/cluster/status", RETURN, used).await;
             }
@@ -82,16 +84,16 @@ fn a_dead_first_endpoint_is_passed_over_and_taken_up_again() {
 }
 
 #[test]
-fn an_endpoint_where_another_peer_answers_is_passed_over() {
-    twin_run("an_endpoint_where_another_peer_answers_is_passed_over", SEEDS, |seed| {
+fn skips_an_endpoint_at_which_another_peer_responds() {
+    twin_run("skips_an_endpoint_at_which_another_peer_responds", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         cluster.gateway("g2", "n2");
         three_with(&mut cluster, &["g2:8080", "n2:8080"]);
-        // The address of the gateway comes to lead to another member.
+        // The gateway's address now leads to a different member.
         cluster.redirect("g2", "n3");
         cluster.act(|op| async move {
             let [n1, n2] = [id(&op, "n1").await, id(&op, "n2").await];
-            let used = |a: &AgentAnswer| answered_at(a, &n2) == "n2:8080";
+            let used = |a: &AgentResponse| last_endpoint(a, &n2) == "n2:8080";
             op.eventually("n1", "/v1/cluster/status", CONVERGENCE, used).await;
             let made = op.post("n1", "/v1/services", json!({"source_peer_id": n2, "target_peer_id": n1})).await;
             assert_eq!(made.expect(201)["source_peer_id"], n2.as_str(), "a write reaches its owner");

@@ -1,12 +1,12 @@
-//! Scenarios of the simulator, in one program: built once, and side by side on all processors.
-//! One file alone: `scripts/sweep --tests lock::`
+//! All simulator tests are in one binary, so that they are built once and run in parallel. To run a single file, use
+//! for example `scripts/sweep --tests lock::`.
 
 mod chaos;
 mod cluster;
 mod endpoints;
 mod lock;
 mod membership;
+mod one_way;
 mod scenarios;
 mod tickless_scenarios;
 mod twins;
-mod walls;

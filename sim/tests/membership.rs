@@ -1,24 +1,24 @@
-//! Who becomes a member, who does not, and who comes back only by an operator's word.
+//! Tests of joining, merging and leaving a cluster, and of readmission by an operator.
 
 use serde_json::{Value, json};
-use sim::{AgentAnswer, Cluster, Operator, Options, twin_run};
+use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 11..21;
-/// For scenarios of minutes.
+/// The seeds for tests that simulate several minutes.
 const FEW_SEEDS: std::ops::Range<u64> = 11..14;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 
-async fn add(op: &Operator, host: &str, other: &str) -> AgentAnswer {
+async fn add(op: &Operator, host: &str, other: &str) -> AgentResponse {
     op.post(host, "/v1/peers", json!({"endpoints": [format!("{other}:8080")], "name": other})).await
 }
 
-fn peers(answer: &AgentAnswer) -> Vec<Value> {
-    answer.body["peers"].as_array().cloned().unwrap_or_default()
+fn peers(response: &AgentResponse) -> Vec<Value> {
+    response.body["peers"].as_array().cloned().unwrap_or_default()
 }
 
-fn healthy(count: usize) -> impl Fn(&AgentAnswer) -> bool {
-    move |answer| peers(answer).len() == count && peers(answer).iter().all(|p| p["status"] == "healthy")
+fn healthy(count: usize) -> impl Fn(&AgentResponse) -> bool {
+    move |response| peers(response).len() == count && peers(response).iter().all(|p| p["status"] == "healthy")
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn exactly_one_of_many_bootstraps_wins() {
             let mut won = 0;
             for call in calls {
                 match call.await.expect("no call panics") {
-                    AgentAnswer { status: 201, .. } => won += 1,
+                    AgentResponse { status: 201, .. } => won += 1,
                     other => assert_eq!(other.expect(409)["code"], "ALREADY_BOOTSTRAPPED"),
                 }
             }
@@ -46,8 +46,8 @@ fn exactly_one_of_many_bootstraps_wins() {
 }
 
 #[test]
-fn the_license_bounds_the_number_of_nodes() {
-    twin_run("the_license_bounds_the_number_of_nodes", SEEDS, |seed| {
+fn the_license_limits_the_number_of_nodes() {
+    twin_run("the_license_limits_the_number_of_nodes", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         let license = cluster.license(1, 2);
         cluster.act(|op| async move {
@@ -58,14 +58,14 @@ fn the_license_bounds_the_number_of_nodes() {
             let refused = add(&op, "n1", "n3").await.expect(422);
             assert_eq!(refused["code"], "NODE_LIMIT_EXCEEDED");
             assert_eq!(refused["error"], "handshake failed: node limit exceeded");
-            assert_eq!(peers(&op.get("n3", "/v1/peers").await).len(), 1, "nothing changed at the refused peer");
+            assert_eq!(peers(&op.get("n3", "/v1/peers").await).len(), 1, "nothing changed on the rejected peer");
         });
     });
 }
 
 #[test]
-fn two_that_add_each_other_at_once_are_one_cluster() {
-    twin_run("two_that_add_each_other_at_once_are_one_cluster", SEEDS, |seed| {
+fn two_agents_that_add_each_other_at_once_form_one_cluster() {
+    twin_run("two_agents_that_add_each_other_at_once_form_one_cluster", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 2));
         let license = cluster.license(1, 10);
         cluster.act(|op| async move {
@@ -76,7 +76,7 @@ fn two_that_add_each_other_at_once_are_one_cluster() {
             for host in ["n1", "n2"] {
                 op.eventually(host, "/v1/peers", CONVERGENCE, healthy(2)).await;
             }
-            let id = |a: AgentAnswer| a.expect(200)["cluster_id"].clone();
+            let id = |a: AgentResponse| a.expect(200)["cluster_id"].clone();
             let [one, other] = [op.get("n1", "/v1/cluster/status").await, op.get("n2", "/v1/cluster/status").await];
             assert_eq!(id(one), id(other));
         });
@@ -84,8 +84,8 @@ fn two_that_add_each_other_at_once_are_one_cluster() {
 }
 
 #[test]
-fn an_agent_without_a_cluster_is_no_peer() {
-    twin_run("an_agent_without_a_cluster_is_no_peer", SEEDS, |seed| {
+fn an_agent_that_is_not_bootstrapped_cannot_be_added() {
+    twin_run("an_agent_that_is_not_bootstrapped_cannot_be_added", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 2));
         let license = cluster.license(1, 10);
         cluster.act(|op| async move {
@@ -102,13 +102,13 @@ async fn id_of(op: &Operator, host: &str) -> String {
     op.get(host, "/v1/cluster/identity").await.expect(200)["peer_id"].as_str().expect("an id").to_owned()
 }
 
-async fn service(op: &Operator, host: &str, target: &str, name: &str) -> AgentAnswer {
+async fn service(op: &Operator, host: &str, target: &str, name: &str) -> AgentResponse {
     let target = id_of(op, target).await;
     op.post(host, "/v1/services", json!({"target_peer_id": target, "name": name})).await
 }
 
-fn services(answer: &AgentAnswer) -> Vec<Value> {
-    answer.body["services"].as_array().cloned().unwrap_or_default()
+fn services(response: &AgentResponse) -> Vec<Value> {
+    response.body["services"].as_array().cloned().unwrap_or_default()
 }
 
 /// Bootstraps n1 to n4 and makes n1 and n2 a cluster, and n3 and n4 another.
@@ -129,8 +129,8 @@ async fn ids(op: &Operator, host: &str) -> (String, Vec<String>) {
 }
 
 #[test]
-fn two_clusters_of_two_become_one_by_one_add() {
-    twin_run("two_clusters_of_two_become_one_by_one_add", FEW_SEEDS, |seed| {
+fn adding_one_peer_merges_two_clusters() {
+    twin_run("adding_one_peer_merges_two_clusters", FEW_SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 4));
         let license = cluster.license(1, 4);
         cluster.act(|op| async move {
@@ -145,12 +145,12 @@ fn two_clusters_of_two_become_one_by_one_add() {
             assert_eq!(before.len(), 4, "each bootstrap made a cluster");
             service(&op, "n1", "n2", "db").await.expect(201);
             service(&op, "n4", "n3", "db").await.expect(201);
-            let token = op.token("n4", "n4").await.expect("a token under the id that will lose or win");
+            let token = op.token("n4", "n4").await.expect("a token from before the merge");
 
             add(&op, "n2", "n3").await.expect(201);
             for host in ["n1", "n2", "n3", "n4"] {
                 op.eventually(host, "/v1/peers", CONVERGENCE, healthy(4)).await;
-                let equal = |a: &AgentAnswer| a.body["converged"] == true;
+                let equal = |a: &AgentResponse| a.body["converged"] == true;
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, equal).await;
                 assert_eq!(ids(&op, host).await, (before[0].clone(), before[1..].to_vec()), "{host}");
                 op.eventually(host, "/v1/services", CONVERGENCE, |a| services(a).len() == 2).await;
@@ -188,8 +188,8 @@ fn a_merge_over_the_limit_of_either_side_changes_nothing() {
 }
 
 #[test]
-fn a_merge_cut_short_by_a_crash_is_finished_or_has_changed_nothing() {
-    twin_run("a_merge_cut_short_by_a_crash_is_finished_or_has_changed_nothing", SEEDS, |seed| {
+fn a_merge_interrupted_by_a_crash_completes_or_changes_nothing() {
+    twin_run("a_merge_interrupted_by_a_crash_completes_or_changes_nothing", SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         let license = cluster.license(1, 10);
         cluster.act(|op| async move {
@@ -197,7 +197,7 @@ fn a_merge_cut_short_by_a_crash_is_finished_or_has_changed_nothing() {
                 op.bootstrap(host, &license).await;
             }
             add(&op, "n1", "n2").await.expect(201);
-            // The call goes on while its agent dies a moment later, at another step of the merge with each seed.
+            // The agent crashes while the request is in flight. Each seed hits a different step of the merge.
             tokio::task::spawn_local(async move { add(&op, "n1", "n3").await });
             tokio::time::sleep(Duration::from_millis(20 * (seed % 16))).await;
         });
@@ -222,8 +222,8 @@ fn a_merge_cut_short_by_a_crash_is_finished_or_has_changed_nothing() {
 
 // accepts: 000-59, 000-60, 000-61, 000-62, 000-63, 000-64
 #[test]
-fn a_peer_that_leaves_is_gone_everywhere_and_returns_only_by_an_operator() {
-    twin_run("a_peer_that_leaves_is_gone_everywhere_and_returns_only_by_an_operator", FEW_SEEDS, |seed| {
+fn a_peer_that_leaves_is_gone_everywhere_until_an_operator_readmits_it() {
+    twin_run("a_peer_that_leaves_is_gone_everywhere_until_an_operator_readmits_it", FEW_SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         let license = cluster.license(1, 10);
         let renewed = license.clone();
@@ -244,13 +244,16 @@ fn a_peer_that_leaves_is_gone_everywhere_and_returns_only_by_an_operator() {
             assert_eq!((&said["action"], said["peer_id"].as_str()), (&json!("deactivated"), Some(leaver.as_str())));
             for host in ["n1", "n2"] {
                 let listed = peers(&op.get(host, "/v1/peers").await);
-                assert!(listed.iter().all(|p| p["id"] != leaver.as_str()), "{host} heard it before the answer");
+                assert!(
+                    listed.iter().all(|p| p["id"] != leaver.as_str()),
+                    "{host} learned of the departure before the response was sent"
+                );
                 let shown = services(&op.get(host, "/v1/services").await);
                 assert_eq!(shown.len(), 2);
                 assert!(shown.iter().all(|s| s["state"] == "inactive"), "{shown:?}");
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
-            assert_eq!(op.get("n3", "/livez").await.status, 0, "the agent has ended");
+            assert_eq!(op.get("n3", "/livez").await.status, 0, "the agent has stopped");
 
             let shown = services(&op.get("n1", "/v1/services").await);
             for s in &shown {
@@ -277,8 +280,8 @@ fn a_peer_that_leaves_is_gone_everywhere_and_returns_only_by_an_operator() {
 }
 
 #[test]
-fn a_peer_deleted_while_it_is_off_learns_it_when_it_is_back() {
-    twin_run("a_peer_deleted_while_it_is_off_learns_it_when_it_is_back", FEW_SEEDS, |seed| {
+fn a_peer_deleted_while_offline_learns_of_it_when_it_returns() {
+    twin_run("a_peer_deleted_while_offline_learns_of_it_when_it_returns", FEW_SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         let license = cluster.license(1, 10);
         cluster.act(|op| async move {
@@ -294,7 +297,7 @@ fn a_peer_deleted_while_it_is_off_learns_it_when_it_is_back() {
         cluster.crash("n3");
         cluster.act(|op| async move {
             let listed = peers(&op.get("n1", "/v1/peers").await);
-            let third = listed.iter().find(|p| p["name"] == "n3").expect("it is a member");
+            let third = listed.iter().find(|p| p["name"] == "n3").expect("n3 is a member");
             op.delete("n1", &format!("/v1/peers/{}", third["id"].as_str().expect("an id"))).await.expect(204);
             op.eventually("n2", "/v1/peers", CONVERGENCE, |a| peers(a).len() == 2).await;
         });
@@ -302,7 +305,11 @@ fn a_peer_deleted_while_it_is_off_learns_it_when_it_is_back() {
         cluster.act(|op| async move {
             tokio::time::sleep(CONVERGENCE).await;
             for host in ["n1", "n2"] {
-                assert_eq!(peers(&op.get(host, "/v1/peers").await).len(), 2, "nothing brings it back by itself");
+                assert_eq!(
+                    peers(&op.get(host, "/v1/peers").await).len(),
+                    2,
+                    "a removed peer does not return by itself"
+                );
             }
             op.eventually("n3", "/v1/peers", CONVERGENCE, |a| peers(a).len() == 1).await;
         });
@@ -310,8 +317,8 @@ fn a_peer_deleted_while_it_is_off_learns_it_when_it_is_back() {
 }
 
 #[test]
-fn two_peers_that_delete_each_other_are_both_out() {
-    twin_run("two_peers_that_delete_each_other_are_both_out", FEW_SEEDS, |seed| {
+fn two_peers_can_delete_each_other_at_the_same_time() {
+    twin_run("two_peers_can_delete_each_other_at_the_same_time", FEW_SEEDS, |seed| {
         let mut cluster = Cluster::new(&Options::new(seed, 3));
         let license = cluster.license(1, 10);
         cluster.act(|op| async move {
@@ -327,13 +334,13 @@ fn two_peers_that_delete_each_other_are_both_out() {
             let [one, two] = [id_of(&op, "n1").await, id_of(&op, "n2").await];
             let [by_one, by_two] = [format!("/v1/peers/{two}"), format!("/v1/peers/{one}")];
             let (a, b) = tokio::join!(op.delete("n1", &by_one), op.delete("n2", &by_two));
-            for answer in [a, b] {
-                assert!([204, 404].contains(&answer.status), "{answer:?}");
+            for response in [a, b] {
+                assert!([204, 404].contains(&response.status), "{response:?}");
             }
         });
         cluster.act(|op| async move {
             tokio::time::sleep(CONVERGENCE).await;
-            let alone = |a: &AgentAnswer| peers(a).len() == 1;
+            let alone = |a: &AgentResponse| peers(a).len() == 1;
             op.eventually("n3", "/v1/peers", CONVERGENCE, |a| (1..=2).contains(&peers(a).len())).await;
             let left = peers(&op.get("n3", "/v1/peers").await).len();
             if left == 1 {
@@ -354,7 +361,8 @@ fn trust_that_only_one_side_stored_is_repaired_or_withdrawn() {
             for host in ["n2", "n3"] {
                 op.bootstrap(host, &license).await;
             }
-            // Both handshakes find room for one; what n1 can store is one, after the other side has stored its own.
+            // Each handshake sees capacity for one more peer. n1 can store only one, but by then both other sides have
+            // stored n1.
             let (second, third) = tokio::join!(add(&op, "n1", "n2"), add(&op, "n1", "n3"));
             let (member, other) = if second.status == 201 { ("n2", "n3") } else { ("n3", "n2") };
             let refused = if member == "n2" { third } else { second };
@@ -362,7 +370,7 @@ fn trust_that_only_one_side_stored_is_repaired_or_withdrawn() {
             for host in ["n1", member] {
                 op.eventually(host, "/v1/peers", CONVERGENCE, healthy(2)).await;
             }
-            let trusts_nobody = |a: &AgentAnswer| {
+            let trusts_nobody = |a: &AgentResponse| {
                 let others = peers(a).into_iter().filter(|p| p["is_local"] == false);
                 others.map(|p| p["status"].clone()).all(|status| status == "unreachable" || status == "discovered")
             };

@@ -1,14 +1,14 @@
-//! The named scenarios of the simulator that need real HTTP and a real store.
+//! The named scenarios that need real HTTP and a real store.
 
 use arctic_core::{
     model::{ClusterId, LicenseId, PeerId, Rng, SigningKey, X25519Public},
     wire::handshake::{Challenge, Init, PROTOCOL, default_api_port},
 };
 use serde_json::{Value, json};
-use sim::{AgentAnswer, Cluster, EPOCH, Operator, Options, twin_run};
+use sim::{AgentResponse, Cluster, EPOCH, Operator, Options, twin_run};
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-/// 6 heartbeat rounds and twice 30 s.
+/// The time that a cluster has to converge: 6 heartbeat rounds plus twice the silence limit of 30 s.
 const CONVERGENCE: Duration = sim::chaos::CONVERGENCE_BOUND;
 
 fn joined(options: &Options) -> Cluster {
@@ -27,12 +27,12 @@ fn joined(options: &Options) -> Cluster {
     cluster
 }
 
-async fn add(op: &Operator, host: &str, other: &str) -> AgentAnswer {
+async fn add(op: &Operator, host: &str, other: &str) -> AgentResponse {
     op.post(host, "/v1/peers", json!({"endpoints": [format!("{other}:8080")]})).await
 }
 
-/// Of a handshake that a stranger begins and never ends.
-fn first_words(rng: &mut Rng) -> Value {
+/// Returns the first message of a handshake that an unknown host starts and never finishes.
+fn handshake_init(rng: &mut Rng) -> Value {
     let init = Init {
         protocol: PROTOCOL,
         peer_id: PeerId::mint(EPOCH, rng),
@@ -50,8 +50,8 @@ fn first_words(rng: &mut Rng) -> Value {
 
 async fn all_healthy(op: &Operator, hosts: &[String]) {
     let count = hosts.len();
-    let healthy = move |answer: &AgentAnswer| {
-        let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
+    let healthy = move |response: &AgentResponse| {
+        let peers = response.body["peers"].as_array().cloned().unwrap_or_default();
         peers.len() == count && peers.iter().all(|p| p["status"] == "healthy")
     };
     for host in hosts {
@@ -67,7 +67,7 @@ async fn id_of(op: &Operator, host: &str) -> String {
     identity(op, host).await["peer_id"].as_str().expect("an id").to_owned()
 }
 
-/// More than one message of gossip holds, in records as large as the API makes them.
+/// Writes more state than fits into one gossip message, using the largest records that the API creates.
 #[test]
 fn oversize_state_never_wedges_the_queue() {
     const SERVICES: usize = 24;
@@ -87,7 +87,10 @@ fn oversize_state_never_wedges_the_queue() {
                 let routes: Vec<Value> = (0..ROUTES).map(route).collect();
                 op.post("n1", &path, json!({ "routes": routes })).await.expect(201);
                 let refused = op.post("n1", &path, json!({"routes": [route(ROUTES)]})).await;
-                assert!((400..500).contains(&refused.status), "refused at its source: {refused:?}");
+                assert!(
+                    (400..500).contains(&refused.status),
+                    "the oversize record is rejected at its source: {refused:?}"
+                );
             }
             let huge = "x".repeat(1000 << 10);
             op.post("n1", "/v1/services", json!({"target_peer_id": target, "name": huge})).await.expect(400);
@@ -98,7 +101,7 @@ fn oversize_state_never_wedges_the_queue() {
             let small = json!({"source_peer_id": source, "target_peer_id": target, "name": "small"});
             op.post("n3", "/v1/services", small).await.expect(201);
             for host in ["n1", "n2", "n3"] {
-                let all = |a: &AgentAnswer| a.body["services"].as_array().map_or(0, Vec::len) == SERVICES + 1;
+                let all = |a: &AgentResponse| a.body["services"].as_array().map_or(0, Vec::len) == SERVICES + 1;
                 op.eventually(host, "/v1/services", CONVERGENCE, all).await;
                 op.eventually(host, "/v1/cluster/status", CONVERGENCE, |a| a.body["converged"] == true).await;
             }
@@ -149,7 +152,7 @@ fn restart_never_changes_membership() {
         cluster.act(|op| async move {
             all_healthy(&op, &hosts).await;
             for (host, before) in hosts.iter().zip(before) {
-                assert_eq!(identity(&op, host).await, before, "{host} is who it was, in the cluster where it was");
+                assert_eq!(identity(&op, host).await, before, "{host} keeps its identity and its cluster");
             }
         });
     });
@@ -187,8 +190,8 @@ fn bootstrap_and_join_stampede() {
                     let mut rng = Rng::from_seed([flooder as u8; 32]);
                     tokio::task::spawn_local(async move {
                         loop {
-                            let answer = op.post("n1", "/v1/handshake/init", first_words(&mut rng)).await;
-                            opened.set(opened.get() + u32::from(answer.status == 200));
+                            let response = op.post("n1", "/v1/handshake/init", handshake_init(&mut rng)).await;
+                            opened.set(opened.get() + u32::from(response.status == 200));
                             tokio::time::sleep(Duration::from_millis(20)).await;
                         }
                     })
@@ -207,13 +210,13 @@ fn bootstrap_and_join_stampede() {
                 })
                 .collect();
             for join in joins {
-                join.await.expect("each joins");
+                join.await.expect("every node joins");
             }
             all_healthy(&op, &hosts).await;
             let took = turmoil::elapsed() - began;
-            assert!(took < JOINED_WITHIN, "all of {NODES} know each other after {took:?}");
+            assert!(took < JOINED_WITHIN, "the {NODES} nodes took {took:?} to know each other");
             flood.iter().for_each(tokio::task::JoinHandle::abort);
-            assert!(opened.get() > 0, "strangers hold sessions open");
+            assert!(opened.get() > 0, "the flood opened at least one session");
         });
     });
 }

@@ -1,5 +1,5 @@
-//! Scenarios of simulation.md §8 that harness A proves, a seed or two each; `scripts/sweep --scenario NAME --seeds 100`
-//! runs many. Each runs twice, and the traces are equal.
+//! Runs each scenario of harness A (simulation.md §8) with a few seeds. Each seed runs twice, and the traces must be
+//! equal. To run many seeds, use `scripts/sweep --scenario NAME --seeds 100`.
 
 use sim::chosen_seeds;
 use sim::tickless::{
@@ -9,7 +9,7 @@ use sim::tickless::{
 };
 use std::ops::Range;
 
-fn told(name: &str, seeds: Range<u64>) {
+fn run_twice(name: &str, seeds: Range<u64>) {
     let scenario: &Scenario = SCENARIOS.iter().find(|s| s.name == name).expect("a scenario of that name");
     for seed in chosen_seeds(seeds) {
         let world = (scenario.run)(seed, false, Detail::Recent);
@@ -20,7 +20,7 @@ fn told(name: &str, seeds: Range<u64>) {
         }
         let again = (scenario.run)(seed, false, Detail::Recent);
         let traces = [&world, &again].map(|w| (w.trace.len(), w.trace.hash()));
-        assert_eq!(traces[0], traces[1], "{name} at seed {seed} has two traces");
+        assert_eq!(traces[0], traces[1], "two runs of {name} with seed {seed} gave different traces");
     }
 }
 
@@ -28,11 +28,11 @@ macro_rules! scenarios {
     ($($(#[$accepts:meta])* $name:ident: $seeds:expr;)*) => {
         $($(#[$accepts])* #[test]
         fn $name() {
-            told(stringify!($name), $seeds);
+            run_twice(stringify!($name), $seeds);
         })*
 
         #[test]
-        fn every_scenario_is_here() {
+        fn every_scenario_has_a_test() {
             let here = [$(stringify!($name)),*];
             let missing: Vec<_> = SCENARIOS.iter().map(|s| s.name).filter(|name| !here.contains(name)).collect();
             assert!(missing.is_empty(), "{missing:?}");

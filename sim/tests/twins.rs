@@ -1,4 +1,4 @@
-//! The same seeds in two processes give the same runs, byte for byte.
+//! Checks that the same seed gives an identical trace in two different processes.
 
 use sim::{
     chaos::{Shape, check},
@@ -18,8 +18,8 @@ fn runs_of_production_nodes_are_equal_in_two_processes() {
 }
 
 #[test]
-fn runs_of_machines_are_equal_in_two_processes() {
-    equal_in_two_processes("twins::runs_of_machines_are_equal_in_two_processes", SEEDS, |seed| {
+fn runs_of_state_machines_are_equal_in_two_processes() {
+    equal_in_two_processes("twins::runs_of_state_machines_are_equal_in_two_processes", SEEDS, |seed| {
         let world = run(seed, Detail::Full).world;
         assert!(world.failure.is_none(), "scripts/sweep --seed {seed}\n{:?}", world.failure);
         format!("{:016x} of {} lines", world.trace.hash(), world.trace.len())

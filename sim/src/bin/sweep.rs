@@ -1,4 +1,5 @@
-//! The sweep of both harnesses: `scripts/sweep --help`. Many seeds on all cores, replay of one, canaries, figures.
+//! The program behind `scripts/sweep`. It runs many seeds of either harness on all cores, replays a single seed, checks
+//! that planted bugs are found, and prints measurements.
 
 use clap::{Parser, ValueEnum};
 use sim::chaos::{self, Shape};
@@ -24,83 +25,86 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A mark or a fault kind that so many seeds never reach is dead.
+/// A sweep of at least this many seeds fails if it never reaches some coverage mark or kind of fault.
 const COVERAGE_FROM_SEEDS: u64 = 1000;
-/// One seed in so many runs twice, and its two traces are compared.
+/// One seed in this many runs twice, and its two traces are compared.
 const TWIN_ONE_IN: u64 = 20;
-/// Within so many seeds a planted bug must show.
+/// A planted bug must be found within this many seeds.
 const CANARY_SEEDS: u64 = 500;
 const CHAOS: &str = "chaos";
-/// Seeds of a sweep, and of each scenario, unless another number is asked for.
+/// The default number of seeds for a sweep. `SCENARIO_SEEDS` is the default for each scenario.
 const SEEDS: u64 = 1000;
 const SCENARIO_SEEDS: u64 = 100;
 
-/// What is simulated.
+/// The harness to run (simulation.md §1).
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Tier {
-    /// The machines alone, without a runtime: many seeds.
+    /// Only the state machines, without an async runtime; fast enough for many seeds
     A,
-    /// Whole production nodes with HTTP and SQLite: few seeds.
+    /// Complete production nodes with HTTP and SQLite; suited to a few seeds
     B,
 }
 
-/// Simulates clusters under faults and checks what must hold.
+/// Simulate clusters under faults and check the invariants
 #[derive(Parser)]
 struct Args {
-    /// Machines alone, or whole nodes.
+    /// Which harness to run
     #[arg(long, value_enum, ignore_case = true, default_value = "a")]
     tier: Tier,
-    /// Seeds of chaos to run, 1000 without it; of each scenario, 100 without it.
+    /// Number of seeds to run (default: 1000, or 100 per scenario with --scenarios)
     #[arg(long)]
     seeds: Option<u64>,
-    /// Stop after so many minutes, whatever has been run.
+    /// Stop after this many minutes, even if seeds remain
     #[arg(long)]
     minutes: Option<u64>,
-    /// The first seed.
+    /// First seed to run
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Replay one seed and print its end.
+    /// Replay one seed and print its result
     #[arg(long)]
     seed: Option<u64>,
-    /// A scenario of simulation.md §8 instead of chaos.
+    /// Run this named scenario (simulation.md §8) instead of random faults
     #[arg(long)]
     scenario: Option<String>,
-    /// Every scenario of simulation.md §8 that is of tier A, each at many seeds.
+    /// Run every tier A scenario (simulation.md §8), each with many seeds
     #[arg(long)]
     scenarios: bool,
-    /// Threads; all cores without it.
+    /// Number of threads (default: one per core)
     #[arg(long)]
     threads: Option<usize>,
-    /// Plant each of the named bugs, or of all, and see that it is found.
+    /// Plant each named bug in turn (default: all bugs) and check that the simulator finds it
     #[arg(long, num_args = 0.., value_name = "BUG")]
     canaries: Option<Vec<String>>,
-    /// Plant one bug, by its name.
+    /// Plant the bug with this name
     #[arg(long)]
     plant: Option<String>,
-    /// Figures N1-N8, of large clusters.
+    /// Measure large clusters (N1-N8 in simulation.md §7)
     #[arg(long)]
     scale: bool,
-    /// With --scale: what a limit of the wall would cut off (the 24 h of N5, the half hour of N7) runs to its end.
+    /// With --scale, run the long measurements (24 h for N5, 30 min for N7) to the end, without a real-time limit
     #[arg(long, requires = "scale")]
     whole: bool,
-    /// Figures S1-S12.
+    /// Measure the simulator itself (S1-S12 in simulation.md §7)
     #[arg(long)]
     bench: bool,
-    /// Print the hash of the trace of each seed, for a comparison with another process.
+    /// Print the trace hash of each seed, to compare it with another process
     #[arg(long)]
     hashes: bool,
-    /// Seconds that shrinking a failure may take.
+    /// Time limit for shrinking a failure, in seconds
     #[arg(long, default_value_t = 120)]
     shrink_seconds: u64,
-    /// Print the whole trace of a replay; of machines alone only if it does not fail.
+    /// Print the full trace of a replayed seed (in tier A, only if the seed passes)
     #[arg(long)]
     trace: bool,
-    /// Go on after a failure.
+    /// Continue after a failure
     #[arg(long)]
     keep_going: bool,
 }
 
-#[allow(clippy::disallowed_methods, reason = "the sweep measures how fast the simulator is; no run sees this clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the sweep measures the simulator's speed; no simulated node reads this clock"
+)]
 fn wall() -> Instant {
     Instant::now()
 }
@@ -136,12 +140,12 @@ fn main() -> ExitCode {
 fn bug_of(name: &str) -> Option<Bug> {
     let bug = Bug::ALL.into_iter().find(|bug| bug.name() == name);
     if bug.is_none() {
-        eprintln!("no bug {name:?}; there are {}", Bug::ALL.map(Bug::name).join(", "));
+        eprintln!("unknown bug {name:?}; choose one of {}", Bug::ALL.map(Bug::name).join(", "));
     }
     bug
 }
 
-/// The seeds that were asked for.
+/// Returns the seeds that the command line selects. `otherwise` is the number of seeds if `--seeds` is absent.
 fn chosen(args: &Args, otherwise: u64) -> std::ops::Range<u64> {
     args.from..args.from + args.seeds.unwrap_or(otherwise)
 }
@@ -150,10 +154,10 @@ fn threads(args: &Args) -> usize {
     args.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)).max(1)
 }
 
-/// Chaos over production nodes. Every knob has to turn in a sweep of many seeds.
+/// Runs production nodes under random faults. A sweep of many seeds passes only if every kind of fault has fired.
 fn whole_nodes(args: &Args) -> bool {
     if args.scenario.is_some() {
-        eprintln!("scenarios are of tier A; those of tier B are tests: scripts/sweep --tests");
+        eprintln!("--scenario works only in tier A; run the tier B scenarios with scripts/sweep --tests");
         return false;
     }
     let planted = args.plant.as_deref().and_then(bug_of);
@@ -188,12 +192,12 @@ fn whole_nodes(args: &Args) -> bool {
     if let Some(first) = summary.failed.first() {
         print_needed(first);
     }
-    summary.never_fired().iter().for_each(|knob| println!("never       fault {knob}"));
+    summary.never_fired().iter().for_each(|fault_name| println!("never       fault {fault_name}"));
     println!("{summary}");
     summary.is_green()
 }
 
-/// One run of whole nodes; `SIM_FAULTS` keeps some of its faults.
+/// Replays one seed of harness B. `SIM_FAULTS` can select a subset of the seed's faults.
 fn whole_nodes_replayed(seed: u64, is_traced: bool) -> bool {
     let outcome = if is_traced {
         let (outcome, trace) = chaos::run_traced(seed, Shape::default());
@@ -210,11 +214,11 @@ fn whole_nodes_replayed(seed: u64, is_traced: bool) -> bool {
     is_green
 }
 
-/// The failed run again, cut down to the faults that it takes.
+/// Shrinks a failed run to the faults that the failure needs, and prints the report of the shrunk run.
 fn print_needed(failed: &chaos::ChaosReport) {
     let needed = chaos::shrink(failed, Shape::default());
     println!("shrunk      {} faults -> {}", failed.kept.len(), needed.len());
-    println!("{}\n", chaos::retold(failed, Shape::default(), &needed));
+    println!("{}\n", chaos::rerun_with_history(failed, Shape::default(), &needed));
 }
 
 fn refuse(why: &str) -> bool {
@@ -222,35 +226,35 @@ fn refuse(why: &str) -> bool {
     false
 }
 
-/// What a run of a seed is made of.
+/// What a seed runs: random faults or a named scenario.
 #[derive(Clone, Copy)]
-enum Story {
+enum RunKind {
     Chaos,
-    Told(&'static Scenario),
+    Scenario(&'static Scenario),
 }
 
-impl Story {
+impl RunKind {
     fn of(name: Option<&str>) -> Option<Self> {
         match name {
-            None | Some(CHAOS) => Some(Story::Chaos),
-            Some(name) => SCENARIOS.iter().find(|s| s.name == name).map(Story::Told),
+            None | Some(CHAOS) => Some(RunKind::Chaos),
+            Some(name) => SCENARIOS.iter().find(|s| s.name == name).map(RunKind::Scenario),
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Story::Chaos => CHAOS,
-            Story::Told(scenario) => scenario.name,
+            RunKind::Chaos => CHAOS,
+            RunKind::Scenario(scenario) => scenario.name,
         }
     }
 
     fn run(self, seed: u64, detail: Detail) -> Ran {
         match self {
-            Story::Chaos => {
+            RunKind::Chaos => {
                 let run = run_plan(&plan(seed), detail);
                 Ran { world: run.world, marks: run.marks }
             }
-            Story::Told(scenario) => {
+            RunKind::Scenario(scenario) => {
                 drop(marks::take());
                 let world = scenario.play(seed, seed.is_multiple_of(10), detail);
                 Ran { world, marks: marks::take() }
@@ -264,17 +268,17 @@ struct Ran {
     marks: BTreeMap<&'static str, u64>,
 }
 
-/// What all seeds came to.
+/// The totals over all seeds of a sweep.
 #[derive(Default)]
 struct Totals {
     seeds: u64,
-    /// Of the clusters,
+    /// Simulated time, summed over the clusters.
     simulated: Duration,
-    /// and of all their nodes.
+    /// Simulated hours, summed over all nodes of all clusters.
     node_hours: f64,
     marks: BTreeMap<&'static str, u64>,
     fired: BTreeMap<Kind, u64>,
-    rested: Vec<Duration>,
+    convergence_times: Vec<Duration>,
     twins: u64,
 }
 
@@ -290,24 +294,24 @@ impl Totals {
         for (kind, count) in ran.world.fired() {
             *self.fired.entry(*kind).or_default() += count;
         }
-        self.rested.extend(ran.world.rested_after);
+        self.convergence_times.extend(ran.world.converged_after);
     }
 }
 
-fn command(args: &Args, story: Story, seed: u64) -> String {
-    let scenario = if let Story::Told(s) = story { format!(" --scenario {}", s.name) } else { String::new() };
+fn command(args: &Args, run_kind: RunKind, seed: u64) -> String {
+    let scenario = if let RunKind::Scenario(s) = run_kind { format!(" --scenario {}", s.name) } else { String::new() };
     let plant = args.plant.as_ref().map(|name| format!(" --plant {name}")).unwrap_or_default();
     format!("scripts/sweep --seed {seed}{scenario}{plant}")
 }
 
-/// Runs a failing seed again with its whole trace, cuts it down and prints it.
-fn tell_failure(args: &Args, story: Story, seed: u64) {
-    let reproduce = command(args, story, seed);
+/// Reruns a failing seed with a full trace and prints the report. A run with random faults is shrunk first.
+fn report_failure(args: &Args, run_kind: RunKind, seed: u64) {
+    let reproduce = command(args, run_kind, seed);
     let commit = sim::commit();
-    if let Story::Told(_) = story {
-        let ran = story.run(seed, REPORTED);
+    if let RunKind::Scenario(_) = run_kind {
+        let ran = run_kind.run(seed, REPORTED);
         let report =
-            Report { scenario: story.name(), seed, world: &ran.world, plans: None, commit: &commit, reproduce };
+            Report { scenario: run_kind.name(), seed, world: &ran.world, plans: None, commit: &commit, reproduce };
         return println!("{}", report.write());
     }
     let whole: Plan = plan(seed);
@@ -321,11 +325,11 @@ fn tell_failure(args: &Args, story: Story, seed: u64) {
 }
 
 fn replay(args: &Args, seed: u64) -> bool {
-    let Some(story) = story_of(args) else { return false };
-    let ran = story.run(seed, REPORTED);
+    let Some(run_kind) = run_kind_of(args) else { return false };
+    let ran = run_kind.run(seed, REPORTED);
     match &ran.world.failure {
         Some(_) => {
-            tell_failure(args, story, seed);
+            report_failure(args, run_kind, seed);
             false
         }
         None => {
@@ -334,37 +338,40 @@ fn replay(args: &Args, seed: u64) -> bool {
             if args.trace {
                 print!("{}", ran.world.trace.text());
             }
-            println!("sim: seed={seed} failed=0 rested={:?} lines={lines} trace={hash:016x}", ran.world.rested_after);
+            println!(
+                "sim: seed={seed} failed=0 rested={:?} lines={lines} trace={hash:016x}",
+                ran.world.converged_after
+            );
             true
         }
     }
 }
 
-fn story_of(args: &Args) -> Option<Story> {
-    let story = Story::of(args.scenario.as_deref());
-    if story.is_none() {
+fn run_kind_of(args: &Args) -> Option<RunKind> {
+    let run_kind = RunKind::of(args.scenario.as_deref());
+    if run_kind.is_none() {
         let names: Vec<&str> = SCENARIOS.iter().map(|s| s.name).collect();
-        eprintln!("no scenario {:?}; there are {CHAOS}, {}", args.scenario, names.join(", "));
+        eprintln!("unknown scenario {:?}; choose one of {CHAOS}, {}", args.scenario, names.join(", "));
     }
-    story
+    run_kind
 }
 
 fn hashes(args: &Args) -> bool {
-    let Some(story) = story_of(args) else { return false };
+    let Some(run_kind) = run_kind_of(args) else { return false };
     let seeds: Vec<u64> = chosen(args, SEEDS).collect();
     let found = Mutex::new(BTreeMap::new());
     on_threads(args, &seeds, |seed| {
-        let trace = story.run(seed, Detail::Recent).world.trace;
+        let trace = run_kind.run(seed, Detail::Recent).world.trace;
         found.lock().unwrap_or_else(|p| p.into_inner()).insert(seed, (trace.hash(), trace.len()));
         true
     });
     for (seed, (hash, lines)) in found.into_inner().unwrap_or_else(|p| p.into_inner()) {
-        println!("{} {seed} {hash:016x} {lines}", story.name());
+        println!("{} {seed} {hash:016x} {lines}", run_kind.name());
     }
     true
 }
 
-/// Takes seeds in order on all threads until `work` says no.
+/// Runs `work` for the seeds in order, on all threads, and stops as soon as `work` returns false.
 fn on_threads(args: &Args, seeds: &[u64], work: impl Fn(u64) -> bool + Sync) {
     let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let planted = args.plant.as_deref().and_then(bug_of);
@@ -384,29 +391,29 @@ fn on_threads(args: &Args, seeds: &[u64], work: impl Fn(u64) -> bool + Sync) {
     });
 }
 
-/// Seeds that once failed, oldest first.
-fn known_seeds() -> Result<Vec<(Story, u64)>, String> {
-    let story = |name: &str| {
-        Story::of(Some(name)).ok_or_else(|| format!("sim/seeds/tickless.txt: no story is called {name:?}"))
+/// Returns the regression seeds of harness A, oldest first.
+fn known_seeds() -> Result<Vec<(RunKind, u64)>, String> {
+    let run_kind = |name: &str| {
+        RunKind::of(Some(name)).ok_or_else(|| format!("sim/seeds/tickless.txt: unknown scenario {name:?}"))
     };
-    sim::known_seeds("tickless")?.iter().map(|known| Ok((story(&known.story)?, known.seed))).collect()
+    sim::known_seeds("tickless")?.iter().map(|known| Ok((run_kind(&known.run_kind)?, known.seed))).collect()
 }
 
-/// Each scenario at many seeds, one line each.
+/// Runs every scenario with many seeds, and prints one line per scenario.
 fn all_scenarios(args: &Args) -> bool {
     let began = wall();
     let seeds: Vec<u64> = chosen(args, SCENARIO_SEEDS).collect();
     let is_over = || args.minutes.is_some_and(|minutes| began.elapsed() >= Duration::from_secs(60 * minutes));
     let mut first_failed = None;
     for scenario in SCENARIOS {
-        let (started, story) = (wall(), Story::Told(scenario));
+        let (started, run_kind) = (wall(), RunKind::Scenario(scenario));
         let (ran, failed) = (AtomicU64::new(0), Mutex::new(Vec::new()));
         on_threads(args, &seeds, |seed| {
             if is_over() {
                 return false;
             }
             ran.fetch_add(1, Ordering::Relaxed);
-            if story.run(seed, Detail::Off).world.failure.is_some() {
+            if run_kind.run(seed, Detail::Off).world.failure.is_some() {
                 failed.lock().unwrap_or_else(|p| p.into_inner()).push(seed);
             }
             true
@@ -418,10 +425,10 @@ fn all_scenarios(args: &Args) -> bool {
         if !failed.is_empty() {
             println!("failed      {failed:?}");
         }
-        first_failed = first_failed.or(failed.first().map(|seed| (story, *seed)));
+        first_failed = first_failed.or(failed.first().map(|seed| (run_kind, *seed)));
     }
-    if let Some((story, seed)) = first_failed {
-        tell_failure(args, story, seed);
+    if let Some((run_kind, seed)) = first_failed {
+        report_failure(args, run_kind, seed);
     }
     let many = seeds.len();
     println!("tier B      SIM_SEEDS={many} scripts/sweep --tests scenarios:: -- --skip tickless");
@@ -429,23 +436,23 @@ fn all_scenarios(args: &Args) -> bool {
 }
 
 fn sweep(args: &Args) -> bool {
-    let Some(story) = story_of(args) else { return false };
+    let Some(run_kind) = run_kind_of(args) else { return false };
     let started = wall();
     let totals = Mutex::new(Totals::default());
     let failed = Mutex::new(Vec::new());
     let is_over = || args.minutes.is_some_and(|minutes| started.elapsed() >= Duration::from_secs(60 * minutes));
-    let take = |story: Story, seed: u64| {
-        let ran = story.run(seed, Detail::Recent);
+    let take = |run_kind: RunKind, seed: u64| {
+        let ran = run_kind.run(seed, Detail::Recent);
         if ran.world.failure.is_some() {
-            failed.lock().unwrap_or_else(|p| p.into_inner()).push((story, seed));
+            failed.lock().unwrap_or_else(|p| p.into_inner()).push((run_kind, seed));
         }
         let is_twin = seed.is_multiple_of(TWIN_ONE_IN);
         if is_twin {
-            let twin = story.run(seed, Detail::Full).world.trace;
+            let twin = run_kind.run(seed, Detail::Full).world.trace;
             let own = &ran.world.trace;
             if (twin.hash(), twin.len()) != (own.hash(), own.len()) {
-                println!("SIM NOT DETERMINISTIC  {}\nseed        {seed}", story.name());
-                failed.lock().unwrap_or_else(|p| p.into_inner()).push((story, seed));
+                println!("SIM NOT DETERMINISTIC  {}\nseed        {seed}", run_kind.name());
+                failed.lock().unwrap_or_else(|p| p.into_inner()).push((run_kind, seed));
             }
         }
         let mut totals = totals.lock().unwrap_or_else(|p| p.into_inner());
@@ -453,7 +460,7 @@ fn sweep(args: &Args) -> bool {
         totals.take(&ran);
         (ran.world.failure.is_none() || args.keep_going) && !is_over()
     };
-    if matches!(story, Story::Chaos) {
+    if matches!(run_kind, RunKind::Chaos) {
         let known = match known_seeds() {
             Ok(known) => known,
             Err(e) => return refuse(&e),
@@ -462,20 +469,20 @@ fn sweep(args: &Args) -> bool {
         on_threads(args, &numbers, |at| take(known[at as usize].0, known[at as usize].1));
     }
     let seeds: Vec<u64> = chosen(args, SEEDS).collect();
-    on_threads(args, &seeds, |seed| take(story, seed));
+    on_threads(args, &seeds, |seed| take(run_kind, seed));
     let took = started.elapsed();
     let totals = totals.into_inner().unwrap_or_else(|p| p.into_inner());
     let mut failed = failed.into_inner().unwrap_or_else(|p| p.into_inner());
     failed.sort_by_key(|(_, seed)| *seed);
-    if let Some((story, seed)) = failed.first() {
-        tell_failure(args, *story, *seed);
+    if let Some((run_kind, seed)) = failed.first() {
+        report_failure(args, *run_kind, *seed);
     }
     if failed.len() > 1 {
-        let list: Vec<String> = failed.iter().map(|(story, seed)| format!("{} {seed}", story.name())).collect();
+        let list: Vec<String> = failed.iter().map(|(run_kind, seed)| format!("{} {seed}", run_kind.name())).collect();
         println!("failed      {}", list.join(", "));
     }
-    let dead = if matches!(story, Story::Chaos) { print_coverage(&totals) } else { 0 };
-    print_rest(&totals);
+    let dead = if matches!(run_kind, RunKind::Chaos) { print_coverage(&totals) } else { 0 };
+    print_convergence(&totals);
     println!(
         "sim: seeds={} hours={:.1} failed={} tier=A speedup={:.0}x node_hours={:.1} twins={} dead={dead}",
         totals.seeds,
@@ -488,7 +495,7 @@ fn sweep(args: &Args) -> bool {
     failed.is_empty() && (dead == 0 || totals.seeds < COVERAGE_FROM_SEEDS)
 }
 
-/// Prints what was reached; gives the number of marks and fault kinds that never were.
+/// Prints the coverage of the sweep, and returns the number of marks and kinds of fault that it never reached.
 fn print_coverage(totals: &Totals) -> usize {
     let dead_marks: Vec<&str> = marks::ALL.iter().filter(|m| !totals.marks.contains_key(*m)).copied().collect();
     let dead_kinds: Vec<&str> =
@@ -506,16 +513,18 @@ fn print_coverage(totals: &Totals) -> usize {
     dead_marks.len() + dead_kinds.len()
 }
 
-fn print_rest(totals: &Totals) {
-    let mut rested = totals.rested.clone();
-    rested.sort();
-    let at = |percent: usize| rested.get((rested.len() * percent / 100).min(rested.len().saturating_sub(1)));
-    if let (Some(half), Some(most), Some(worst)) = (at(50), at(99), rested.last()) {
-        println!("rest        p50={half:.1?} p99={most:.1?} max={worst:.1?} after faults stop");
+fn print_convergence(totals: &Totals) {
+    let mut convergence_times = totals.convergence_times.clone();
+    convergence_times.sort();
+    let at = |percent: usize| {
+        convergence_times.get((convergence_times.len() * percent / 100).min(convergence_times.len().saturating_sub(1)))
+    };
+    if let (Some(half), Some(most), Some(worst)) = (at(50), at(99), convergence_times.last()) {
+        println!("converged   p50={half:.1?} p99={most:.1?} max={worst:.1?} after faults stop");
     }
 }
 
-/// Each planted bug has to show within its seeds.
+/// Plants each bug in turn, and returns whether every bug was found within `CANARY_SEEDS` seeds.
 fn canaries(args: &Args, names: &[String]) -> bool {
     let named: Option<Vec<Bug>> = names.iter().map(|name| bug_of(name)).collect();
     let Some(mut bugs) = named else { return false };
@@ -528,8 +537,8 @@ fn canaries(args: &Args, names: &[String]) -> bool {
         let found = if args.tier == Tier::A { found_by_machines(args, bug) } else { found_by_nodes(args, bug) };
         let took = started.elapsed().as_secs_f64();
         match found {
-            Some((seed, story, invariant)) => {
-                println!("canary      {:<28} found by {invariant} in {story}, seed {seed}, {took:.1} s", bug.name());
+            Some((seed, run_kind, invariant)) => {
+                println!("canary      {:<28} found by {invariant} in {run_kind}, seed {seed}, {took:.1} s", bug.name());
             }
             None => {
                 println!("canary      {:<28} NOT FOUND in {CANARY_SEEDS} seeds, {took:.1} s", bug.name());
@@ -540,7 +549,7 @@ fn canaries(args: &Args, names: &[String]) -> bool {
     all
 }
 
-/// The smallest seed that fails with the bug and not without it, and what it was and violated.
+/// The smallest seed that fails only with the planted bug, with its scenario and the violated invariant.
 type Found = Option<(u64, &'static str, String)>;
 
 fn found_by_machines(args: &Args, bug: Bug) -> Found {
@@ -548,22 +557,23 @@ fn found_by_machines(args: &Args, bug: Bug) -> Found {
     let seeds: Vec<u64> = (args.from..args.from + CANARY_SEEDS).collect();
     let with_bug = Args { plant: Some(bug.name().to_owned()), ..Args::parse_from(["sweep"]) };
     let with_bug = Args { threads: args.threads, ..with_bug };
-    let stories: Vec<Story> = std::iter::once(Story::Chaos).chain(SCENARIOS.iter().map(Story::Told)).collect();
+    let run_kinds: Vec<RunKind> =
+        std::iter::once(RunKind::Chaos).chain(SCENARIOS.iter().map(RunKind::Scenario)).collect();
     on_threads(&with_bug, &seeds, |seed| {
-        for story in &stories {
+        for run_kind in &run_kinds {
             if is_found_before(&found, seed) {
                 return false;
             }
-            if matches!(story, Story::Told(s) if seed > s.seeds) {
+            if matches!(run_kind, RunKind::Scenario(s) if seed > s.seeds) {
                 continue;
             }
-            if let Some(failure) = story.run(seed, Detail::Off).world.failure {
-                // What fails without the bug as well says nothing about it.
+            if let Some(failure) = run_kind.run(seed, Detail::Off).world.failure {
+                // A seed that also fails without the bug does not show that the bug was found.
                 planted::plant(&[]);
-                let is_green = story.run(seed, Detail::Off).world.failure.is_none();
+                let is_green = run_kind.run(seed, Detail::Off).world.failure.is_none();
                 planted::plant(&[bug]);
                 if is_green {
-                    keep_smallest(&found, (seed, story.name(), failure.invariant.to_owned()));
+                    keep_smallest(&found, (seed, run_kind.name(), failure.invariant.to_owned()));
                     return false;
                 }
             }
@@ -573,7 +583,8 @@ fn found_by_machines(args: &Args, bug: Bug) -> Found {
     found.into_inner().unwrap_or_else(|p| p.into_inner())
 }
 
-/// By what an operator was told and does not find again: nodes that cannot even join show nothing.
+/// Searches for a seed of harness B in which the bug loses an acknowledged write (D1). The bug is planted after the
+/// nodes have joined, because a cluster that cannot even form would prove nothing.
 fn found_by_nodes(args: &Args, bug: Bug) -> Found {
     let found = Mutex::new(None);
     let seeds: Vec<u64> = (args.from..args.from + CANARY_SEEDS).collect();

@@ -1,31 +1,31 @@
-//! Errands at a host that no good operator runs: locks that nobody gives back, licenses that are none, tokens that are
-//! forged or dead. Each knows what must come of it.
+//! Errands are API requests that are injected as faults, such as abandoned locks, invalid licenses, and forged or
+//! revoked tokens. Each errand checks the response that it gets.
 
 use super::{
-    memory::Ending,
-    workload::{Workload, ending_of},
+    memory::WriteOutcome,
+    workload::{Workload, outcome_of},
 };
-use crate::{AgentAnswer, Cluster, EPOCH};
+use crate::{AgentResponse, Cluster, EPOCH};
 use arctic_core::model::Rng;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Of the shortest leases there are, so that the operator has time to write.
+/// The shortest lock lease, in seconds. Leases are short so that the operator still has time to write.
 const LOCK_MIN_S: u64 = 5;
 const LOCK_SPREAD_S: u64 = 15;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Errand {
-    /// Takes the lock of the cluster for so many seconds, and is never seen again.
+    /// Takes the cluster lock for `ttl_s` seconds and never releases it.
     Lock { ttl_s: u64 },
-    /// Brings a license that must not be taken.
+    /// Uploads a license that the agent must reject.
     WrongLicense(WrongLicense),
-    /// Brings a license that is good, and another one than before.
+    /// Uploads a valid license that differs from the first one.
     RenewLicense,
-    /// Writes with a token that nobody gave.
+    /// Sends a write with a token whose signature was altered, or without any token.
     ForgedToken { signed: bool },
-    /// Makes a credential, deletes it, and goes on with its token.
+    /// Creates a credential, deletes it, and then uses its token.
     DeadCredential,
 }
 
@@ -51,7 +51,7 @@ impl Errand {
         }
     }
 
-    /// Its knob.
+    /// Returns the errand's name in `FAULT_NAMES`.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Lock { .. } => "abandoned lock",
@@ -63,7 +63,7 @@ impl Errand {
     }
 }
 
-/// What the errands bring along.
+/// The license documents that errands upload.
 #[derive(Clone)]
 pub(super) struct Licenses {
     renewed: Value,
@@ -100,57 +100,59 @@ impl Workload {
         let Some((host, errand)) = self.memory.borrow_mut().errands.pop_front() else { return };
         let has_effect = match &errand {
             Errand::Lock { ttl_s } => {
-                let wish = json!({"purpose": "never to be given back", "ttl_s": ttl_s});
-                self.op.post(&host, "/v1/cluster/lock", wish).await.status == 201
+                let request = json!({"purpose": "never to be given back", "ttl_s": ttl_s});
+                self.op.post(&host, "/v1/cluster/lock", request).await.status == 201
             }
             Errand::RenewLicense => {
                 self.op.put(&host, "/v1/license", json!({"license": self.licenses.renewed})).await.status == 200
             }
             Errand::WrongLicense(kind) => {
                 let license = json!({"license": self.licenses.wrong(*kind)});
-                let answer = self.op.put(&host, "/v1/license", license).await;
-                self.must_refuse(&host, &errand, &answer)
+                let response = self.op.put(&host, "/v1/license", license).await;
+                self.must_refuse(&host, &errand, &response)
             }
             Errand::ForgedToken { signed } => {
                 let forged = self.forged(&host, *signed).await;
-                let answer = self.write_with(&host, forged.as_deref()).await;
-                self.must_not_know(&host, &errand, &answer)
+                let response = self.write_with(&host, forged.as_deref()).await;
+                self.must_be_unauthorized(&host, &errand, &response)
             }
             Errand::DeadCredential => self.use_a_dead_credential(&host).await,
         };
         crate::record(format_args!("errand {host} {errand:?} {has_effect}"));
         if has_effect {
-            *self.memory.borrow_mut().turned.entry(errand.name()).or_default() += 1;
+            *self.memory.borrow_mut().fired.entry(errand.name()).or_default() += 1;
         }
     }
 
-    /// Whether it was refused; what was granted is remembered as a violation.
-    fn must_refuse(&self, host: &str, errand: &Errand, answer: &AgentAnswer) -> bool {
-        if ending_of(answer) == Ending::Acknowledged {
+    /// Returns whether the request was rejected with a 4xx status. A successful request is recorded as a violation.
+    fn must_refuse(&self, host: &str, errand: &Errand, response: &AgentResponse) -> bool {
+        if outcome_of(response) == WriteOutcome::Acknowledged {
             self.memory.borrow_mut().seen.push(format!("{} {host}: granted {errand:?}", errand.name()));
         }
-        (400..500).contains(&answer.status)
+        (400..500).contains(&response.status)
     }
 
-    /// Whether it was refused to a caller whom nobody knows, before anything that he asked for was looked at.
-    fn must_not_know(&self, host: &str, errand: &Errand, answer: &AgentAnswer) -> bool {
-        if matches!(answer.status, 200..300 | 400 | 403 | 404 | 409 | 422) && answer.body["code"] != "LICENSE_READ_ONLY"
+    /// Returns whether the request was rejected as unauthenticated. A status that shows that the request got past
+    /// authentication is recorded as a violation.
+    fn must_be_unauthorized(&self, host: &str, errand: &Errand, response: &AgentResponse) -> bool {
+        if matches!(response.status, 200..300 | 400 | 403 | 404 | 409 | 422)
+            && response.body["code"] != "LICENSE_READ_ONLY"
         {
-            let status = answer.status;
+            let status = response.status;
             self.memory.borrow_mut().seen.push(format!("{} {host}: {status} for {errand:?}", errand.name()));
         }
-        answer.status == 401
+        response.status == 401
     }
 
-    /// A service that nobody may make: it would be found at the end.
-    async fn write_with(&self, host: &str, token: Option<&str>) -> AgentAnswer {
+    /// Tries to create a service with `token`. If the write succeeds, the final inspection also finds the service.
+    async fn write_with(&self, host: &str, token: Option<&str>) -> AgentResponse {
         let body = json!({
             "name": "forged", "source_peer_id": self.peer_ids[host], "target_peer_id": self.peer_ids[host]
         });
         self.op.post_with(host, "/v1/services", body, token).await
     }
 
-    /// A true token with another end of its signature, or none at all.
+    /// Returns a real token with one character of its signature changed, or `None` if `signed` is false.
     async fn forged(&self, host: &str, signed: bool) -> Option<String> {
         let mut token = self.op.token(host, host).await.filter(|_| signed)?;
         let last_of_claims = token.rfind('.')?;
@@ -161,18 +163,18 @@ impl Workload {
     }
 
     async fn use_a_dead_credential(&self, host: &str) -> bool {
-        let wish = json!({"scopes": ["services.write"], "description": "soon deleted"});
-        let made = self.op.post(host, "/v1/credentials", wish).await;
+        let request = json!({"scopes": ["services.write"], "description": "soon deleted"});
+        let made = self.op.post(host, "/v1/credentials", request).await;
         let (Some(id), Some(secret)) = (made.body["client_id"].as_str(), made.body["client_secret"].as_str()) else {
             return false;
         };
         let Some(token) = self.op.token_of(host, id, secret).await else { return false };
         let deleted = self.op.delete(host, &format!("/v1/credentials/{id}")).await;
-        if ending_of(&deleted) != Ending::Acknowledged {
+        if outcome_of(&deleted) != WriteOutcome::Acknowledged {
             return false;
         }
-        let answer = self.write_with(host, Some(&token)).await;
+        let response = self.write_with(host, Some(&token)).await;
         self.memory.borrow_mut().dead_tokens.push(token);
-        self.must_not_know(host, &Errand::DeadCredential, &answer)
+        self.must_be_unauthorized(host, &Errand::DeadCredential, &response)
     }
 }

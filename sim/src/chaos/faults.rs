@@ -1,4 +1,4 @@
-//! The faults of a run: drawn per seed as a list, each with a begin and an end.
+//! The faults of harness B. Each seed draws a list of faults, each with a start time and a duration.
 
 use super::errands::Errand;
 use crate::{BadNames, StreamFault};
@@ -7,9 +7,9 @@ use arctic_host::kernel::Fault as KernelFault;
 use std::{fmt, iter, time::Duration};
 
 const MINUTE_MS: i64 = 60_000;
-/// A write over the slowest healthy links has ended by then.
+/// The longest time that a write takes over the slowest healthy links.
 const WRITE_MAX_MS: u64 = 250;
-/// As bad as quartz gets.
+/// The drift of a very bad quartz clock, in parts per million.
 const DRIFT_PPM: i64 = 500;
 const YEAR_MS: i64 = 365 * 24 * 60 * MINUTE_MS;
 
@@ -23,13 +23,13 @@ pub enum Fault {
         from: String,
         to: String,
     },
-    /// A partition with one host that is on both sides.
+    /// A partition in which the host `over` still reaches both sides.
     Bridge {
         over: String,
         one: Vec<String>,
         other: Vec<String>,
     },
-    /// The links of one host after the other are clogged, and freed in another order.
+    /// The links of these hosts are clogged one host after another, and released in a different order.
     Swizzle(Vec<String>),
     Isolate(String),
     Slow {
@@ -37,27 +37,27 @@ pub enum Fault {
         other: String,
         latency: Duration,
     },
-    /// What is sent waits, and comes all at once.
+    /// Messages on the link are held back, and then delivered all at once.
     Clog {
         one: String,
         other: String,
     },
     Crash(String),
-    /// So long after the operator began a write at the host.
+    /// The host crashes this long `after` the operator has started a write there.
     CrashInWrite {
         host: String,
         after: Duration,
     },
-    /// The data directory as it was at the begin comes back at the end.
+    /// The database is copied when the fault starts, and restored from that copy when the fault ends.
     OldCopy(String),
-    /// The database is gone; `peer.key` stays.
+    /// The database is deleted, but `peer.key` is kept.
     Wipe(String),
-    /// Not zero.
+    /// The host's wall clock is off by `ahead_ms`, which is never zero.
     Clock {
         host: String,
         ahead_ms: i64,
     },
-    /// A wall clock that goes wrong by so many millionths.
+    /// The host's wall clock drifts by `ppm` parts per million.
     Drift {
         host: String,
         ppm: i64,
@@ -66,7 +66,7 @@ pub enum Fault {
         host: String,
         bad: BadNames,
     },
-    /// What somebody does at a host, who is no good operator.
+    /// An unusual or invalid API request is sent to the host.
     Errand {
         host: String,
         errand: Errand,
@@ -85,8 +85,8 @@ pub enum Fault {
     ForeignPolicyFlush(String),
 }
 
-/// Every knob by name; a sweep shows that each has turned.
-pub const KNOBS: [&str; 36] = [
+/// The name of every kind of fault. A sweep checks that each has fired.
+pub const FAULT_NAMES: [&str; 36] = [
     "partition",
     "one-way partition",
     "bridge",
@@ -130,7 +130,7 @@ impl Fault {
         matches!(self, Self::OldCopy(_) | Self::Wipe(_))
     }
 
-    /// Its knob.
+    /// Returns the fault's name in `FAULT_NAMES`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Partition { .. } => "partition",
@@ -173,7 +173,7 @@ impl Fault {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Planned {
-    /// After the begin of the chaos phase.
+    /// The start of the fault, measured from the start of the fault phase.
     pub at: Duration,
     pub lasts: Duration,
     pub fault: Fault,
@@ -185,17 +185,18 @@ impl fmt::Display for Planned {
     }
 }
 
-/// What the faults of one seed may touch.
-pub(super) struct Ground<'a> {
+/// The hosts and the time span that the faults of one seed may affect.
+pub(super) struct FaultScope<'a> {
     pub hosts: &'a [String],
-    /// May lose data, once: not the one that leaves, and one at most, so that somebody still has what it lost.
-    pub loser: &'a str,
+    /// The only host that may lose data, and it does so at most once. It is never the host that leaves the cluster, so
+    /// another host can still have a copy of what was lost.
+    pub data_loss_host: &'a str,
     pub lasts: Duration,
 }
 
-/// Each seed draws how likely each kind is, some not at all; then the list, in order of time. One fault more is of the
-/// knob whose turn it is, so that few seeds in a row turn every knob.
-pub(super) fn draw(seed: u64, ground: &Ground<'_>, rng: &mut Rng) -> Vec<Planned> {
+/// Draws the faults of a seed, sorted by start time. The seed first gives each kind a weight, which may be zero. One
+/// more fault is chosen round-robin by the seed's number, so that a few consecutive seeds cover every kind.
+pub(super) fn draw(seed: u64, scope: &FaultScope<'_>, rng: &mut Rng) -> Vec<Planned> {
     let kinds: Vec<(u64, Kind)> = Kind::ALL.iter().map(|&kind| (weight(rng), kind)).collect();
     let total = kinds.iter().map(|(weight, _)| weight).sum::<u64>().max(1);
     let count = 4 + rng.below(12);
@@ -207,19 +208,19 @@ pub(super) fn draw(seed: u64, ground: &Ground<'_>, rng: &mut Rng) -> Vec<Planned
                 ticket = ticket.saturating_sub(*weight);
                 found
             });
-            drawn.map(|(_, kind)| plan(*kind, ground, rng))
+            drawn.map(|(_, kind)| plan(*kind, scope, rng))
         })
         .collect();
-    let in_turn = KNOBS[(seed % KNOBS.len() as u64) as usize];
-    list.extend(iter::repeat_with(|| any(ground, rng)).find(|p| p.fault.name() == in_turn));
+    let in_turn = FAULT_NAMES[(seed % FAULT_NAMES.len() as u64) as usize];
+    list.extend(iter::repeat_with(|| any(scope, rng)).find(|p| p.fault.name() == in_turn));
     if !list.iter().any(|p| p.fault.loses_data()) && rng.below(3) == 0 {
-        list.push(data_loss(ground, rng));
+        list.push(data_loss(scope, rng));
     }
     list.sort_by_key(|p| p.at);
     list
 }
 
-/// A third of the kinds is off.
+/// Draws the weight of a kind of fault. On average a third of the kinds get zero.
 fn weight(rng: &mut Rng) -> u64 {
     if rng.below(3) == 0 { 0 } else { 1 + rng.below(9) }
 }
@@ -241,7 +242,7 @@ enum Kind {
     Errand,
     Streams,
     Kernel,
-    ForeignHand,
+    ForeignChange,
 }
 
 impl Kind {
@@ -261,19 +262,19 @@ impl Kind {
         Self::Errand,
         Self::Streams,
         Self::Kernel,
-        Self::ForeignHand,
+        Self::ForeignChange,
     ];
 }
 
-fn plan(kind: Kind, ground: &Ground<'_>, rng: &mut Rng) -> Planned {
-    let at = Duration::from_millis(rng.below(ground.lasts.as_millis() as u64));
+fn plan(kind: Kind, scope: &FaultScope<'_>, rng: &mut Rng) -> Planned {
+    let at = Duration::from_millis(rng.below(scope.lasts.as_millis() as u64));
     let lasts = Duration::from_millis(500 + rng.below(45_000));
-    let (one, other) = pair(ground.hosts, rng);
+    let (one, other) = pair(scope.hosts, rng);
     let fault = match kind {
         Kind::Partition => {
-            // Neither side is empty.
+            // One host is fixed on each side, so that neither side is empty.
             let (apart, beyond) = (one, other);
-            let (one, other) = ground.hosts.iter().cloned().partition(|host| {
+            let (one, other) = scope.hosts.iter().cloned().partition(|host| {
                 let is_drawn = rng.below(2) == 0;
                 *host == apart || *host != beyond && is_drawn
             });
@@ -281,15 +282,15 @@ fn plan(kind: Kind, ground: &Ground<'_>, rng: &mut Rng) -> Planned {
         }
         Kind::OneWay => Fault::OneWay { from: one, to: other },
         Kind::Bridge => {
-            // There are three hosts at least, so that neither side is empty.
-            let sides = ground.hosts.iter().filter(|host| **host != one).cloned().enumerate();
+            // A cluster has at least three hosts, so neither side is empty.
+            let sides = scope.hosts.iter().filter(|host| **host != one).cloned().enumerate();
             let first = rng.below(2) as usize;
             let (left, right): (Vec<_>, Vec<_>) = sides.partition(|(n, _)| n % 2 == first);
             let names = |side: Vec<(usize, String)>| side.into_iter().map(|(_, host)| host).collect();
             Fault::Bridge { over: one, one: names(left), other: names(right) }
         }
         Kind::Swizzle => {
-            let mut order = ground.hosts.to_vec();
+            let mut order = scope.hosts.to_vec();
             (1..order.len()).for_each(|n| order.swap(n, rng.below(n as u64 + 1) as usize));
             order.truncate(2 + rng.below(order.len() as u64 - 1) as usize);
             Fault::Swizzle(order)
@@ -300,8 +301,8 @@ fn plan(kind: Kind, ground: &Ground<'_>, rng: &mut Rng) -> Planned {
             Fault::Names { host: one, bad }
         }
         Kind::Errand => {
-            // Whoever may lose data may lose that somebody was refused.
-            let host = if one == ground.loser { other } else { one };
+            // Errands avoid the host that may lose data, because it could forget why it must reject a request.
+            let host = if one == scope.data_loss_host { other } else { one };
             Fault::Errand { host, errand: Errand::draw(rng) }
         }
         Kind::Isolate => Fault::Isolate(one),
@@ -312,7 +313,7 @@ fn plan(kind: Kind, ground: &Ground<'_>, rng: &mut Rng) -> Planned {
         Kind::Clock => Fault::Clock { host: one, ahead_ms: clock(rng) },
         Kind::Streams => Fault::Streams { host: one, fault: stream_fault(rng), count: 1 + rng.below(20) as usize },
         Kind::Kernel => Fault::Kernel { host: one, fault: kernel_fault(rng) },
-        Kind::ForeignHand => match rng.below(3) {
+        Kind::ForeignChange => match rng.below(3) {
             0 => Fault::ForeignEdit(one),
             1 => Fault::ForeignFlush(one),
             _ => Fault::ForeignPolicyFlush(one),
@@ -321,17 +322,17 @@ fn plan(kind: Kind, ground: &Ground<'_>, rng: &mut Rng) -> Planned {
     Planned { at, lasts, fault }
 }
 
-fn any(ground: &Ground<'_>, rng: &mut Rng) -> Planned {
+fn any(scope: &FaultScope<'_>, rng: &mut Rng) -> Planned {
     match Kind::ALL.get(rng.below(Kind::ALL.len() as u64 + 1) as usize) {
-        Some(kind) => plan(*kind, ground, rng),
-        None => data_loss(ground, rng),
+        Some(kind) => plan(*kind, scope, rng),
+        None => data_loss(scope, rng),
     }
 }
 
-fn data_loss(ground: &Ground<'_>, rng: &mut Rng) -> Planned {
-    let host = ground.loser.to_owned();
+fn data_loss(scope: &FaultScope<'_>, rng: &mut Rng) -> Planned {
+    let host = scope.data_loss_host.to_owned();
     let fault = if rng.below(2) == 0 { Fault::OldCopy(host) } else { Fault::Wipe(host) };
-    let third = ground.lasts.as_millis() as u64 / 3;
+    let third = scope.lasts.as_millis() as u64 / 3;
     let at = Duration::from_millis(third / 2 + rng.below(third));
     Planned { at, lasts: Duration::from_millis(2_000 + rng.below(third)), fault }
 }
@@ -380,14 +381,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn as_many_seeds_as_there_are_knobs_turn_every_knob_and_none_loses_data_twice() {
+    fn consecutive_seeds_cover_every_fault_and_none_loses_data_twice() {
         let hosts = ["n1", "n2", "n3"].map(str::to_owned);
-        let ground = Ground { hosts: &hosts, loser: "n2", lasts: Duration::from_secs(120) };
-        let lists: Vec<_> = (7..7 + KNOBS.len() as u64)
-            .map(|seed| draw(seed, &ground, &mut Rng::from_seed([seed as u8; 32])))
+        let scope = FaultScope { hosts: &hosts, data_loss_host: "n2", lasts: Duration::from_secs(120) };
+        let lists: Vec<_> = (7..7 + FAULT_NAMES.len() as u64)
+            .map(|seed| draw(seed, &scope, &mut Rng::from_seed([seed as u8; 32])))
             .collect();
         let drawn: BTreeSet<&str> = lists.iter().flatten().map(|p| p.fault.name()).collect();
-        assert_eq!(drawn, BTreeSet::from(KNOBS));
+        assert_eq!(drawn, BTreeSet::from(FAULT_NAMES));
         assert!(lists.iter().all(|list| list.iter().filter(|p| p.fault.loses_data()).count() <= 1));
         assert!(lists.iter().all(|list| list.is_sorted_by_key(|p| p.at)));
         let empty = |p: &Planned| matches!(&p.fault, Fault::Partition { one, other } | Fault::Bridge { one, other, .. } if one.is_empty() || other.is_empty());

@@ -1,26 +1,27 @@
-//! What the operator was told, and so what may and must be there at the end.
+//! Remembers the responses that the operator received, and derives from them what must exist at the end of a run.
 
-use super::{calm::destinations, errands::Errand};
+use super::{errands::Errand, inspection::destinations};
 use arctic_core::wire::record::{RecordKey, kind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// What the acknowledgements say of one object. A call without an answer may take effect at any later time.
+/// Whether an object is expected to exist. A request that got no response may take effect at any later time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Must,
     MustNot,
-    /// Its addition had no answer: once it was seen it stays.
+    /// The request that adds the object got no response. Once the object has been seen, it must stay.
     Adding,
-    /// Its deletion had no answer: once it was gone it stays away.
+    /// The request that deletes the object got no response. Once the object has gone, it must not return.
     Deleting,
-    /// Nobody can know: it was lost with the only database that held it, or both of the above.
+    /// Either state is correct. The only database that held the object was lost, or both its addition and its deletion
+    /// are uncertain.
     Maybe,
 }
 
-/// How a write ended, as far as the operator can know.
+/// The outcome of a write, as far as the operator can know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum WriteOutcome {
     Acknowledged,
     Refused,
     Unknown,
@@ -34,64 +35,64 @@ pub(super) struct RouteMemory {
 
 #[derive(Debug, Clone)]
 pub(super) struct ServiceMemory {
-    /// Absent while no answer named it.
+    /// The service's id, or `None` if no response has named it.
     pub id: Option<String>,
-    /// Names of hosts.
+    /// The host name of the source peer. `target` is a host name too.
     pub source: String,
     pub target: String,
     pub presence: Presence,
-    /// By destination.
+    /// The service's routes, by destination CIDR.
     pub routes: BTreeMap<String, RouteMemory>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// By name.
+    /// The services that the operator has tried to create, by name.
     pub services: BTreeMap<String, ServiceMemory>,
-    /// The host that the operator removed and perhaps took back, and whether it is a member.
+    /// The host that the operator removed and may have readmitted, and whether it is expected to be a member.
     pub removed: Option<(String, Presence)>,
-    /// What began or ended at that host, as it was before.
-    taken_along: BTreeMap<String, Presence>,
-    /// The host that a write is on its way to.
+    /// The services from or to the removed host, with their expected presence before the removal.
+    before_removal: BTreeMap<String, Presence>,
+    /// The host to which a write is in flight.
     pub in_flight: Option<String>,
-    /// How often a host lost what it wrote last.
+    /// The number of times that a host has lost its most recent writes.
     pub losses: u32,
-    /// Hosts that lost their database and wait for a bootstrap.
+    /// The hosts that lost their database and must be bootstrapped again.
     pub to_bootstrap: BTreeSet<String>,
-    /// Hosts that fell back in time and have not caught up yet: nobody writes to them.
+    /// The hosts that were restored from an old copy and have not caught up yet. The operator does not write to them.
     pub recovering: BTreeSet<String>,
     pub acknowledged: u64,
-    /// What somebody is to do at a host.
+    /// The errands that have yet to run, each with its host.
     pub errands: VecDeque<(String, Errand)>,
-    /// Errands that had an effect, by knob.
-    pub turned: BTreeMap<&'static str, u64>,
-    /// Tokens of credentials that were deleted.
+    /// The number of errands that had an effect, by fault name.
+    pub fired: BTreeMap<&'static str, u64>,
+    /// The tokens of deleted credentials.
     pub dead_tokens: Vec<String>,
-    /// What no state may show, seen on the way.
+    /// The violations that were observed while faults were active.
     pub seen: Vec<String>,
     next: u32,
 }
 
 impl Presence {
-    fn after_addition(ending: Ending) -> Self {
-        match ending {
-            Ending::Acknowledged => Self::Must,
-            Ending::Refused => Self::MustNot,
-            Ending::Unknown => Self::Adding,
+    fn after_addition(outcome: WriteOutcome) -> Self {
+        match outcome {
+            WriteOutcome::Acknowledged => Self::Must,
+            WriteOutcome::Refused => Self::MustNot,
+            WriteOutcome::Unknown => Self::Adding,
         }
     }
 
-    fn after_deletion(self, ending: Ending) -> Self {
-        match (ending, self) {
-            (Ending::Refused, before) | (_, before @ Self::MustNot) => before,
+    fn after_deletion(self, outcome: WriteOutcome) -> Self {
+        match (outcome, self) {
+            (WriteOutcome::Refused, before) | (_, before @ Self::MustNot) => before,
             (_, Self::Adding | Self::Maybe) => Self::Maybe,
-            (Ending::Unknown, _) => Self::Deleting,
-            (Ending::Acknowledged, _) => Self::MustNot,
+            (WriteOutcome::Unknown, _) => Self::Deleting,
+            (WriteOutcome::Acknowledged, _) => Self::MustNot,
         }
     }
 
-    /// After its owner showed whether it is there.
-    fn after_look(self, present: bool) -> Self {
+    /// Returns the expected presence after the object's owner has reported whether the object is `present`.
+    fn after_observation(self, present: bool) -> Self {
         match (self, present) {
             (Self::Adding, true) => Self::Must,
             (Self::Deleting, false) => Self::MustNot,
@@ -99,7 +100,7 @@ impl Presence {
         }
     }
 
-    /// Whether `present` contradicts it.
+    /// Returns whether `present` contradicts this expectation.
     pub fn denies(self, present: bool) -> bool {
         matches!((self, present), (Self::Must, false) | (Self::MustNot, true))
     }
@@ -111,61 +112,61 @@ impl Memory {
         self.next
     }
 
-    pub fn created(&mut self, name: String, source: String, target: String, id: Option<String>, ending: Ending) {
-        self.count(ending);
-        let presence = Presence::after_addition(ending);
+    pub fn created(&mut self, name: String, source: String, target: String, id: Option<String>, outcome: WriteOutcome) {
+        self.count(outcome);
+        let presence = Presence::after_addition(outcome);
         let service = ServiceMemory { id, source, target, presence, routes: BTreeMap::new() };
         self.services.insert(name, service);
     }
 
-    pub fn deleted(&mut self, name: &str, ending: Ending) {
-        self.count(ending);
-        self.change(name, |s| s.presence = s.presence.after_deletion(ending));
+    pub fn deleted(&mut self, name: &str, outcome: WriteOutcome) {
+        self.count(outcome);
+        self.change(name, |s| s.presence = s.presence.after_deletion(outcome));
     }
 
-    pub fn route_added(&mut self, name: &str, dest: String, id: Option<u64>, ending: Ending) {
-        self.count(ending);
-        let presence = Presence::after_addition(ending);
+    pub fn route_added(&mut self, name: &str, dest: String, id: Option<u64>, outcome: WriteOutcome) {
+        self.count(outcome);
+        let presence = Presence::after_addition(outcome);
         self.change(name, |s| {
             s.routes.insert(dest, RouteMemory { presence, id });
         });
     }
 
-    pub fn route_deleted(&mut self, name: &str, dest: &str, ending: Ending) {
-        self.count(ending);
+    pub fn route_deleted(&mut self, name: &str, dest: &str, outcome: WriteOutcome) {
+        self.count(outcome);
         self.change(name, |s| {
             if let Some(route) = s.routes.get_mut(dest) {
-                route.presence = route.presence.after_deletion(ending);
+                route.presence = route.presence.after_deletion(outcome);
             }
         });
     }
 
-    /// A removal takes every service with it that begins or ends at the host.
-    pub fn peer_removed(&mut self, host: &str, ending: Ending) {
-        self.count(ending);
-        let presence = Presence::Must.after_deletion(ending);
-        if ending != Ending::Refused {
+    /// Records the removal of a peer, which also deletes every service from or to that peer.
+    pub fn peer_removed(&mut self, host: &str, outcome: WriteOutcome) {
+        self.count(outcome);
+        let presence = Presence::Must.after_deletion(outcome);
+        if outcome != WriteOutcome::Refused {
             self.removed = Some((host.to_owned(), presence));
             let involved = self.services.iter().filter(|(_, s)| s.source == host || s.target == host);
-            self.taken_along = involved.map(|(name, s)| (name.clone(), s.presence)).collect();
-            self.involving(host, |s| s.presence = s.presence.after_deletion(ending));
+            self.before_removal = involved.map(|(name, s)| (name.clone(), s.presence)).collect();
+            self.involving(host, |s| s.presence = s.presence.after_deletion(outcome));
         }
     }
 
-    /// It brings along what begins at it. What others had leading to it is deleted, if its owner heard of the removal before
-    /// it heard of the re-admission (cluster.md §8).
-    pub fn peer_readmitted(&mut self, host: &str, ending: Ending) {
-        self.count(ending);
+    /// Records the readmission of a peer, which brings back the services whose source it is. A service that targets the
+    /// peer stays deleted if its owner learned of the removal before the readmission (cluster.md §8).
+    pub fn peer_readmitted(&mut self, host: &str, outcome: WriteOutcome) {
+        self.count(outcome);
         let Some((_, member)) = self.removed.as_mut().filter(|(removed, _)| removed == host) else { return };
-        *member = match (ending, *member) {
-            (Ending::Refused, _) => return,
-            (Ending::Acknowledged, Presence::MustNot) => Presence::Must,
-            (Ending::Unknown, Presence::MustNot) => Presence::Adding,
-            // The removal may still be on its way.
+        *member = match (outcome, *member) {
+            (WriteOutcome::Refused, _) => return,
+            (WriteOutcome::Acknowledged, Presence::MustNot) => Presence::Must,
+            (WriteOutcome::Unknown, Presence::MustNot) => Presence::Adding,
+            // The removal may still be in flight.
             _ => Presence::Maybe,
         };
         let member = *member;
-        for (name, before) in std::mem::take(&mut self.taken_along) {
+        for (name, before) in std::mem::take(&mut self.before_removal) {
             self.change(&name, |s| {
                 s.presence = match (before, member) {
                     (Presence::MustNot, _) => before,
@@ -178,23 +179,24 @@ impl Memory {
         }
     }
 
-    /// What its owner lists, each service by name. A removed one lists what only it holds.
+    /// Updates the expectations from the services that `owner` lists, by name. The list of a removed peer is ignored,
+    /// because no other peer holds what is in it.
     pub fn seen_at(&mut self, owner: &str, listed: &BTreeMap<String, Value>) {
         if self.is_member(owner) != Some(true) {
             return;
         }
         for (name, service) in self.services.iter_mut().filter(|(_, service)| service.source == owner) {
             let found = listed.get(name);
-            service.presence = service.presence.after_look(found.is_some());
+            service.presence = service.presence.after_observation(found.is_some());
             let Some(found) = found else { continue };
             let dests: BTreeSet<&str> = destinations(found).collect();
             for (dest, route) in &mut service.routes {
-                route.presence = route.presence.after_look(dests.contains(dest.as_str()));
+                route.presence = route.presence.after_observation(dests.contains(dest.as_str()));
             }
         }
     }
 
-    /// Nobody but the host had what it lost: either state will do.
+    /// Notes that a host lost the only copy of `record`, so the object may or may not exist.
     pub fn lost(&mut self, record: &RecordKey) {
         if let Some((_, presence)) = self.removed.as_mut().filter(|_| is_about_membership(&record.kind)) {
             *presence = Presence::Maybe;
@@ -206,7 +208,7 @@ impl Memory {
         }
     }
 
-    /// Whether the host counts as a member: `None` when the operator cannot know.
+    /// Returns whether the host is a member, or `None` if the operator cannot know.
     pub fn is_member(&self, host: &str) -> Option<bool> {
         match &self.removed {
             Some((removed, presence)) if removed == host => match presence {
@@ -228,8 +230,8 @@ impl Memory {
         }
     }
 
-    fn count(&mut self, ending: Ending) {
-        self.acknowledged += u64::from(ending == Ending::Acknowledged);
+    fn count(&mut self, outcome: WriteOutcome) {
+        self.acknowledged += u64::from(outcome == WriteOutcome::Acknowledged);
     }
 }
 
@@ -244,9 +246,9 @@ mod tests {
     fn memory() -> Memory {
         let mut memory = Memory::default();
         for (name, source, target) in [("from", "n3", "n1"), ("to", "n1", "n3"), ("gone", "n3", "n2")] {
-            memory.created(name.into(), source.into(), target.into(), None, Ending::Acknowledged);
+            memory.created(name.into(), source.into(), target.into(), None, WriteOutcome::Acknowledged);
         }
-        memory.deleted("gone", Ending::Acknowledged);
+        memory.deleted("gone", WriteOutcome::Acknowledged);
         memory
     }
 
@@ -255,32 +257,32 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_takes_all_that_involves_the_host_and_a_readmission_gives_back_what_begins_at_it() {
+    fn removal_deletes_a_hosts_services_and_readmission_restores_those_it_owns() {
         use Presence::{Deleting, Must, MustNot};
         let mut memory = memory();
-        memory.peer_removed("n3", Ending::Acknowledged);
+        memory.peer_removed("n3", WriteOutcome::Acknowledged);
         assert_eq!((presences(&memory), memory.is_member("n3")), ([MustNot; 3], Some(false)));
-        memory.peer_readmitted("n3", Ending::Refused);
+        memory.peer_readmitted("n3", WriteOutcome::Refused);
         assert_eq!((presences(&memory), memory.is_member("n3")), ([MustNot; 3], Some(false)));
-        memory.peer_readmitted("n3", Ending::Acknowledged);
+        memory.peer_readmitted("n3", WriteOutcome::Acknowledged);
         assert_eq!((presences(&memory), memory.is_member("n3")), ([Must, MustNot, Deleting], Some(true)));
         memory.seen_at("n1", &BTreeMap::new());
         assert_eq!(presences(&memory), [Must, MustNot, MustNot]);
     }
 
     #[test]
-    fn without_an_answer_nobody_knows_until_the_owner_shows_it() {
+    fn an_unanswered_write_is_uncertain_until_the_owner_lists_its_services() {
         use Presence::{Adding, Deleting, Maybe, Must, MustNot};
         let mut memory = memory();
-        memory.peer_removed("n3", Ending::Unknown);
+        memory.peer_removed("n3", WriteOutcome::Unknown);
         assert_eq!((presences(&memory), memory.is_member("n3")), ([Deleting, MustNot, Deleting], None));
-        memory.peer_readmitted("n3", Ending::Acknowledged);
+        memory.peer_readmitted("n3", WriteOutcome::Acknowledged);
         assert_eq!((presences(&memory), memory.is_member("n3")), ([Maybe, MustNot, Deleting], None));
         memory.seen_at("n1", &BTreeMap::new());
         assert_eq!(presences(&memory), [Maybe, MustNot, MustNot]);
-        memory.created("new".into(), "n1".into(), "n2".into(), None, Ending::Unknown);
+        memory.created("new".into(), "n1".into(), "n2".into(), None, WriteOutcome::Unknown);
         memory.seen_at("n2", &BTreeMap::from([("new".to_owned(), Value::Null)]));
-        assert_eq!(memory.services["new"].presence, Adding, "only its owner knows");
+        assert_eq!(memory.services["new"].presence, Adding, "only the owner's list removes the uncertainty");
         memory.seen_at("n1", &BTreeMap::from([("new".to_owned(), Value::Null)]));
         assert_eq!(memory.services["new"].presence, Must);
     }

@@ -1,23 +1,24 @@
-//! Random runs of production nodes: faults drawn per seed, an operator who writes meanwhile and remembers what was
-//! acknowledged, then calm, in which every invariant must hold within its bound.
+//! Runs production nodes under random faults. Each seed draws the faults, and an operator keeps writing and remembers
+//! what was acknowledged. After the faults have ended, every invariant must hold within a time limit.
 
-mod calm;
 mod errands;
 mod faults;
+mod injector;
+mod inspection;
 mod memory;
-mod storm;
 mod sweep;
 mod workload;
 
-pub use calm::CONVERGENCE_BOUND;
 pub use errands::Errand;
-pub use faults::{Fault, KNOBS, Planned};
+pub use faults::{FAULT_NAMES, Fault, Planned};
+pub use inspection::CONVERGENCE_BOUND;
 pub use sweep::{Summary, idle, shrink, sweep};
 
 use crate::{Cluster, Options, Trace, cluster::derive, planted::Bug, tickless::panic_text, trace};
 use arctic_core::model::Rng;
-use calm::Inspection;
 use errands::Licenses;
+use injector::FaultInjector;
+use inspection::Inspection;
 use memory::Memory;
 use std::{
     cell::RefCell,
@@ -27,51 +28,51 @@ use std::{
     rc::Rc,
     time::Duration,
 };
-use storm::Storm;
 use workload::{Workload, endpoint_of};
 
-/// The only story of harness B that takes seeds, as `sim/seeds/turmoil.txt` calls it.
-const STORY: &str = "chaos";
-/// Lines of history in a report; the file has all.
+/// The name of these runs in `sim/seeds/turmoil.txt`. Harness B has no other kind of run that a sweep can take.
+const RUN_KIND: &str = "chaos";
+/// The number of history lines in a report. The trace file has all of them.
 const HISTORY_LINES: usize = 24;
 
-/// How long faults last in a run, and an operator waits for an answer.
+/// The default duration of a run's fault phase.
 const CHAOS: Duration = Duration::from_secs(120);
-const PATIENCE: Duration = Duration::from_secs(12);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 const JOINING_BOUND: Duration = Duration::from_secs(60);
 
-/// What became of one run.
+/// The result of one run.
 #[derive(Debug, Clone, Default)]
 pub struct ChaosReport {
     pub seed: u64,
     pub nodes: usize,
     pub chaos: Duration,
-    /// The list that was drawn,
+    /// All faults that the seed drew.
     pub faults: Vec<String>,
-    /// and which of it the run used, by position.
+    /// The positions in `faults` of the faults that the run injected.
     pub kept: Vec<usize>,
-    /// Bugs that were in on purpose.
+    /// The names of the bugs that were planted in the run.
     pub planted: Vec<&'static str>,
-    /// How often each knob turned.
+    /// How often each kind of fault fired, by name.
     pub fired: BTreeMap<&'static str, u64>,
     pub acknowledged: u64,
     pub simulated: Duration,
-    /// From the end of the faults until every invariant held.
+    /// The time from the end of the faults until every invariant held.
     pub converged_after: Duration,
-    /// Invariants that did not hold, or the panic that ended the run.
+    /// The violated invariants, or the panic that ended the run.
     pub violated: Vec<String>,
-    /// What the hosts said at the end of a run that failed.
+    /// A status line for each host at the end of a failed run.
     pub node_lines: Vec<String>,
-    /// The end of a run that was told anew: faults, operators, and where its whole trace is.
+    /// The last faults and operator actions of the run. Only `rerun_with_history` fills this in, and it puts the path
+    /// of the full trace in `file`.
     pub history: Vec<String>,
     pub file: Option<String>,
 }
 
-/// The size of a run.
+/// The duration of a run's fault phase, and the size of its cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     pub chaos: Duration,
-    /// `None`: drawn from the seed, 3 to 6.
+    /// The number of nodes. With `None`, the seed draws a number from 3 to 6.
     pub nodes: Option<usize>,
 }
 
@@ -81,17 +82,17 @@ impl Default for Shape {
     }
 }
 
-/// One run; a violated invariant or a panic is in its outcome.
+/// Runs one seed. A violated invariant or a panic is returned in the report.
 pub fn run(seed: u64) -> ChaosReport {
     run_part(seed, Shape::default(), |_| true)
 }
 
-/// The same; `joined` is called when all have become one cluster, before the first fault.
+/// Runs one seed, and calls `joined` after the nodes have formed a cluster and before the first fault.
 pub fn run_from_joined(seed: u64, joined: impl Fn()) -> ChaosReport {
     run_with(seed, Shape::default(), |_| true, joined)
 }
 
-/// The same with those faults of the list that `keep` chooses by position.
+/// Runs one seed with only those faults whose position in the list `keep` accepts.
 pub fn run_part(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool) -> ChaosReport {
     run_with(seed, shape, keep, || {})
 }
@@ -106,43 +107,43 @@ fn run_with(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl 
     outcome
 }
 
-/// Seeds that once failed. An error says what is wrong with their file.
+/// Returns the regression seeds of harness B, or an error that says what is wrong with their file.
 pub fn known_seeds() -> Result<Vec<u64>, String> {
     let known = crate::known_seeds("turmoil")?;
-    match known.iter().find(|k| k.story != STORY) {
-        Some(other) => Err(format!("sim/seeds/turmoil.txt: no story is called {:?}", other.story)),
+    match known.iter().find(|k| k.run_kind != RUN_KIND) {
+        Some(other) => Err(format!("sim/seeds/turmoil.txt: unknown scenario {:?}", other.run_kind)),
         None => Ok(known.into_iter().map(|k| k.seed).collect()),
     }
 }
 
-/// One run; the variable `SIM_FAULTS=0,3` keeps only those faults of the list.
+/// Runs one seed. The environment variable `SIM_FAULTS=0,3` keeps only the faults at those positions in the list.
 pub fn run_chosen(seed: u64, shape: Shape) -> ChaosReport {
     let chosen = std::env::var("SIM_FAULTS").ok();
     let chosen: Option<Vec<usize>> = chosen.map(|list| list.split(',').filter_map(|n| n.parse().ok()).collect());
     run_part(seed, shape, |n| chosen.as_ref().is_none_or(|kept| kept.contains(&n)))
 }
 
-/// The same with its trace, line by line.
+/// Runs one seed as `run_chosen` does, and also returns the trace.
 pub fn run_traced(seed: u64, shape: Shape) -> (ChaosReport, Trace) {
     let mut outcome = ChaosReport::default();
     let trace = trace::recorded("chaos", seed, || outcome = run_chosen(seed, shape));
     (outcome, trace)
 }
 
-/// The failed run once more with these faults alone and its trace kept in a file, for a report.
-pub fn retold(failed: &ChaosReport, shape: Shape, needed: &[usize]) -> ChaosReport {
+/// Repeats a failed run with only the `needed` faults, saves its trace to a file, and returns a report with history.
+pub fn rerun_with_history(failed: &ChaosReport, shape: Shape, needed: &[usize]) -> ChaosReport {
     let mut outcome = ChaosReport::default();
-    let trace = trace::recorded(STORY, failed.seed, || {
+    let trace = trace::recorded(RUN_KIND, failed.seed, || {
         outcome = run_part(failed.seed, shape, |n| needed.contains(&n));
     });
-    let told = trace.lines().iter().filter(|line| line.split_whitespace().nth(1) == Some("scenario"));
-    let told: Vec<String> = told.filter(|line| !line.contains("scenario outcome")).cloned().collect();
-    outcome.history = told[told.len().saturating_sub(HISTORY_LINES)..].to_vec();
-    outcome.file = Some(trace.save(STORY, failed.seed, "trace.log").display().to_string());
+    let collected = trace.lines().iter().filter(|line| line.split_whitespace().nth(1) == Some("scenario"));
+    let collected: Vec<String> = collected.filter(|line| !line.contains("scenario outcome")).cloned().collect();
+    outcome.history = collected[collected.len().saturating_sub(HISTORY_LINES)..].to_vec();
+    outcome.file = Some(trace.save(RUN_KIND, failed.seed, "trace.log").display().to_string());
     outcome
 }
 
-/// One run for a test: panics with the report when an invariant is violated.
+/// Runs one seed for a test, and panics with the report if an invariant is violated.
 pub fn check(seed: u64, shape: Shape) {
     let outcome = run_chosen(seed, shape);
     assert!(outcome.violated.is_empty(), "{outcome}");
@@ -155,10 +156,10 @@ impl fmt::Display for ChaosReport {
             let (seed, nodes, acknowledged) = (self.seed, self.nodes, self.acknowledged);
             return write!(
                 f,
-                "seed {seed}: {nodes} nodes, {simulated} s, {acknowledged} writes, well {after:.1} s after"
+                "seed {seed}: {nodes} nodes, {simulated} s, {acknowledged} writes, converged in {after:.1} s"
             );
         }
-        writeln!(f, "SIM FAILED  {STORY}\nseed        {}   commit {}", self.seed, crate::commit())?;
+        writeln!(f, "SIM FAILED  {RUN_KIND}\nseed        {}   commit {}", self.seed, crate::commit())?;
         writeln!(f, "nodes       {}", self.nodes)?;
         for n in &self.kept {
             writeln!(f, "fault {n:<5} {}", self.faults[*n])?;
@@ -181,7 +182,7 @@ impl fmt::Display for ChaosReport {
 }
 
 impl ChaosReport {
-    /// The command that runs it again.
+    /// Returns the command that repeats this run.
     fn reproduce(&self) -> String {
         let kept: Vec<String> = self.kept.iter().map(usize::to_string).collect();
         let is_whole = kept.len() == self.faults.len();
@@ -195,7 +196,7 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
     let mut rng = Rng::from_seed(derive(outcome.seed, "chaos", 0));
     let drawn = 3 + rng.below(4) as usize;
     outcome.nodes = shape.nodes.unwrap_or(drawn);
-    let options = Options { patience: PATIENCE, ..Options::new(outcome.seed, outcome.nodes) };
+    let options = Options { timeout: REQUEST_TIMEOUT, ..Options::new(outcome.seed, outcome.nodes) };
     let mut cluster = Cluster::new(&options);
     let license = cluster.license(1, 50);
     let licenses = Licenses::of(&cluster, outcome.seed);
@@ -203,16 +204,16 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
     joined();
 
     let hosts = cluster.names();
-    let leaver = hosts.last().filter(|_| hosts.len() > 3 && rng.below(2) == 0).cloned();
-    let loser = hosts[rng.below(hosts.len() as u64 - 1) as usize].clone();
-    let ground = faults::Ground { hosts: &hosts, loser: &loser, lasts: shape.chaos };
-    let list = faults::draw(outcome.seed, &ground, &mut rng);
+    let leaving_host = hosts.last().filter(|_| hosts.len() > 3 && rng.below(2) == 0).cloned();
+    let data_loss_host = hosts[rng.below(hosts.len() as u64 - 1) as usize].clone();
+    let scope = faults::FaultScope { hosts: &hosts, data_loss_host: &data_loss_host, lasts: shape.chaos };
+    let list = faults::draw(outcome.seed, &scope, &mut rng);
     outcome.faults = list.iter().map(ToString::to_string).collect();
     outcome.kept = (0..list.len()).filter(|n| keep(*n)).collect();
     let list: Vec<Planned> = outcome.kept.iter().map(|n| list[*n].clone()).collect();
 
     let memory = Rc::new(RefCell::new(Memory::default()));
-    let mut storm = Storm::new(&cluster, &list, memory.clone(), leaver.clone(), options.max_latency);
+    let mut injector = FaultInjector::new(&cluster, &list, memory.clone(), leaving_host.clone(), options.max_latency);
     let workload = |op| Workload {
         op,
         rng: rng.fork(),
@@ -221,21 +222,21 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
         license: license.clone(),
         licenses: licenses.clone(),
         memory: memory.clone(),
-        leaver,
-        loser: loser.clone(),
+        leaving_host,
+        data_loss_host: data_loss_host.clone(),
         ends_at: shape.chaos,
     };
-    cluster.act_while(|op| workload(op).run(), |cluster| storm.blow(cluster));
-    outcome.fired = storm.calm(&mut cluster);
+    cluster.act_while(|op| workload(op).run(), |cluster| injector.step(cluster));
+    outcome.fired = injector.stop_faults(&mut cluster);
     outcome.acknowledged = memory.borrow().acknowledged;
 
     let kernels = hosts.iter().map(|h| (h.clone(), cluster.host(h).kernel.clone())).collect();
     let verdict = Rc::new(RefCell::new(Ok(Duration::ZERO)));
-    let told = verdict.clone();
+    let collected = verdict.clone();
     cluster.act(|op| async move {
-        let inspection = Inspection { op, kernels, peer_ids, memory, license, loser };
+        let inspection = Inspection { op, kernels, peer_ids, memory, license, data_loss_host };
         let result = inspection.run().await;
-        *told.borrow_mut() = result;
+        *collected.borrow_mut() = result;
     });
     outcome.simulated = cluster.elapsed();
     let verdict = std::mem::replace(&mut *verdict.borrow_mut(), Ok(Duration::ZERO));
@@ -247,23 +248,23 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
     trace::record(format_args!("outcome {violated:?} {after:?} {} writes", outcome.acknowledged));
 }
 
-/// Bootstraps everyone and makes them one cluster; peer ids by host.
+/// Bootstraps every host and joins them into one cluster. Returns the peer ids by host name.
 fn join_all(cluster: &mut Cluster, license: &serde_json::Value) -> BTreeMap<String, String> {
     let hosts = cluster.names();
     let ids = Rc::new(RefCell::new(BTreeMap::new()));
-    let (license, told) = (license.clone(), ids.clone());
+    let (license, collected) = (license.clone(), ids.clone());
     cluster.act(|op| async move {
         for host in &hosts {
             let made = op.bootstrap(host, &license).await;
-            told.borrow_mut().insert(host.clone(), made["peer_id"].as_str().unwrap_or_default().to_owned());
+            collected.borrow_mut().insert(host.clone(), made["peer_id"].as_str().unwrap_or_default().to_owned());
         }
         for host in &hosts[1..] {
             op.post(&hosts[0], "/v1/peers", endpoint_of(host)).await.expect(201);
         }
         let count = hosts.len();
         for host in &hosts {
-            let all_healthy = move |answer: &crate::AgentAnswer| {
-                let peers = answer.body["peers"].as_array().cloned().unwrap_or_default();
+            let all_healthy = move |response: &crate::AgentResponse| {
+                let peers = response.body["peers"].as_array().cloned().unwrap_or_default();
                 peers.len() == count && peers.iter().all(|p| p["status"] == "healthy")
             };
             op.eventually(host, "/v1/peers", JOINING_BOUND, all_healthy).await;

@@ -1,6 +1,6 @@
-//! Many seeds, and what they say together.
+//! Runs many seeds of harness B and summarizes their results.
 
-use super::{ChaosReport, KNOBS, Shape, run_part};
+use super::{ChaosReport, FAULT_NAMES, Shape, run_part};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -9,18 +9,18 @@ use std::{
     time::Duration,
 };
 
-/// A knob that so many seeds never turn is dead.
-const KNOBS_FROM_SEEDS: u64 = 50;
+/// A sweep of at least this many seeds fails if some kind of fault never fired.
+const COVERAGE_FROM_SEEDS: u64 = 50;
 
-/// What a sweep found.
+/// The combined results of a sweep.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
     pub seeds: u64,
-    /// Simulated time of all clusters,
+    /// Simulated time, summed over the clusters.
     pub simulated: Duration,
-    /// and of each of their nodes.
+    /// Simulated time, summed over all nodes of all clusters.
     pub node_time: Duration,
-    /// What it took on the wall; zero if nobody looked.
+    /// The real time that the sweep took, or zero if it was not measured.
     pub took: Duration,
     pub acknowledged: u64,
     pub slowest_convergence: Duration,
@@ -35,29 +35,32 @@ impl Summary {
         self.node_time += outcome.simulated * u32::try_from(outcome.nodes).unwrap_or(u32::MAX);
         self.acknowledged += outcome.acknowledged;
         self.slowest_convergence = self.slowest_convergence.max(outcome.converged_after);
-        for (&knob, times) in &outcome.fired {
-            *self.fired.entry(knob).or_default() += times;
+        for (&fault_name, times) in &outcome.fired {
+            *self.fired.entry(fault_name).or_default() += times;
         }
         if !outcome.violated.is_empty() {
             self.failed.push(outcome);
         }
     }
 
-    /// Knobs that never turned: the sweep proved nothing about them.
+    /// Returns the kinds of fault that never fired, about which the sweep proves nothing.
     pub fn never_fired(&self) -> Vec<&'static str> {
-        KNOBS.into_iter().filter(|knob| self.fired.get(knob).is_none_or(|times| *times == 0)).collect()
+        FAULT_NAMES
+            .into_iter()
+            .filter(|fault_name| self.fired.get(fault_name).is_none_or(|times| *times == 0))
+            .collect()
     }
 
-    /// No invariant was violated, and no knob is dead.
+    /// Returns whether no invariant was violated and, if there were enough seeds, every kind of fault fired.
     pub fn is_green(&self) -> bool {
-        self.failed.is_empty() && (self.seeds < KNOBS_FROM_SEEDS || self.never_fired().is_empty())
+        self.failed.is_empty() && (self.seeds < COVERAGE_FROM_SEEDS || self.never_fired().is_empty())
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (knob, times) in &self.fired {
-            writeln!(f, "fired       {times:>6} {knob}")?;
+        for (fault_name, times) in &self.fired {
+            writeln!(f, "fired       {times:>6} {fault_name}")?;
         }
         let hours = |time: Duration| time.as_secs_f64() / 3600.0;
         write!(f, "sim: seeds={} hours={:.1} failed={} tier=B", self.seeds, hours(self.simulated), self.failed.len())?;
@@ -69,7 +72,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Runs the seeds on so many threads, each run on one of them; `done` hears of each outcome as it comes.
+/// Runs the seeds on `threads` threads, with each run on a single thread. Calls `done` with each result as it arrives.
 pub fn sweep(
     seeds: impl IntoIterator<Item = u64, IntoIter: Send>,
     threads: usize,
@@ -92,7 +95,7 @@ pub fn sweep(
     summary.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Leaves out faults one by one while the run still fails; positions in the list of those that are needed.
+/// Removes faults one by one as long as the run still fails. Returns the list positions of the faults that remain.
 pub fn shrink(failed: &ChaosReport, shape: Shape) -> Vec<usize> {
     let mut needed = failed.kept.clone();
     for candidate in failed.kept.iter().copied().rev() {
@@ -104,7 +107,8 @@ pub fn shrink(failed: &ChaosReport, shape: Shape) -> Vec<usize> {
     needed
 }
 
-/// Joins so many nodes and leaves them alone for a while; the simulated time that took, for who holds a stopwatch (S3).
+/// Joins `nodes` nodes, lets them idle for `lasts`, and returns the total simulated time. The caller times this call to
+/// measure the speed of the harness (S3).
 pub fn idle(nodes: usize, lasts: Duration) -> Duration {
     let mut cluster = crate::Cluster::new(&crate::Options::new(1, nodes));
     let license = cluster.license(1, 100);
@@ -118,22 +122,26 @@ mod tests {
     use super::*;
 
     fn swept(seeds: u64, dead: Option<&str>) -> Summary {
-        let fired: BTreeMap<_, _> = KNOBS.into_iter().map(|knob| (knob, u64::from(dead != Some(knob)))).collect();
+        let fired: BTreeMap<_, _> =
+            FAULT_NAMES.into_iter().map(|fault_name| (fault_name, u64::from(dead != Some(fault_name)))).collect();
         let mut summary = Summary::default();
         (0..seeds).for_each(|seed| summary.add(ChaosReport { seed, fired: fired.clone(), ..ChaosReport::default() }));
         summary
     }
 
     #[test]
-    fn a_sweep_of_many_seeds_is_red_while_one_knob_never_turned() {
-        assert!(swept(KNOBS_FROM_SEEDS, None).is_green());
-        assert!(swept(KNOBS_FROM_SEEDS - 1, Some("old copy")).is_green(), "too few to say");
-        let dead = swept(KNOBS_FROM_SEEDS, Some("old copy"));
+    fn a_large_sweep_fails_if_a_kind_of_fault_never_fired() {
+        assert!(swept(COVERAGE_FROM_SEEDS, None).is_green());
+        assert!(
+            swept(COVERAGE_FROM_SEEDS - 1, Some("old copy")).is_green(),
+            "a small sweep need not cover every fault"
+        );
+        let dead = swept(COVERAGE_FROM_SEEDS, Some("old copy"));
         assert_eq!((dead.is_green(), dead.never_fired()), (false, vec!["old copy"]));
     }
 
     #[test]
-    fn a_violated_invariant_makes_a_sweep_red() {
+    fn a_violated_invariant_fails_the_sweep() {
         let mut summary = swept(1, None);
         summary.add(ChaosReport { violated: vec!["D1".into()], ..ChaosReport::default() });
         assert!(!summary.is_green() && summary.failed.len() == 1);

@@ -1,20 +1,20 @@
-//! An operator at work while things fail.
+//! A simulated operator who keeps changing the cluster while faults are active.
 
 use super::{
-    calm::services_at,
     errands::Licenses,
-    memory::{Ending, Memory, Presence},
+    inspection::services_at,
+    memory::{Memory, Presence, WriteOutcome},
 };
-use crate::{AgentAnswer, Operator};
+use crate::{AgentResponse, Operator};
 use arctic_core::model::Rng;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
-/// Of a license that allows 100.
+/// The most services that the operator creates. The license allows 100.
 const SERVICES_MAX: usize = 40;
 
-/// The operator's desk: what is known of hosts and of what was written.
+/// The operator's state: the hosts, and what has been written to them.
 pub(super) struct Workload {
     pub op: Operator,
     pub rng: Rng,
@@ -23,10 +23,10 @@ pub(super) struct Workload {
     pub license: Value,
     pub licenses: Licenses,
     pub memory: Rc<RefCell<Memory>>,
-    /// Removed and perhaps taken back in the course of the run.
-    pub leaver: Option<String>,
-    /// May lose its database.
-    pub loser: String,
+    /// The host that the operator removes during the run, and may readmit.
+    pub leaving_host: Option<String>,
+    /// The host that may lose its database.
+    pub data_loss_host: String,
     pub ends_at: Duration,
 }
 
@@ -35,7 +35,7 @@ impl Workload {
         let started = turmoil::elapsed();
         let (leaves_at, returns_at) = (self.moment(started, 30, 60), self.moment(started, 65, 90));
         let returns = self.rng.below(2) == 0;
-        let (mut left, mut came_back) = (self.leaver.is_none(), self.leaver.is_none() || !returns);
+        let (mut left, mut came_back) = (self.leaving_host.is_none(), self.leaving_host.is_none() || !returns);
         while turmoil::elapsed() < started + self.ends_at {
             let pause = Duration::from_millis(50 + self.rng.below(800));
             tokio::time::sleep(pause).await;
@@ -52,7 +52,7 @@ impl Workload {
         }
     }
 
-    /// Between two percentages of the way.
+    /// Draws a time between `from` and `to` percent of the fault phase.
     fn moment(&mut self, started: Duration, from: u64, to: u64) -> Duration {
         let percent = from + self.rng.below(to - from);
         started + self.ends_at * u32::try_from(percent).unwrap_or(100) / 100
@@ -64,7 +64,7 @@ impl Workload {
             6..=11 => self.add_route().await,
             12..=13 => self.delete_route().await,
             14..=15 => self.delete_service().await,
-            _ => self.look().await,
+            _ => self.observe().await,
         }
     }
 
@@ -73,7 +73,7 @@ impl Workload {
         from.get(at).cloned()
     }
 
-    /// A host that an operator would call: a member that is not known to lag behind.
+    /// Picks a host for the next request: a member that is not known to lag behind.
     fn called(&mut self) -> Option<String> {
         let memory = self.memory.borrow();
         let usable = |h: &&String| memory.is_member(h) == Some(true) && !memory.recovering.contains(*h);
@@ -82,21 +82,21 @@ impl Workload {
         self.pick(&usable)
     }
 
-    async fn send(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> (Ending, AgentAnswer) {
+    async fn send(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> (WriteOutcome, AgentResponse) {
         let losses = self.memory.borrow().losses;
         self.memory.borrow_mut().in_flight = Some(host.to_owned());
-        let answer = match (method, body) {
+        let response = match (method, body) {
             (Method::POST, Some(body)) => self.op.post(host, path, body).await,
             _ => self.op.delete(host, path).await,
         };
         self.memory.borrow_mut().in_flight = None;
-        let mut ending = ending_of(&answer);
-        if ending == Ending::Acknowledged && losses != self.memory.borrow().losses {
-            // What was written on the way may have been lost before its acknowledgement came.
-            ending = Ending::Unknown;
+        let mut outcome = outcome_of(&response);
+        if outcome == WriteOutcome::Acknowledged && losses != self.memory.borrow().losses {
+            // A host lost data while the request was in flight, so the write may be gone despite the acknowledgement.
+            outcome = WriteOutcome::Unknown;
         }
-        crate::record(format_args!("operator {host}{path} {} {ending:?}", answer.status));
-        (ending, answer)
+        crate::record(format_args!("operator {host}{path} {} {outcome:?}", response.status));
+        (outcome, response)
     }
 
     async fn create(&mut self) {
@@ -110,12 +110,12 @@ impl Workload {
         let name = format!("s{}", self.memory.borrow_mut().next_number());
         let body =
             json!({"name": name, "source_peer_id": self.peer_ids[&source], "target_peer_id": self.peer_ids[&target]});
-        let (ending, answer) = self.send(&called, Method::POST, "/v1/services", Some(body)).await;
-        let id = answer.body["id"].as_str().map(str::to_owned).filter(|_| ending == Ending::Acknowledged);
-        self.memory.borrow_mut().created(name, source, target, id, ending);
+        let (outcome, response) = self.send(&called, Method::POST, "/v1/services", Some(body)).await;
+        let id = response.body["id"].as_str().map(str::to_owned).filter(|_| outcome == WriteOutcome::Acknowledged);
+        self.memory.borrow_mut().created(name, source, target, id, outcome);
     }
 
-    /// A service that is there, by name and path, and a host to call about it.
+    /// Picks an existing service. Returns its name, its API path, and a host to send the request to.
     fn service(&mut self) -> Option<(String, String, String)> {
         let memory = self.memory.borrow();
         let writable = |host: &String| memory.is_member(host) == Some(true) && !memory.recovering.contains(host);
@@ -135,9 +135,9 @@ impl Workload {
         let number = self.memory.borrow_mut().next_number();
         let dest = format!("10.{}.{}.0/24", number / 256, number % 256);
         let body = json!({"routes": [{"dest_cidr": dest}]});
-        let (ending, answer) = self.send(&called, Method::POST, &format!("{path}/routes"), Some(body)).await;
-        let id = answer.body["route_ids"][0].as_u64();
-        self.memory.borrow_mut().route_added(&name, dest, id, ending);
+        let (outcome, response) = self.send(&called, Method::POST, &format!("{path}/routes"), Some(body)).await;
+        let id = response.body["route_ids"][0].as_u64();
+        self.memory.borrow_mut().route_added(&name, dest, id, outcome);
     }
 
     async fn delete_route(&mut self) {
@@ -149,24 +149,25 @@ impl Workload {
             .filter_map(|(dest, r)| Some((dest.clone(), r.id?)))
             .collect();
         let Some((dest, id)) = self.pick(&there) else { return };
-        let (ending, _) = self.send(&called, Method::DELETE, &format!("{path}/routes/{id}"), None).await;
-        self.memory.borrow_mut().route_deleted(&name, &dest, ending);
+        let (outcome, _) = self.send(&called, Method::DELETE, &format!("{path}/routes/{id}"), None).await;
+        self.memory.borrow_mut().route_deleted(&name, &dest, outcome);
     }
 
     async fn delete_service(&mut self) {
         let Some((name, path, called)) = self.service() else { return };
-        let (ending, _) = self.send(&called, Method::DELETE, &path, None).await;
-        self.memory.borrow_mut().deleted(&name, ending);
+        let (outcome, _) = self.send(&called, Method::DELETE, &path, None).await;
+        self.memory.borrow_mut().deleted(&name, outcome);
     }
 
-    /// What was seen at its owner is true for good. No wall clock alone suspends a license (L3).
-    async fn look(&mut self) {
+    /// Reads a host's status and services. What a service's owner lists is final, so it resolves uncertain writes. This
+    /// also checks that a wrong wall clock alone never suspends a license (L3).
+    async fn observe(&mut self) {
         let Some(called) = self.called() else { return };
-        let answer = self.op.get(&called, "/v1/cluster/status").await;
-        if answer.body["license_state"] == "suspended" {
+        let response = self.op.get(&called, "/v1/cluster/status").await;
+        if response.body["license_state"] == "suspended" {
             self.memory.borrow_mut().seen.push(format!("L3 {called} is suspended"));
         }
-        if called != self.loser
+        if called != self.data_loss_host
             && let Some(services) = services_at(&self.op, &called).await
         {
             self.memory.borrow_mut().seen_at(&called, &services);
@@ -174,20 +175,20 @@ impl Workload {
     }
 
     async fn remove_leaver(&mut self) -> bool {
-        let (Some(leaver), Some(called)) = (self.leaver.clone(), self.called()) else { return true };
-        if leaver == called {
+        let (Some(leaving_host), Some(called)) = (self.leaving_host.clone(), self.called()) else { return true };
+        if leaving_host == called {
             return false;
         }
-        let path = format!("/v1/peers/{}", self.peer_ids[&leaver]);
-        let (ending, _) = self.send(&called, Method::DELETE, &path, None).await;
-        self.memory.borrow_mut().peer_removed(&leaver, ending);
-        ending != Ending::Refused
+        let path = format!("/v1/peers/{}", self.peer_ids[&leaving_host]);
+        let (outcome, _) = self.send(&called, Method::DELETE, &path, None).await;
+        self.memory.borrow_mut().peer_removed(&leaving_host, outcome);
+        outcome != WriteOutcome::Refused
     }
 
     async fn readmit_leaver(&mut self) -> bool {
-        let (Some(leaver), Some(called)) = (self.leaver.clone(), self.called()) else { return true };
-        let (ending, _) = self.send(&called, Method::POST, "/v1/peers", Some(endpoint_of(&leaver))).await;
-        self.memory.borrow_mut().peer_readmitted(&leaver, ending);
+        let (Some(leaving_host), Some(called)) = (self.leaving_host.clone(), self.called()) else { return true };
+        let (outcome, _) = self.send(&called, Method::POST, "/v1/peers", Some(endpoint_of(&leaving_host))).await;
+        self.memory.borrow_mut().peer_readmitted(&leaving_host, outcome);
         true
     }
 
@@ -204,11 +205,11 @@ impl Workload {
     async fn see_who_caught_up(&self) {
         let waiting: Vec<String> = self.memory.borrow().recovering.iter().cloned().collect();
         for host in waiting {
-            let answer = self.op.get(&host, "/v1/cluster/status").await;
-            let others = answer.body["peers"].as_array().map_or(0, |all| {
+            let response = self.op.get(&host, "/v1/cluster/status").await;
+            let others = response.body["peers"].as_array().map_or(0, |all| {
                 all.iter().filter(|p| p["status"] == "healthy" && !p["registries"]["services"].is_null()).count()
             });
-            if answer.status == 200 && answer.body["converged"] == true && others > 0 {
+            if response.status == 200 && response.body["converged"] == true && others > 0 {
                 self.memory.borrow_mut().recovering.remove(&host);
             }
         }
@@ -219,17 +220,18 @@ pub(super) fn endpoint_of(host: &str) -> Value {
     json!({"endpoints": [format!("{host}:8080")]})
 }
 
-/// An owner that was asked and gave no answer may have acted all the same, and so may the other side of a handshake.
-pub(super) fn ending_of(answer: &AgentAnswer) -> Ending {
-    let may_be_done = match answer.body["code"].as_str() {
-        Some("PEER_UNREACHABLE") => answer.body["details"]["sent"] != false,
+/// Classifies the response to a write. The outcome is unknown if the owner received a forwarded request but did not
+/// respond, or if a handshake failed, because the other side may still have acted.
+pub(super) fn outcome_of(response: &AgentResponse) -> WriteOutcome {
+    let may_be_done = match response.body["code"].as_str() {
+        Some("PEER_UNREACHABLE") => response.body["details"]["sent"] != false,
         Some("HANDSHAKE_FAILED") => true,
         _ => false,
     };
-    match answer.status {
-        200..300 => Ending::Acknowledged,
-        0 | 500.. => Ending::Unknown,
-        _ if may_be_done => Ending::Unknown,
-        _ => Ending::Refused,
+    match response.status {
+        200..300 => WriteOutcome::Acknowledged,
+        0 | 500.. => WriteOutcome::Unknown,
+        _ if may_be_done => WriteOutcome::Unknown,
+        _ => WriteOutcome::Refused,
     }
 }

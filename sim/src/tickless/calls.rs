@@ -1,4 +1,4 @@
-//! Calls from node to node: connect, request, answer, and what goes wrong with each.
+//! Calls between simulated nodes. A call connects, sends a request and waits for the response, and each step can fail.
 
 use super::{
     faults::Kind,
@@ -13,26 +13,26 @@ pub use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
 use arctic_core::model::{Endpoint, Mono};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-/// Work of a fast host for one request.
+/// The time that a healthy host takes to serve one request.
 const SERVE_TIME: Duration = Duration::from_micros(500);
 
-/// A call is over.
+/// How a call ended.
 pub enum CallOutcome {
-    Answered(PeerReply),
-    /// Nothing was sent.
+    Responded(PeerReply),
+    /// No connection was made, so nothing was sent.
     Unsent(Reason),
-    /// It may have been acted upon.
-    Unanswered,
+    /// No response arrived, but the receiver may have acted on the request.
+    NoResponse,
 }
 
-/// Begins a call; endpoints are tried in order while nothing was sent.
+/// Starts a call. The endpoints are tried in order until one accepts the connection.
 pub fn begin(
     world: &mut World,
     node: usize,
     purpose: Purpose,
     endpoints: Vec<Endpoint>,
     message: Message,
-    answer_timeout: Duration,
+    response_timeout: Duration,
 ) {
     let call = world.next_call;
     world.next_call += 1;
@@ -42,13 +42,13 @@ pub fn begin(
     let Some(process) = world.nodes[node].process.as_mut() else { return };
     let caller = ReplyTo { call, node, boot: process.boot };
     let Some(current) = rest.pop_front() else {
-        // No endpoint is known: told from the queue, as everything else.
+        // No endpoint is known. The failure is delivered through the event queue, like every other outcome.
         let nowhere = Endpoint::new("nowhere.invalid", 1).expect("a host name");
-        let pending = Pending { purpose, current: nowhere, rest, message: Arc::new(message), answer_timeout };
+        let pending = Pending { purpose, current: nowhere, rest, message: Arc::new(message), response_timeout };
         process.calls.insert(call, pending);
         return world.at(now, Event::Unconnected { caller, failure: Reason::ConnectionFailed });
     };
-    process.calls.insert(call, Pending { purpose, current, rest, message: Arc::new(message), answer_timeout });
+    process.calls.insert(call, Pending { purpose, current, rest, message: Arc::new(message), response_timeout });
     dial(world, caller);
 }
 
@@ -57,18 +57,18 @@ fn dial(world: &mut World, caller: ReplyTo) {
     let Some(process) = world.nodes[from].process.as_ref().filter(|p| p.boot == caller.boot) else { return };
     let Some(pending) = process.calls.get(&caller.call) else { return };
     let (endpoint, message) = (pending.current.clone(), pending.message.clone());
-    let answer_timeout = pending.answer_timeout;
+    let response_timeout = pending.response_timeout;
     let Some(to) = world.network.resolve(&endpoint) else {
         let failure = if endpoint.ip().is_some() { Reason::ConnectionTimeout } else { Reason::NameNotFound };
         let wait = if endpoint.ip().is_some() { CONNECT_TIMEOUT } else { Duration::from_millis(5) };
         return world.after(wait, Event::Unconnected { caller, failure });
     };
     if world.network.is_cut(from, to) {
-        sometimes!("a connect times out at a partition");
+        sometimes!("a connection attempt times out in a partition");
         return world.after(CONNECT_TIMEOUT, Event::Unconnected { caller, failure: Reason::ConnectionTimeout });
     }
     if !world.nodes[to].is_up() {
-        sometimes!("a connect is refused by a host without agent");
+        sometimes!("a host whose agent is down refuses a connection");
         let wait = Duration::from_micros(200 + world.rng.below(20_000));
         return world.after(wait, Event::Unconnected { caller, failure: Reason::ConnectionRefused });
     }
@@ -76,7 +76,7 @@ fn dial(world: &mut World, caller: ReplyTo) {
     if world.nodes[from].hidden_source.is_some() {
         world.fire(Kind::NatRebind);
     }
-    world.after(answer_timeout, Event::GiveUp { caller });
+    world.after(response_timeout, Event::GiveUp { caller });
     let copies = world.network.carry(&mut world.rng, world.now, (from, to), Leg::Request, message.size());
     for copy in copies.into_iter().flatten() {
         let message = match copy.damage {
@@ -99,18 +99,18 @@ fn serve_time(world: &mut World, node: usize) -> Duration {
     SERVE_TIME * u32::try_from(factor).unwrap_or(1)
 }
 
-/// Sends an answer on its way.
-pub fn reply(world: &mut World, from: usize, to: ReplyTo, answer: PeerReply) {
-    world.witness_answer(from, to, &answer);
-    let answer = answer.encoded(world.options.encoding);
-    let copies = world.network.carry(&mut world.rng, world.now, (from, to.node), Leg::Answer, answer.size());
-    // A stream gives its bytes once.
+/// Sends a response over the simulated network.
+pub fn reply(world: &mut World, from: usize, to: ReplyTo, response: PeerReply) {
+    world.witness_response(from, to, &response);
+    let response = response.encoded(world.options.encoding);
+    let copies = world.network.carry(&mut world.rng, world.now, (from, to.node), Leg::Response, response.size());
+    // A TCP stream never delivers its bytes twice, so only the first copy counts.
     let Some(copy) = copies.into_iter().flatten().next() else { return };
     match copy.damage {
-        None => world.after(copy.delay, Event::Answer { to, answer: Box::new(answer) }),
+        None => world.after(copy.delay, Event::Response { to, response: Box::new(response) }),
         Some(damage) => {
-            if let Some(damaged) = answer.damaged(damage) {
-                world.after(copy.delay, Event::Answer { to, answer: Box::new(damaged) });
+            if let Some(damaged) = response.damaged(damage) {
+                world.after(copy.delay, Event::Response { to, response: Box::new(damaged) });
             }
         }
     }
@@ -121,25 +121,25 @@ fn take_pending(world: &mut World, caller: ReplyTo) -> Option<Pending> {
     process.calls.remove(&caller.call)
 }
 
-pub fn answered(world: &mut World, caller: ReplyTo, answer: PeerReply) {
+pub fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
     if let Some(pending) = take_pending(world, caller) {
         let percent = world.nodes[caller.node].panic_percent;
         if percent > 0 && world.rng.below(100) < percent {
-            sometimes!("the task of a call dies with its answer");
+            sometimes!("the task of a call panics on its response");
             world.fire(Kind::Panic);
-            return world.conclude(caller.node, pending, CallOutcome::Unanswered);
+            return world.conclude(caller.node, pending, CallOutcome::NoResponse);
         }
         if let (Purpose::Gossip { to, .. }, Some(process)) = (pending.purpose, &mut world.nodes[caller.node].process) {
             process.reached.handle_answer(to, pending.current.clone(), Duration::ZERO, world.now);
         }
-        world.conclude(caller.node, pending, CallOutcome::Answered(answer));
+        world.conclude(caller.node, pending, CallOutcome::Responded(response));
     }
 }
 
 pub fn gave_up(world: &mut World, caller: ReplyTo) {
     if let Some(pending) = take_pending(world, caller) {
-        sometimes!("a call gives up waiting");
-        world.conclude(caller.node, pending, CallOutcome::Unanswered);
+        sometimes!("a call times out");
+        world.conclude(caller.node, pending, CallOutcome::NoResponse);
     }
 }
 
@@ -156,25 +156,25 @@ pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
     }
 }
 
-/// A rule made by hand, for scenarios; ends with [`World::heal`].
+/// The id of the network rules that a scenario adds directly. [`World::heal`] removes them.
 pub const BY_HAND: u64 = u64::MAX;
 
 impl World {
-    /// Nothing passes between the two sets, either way.
+    /// Drops all traffic between the two sets of nodes, in both directions.
     pub fn partition(&mut self, one: super::network::Nodes, other: super::network::Nodes) {
         self.trace.line(self.now, format_args!("partition {one:?} | {other:?}"));
         for (from, to) in [(one, other), (other, one)] {
-            self.wall(from, to);
+            self.block(from, to);
         }
     }
 
-    /// Nothing passes from the one set to the other.
-    pub fn wall(&mut self, from: super::network::Nodes, to: super::network::Nodes) {
+    /// Drops all traffic from the nodes in `from` to the nodes in `to`.
+    pub fn block(&mut self, from: super::network::Nodes, to: super::network::Nodes) {
         let until = Mono::from_ms(u64::MAX);
         self.network.rules.push(Rule { id: BY_HAND, kind: Kind::Partition, from, to, amount: 0, until });
     }
 
-    /// Ends what was done by hand to the network.
+    /// Removes the network rules that a scenario has added directly.
     pub fn heal(&mut self) {
         self.trace.line(self.now, format_args!("heal"));
         self.network.end(BY_HAND);

@@ -1,4 +1,4 @@
-//! Faults begin and end.
+//! Starts and ends the faults of harness A.
 
 use super::{
     faults::{Fault, Kind},
@@ -12,7 +12,7 @@ use arctic_core::model::Mono;
 use std::time::Duration;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// A hostile member, a clone and a foreign clock are rare in life; a wiped database too. One of each a run.
+/// The kinds of fault that are rare in practice, and therefore take effect at most once per run.
 const ONCE_A_RUN: &[Kind] =
     &[Kind::ClonedDisk, Kind::Hostile, Kind::WipedDatabase, Kind::FlippedPage, Kind::OldSnapshot];
 const FULL_PERCENT: u64 = 100;
@@ -27,7 +27,7 @@ impl World {
         }
         let (id, n) = (index as u64, fault.node);
         match fault.kind {
-            Kind::Partition | Kind::OneWay | Kind::Isolate | Kind::Bridge => self.build_walls(id, &fault),
+            Kind::Partition | Kind::OneWay | Kind::Isolate | Kind::Bridge => self.add_partition_rules(id, &fault),
             Kind::Loss
             | Kind::Latency
             | Kind::Reorder
@@ -45,13 +45,13 @@ impl World {
             Kind::Swizzle => self.swizzle(id, &fault),
             Kind::AddressChange => {
                 let host = self.nodes[n].address.to_string();
-                self.network.lead_astray(&host, id, fault.kind, None);
+                self.network.redirect(&host, id, fault.kind, None);
                 self.take_address(n, &format!("198.18.{}.{}", id / 250, id % 250 + 1));
             }
             Kind::BadDns => {
                 let host = self.nodes[n].endpoints[1].host().to_owned();
                 let other = fault.amount.is_multiple_of(2).then(|| (n + 1) % self.options.nodes);
-                self.network.lead_astray(&host, id, fault.kind, other);
+                self.network.redirect(&host, id, fault.kind, other);
             }
             Kind::NatRebind => self.nodes[n].hidden_source = Some("192.0.2.77".parse().expect("an address")),
             Kind::Crash => {
@@ -74,7 +74,7 @@ impl World {
             Kind::SlowCpu => self.nodes[n].slow_factor = fault.amount,
             Kind::Minor => {
                 self.nodes[n].other_version = Some(format!("v0.{}.0", 2 + fault.amount % 2));
-                self.tell_facts_anew(n);
+                self.refresh_facts(n);
             }
             Kind::Panic => self.nodes[n].panic_percent = fault.amount,
             Kind::FullQueue => self.nodes[n].queue_full_percent = 30 + fault.amount % 70,
@@ -110,7 +110,7 @@ impl World {
             Kind::SlowCpu => self.nodes[n].slow_factor = 1,
             Kind::Minor => {
                 self.nodes[n].other_version = None;
-                self.tell_facts_anew(n);
+                self.refresh_facts(n);
             }
             Kind::FlippedPage if !self.nodes[n].disk.is_sound() => {
                 self.crash(n);
@@ -128,8 +128,8 @@ impl World {
         }
     }
 
-    /// Faults stop: every link, host, disk and clock is well again.
-    pub fn calm(&mut self) {
+    /// Ends all faults, so that every link, host, disk and clock works normally again.
+    pub fn stop_faults(&mut self) {
         self.trace.line(self.now, format_args!("faults stop"));
         self.network.rules.clear();
         for index in 0..self.faults.len() {
@@ -153,7 +153,7 @@ impl World {
         self.end_clones(usize::MAX);
     }
 
-    /// What the disk did is counted where it had an effect.
+    /// Counts the disk fault, if any, that caused a transaction to have this fate.
     pub(super) fn fire_fate(&mut self, n: usize, fate: Fate) {
         let disk = self.nodes[n].disk_fault;
         match fate {
@@ -170,7 +170,7 @@ impl World {
         self.network.rules.push(Rule { id, kind: fault.kind, from, to, amount: fault.amount, until });
     }
 
-    /// Everything, what one node sends, or what it receives.
+    /// Chooses the links that a network fault affects: all links, those from the fault's node, or those to it.
     fn scope(&self, fault: &Fault) -> (Nodes, Nodes) {
         match fault.lasts.as_millis() % 3 {
             0 => (Nodes::All, Nodes::All),
@@ -179,7 +179,7 @@ impl World {
         }
     }
 
-    fn build_walls(&mut self, id: u64, fault: &Fault) {
+    fn add_partition_rules(&mut self, id: u64, fault: &Fault) {
         let mask = fault.amount;
         let bridge = 1_u64 << fault.node.min(63);
         match fault.kind {
@@ -215,7 +215,7 @@ impl World {
         }
     }
 
-    /// The database of a node that is down is gone; its key stays.
+    /// Deletes the database of a node that is down, and starts the node again. The node keeps its key.
     fn lose_database(&mut self, n: usize, kind: Kind) {
         if self.nodes[n].disk.read(|s| s.facts.cluster.is_some()) {
             self.fire(kind);
@@ -223,11 +223,11 @@ impl World {
         }
         self.replace_disk(n, State::default());
         self.start(n);
-        // The operator notices and bootstraps again, with the identity that is still there.
+        // The operator notices and bootstraps the node again, with its old identity.
         let _refused_or_dead = self.bootstrap(n);
     }
 
-    /// A start reads the whole database: a damaged one is set aside and never served.
+    /// Discards a damaged database. An agent reads its whole database at startup and never serves a damaged one.
     pub(super) fn set_damaged_aside(&mut self, n: usize) {
         self.lose_database(n, Kind::FlippedPage);
     }
@@ -238,19 +238,19 @@ impl World {
         }
     }
 
-    /// What heartbeats of the node say has changed beside its disk.
-    fn tell_facts_anew(&mut self, n: usize) {
+    /// Makes the node rebuild its heartbeat contents after a change that did not touch its disk.
+    fn refresh_facts(&mut self, n: usize) {
         if let Some(member) = self.nodes[n].member_mut() {
             member.revision = u64::MAX;
         }
     }
 
-    /// A wrong clock or a bad disk refuses a bootstrap, which the operator repeats once all is well: until then the others
-    /// list the peer as unhealthy, for nobody told them that it left.
+    /// Bootstraps a wiped node again after the faults have ended, because a wrong clock or a bad disk may have failed
+    /// the first attempt. Until then the other peers list the node as unhealthy, since it never announced that it left.
     fn bootstrap_what_was_wiped(&mut self, n: usize) {
         let is_due = self.witness.wiped.contains(&n) && !self.witness.left.contains(&n);
         if is_due && self.nodes[n].disk.read(|s| s.facts.cluster.is_none()) {
-            sometimes!("a bootstrap is repeated when the clock is right again");
+            sometimes!("a bootstrap is retried after the faults end");
             let _refused_or_dead = self.bootstrap(n);
         }
     }
@@ -278,7 +278,8 @@ impl World {
         }
     }
 
-    /// Ten years; with one amount in four two thirds of the nodes have asked the same wrong server.
+    /// Sets the clock of node `n` ten years ahead. For one `amount` in four, two thirds of all nodes jump too, as if
+    /// they used the same faulty time server.
     fn jump_ahead(&mut self, n: usize, amount: u64) {
         let spared = amount.is_multiple_of(4).then_some(amount / 4 % 3);
         for node in 0..self.nodes.len() {
@@ -288,7 +289,8 @@ impl World {
         }
     }
 
-    /// A drifting clock keeps its reading at the moment it begins to drift; so it starts with the process.
+    /// Restarts the node with a drifting clock. Drift is computed from the start of the process, so enabling it in a
+    /// running process would make the clock jump.
     fn drift(&mut self, n: usize, ppm: u32) {
         self.crash(n);
         self.nodes[n].clock.drift_ppm = ppm;
@@ -302,13 +304,13 @@ impl World {
         }
     }
 
-    /// A second host runs on a copy of the disk and the key.
+    /// Starts a second host on a copy of the disk and key of node `n`.
     pub fn clone_node(&mut self, n: usize) {
         if self.nodes[n].disk.read(|s| s.facts.cluster.is_none()) || !self.nodes[n].disk.is_sound() {
             return;
         }
         self.fire(Kind::ClonedDisk);
-        sometimes!("two live copies of one identity");
+        sometimes!("two copies of one identity run at once");
         let (author, customer) = (self.nodes[n].author.clone(), self.nodes[n].customer);
         let (license, state) = (self.nodes[n].license.clone(), self.nodes[n].disk.snapshot());
         let disk = super::ledger::Disk::default();
@@ -320,7 +322,7 @@ impl World {
         self.nodes[index].is_clone_of = Some(n);
     }
 
-    /// The copies of `n`, or all copies, are switched off for ever.
+    /// Permanently stops the clones of node `n`, or all clones if `n` is `usize::MAX`.
     fn end_clones(&mut self, n: usize) {
         for index in 0..self.nodes.len() {
             if self.nodes[index].is_clone_of.is_some_and(|of| of == n || n == usize::MAX) {
@@ -330,14 +332,15 @@ impl World {
         }
     }
 
-    /// `n` sends nothing to the others any more, though it hears them; the others must come to rest without it.
+    /// Permanently drops everything that node `n` sends, although it still receives. The other nodes must converge
+    /// without it.
     pub fn set_outside(&mut self, n: usize) {
         self.outside.insert(n);
-        self.wall(Nodes::one(n), Nodes::All);
-        sometimes!("a healthy core comes to rest beside a faulty node");
+        self.block(Nodes::one(n), Nodes::All);
+        sometimes!("healthy nodes converge while one node stays faulty");
     }
 
-    /// World time, for faults made by hand.
+    /// Returns the simulated time that lies `after` the present, for scheduling a fault directly.
     pub fn moment(&self, after: Duration) -> Mono {
         self.now + after
     }

@@ -1,4 +1,5 @@
-//! The fault kinds of simulation.md §3, and the list of timed faults that a seed draws: a list, so that it can be cut.
+//! The kinds of fault in simulation.md §3, and the list of timed faults that a seed draws. The faults form a list so
+//! that a failing run can be shrunk.
 
 use arctic_core::model::{Mono, Rng};
 use std::{fmt, time::Duration};
@@ -12,8 +13,8 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// Those that mean something without sockets, tasks and pages. A torn write, 38, is a lost tail to whoever reads
-            /// a log by its checksums: it is left to a real disk.
+            /// The kinds that can be simulated without sockets, tasks and disk pages. Fault 38, a torn write, is left
+            /// to tests on a real disk, because a checksummed log treats it as a lost tail.
             pub const ALL: &[Kind] = &[$(Kind::$kind),*];
 
             pub fn name(self) -> &'static str {
@@ -26,39 +27,39 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// `amount` per cent of messages vanish.
+    /// `amount` percent of the messages are lost.
     Loss = 1, "loss";
-    /// Up to `amount` ms, with a heavy tail.
+    /// Messages are delayed by up to `amount` milliseconds, with a heavy tail of longer delays.
     Latency = 2, "latency";
     Reorder = 3, "reorder";
-    /// `amount` per cent of messages come twice.
+    /// `amount` percent of the requests arrive twice.
     Duplicate = 4, "duplicate";
-    /// The nodes of the mask `amount` are cut off from the others.
+    /// The nodes in the bit mask `amount` are cut off from the others.
     Partition = 5, "partition";
-    /// Nothing travels from the nodes of the mask to the others.
+    /// Nothing that the nodes in the bit mask `amount` send reaches the others.
     OneWay = 6, "one-way";
     Isolate = 7, "isolate";
-    /// Two halves of which only `node` sees both.
+    /// The cluster is split into two halves, and only `node` reaches both.
     Bridge = 8, "bridge";
-    /// What goes to `node` waits and then comes at once.
+    /// Messages to `node` are held back, and then delivered all at once.
     Clog = 9, "clog";
-    /// One node after the other is clogged, and freed in another order.
+    /// Messages to all nodes are held back, and the nodes are released in random order.
     Swizzle = 10, "swizzle-clog";
     /// The connection is reset after the request was read.
     Reset = 11, "reset";
-    /// Requests are read, answers never come.
+    /// Requests are read, but responses never arrive.
     HalfOpen = 12, "half-open";
-    /// Answers come byte by byte, too late.
+    /// Responses trickle in byte by byte, and so arrive too late.
     Drip = 13, "byte-drip";
     Truncate = 14, "truncate";
     BitFlip = 15, "bit-flip";
-    /// Messages above `amount` bytes vanish.
+    /// Messages larger than `amount` bytes are lost.
     Mtu = 16, "mtu";
-    /// The first address of `node` is nobody's.
+    /// `node` gets a new address, and its first address becomes unreachable.
     AddressChange = 17, "address-change";
-    /// `node` is seen at an address that leads nowhere.
+    /// Requests from `node` come from a source address at which it cannot be reached.
     NatRebind = 18, "nat-rebind";
-    /// Names resolve to nothing, or to another node.
+    /// The host name of `node` does not resolve, or resolves to another node.
     BadDns = 19, "bad-dns";
     Crash = 20, "crash";
     CrashInWrite = 21, "crash-in-write";
@@ -66,38 +67,40 @@ kinds! {
     WipedDatabase = 23, "wiped-database";
     ClonedDisk = 24, "cloned-disk";
     Pause = 25, "pause";
-    /// Everything takes `amount` times as long.
+    /// `node` takes `amount` times as long to serve a request.
     SlowCpu = 26, "slow-cpu";
-    /// `node` says that it is another version.
+    /// `node` reports a different minor version.
     Minor = 27, "minor";
-    /// The task of one call dies.
+    /// The task that handles a call panics, for `amount` percent of the calls.
     Panic = 28, "panic";
-    /// Requests are refused because too many wait.
+    /// `node` rejects requests because its queue is full.
     FullQueue = 29, "full-queue";
     Skew = 30, "skew";
     Back = 31, "clock-back";
     Forward = 32, "clock-forward";
     Boot1970 = 33, "boot-1970";
     Drift = 34, "drift";
-    /// Every write fails while it lasts.
+    /// Every disk write fails while the fault lasts.
     NoSpace = 35, "enospc";
-    /// `amount` per cent of writes fail; half of these may be on the disk all the same, and come back with a power cut.
+    /// `amount` percent of the disk writes fail. Half of the failed writes reach the disk anyway, and can reappear
+    /// after a power cut.
     Eio = 36, "eio";
-    /// Power goes before a write is synced: what was acknowledged stays.
+    /// The power fails before a write is synced. Acknowledged writes survive.
     LostTail = 37, "lost-tail";
-    /// The next start finds the database damaged and sets it aside.
+    /// A database page is corrupted. The next start detects this and sets the database aside.
     FlippedPage = 39, "flipped-page";
     Hostile = 40, "hostile";
 }
 
-/// One fault: from `at` on, for as long as `lasts`.
+/// One fault, which starts at `at` and has the duration `lasts`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub at: Mono,
     pub lasts: Duration,
     pub kind: Kind,
     pub node: usize,
-    /// A percentage, milliseconds, bytes, a factor or a mask of nodes, by kind.
+    /// The fault's parameter. Depending on the kind, it is a percentage, a time, a size, a factor or a bit mask of
+    /// nodes.
     pub amount: u64,
 }
 
@@ -112,13 +115,13 @@ impl fmt::Display for Fault {
     }
 }
 
-/// `n1,n3` of a mask.
+/// Returns the names of the nodes in a bit mask, such as `n1,n3`.
 pub fn names(mask: u64) -> String {
     let of = (0..64).filter(|n| mask & (1 << n) != 0).map(|n| format!("n{}", n + 1));
     of.collect::<Vec<_>>().join(",")
 }
 
-/// The weight of each kind in one seed: most are absent, some are frequent.
+/// Draws the weight of each kind of fault for one seed. About half of the kinds get zero, and a few are frequent.
 pub fn draw_weights(rng: &mut Rng) -> Vec<(Kind, u64)> {
     let weight = |rng: &mut Rng| match rng.below(10) {
         0..5 => 0,
@@ -129,7 +132,7 @@ pub fn draw_weights(rng: &mut Rng) -> Vec<(Kind, u64)> {
     Kind::ALL.iter().map(|kind| (*kind, weight(rng))).collect()
 }
 
-/// Draws the faults of one seed, in order of time: `count` of them between `from` and `until`.
+/// Draws `count` faults between `from` and `until`, sorted by start time.
 pub fn draw(rng: &mut Rng, nodes: usize, count: usize, from: Mono, until: Mono) -> Vec<Fault> {
     let weights = draw_weights(rng);
     let total: u64 = weights.iter().map(|(_, weight)| weight).sum();
@@ -162,7 +165,7 @@ fn draw_amount(rng: &mut Rng, kind: Kind, nodes: usize) -> u64 {
         Kind::SlowCpu => 10 + rng.below(91),
         Kind::Truncate | Kind::BitFlip | Kind::Reset | Kind::Panic => 5 + rng.below(30),
         Kind::Eio | Kind::LostTail => 10 + rng.below(91),
-        // Seconds, either way.
+        // The skew is half of this amount in seconds, and the amount's parity gives the sign.
         Kind::Skew => 1 + rng.below(1200),
         Kind::Back => 60 + rng.below(30 * 24 * 3600),
         Kind::Drift => 500,

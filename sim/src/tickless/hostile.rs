@@ -1,4 +1,4 @@
-//! A valid member that does what no honest one does. It signs with its own key: what it cannot do is sign for others.
+//! A cluster member that misbehaves. It can sign anything with its own key, but it cannot sign for other peers.
 
 use super::{
     calls::{self, ANSWER_TIMEOUT},
@@ -18,11 +18,11 @@ use arctic_core::{
 };
 use serde_json::json;
 
-/// Messages of one attack.
+/// The number of messages in one attack.
 const SHOTS: u64 = 6;
 
 impl World {
-    /// Crafted messages of node `n` to peers that trust it.
+    /// Makes node `n` push crafted records to its peers.
     pub(super) fn attack(&mut self, n: usize, how: Hostility, round: u64) {
         let own = self.nodes[n].id();
         let Some(member) = self.nodes[n].member() else { return };
@@ -49,7 +49,7 @@ impl World {
                 hops: u8::from(shot % 2 == 0),
                 digests,
             });
-            self.shoot(n, to, request, Purpose::Farewell);
+            self.send_unsolicited(n, to, request, Purpose::FireAndForget);
         }
     }
 
@@ -79,7 +79,7 @@ impl World {
             }
             Hostility::Forges => self.forged(n, to, shot),
             Hostility::ForeignCustomer => {
-                sometimes!("a voucher of another customer");
+                sometimes!("a member vouches for a peer of another customer");
                 let stranger = SigningKey::from_seed(self.rng.bytes());
                 let subject = PeerId::mint(wall, &mut self.rng);
                 let mut voucher = Voucher {
@@ -99,9 +99,9 @@ impl World {
         }
     }
 
-    /// Records and tombstones in the name of others.
+    /// Returns records and tombstones that are forged in the name of other peers.
     fn forged(&mut self, n: usize, to: PeerId, shot: u64) -> Vec<Record> {
-        sometimes!("a member signs for another");
+        sometimes!("a member forges records of another peer");
         let key = self.nodes[n].author.key.clone();
         let own = self.nodes[n].id();
         let held = self.nodes[n].disk.read(|s| s.records.values().map(|h| h.record.clone()).collect::<Vec<_>>());
@@ -121,8 +121,8 @@ impl World {
         records
     }
 
-    /// A signed request that no machine asked for.
-    pub(super) fn shoot(&mut self, n: usize, to: PeerId, request: Request, purpose: Purpose) {
+    /// Sends a signed gossip request that does not come from the node's gossip state machine.
+    pub(super) fn send_unsolicited(&mut self, n: usize, to: PeerId, request: Request, purpose: Purpose) {
         let now = self.now;
         let endpoints = self.nodes[n].disk.peer(to).ok().flatten().map(|row| row.all_endpoints()).unwrap_or_default();
         let body = match self.options.encoding {

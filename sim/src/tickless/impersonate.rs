@@ -1,10 +1,10 @@
-//! A host that says it is another peer. It knows everything about that peer but its key; where it shows a signature of it,
-//! the signature was made for something else.
+//! A host that impersonates another peer. It knows everything about that peer except its private key. Any real
+//! signature of the peer that it presents was made for something else.
 
 use super::{
-    book::{Signed, domain, exchange, seal},
     message::{Body, Message, PeerOp, PeerReply},
     node::ReplyTo,
+    spec::{Signed, domain, exchange, seal},
     world::{World, derive},
 };
 use crate::sometimes;
@@ -20,24 +20,24 @@ use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use x25519_dalek::{PublicKey as DhPublic, StaticSecret};
 
-/// Fields that an initiator signs.
+/// The number of fields that a handshake initiator signs.
 const SIGNED_FIELDS: u8 = 9;
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 66));
 
-/// What is wrong with a handshake in the name of another.
+/// The defect in an impersonator's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flaw {
-    /// Another key signs.
+    /// The signature is made with a different key.
     Key,
-    /// The key signs for another purpose.
+    /// The signature is made with the right key, but in another signature domain.
     Domain(&'static str),
-    /// The key signs something else in one field, by its place.
+    /// The signature is made with the right key, but covers a different value in the field at this position.
     Field(u8),
-    /// Nobody signs, and the license is of another customer,
+    /// The signature is random, and the license names another customer.
     ForeignLicense,
-    /// or was changed after the vendor signed it.
+    /// The signature is random, and the license was altered after the vendor signed it.
     ChangedLicense,
-    /// More endpoints than a message holds.
+    /// The first message lists more endpoints than are allowed.
     Length,
 }
 
@@ -48,7 +48,8 @@ fn flaws() -> impl Iterator<Item = Flaw> {
 }
 
 impl World {
-    /// Handshakes of someone beside node `n` in the names of others: none is taken (H1, H3), and none costs much (H6).
+    /// Makes a host near node `n` attempt handshakes in the names of other peers. None may be accepted (H1, H3), and
+    /// none may be expensive for the responder (H6).
     pub(super) fn impersonate(&mut self, n: usize) {
         let nodes = self.options.nodes;
         let mut rng = Rng::from_seed(derive(self.options.seed, "impersonator", self.steps));
@@ -61,7 +62,7 @@ impl World {
             if target == victim || victim == n || !is_there(self) {
                 continue;
             }
-            sometimes!("someone shakes hands in the name of another");
+            sometimes!("a host impersonates a peer in a handshake");
             self.shake_hands_as(victim, target, n, flaw, &mut rng);
             if self.failure.is_some() {
                 return;
@@ -110,7 +111,8 @@ impl World {
         Some((init, secret))
     }
 
-    /// The license document of the target, which its members have as well, or one that is worth nothing.
+    /// Returns the license document that the impersonator presents: the target's own, which every member has, or an
+    /// invalid one.
     fn license_shown(&mut self, target: usize, flaw: Flaw) -> Option<Value> {
         let own = self.nodes[target].member()?.license.clone();
         Some(match flaw {
@@ -156,7 +158,7 @@ impl World {
     }
 }
 
-/// Another value in one of the fields that are signed.
+/// Replaces the signed field at position `field` with a random value.
 fn alter(field: u8, init: &mut Init, response: &mut InitResponse, rng: &mut Rng) {
     let wall = UnixTime::from_secs(1);
     match field {

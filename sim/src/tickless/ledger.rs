@@ -1,5 +1,5 @@
-//! The store of a simulated node: records, peers and facts in memory, with what a disk does to them. A transaction is
-//! whole or gone; what was not synced is gone after a crash.
+//! The in-memory store of a simulated node, which holds records, peers and local facts and simulates disk faults.
+//! Transactions are atomic, and a crash loses whatever was not synced.
 
 use crate::planted::Bug;
 use arctic_cluster::{
@@ -16,22 +16,22 @@ use std::{
     sync::Arc,
 };
 
-/// What the disk does with the transaction that is committed now.
+/// What the simulated disk does with the transaction that is being committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     Synced,
-    /// Refused as a whole; nothing of it stays.
+    /// The transaction fails with this error and leaves nothing behind.
     Fails(&'static str),
-    /// The same, but it reached the disk and could not be synced: unless another one is written over it, a power cut brings
-    /// it back.
+    /// The transaction fails with this error, but it reached the disk and only the sync failed. It reappears after a
+    /// power cut, unless a later transaction has overwritten it.
     FailsUnsurely(&'static str),
-    /// Power goes before the sync: nothing stays, and the node is dead.
+    /// The power fails before the sync, so the transaction is lost and the node is down.
     DiesBefore,
-    /// Power goes after the sync, before anyone hears of it.
+    /// The power fails after the sync, but before the caller learns the result.
     DiesAfter,
 }
 
-/// Why a transaction has no result.
+/// The reason why a transaction returned no result.
 #[derive(Debug, Clone, PartialEq)]
 pub enum NoResult {
     Refused(Refused),
@@ -40,7 +40,7 @@ pub enum NoResult {
     Dead,
 }
 
-/// What can go wrong in memory.
+/// An error from an operation on the in-memory store.
 #[derive(Debug)]
 pub enum DiskError {
     Record(RecordError),
@@ -79,12 +79,12 @@ impl From<DiskError> for Refused {
     }
 }
 
-/// A record with the head that orders it.
+/// A stored record with its head, which is the version and hash that order it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredRecord {
     pub record: Arc<Record>,
     pub head: RecordHead,
-    /// What a live `peer` record says, read once.
+    /// The parsed body, if this is a live `peer` record.
     pub peer: Option<Arc<PeerBody>>,
     pub origin: Origin,
 }
@@ -97,26 +97,26 @@ impl StoredRecord {
     }
 }
 
-/// Facts of this host.
+/// The local state of a host, which is not gossiped.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
     pub cluster: Option<ClusterFacts>,
     pub own_version: u64,
     pub starts: u64,
     pub contested: bool,
-    /// The word by which it leaves is written, and what it had is not cleared yet.
+    /// Whether the node has written its departure record but has not yet cleared its data.
     pub leaving: bool,
     pub license: Option<Arc<LicenseDocument>>,
     pub license_clock: Option<ClockSnapshot>,
 }
 
-/// All that survives a restart. Cheap to copy while records are shared.
+/// Everything that survives a restart. Cloning is cheap because the records are shared.
 #[derive(Debug, Clone, Default)]
 pub struct State {
     pub records: BTreeMap<RecordKey, StoredRecord>,
     pub peers: BTreeMap<PeerId, Arc<PeerRow>>,
     pub facts: Facts,
-    /// A record on a page that was flipped.
+    /// The key of a record that is on a corrupted page.
     pub suspect: Option<RecordKey>,
 }
 
@@ -126,7 +126,7 @@ impl State {
         self.records.range(first..).take_while(move |(key, _)| key.kind == kind).map(|(_, held)| &*held.record)
     }
 
-    /// Whether all that is written down is the same.
+    /// Returns whether both states have the same records, peers, cluster and version counter.
     pub fn holds_the_same(&self, other: &State) -> bool {
         let facts = |s: &State| (s.facts.cluster.clone(), s.facts.own_version);
         self.records == other.records && self.peers == other.peers && facts(self) == facts(other)
@@ -141,7 +141,7 @@ pub struct Change {
     pub after: Option<StoredRecord>,
 }
 
-/// What something was before, or is to be.
+/// The value of one entry, which is kept to undo or redo a write.
 enum Undo {
     Record(RecordKey, Option<StoredRecord>),
     Peer(PeerId, Option<Arc<PeerRow>>),
@@ -151,13 +151,13 @@ enum Undo {
 #[derive(Default)]
 struct Inner {
     state: State,
-    /// What a crash takes back, newest last.
+    /// The undo log of the writes that a crash would lose, newest last.
     unsynced: Vec<Undo>,
-    /// What a transaction that failed may have left on the disk.
+    /// The writes of a failed transaction that may have reached the disk anyway.
     unsure: Vec<Undo>,
     changes: Vec<Change>,
     revision: u64,
-    /// What there was before and after a transaction over which the process died.
+    /// The states before and after the transaction during which the process crashed.
     dying: Option<Box<(State, State)>>,
 }
 
@@ -203,7 +203,7 @@ impl Inner {
         }
     }
 
-    /// What the transaction that began at `from` has made of everything it touched.
+    /// Returns the current value of every entry that has been written since position `from` in the undo log.
     fn made_since(&self, from: usize) -> Vec<Undo> {
         let made = |undo: &Undo| match undo {
             Undo::Record(key, _) => Undo::Record(key.clone(), self.state.records.get(key).cloned()),
@@ -213,7 +213,7 @@ impl Inner {
         self.unsynced[from..].iter().map(made).collect()
     }
 
-    /// What a failed transaction left on the disk is read by the next start.
+    /// Applies the writes that a failed transaction left on the disk, as the next start would find them.
     fn bring_back(&mut self) {
         for made in std::mem::take(&mut self.unsure) {
             match made {
@@ -228,7 +228,7 @@ impl Inner {
 }
 
 impl Disk {
-    /// Runs `f` in a transaction of the given fate.
+    /// Runs `f` in a transaction that ends as `fate` says.
     pub fn transaction<T>(&self, fate: Fate, f: impl FnOnce(&Disk) -> Result<T, Refused>) -> Result<T, NoResult> {
         let (before, changes) = {
             let inner = self.inner.borrow();
@@ -238,7 +238,8 @@ impl Disk {
         let untouched = dies.then(|| self.snapshot());
         let outcome = f(self).map_err(NoResult::Refused);
         let mut inner = self.inner.borrow_mut();
-        // What was in doubt before may be on the disk as well: that says nothing about this one.
+        // An earlier failed transaction may also be on the disk, so the states before and after this one cannot be
+        // compared.
         let untouched = untouched.filter(|_| inner.unsure.is_empty());
         inner.dying = untouched.map(|untouched| Box::new((untouched, inner.state.clone())));
         let stays = outcome.is_ok() && matches!(fate, Fate::Synced | Fate::DiesAfter);
@@ -262,12 +263,12 @@ impl Disk {
         }
     }
 
-    /// What a lazy disk does in its own time.
+    /// Makes all unsynced writes durable, as a disk's background flush would.
     pub fn sync(&self) {
         self.inner.borrow_mut().unsynced.clear();
     }
 
-    /// Power is gone: so is what was not synced.
+    /// Simulates a power cut, which loses all unsynced writes.
     pub fn crash(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.roll_back(0);
@@ -280,17 +281,17 @@ impl Disk {
         self.inner.borrow().state.clone()
     }
 
-    /// Another disk is put in.
+    /// Replaces the disk with one that holds `state`.
     pub fn replace(&self, state: State) {
         *self.inner.borrow_mut() = Inner { state, ..Inner::default() };
     }
 
-    /// What there was before and after the transaction over which the process has just died.
+    /// Takes the states before and after the transaction during which the process has just crashed.
     pub fn take_dying(&self) -> Option<(State, State)> {
         self.inner.borrow_mut().dying.take().map(|both| *both)
     }
 
-    /// One record becomes another one, and its head does not: the page that it is on was flipped.
+    /// Changes a record without updating its head, as a corrupted page would.
     pub fn damage(&self, key: &RecordKey, to: impl FnOnce(&Record) -> Record) {
         let state = &mut self.inner.borrow_mut().state;
         if let Some(held) = state.records.get_mut(key) {
@@ -299,19 +300,19 @@ impl Disk {
         }
     }
 
-    /// Whether every record is the one whose head is written beside it. A start reads them all; those that nothing has
-    /// happened to are left out here.
+    /// Returns whether every record matches its stored head. A real agent checks all records at startup, but only the
+    /// corrupted one needs checking here.
     pub fn is_sound(&self) -> bool {
         let is_whole = |held: &StoredRecord| held.record.head().is_ok_and(|head| head == held.head);
         self.read(|s| s.suspect.as_ref().and_then(|key| s.records.get(key)).is_none_or(is_whole))
     }
 
-    /// Record changes of the transactions since the last call.
+    /// Returns the record changes that were committed since the last call.
     pub fn take_changes(&self) -> Vec<Change> {
         std::mem::take(&mut self.inner.borrow_mut().changes)
     }
 
-    /// Counts transactions that changed something.
+    /// Returns the number of transactions that have changed something.
     pub fn revision(&self) -> u64 {
         self.inner.borrow().revision
     }
@@ -320,12 +321,12 @@ impl Disk {
         f(&self.inner.borrow().state)
     }
 
-    /// The key held for a trusted peer.
+    /// Returns the stored key of a peer if that peer is trusted.
     pub fn trusted_key(&self, id: PeerId) -> Option<PublicKey> {
         self.read(|s| s.peers.get(&id).filter(|row| row.trusted).map(|row| row.public_key))
     }
 
-    /// Keys of all trusted peers, the local one included.
+    /// Returns the keys of all trusted peers, including the local one.
     pub fn trusted_keys(&self) -> BTreeMap<PeerId, PublicKey> {
         self.read(|s| s.peers.values().filter(|p| p.trusted).map(|p| (p.peer_id, p.public_key)).collect())
     }
@@ -367,12 +368,12 @@ impl LedgerView for Disk {
         Ok(self.read(|s| s.records.values().map(|held| (*held.record).clone()).collect()))
     }
     fn records_since(&self, owner: PeerId, version: u64) -> Result<Vec<Record>, DiskError> {
-        let mut news: Vec<Record> = self.read(|s| {
+        let mut newer: Vec<Record> = self.read(|s| {
             let records = s.records.values().map(|held| &held.record);
             records.filter(|r| r.key.owner == owner && r.version > version).map(|r| (**r).clone()).collect()
         });
-        news.sort_by_key(|r| r.version);
-        Ok(news)
+        newer.sort_by_key(|r| r.version);
+        Ok(newer)
     }
     fn cluster(&self) -> Result<Option<ClusterFacts>, DiskError> {
         Ok(self.read(|s| s.facts.cluster.clone()))
@@ -439,7 +440,7 @@ mod tests {
     use arctic_core::model::{Code, Rng, SigningKey, UnixTime};
 
     #[test]
-    fn a_transaction_is_whole_or_gone_and_a_crash_takes_only_what_was_not_synced() {
+    fn transactions_are_atomic_and_a_crash_loses_only_unsynced_writes() {
         let disk = Disk::default();
         let (key, owner) =
             (SigningKey::from_seed([1; 32]), PeerId::mint(UnixTime::default(), &mut Rng::from_seed([1; 32])));
@@ -463,7 +464,7 @@ mod tests {
         assert_eq!(put(4, Fate::DiesAfter), Err(NoResult::Dead));
         disk.crash();
         assert_eq!(disk.read(|s| (s.facts.own_version, s.records.len())), (4, 1));
-        // What could not be synced comes back with a power cut, unless something was written over it.
+        // A write whose sync failed reappears after a power cut, unless a later write has overwritten it.
         let version = || disk.own_version().unwrap();
         assert_eq!(put(5, Fate::FailsUnsurely("input/output error")), Err(NoResult::Disk("input/output error")));
         assert_eq!(version(), 4);

@@ -1,4 +1,4 @@
-//! Births, starts, crashes: a process comes and goes, its disk stays.
+//! Creates, starts and crashes simulated nodes. A node's disk outlives its processes.
 
 use super::{
     ledger::{Disk, DiskError, NoResult, State},
@@ -23,7 +23,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 const API_PORT: u16 = 8080;
 
 impl World {
-    /// A host with an identity and a fresh process.
+    /// Adds a host with a new identity and starts its process.
     pub(super) fn add_node(&mut self, index: usize) {
         let seed = self.options.seed;
         let mut rng = Rng::from_seed(derive(seed, "node", index as u64));
@@ -34,7 +34,7 @@ impl World {
         self.put_node(index, author, customer, license, Disk::default(), rng);
     }
 
-    /// One document a customer, as operators use it for all their agents.
+    /// Returns the customer's initial license. All agents of a customer share one document, as they do in practice.
     fn first_license(&mut self, customer: u8) -> Arc<LicenseDocument> {
         let same = self.nodes.iter().find(|n| n.customer == customer).map(|n| n.license.clone());
         let lasts = self.options.license_lasts;
@@ -131,7 +131,7 @@ impl World {
         });
         self.trace.line(now, format_args!("start n{} boot={boot}", index + 1));
         if self.nodes[index].disk.read(|s| s.facts.cluster.is_some()) && !self.resume(index) {
-            sometimes!("a start fails on its disk and is tried again");
+            sometimes!("a start fails with a disk error and is retried");
             self.crash(index);
             return self.restart_after(index, Duration::from_secs(2));
         }
@@ -139,7 +139,8 @@ impl World {
         self.settle(index);
     }
 
-    /// Brings the own record up to date and becomes a member again, as `Node::start` does.
+    /// Updates the node's own peer record and resumes its membership, as `Node::start` does. Returns false if that
+    /// fails.
     fn resume(&mut self, index: usize) -> bool {
         let node = &mut self.nodes[index];
         let fate = node.next_fate();
@@ -151,7 +152,7 @@ impl World {
             let was_contested = tx.is_contested()?;
             tx.edit_facts(|f| {
                 f.starts += 1;
-                // Whether another copy lives, each start finds out anew.
+                // Each start finds out again whether another copy of this identity is running.
                 f.contested = false;
             });
             if was_contested {
@@ -182,7 +183,7 @@ impl World {
         let inner = facts
             .and_then(|facts| membership::Member::start(&node.disk, &node.author, facts, process.rng.fork(), mono));
         process.member = Some(Member {
-            inner: inner.expect("a disk in memory is read"),
+            inner: inner.expect("reading an in-memory disk cannot fail"),
             license,
             license_clock: clock,
             entitlement,
@@ -195,7 +196,7 @@ impl World {
         self.after(TICK_INTERVAL, Event::LicenseTick { node: index, boot });
     }
 
-    /// `POST /v1/bootstrap`.
+    /// Bootstraps a node, as `POST /v1/bootstrap` does.
     pub fn bootstrap(&mut self, index: usize) -> Result<(), NoResult> {
         let now = self.now;
         let node = &mut self.nodes[index];
@@ -239,8 +240,9 @@ impl World {
         }
     }
 
-    /// Every node a member that trusts all others, without a call. All hold the records of the first few, and only
-    /// those: what is measured is how many nodes there are, and not how many records.
+    /// Makes all nodes members that trust each other, without any handshake. Every node stores the records of only the
+    /// first `nodes_with_records` nodes, because the measurements vary the number of nodes and not the number of
+    /// records.
     pub fn found_at_once(&mut self, nodes_with_records: usize) {
         for n in 0..self.nodes.len() {
             let _founded = self.bootstrap(n);
@@ -267,7 +269,8 @@ impl World {
         for n in 0..self.nodes.len() {
             drop(self.nodes[n].disk.take_changes());
             self.start(n);
-            // They never shook hands, so all would give their word about all others at this moment, n² records.
+            // No handshakes took place, so every node would now vouch for every other one, which would create n²
+            // records.
             let due = self.nodes[n].clock.mono(self.now) + VOUCHER_CHECK_INTERVAL;
             if let Some(member) = self.nodes[n].member_mut() {
                 member.vouchers_due = due;
@@ -275,7 +278,7 @@ impl World {
         }
     }
 
-    /// The process is gone this instant, and what was not synced with it.
+    /// Kills the node's process immediately, and loses its unsynced writes.
     pub fn crash(&mut self, index: usize) {
         if self.nodes[index].process.take().is_some() {
             self.trace.line(self.now, format_args!("crash n{}", index + 1));
@@ -284,7 +287,7 @@ impl World {
         }
     }
 
-    /// A crash in the middle of a write.
+    /// Crashes node `n` in the middle of a write, and schedules its restart.
     pub(super) fn die(&mut self, n: usize) {
         sometimes!("a node dies in the middle of a write");
         self.crash(n);
@@ -304,13 +307,13 @@ impl World {
         }
     }
 
-    /// An older or empty disk is put into a node that is down.
+    /// Simulates a data loss by giving a node that is down an older or empty disk.
     pub fn replace_disk(&mut self, index: usize, state: State) {
         self.put_disk(index, state);
         self.witness.wiped.insert(index);
     }
 
-    /// The disk of a node that is down holds this from now on.
+    /// Replaces the disk contents of a node that is down.
     pub(super) fn put_disk(&mut self, index: usize, state: State) {
         self.check_node(index);
         self.trace.line(self.now, format_args!("disk n{} replaced", index + 1));

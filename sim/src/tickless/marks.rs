@@ -1,4 +1,4 @@
-//! Coverage of situations: `sometimes!("…")` marks a place that a sweep has to reach now and then.
+//! Coverage marks. `sometimes!("…")` marks a rare situation that a sweep must reach at least occasionally.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -6,98 +6,98 @@ thread_local! {
     static HITS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Every mark there is; a sweep of 1,000 seeds that misses one fails.
+/// All coverage marks. A sweep of 1,000 seeds fails if it misses one.
 pub const ALL: &[&str] = &[
-    "a bootstrap is repeated when the clock is right again",
+    "a bootstrap is retried after the faults end",
     "a call fails over to the next endpoint",
-    "a call gives up waiting",
-    "a clock is in doubt",
-    "a commit fails and is tried again",
-    "a connect is refused by a host without agent",
-    "a connect times out at a partition",
-    "a copy of an identity is refused by its peers",
-    "a damaged request fails its signature",
-    "a foreign customer is refused",
+    "a call times out",
+    "a clock is suspect",
+    "a commit fails and is retried",
+    "a connection attempt times out in a partition",
+    "a copy of an identity is rejected by its peers",
+    "a corrupted request fails signature verification",
+    "a duplicated request is served only once",
+    "a gossip response is rejected",
     "a handshake fails on a signature",
-    "a healthy core comes to rest beside a faulty node",
+    "a handshake is repeated with a peer that lost its trust",
+    "a handshake reaches an agent that is not bootstrapped",
+    "a host impersonates a peer in a handshake",
+    "a host whose agent is down refuses a connection",
     "a license is in its grace period",
+    "a license is in its warning period",
     "a license is read-only",
     "a license is renewed",
     "a license is suspended",
-    "a license warns",
     "a member equivocates",
+    "a member forges records of another peer",
     "a member replays records of others",
     "a member sends an oversize record",
-    "a member signs for another",
+    "a member vouches for a peer of another customer",
     "a member withholds its records",
-    "a node adopts a version of its own that it had lost",
     "a node boots in 1970",
     "a node dies after it has stored a merge",
     "a node dies before it has stored a merge",
     "a node dies in the middle of a write",
-    "a node gives its word about peers anew",
+    "a node drops the records of a peer that it no longer trusts",
     "a node goes back to an old snapshot",
-    "a node joins a peer of its own accord",
+    "a node joins a peer without an operator",
     "a node learns of its own revocation",
-    "a node limit refuses a peer",
     "a node loses its database and keeps its key",
+    "a node recovers its lost version counter",
+    "a node renews its vouchers",
+    "a node rewrites its records after a data loss",
     "a node starts after a page was flipped",
-    "a node writes own records anew after a loss",
-    "a peer out of reach tells of other endpoints",
+    "a peer of another customer is rejected",
     "a peer removes itself",
-    "a peer that knows us no more is handshaken again",
     "a peer turns healthy",
     "a peer turns unhealthy",
-    "a record above the limit is refused",
-    "a record introduces a stranger",
-    "a removed peer is told where it answered last",
-    "a removed peer learns of it when it calls",
-    "a request that comes twice is served once",
+    "a record introduces an unknown peer",
+    "a removed peer is notified at its last working endpoint",
+    "a removed peer learns of its removal from a rejection",
     "a responder is busy",
-    "a responder knows the session no more",
+    "a responder's session has expired",
     "a revocation voids records",
-    "a revoked peer is refused",
+    "a revoked peer is rejected",
     "a service captures traffic",
     "a service is deleted",
-    "a service limit refuses a service",
-    "a start fails on its disk and is tried again",
-    "a suspended agent keeps silent",
+    "a start fails with a disk error and is retried",
+    "a suspended agent sends no gossip",
     "a trusted peer is not added again",
     "a voucher introduces a peer",
-    "a voucher of another customer",
     "a write is blocked by the license",
-    "an agent without a cluster is no peer",
-    "an answer is rejected",
     "an operator is told that the disk failed",
     "an operator readmits a peer",
     "an operator removes a peer",
-    "another peer answers at an endpoint",
-    "of two contents of one version the larger hash wins",
-    "records of a peer go with the trust in it",
-    "someone shakes hands in the name of another",
-    "the call back of a handshake fails",
-    "the task of a call dies with its answer",
+    "an oversize record is rejected",
+    "an unreachable peer announces new endpoints",
+    "healthy nodes converge while one node stays faulty",
+    "one-sided trust is withdrawn",
+    "the callback of a handshake fails",
+    "the larger hash wins between equal versions",
+    "the node limit rejects a peer",
+    "the service limit rejects a service",
+    "the task of a call panics on its response",
+    "the wrong peer responds at an endpoint",
     "three attempts at a handshake fail",
-    "trust ends that the other side does not return",
     "two clocks are too far apart",
-    "two live copies of a peer are heard",
-    "two live copies of one identity",
-    "two services want one name",
-    "what was merged is merged in another order",
+    "two copies of one identity run at once",
+    "two running copies of a peer are detected",
+    "two services have the same name",
+    "updates are merged again in a different order",
 ];
 
-/// Counts the mark, which stands in [`ALL`].
+/// Counts a hit of `mark`, which must be listed in [`ALL`].
 pub fn hit(mark: &'static str) {
     debug_assert!(ALL.contains(&mark), "mark {mark:?} is not listed in marks.rs");
     HITS.with_borrow_mut(|hits| *hits.entry(mark).or_default() += 1);
 }
 
-/// Hits of this thread since the last call.
+/// Returns the hits on this thread since the last call.
 pub fn take() -> BTreeMap<&'static str, u64> {
     HITS.take()
 }
 
-/// Marks a place, or a condition at a place, that a sweep has to reach.
+/// Marks a place in the code, optionally with a condition, that a sweep must reach.
 #[macro_export]
 macro_rules! sometimes {
     ($mark:literal) => {
@@ -113,7 +113,7 @@ macro_rules! sometimes {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn every_listed_mark_stands_somewhere_and_every_mark_is_listed() {
+    fn the_list_of_marks_matches_the_marks_in_the_code() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tickless");
         let mut text = String::new();
         let mut dirs = vec![root];

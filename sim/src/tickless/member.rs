@@ -1,4 +1,5 @@
-//! A member's drivers, as `node` has them: commit what the machine decided, then send, then wait.
+//! The simulated counterpart of the drivers in `node`. They commit the state machine's decisions, send its messages,
+//! and then wait for its next deadline.
 
 use super::{
     calls::{self, ANSWER_TIMEOUT, CallOutcome},
@@ -24,11 +25,11 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// Decisions committed at one moment; more are a loop.
+/// The most decisions that a node may commit at one instant. More than this indicates an endless loop.
 const COMMITS_AT_ONCE_MAX: usize = 10_000;
 const COMMIT_RETRY: Duration = Duration::from_secs(1);
 
-/// This agent, as far as it is not on its disk.
+/// Returns the agent's identity, license and settings, which are the parts of its state that are not in its store.
 pub(super) fn own<'a>(author: &'a Author, entitlement: &'a Entitlement, roots: &'a TrustRoots) -> Own<'a> {
     Own { author, entitlement, licenses: roots, api_port: default_api_port(), endpoints_are_set: false }
 }
@@ -38,7 +39,7 @@ pub(super) fn here<'a>(context: &'a HandshakeContext, roots: &'a TrustRoots) -> 
 }
 
 impl World {
-    /// After anything happened at a node: commits, calls, the next wake.
+    /// Finishes handling an event at node `n`: commits its decisions, starts its calls, and schedules its next timer.
     pub(super) fn settle(&mut self, n: usize) {
         if !self.commit_events(n) {
             self.check_node(n);
@@ -49,7 +50,7 @@ impl World {
         while let Some(transmit) = self.nodes[n].member_mut().and_then(|member| member.gossip.poll_transmit()) {
             self.transmit(n, transmit);
         }
-        // What was told to the machine above may have led to further events.
+        // The input that the state machine received above may have produced further events.
         if self.nodes[n].member_mut().is_none_or(|m| !m.is_ahead()) {
             self.reconcile(n);
         }
@@ -57,7 +58,7 @@ impl World {
         self.schedule_wake(n);
     }
 
-    /// Brings what the machine decided onto the disk; false if something has to wait.
+    /// Commits the state machine's pending decisions to disk. Returns false if a commit failed.
     pub(super) fn commit_events(&mut self, n: usize) -> bool {
         for _ in 0..COMMITS_AT_ONCE_MAX {
             let now = self.now;
@@ -72,13 +73,13 @@ impl World {
                         member.committed();
                     }
                 }
-                // A node would try it again for ever, and do nothing else.
+                // A real node would retry this commit forever and do nothing else.
                 Err(NoResult::Refused(why)) => {
-                    self.violate("G6", format!("n{} cannot commit what it decided: {}", n + 1, why.text));
+                    self.violate("G6", format!("n{} cannot commit its own decision: {}", n + 1, why.text));
                     return false;
                 }
                 Err(NoResult::Disk(reason)) => {
-                    sometimes!("a commit fails and is tried again");
+                    sometimes!("a commit fails and is retried");
                     self.trace.line(now, format_args!("n{} commit failed: {reason}", n + 1));
                     let local = self.nodes[n].clock.mono(now);
                     if let Some(member) = self.nodes[n].member_mut() {
@@ -92,7 +93,7 @@ impl World {
                 }
             }
         }
-        self.violate("G6", format!("n{} decides and commits without an end", n + 1));
+        self.violate("G6", format!("n{} commits decisions in an endless loop", n + 1));
         false
     }
 
@@ -103,7 +104,7 @@ impl World {
             return self.decide(n, |tx, own| Ok(Member::commit(tx, own, event, wall)?)).map(drop);
         };
         let is_due = self.follow(n, steps);
-        sometimes!(is_due, "a peer out of reach tells of other endpoints");
+        sometimes!(is_due, "an unreachable peer announces new endpoints");
         Ok(())
     }
 
@@ -124,29 +125,29 @@ impl World {
                 self.trace.line(now, format_args!("n{name} sees {peer} {status:?}"));
             }
             gossip::Event::AdoptOwnVersion(version) => {
-                sometimes!("a node adopts a version of its own that it had lost");
+                sometimes!("a node recovers its lost version counter");
                 self.trace.line(now, format_args!("n{name} adopts version {version}"));
             }
             gossip::Event::Vouched(_) => sometimes!("a voucher introduces a peer"),
-            gossip::Event::Moved(..) => sometimes!("a record introduces a stranger"),
+            gossip::Event::Moved(..) => sometimes!("a record introduces an unknown peer"),
             gossip::Event::Forgotten(gone) => {
-                sometimes!("records of a peer go with the trust in it");
+                sometimes!("a node drops the records of a peer that it no longer trusts");
                 self.trace.line(now, format_args!("n{name} forgets {}", gone.len()));
             }
-            gossip::Event::WriteAnew(_) => sometimes!("a node writes own records anew after a loss"),
+            gossip::Event::WriteAnew(_) => sometimes!("a node rewrites its records after a data loss"),
             gossip::Event::Contested(contested) => {
-                sometimes!(*contested, "a copy of an identity is refused by its peers");
+                sometimes!(*contested, "a copy of an identity is rejected by its peers");
                 self.trace.line(now, format_args!("n{name} contested={contested}"));
             }
             gossip::Event::TwoCopies(peer) => {
-                sometimes!("two live copies of a peer are heard");
+                sometimes!("two running copies of a peer are detected");
                 let peer = self.peer_name(*peer);
                 self.trace.line(now, format_args!("n{name} hears two copies of {peer}"));
             }
         }
     }
 
-    /// One transaction of a member.
+    /// Runs `f` in one transaction on the disk of node `n`, which must be a member.
     pub(super) fn write<T>(
         &mut self,
         n: usize,
@@ -160,7 +161,8 @@ impl World {
         node.disk.transaction(fate, |tx| f(tx, own(&node.author, &member.entitlement, &self.roots)).map_err(|e| e.0))
     }
 
-    /// A decision of a member in one transaction, and what follows from it; whether a handshake is due.
+    /// Commits a membership decision in one transaction and applies its follow-up steps. Returns whether a handshake is
+    /// due.
     pub(super) fn decide(
         &mut self,
         n: usize,
@@ -174,10 +176,12 @@ impl World {
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(self.now);
         let member = node.process.as_mut().and_then(|process| process.member.as_mut());
-        member.is_some_and(|member| member.follow(&node.disk, steps, mono).expect("a disk in memory is read"))
+        member.is_some_and(|member| {
+            member.follow(&node.disk, steps, mono).expect("reading an in-memory disk cannot fail")
+        })
     }
 
-    /// Own records that were written since the machine was told last; and what heartbeats say.
+    /// Passes the node's newly written records and its current heartbeat contents to the gossip state machine.
     fn push_local_changes(&mut self, n: usize) {
         let now = self.now;
         let node = &mut self.nodes[n];
@@ -186,12 +190,13 @@ impl World {
         let Some(member) = process.member.as_mut().filter(|m| m.revision != revision) else { return };
         member.revision = revision;
         let own = own(&node.author, &member.entitlement, &self.roots);
-        let mut facts = membership::facts(&node.disk, own, &process.instance, unix).expect("a disk in memory is read");
+        let mut facts =
+            membership::facts(&node.disk, own, &process.instance, unix).expect("reading an in-memory disk cannot fail");
         if let Some(version) = &node.other_version {
             self.network.fire(Kind::Minor);
             facts.version.clone_from(version);
         }
-        member.tell_own_changes(&node.disk, mono).expect("a disk in memory is read");
+        member.tell_own_changes(&node.disk, mono).expect("reading an in-memory disk cannot fail");
         member.gossip.handle_facts(facts, mono);
         self.commit_events(n);
     }
@@ -200,7 +205,7 @@ impl World {
         let now = self.now;
         let op = request.op();
         if self.is_silent(n) {
-            sometimes!("a suspended agent keeps silent");
+            sometimes!("a suspended agent sends no gossip");
             let mono = self.nodes[n].clock.mono(now);
             if let Some(member) = self.nodes[n].member_mut() {
                 let _was_awaited = member.gossip.handle_reply(to, Err(CallFailed { op }), mono);
@@ -235,7 +240,7 @@ impl World {
         calls::begin(self, n, Purpose::Gossip { to, op }, endpoints, message, ANSWER_TIMEOUT);
     }
 
-    /// Where a peer is said to be; of one that was removed, where it answered last.
+    /// Returns the stored endpoints of a peer. For a removed peer, it returns the endpoint that last responded.
     fn known_endpoints(&mut self, n: usize, peer: PeerId) -> Vec<Endpoint> {
         let node = &mut self.nodes[n];
         let revision = node.disk.revision();
@@ -250,7 +255,7 @@ impl World {
         let endpoints = match node.disk.peer(peer).ok().flatten() {
             Some(row) => row.all_endpoints(),
             None => {
-                sometimes!("a removed peer is told where it answered last");
+                sometimes!("a removed peer is notified at its last working endpoint");
                 process.reached.endpoint(peer).into_iter().collect()
             }
         };
@@ -258,18 +263,19 @@ impl World {
         endpoints
     }
 
-    /// A suspended agent neither gossips nor is gossiped with (licensing.md §3).
+    /// Returns whether the license of node `n` is suspended, which stops it from sending and serving gossip
+    /// (licensing.md §3).
     pub(super) fn is_silent(&self, n: usize) -> bool {
         self.nodes[n].member().is_some_and(|m| m.entitlement.state == State::Suspended)
     }
 
-    /// A call of this node is over.
+    /// Passes the outcome of a finished call of node `n` to the state machine that started it.
     pub(super) fn conclude(&mut self, n: usize, pending: Pending, outcome: CallOutcome) {
         match pending.purpose {
             Purpose::Gossip { to, op } => self.take_gossip_reply(n, to, op, outcome),
             Purpose::Handshake { id } => self.take_handshake_reply(n, id, outcome),
             Purpose::Reverse { id } => self.take_reverse_reply(n, id, &pending.current, outcome),
-            Purpose::Farewell => {}
+            Purpose::FireAndForget => {}
         }
     }
 
@@ -277,13 +283,13 @@ impl World {
         let now = self.now;
         let (mut unauthorized, mut is_contested_there) = (None, false);
         let reply = match outcome {
-            CallOutcome::Answered(answer) => {
-                unauthorized = answer.revocations().filter(|_| answer.status() == 401);
-                is_contested_there = answer.has_code(Code::IdentityConflict);
-                if let Some(text) = answer.refusal_text() {
+            CallOutcome::Responded(response) => {
+                unauthorized = response.revocations().filter(|_| response.status() == 401);
+                is_contested_there = response.has_code(Code::IdentityConflict);
+                if let Some(text) = response.refusal_text() {
                     self.nodes[n].last_refusal = Some(text);
                 }
-                answer.into_gossip(op)
+                response.into_gossip(op)
             }
             _ => None,
         };
@@ -300,25 +306,25 @@ impl World {
         }
         let failed = CallFailed { op };
         let taken = member.gossip.handle_reply(to, reply.as_ref().ok_or(failed), mono);
-        sometimes!(taken.is_err(), "an answer is rejected");
+        sometimes!(taken.is_err(), "a gossip response is rejected");
         self.settle(n);
     }
 
-    /// A trusted peer does not trust this one: it has removed it, or lost its database.
+    /// Handles a 401 response from a trusted peer. That peer has either removed this node or lost its database.
     fn take_unauthorized(&mut self, n: usize, peer: PeerId, revocations: &[Record]) {
         let taken = self.decide(n, |tx, own| {
             let steps = Member::take_refusal(tx, own, peer, revocations)?;
-            sometimes!(matches!(steps[..], [Then::Trust(_)]), "a removed peer learns of it when it calls");
+            sometimes!(matches!(steps[..], [Then::Trust(_)]), "a removed peer learns of its removal from a rejection");
             Ok(steps)
         });
         match taken {
-            Ok(is_due) => sometimes!(is_due, "a peer that knows us no more is handshaken again"),
+            Ok(is_due) => sometimes!(is_due, "a handshake is repeated with a peer that lost its trust"),
             Err(NoResult::Dead) => self.die(n),
             Err(_) => {}
         }
     }
 
-    /// A handshake of this node.
+    /// Starts a handshake with node `n` as the initiator.
     pub(super) fn begin_handshake(&mut self, n: usize, target: Target, why: Why) {
         let now = self.now;
         let node = &mut self.nodes[n];
@@ -337,9 +343,9 @@ impl World {
         let Some(process) = node.process.as_mut() else { return };
         let mono = node.clock.mono(now);
         let running = process.handshakes.values().filter(|h| matches!(h.why, Why::Join(_))).count();
-        let room = JOINS_AT_ONCE_MAX.saturating_sub(running);
+        let free_slots = JOINS_AT_ONCE_MAX.saturating_sub(running);
         let Some(member) = process.member.as_mut() else { return };
-        for (peer, endpoints) in member.attempts.take_due(room, mono) {
+        for (peer, endpoints) in member.attempts.take_due(free_slots, mono) {
             let target =
                 Target { endpoints, pinned_key: None, expected_peer: Some(peer), purpose: handshake::Purpose::Join };
             self.begin_handshake(n, target, Why::Join(peer));
@@ -371,7 +377,7 @@ impl World {
         };
         let Some(handshake) = node.process.as_mut().and_then(|p| p.handshakes.get_mut(&id)) else { return };
         let reply = match (outcome, &handshake.request) {
-            (CallOutcome::Answered(answer), Some(request)) => Ok(answer.to_handshake(request)),
+            (CallOutcome::Responded(response), Some(request)) => Ok(response.to_handshake(request)),
             (CallOutcome::Unsent(failure), _) => Err(failure),
             _ => Err(handshake::Reason::ConnectionTimeout),
         };
@@ -390,7 +396,7 @@ impl World {
                     Why::Join(_) => By::Agent,
                 };
                 sometimes!(accepted.readmitted, "an operator readmits a peer");
-                sometimes!(matches!(ended.why, Why::Join(_)), "a node joins a peer of its own accord");
+                sometimes!(matches!(ended.why, Why::Join(_)), "a node joins a peer without an operator");
                 self.accept(n, *accepted, begun).is_err()
             }
             handshake::Event::Failed(failure) => {
@@ -420,7 +426,7 @@ impl World {
     fn withdraw_trust(&mut self, n: usize, peer: PeerId) {
         let wall = self.nodes[n].clock.unix(self.now);
         let withdrawn = self.decide(n, |tx, own| {
-            sometimes!(tx.trusted_key(peer).is_some(), "trust ends that the other side does not return");
+            sometimes!(tx.trusted_key(peer).is_some(), "one-sided trust is withdrawn");
             Ok(Member::withdraw_trust(tx, own, peer, wall)?)
         });
         if withdrawn == Err(NoResult::Dead) {
@@ -428,7 +434,7 @@ impl World {
         }
     }
 
-    /// Takes a proven peer in.
+    /// Stores a peer that has completed a handshake.
     pub(super) fn accept(&mut self, n: usize, accepted: handshake::Accepted, begun: By) -> Result<(), NoResult> {
         let now = self.nodes[n].clock.unix(self.now);
         let (peer, readmitted, by_operator) = (accepted.peer_id, accepted.readmitted, matches!(begun, By::Operator(_)));
@@ -447,13 +453,13 @@ impl World {
         Ok(())
     }
 
-    /// The node is awake at its deadline.
+    /// Handles the timer of node `n`.
     pub(super) fn wake(&mut self, n: usize, boot: u64) {
         let now = self.now;
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(now);
         let Some(process) = node.process.as_mut().filter(|p| p.boot == boot) else { return };
-        // A paused process comes late, so the wake may be past.
+        // A paused process wakes up late, so the deadline may be in the past.
         if process.wake_at.is_none_or(|at| at > now) {
             return;
         }
@@ -514,14 +520,14 @@ impl World {
         member.entitlement = Entitlement::new(member.license.clone(), &member.license_clock);
         let state = member.entitlement.state;
         match state {
-            State::Warning => sometimes!("a license warns"),
+            State::Warning => sometimes!("a license is in its warning period"),
             State::GracePeriod => sometimes!("a license is in its grace period"),
             State::ReadOnly => sometimes!("a license is read-only"),
             State::Suspended => sometimes!("a license is suspended"),
             State::Valid => {}
         }
         let is_suspect = member.license_clock.is_suspect();
-        sometimes!(is_suspect, "a clock is in doubt");
+        sometimes!(is_suspect, "a clock is suspect");
         let snapshot = member.license_clock.snapshot();
         let persists = is_suspect != was_suspect
             || mono.since_start().as_secs() % MARK_PERSIST_INTERVAL.as_secs() < TICK_INTERVAL.as_secs();
@@ -545,7 +551,7 @@ impl World {
         self.settle(n);
     }
 
-    /// Once an hour, as the driver of the node does.
+    /// Renews the node's vouchers once an hour, as the real driver does.
     fn renew_vouchers(&mut self, n: usize) {
         let now = self.now;
         let node = &mut self.nodes[n];
@@ -555,7 +561,7 @@ impl World {
         let tended = self.decide(n, |tx, own| {
             let before = tx.own_version()?;
             let steps = Member::tend_records(tx, own, unix)?;
-            sometimes!(tx.own_version()? > before, "a node gives its word about peers anew");
+            sometimes!(tx.own_version()? > before, "a node renews its vouchers");
             Ok(steps)
         });
         if tended == Err(NoResult::Dead) {
@@ -563,7 +569,7 @@ impl World {
         }
     }
 
-    /// Gives a host one more address, which its agent tells the others, as the driver of the node does.
+    /// Gives a host an additional address, which its agent then announces to its peers, as the real driver does.
     pub(super) fn take_address(&mut self, n: usize, host: &str) {
         self.network.name_host(host, n);
         if self.nodes[n].paused_until > self.now {
@@ -581,13 +587,13 @@ impl World {
         }
     }
 
-    /// Where a node can be reached, in its own words.
+    /// Returns the endpoints that node `n` is configured with.
     pub fn endpoints_of(&self, n: usize) -> Vec<Endpoint> {
         self.nodes[n].endpoints.clone()
     }
 }
 
-/// Why the closure of a transaction refused.
+/// The error with which a transaction's closure aborts the transaction.
 #[derive(Debug)]
 pub(super) struct WriteError(pub Refused);
 

@@ -1,5 +1,5 @@
-//! What travels between simulated nodes: values in fast runs, the bytes of the real encoding in others, where damage
-//! can be done to them.
+//! The messages between simulated nodes. Fast runs pass them as values. Other runs use the real wire encoding, so that
+//! faults can corrupt the bytes.
 
 use super::network::Damage;
 use arctic_cluster::handshake;
@@ -13,7 +13,7 @@ use arctic_core::{
     },
 };
 
-/// How messages travel in a run.
+/// Whether a run passes messages as values or as encoded bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
     Values,
@@ -30,7 +30,7 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Signs a POST to `path`; in runs without bytes the body is taken as empty.
+    /// Signs a POST request to `path`. Runs that pass messages as values sign an empty body.
     pub fn sign(
         key: &SigningKey,
         sender: PeerId,
@@ -63,7 +63,7 @@ impl Auth {
     }
 }
 
-/// Where a request is posted.
+/// The API operation that a request between peers is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerOp {
     Identity,
@@ -100,7 +100,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// A message as the run's encoding carries it.
+    /// Builds the message for a handshake request in the given encoding.
     pub fn handshake(request: &handshake::Request, encoding: Encoding) -> Self {
         let (path, value) = match request {
             handshake::Request::Identity => return Self { path: PeerOp::Identity, auth: None, body: Body::None },
@@ -111,12 +111,12 @@ impl Message {
         Self { path, auth: None, body }
     }
 
-    /// Bytes of the body; 0 for values, whose size nobody knows.
+    /// Returns the size of the body in bytes, or 0 if the message is passed as a value.
     pub fn size(&self) -> usize {
         if let Body::Bytes(bytes) = &self.body { bytes.len() } else { 0 }
     }
 
-    /// The message as it arrives; none if nothing of it can be read.
+    /// Returns the message as it arrives after `damage`, or `None` if none of it can be read.
     pub fn damaged(&self, damage: Damage) -> Option<Self> {
         let mut message = self.clone();
         match &mut message.body {
@@ -152,7 +152,7 @@ pub fn unreadable() -> Refused {
     Refused::new(Code::InvalidRequest, "unreadable")
 }
 
-/// What comes back.
+/// A peer's response to a request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PeerReply {
     Identity(Identity),
@@ -173,7 +173,7 @@ impl PeerReply {
         PeerReply::Refused { status: refused.code.http_status(), body }
     }
 
-    /// As the run's encoding carries it.
+    /// Converts the response to the given encoding.
     pub fn encoded(self, encoding: Encoding) -> Self {
         if encoding == Encoding::Values {
             return self;
@@ -209,7 +209,7 @@ impl PeerReply {
         }
     }
 
-    /// What a refusal says.
+    /// Returns the error message if the response is a rejection.
     pub fn refusal_text(&self) -> Option<String> {
         match self {
             PeerReply::Refused { body, .. } => Some(body.error.clone()),
@@ -218,7 +218,7 @@ impl PeerReply {
         }
     }
 
-    /// A refusal with this code.
+    /// Returns whether the response is a rejection with this error code.
     pub fn has_code(&self, code: Code) -> bool {
         match self {
             PeerReply::Refused { body, .. } => body.code == code.text(),
@@ -227,7 +227,7 @@ impl PeerReply {
         }
     }
 
-    /// As the answer to a handshake request.
+    /// Interprets the response as the reply to a handshake request.
     pub fn to_handshake(&self, request: &handshake::Request) -> handshake::Reply {
         match self {
             PeerReply::Identity(m) => handshake::Reply::Identity(m.clone()),
@@ -239,7 +239,7 @@ impl PeerReply {
         }
     }
 
-    /// The records by which a refusal says that the caller is not trusted.
+    /// Returns the revocation records with which a rejection explains why the caller is not trusted.
     pub fn revocations(&self) -> Option<Vec<Record>> {
         let parsed;
         let body = match self {

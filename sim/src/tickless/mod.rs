@@ -1,14 +1,13 @@
-//! Harness A (simulation.md §1): production machines of many nodes on one event queue with virtual time. No tick, no
-//! task, no thread; one seed gives one run.
+//! Harness A (simulation.md §1) runs the production state machines of many nodes on one event queue in virtual time. It
+//! has no periodic tick, tasks or threads, and a seed determines the whole run.
 //!
 //! ```text
-//! faults, work ─┐                        ┌─ node: Gossip, Responder, Initiators, license ── Disk ── FakeKernel
-//!               ├─> World: (time, seq, event) ─┤        ... as `node` wires them, decisions by `membership`
-//! calls ────────┘        │               └─ node …
-//!                        └─ Witness: what must hold after each event, at rest, over the run
+//! faults, work ─┐                              ┌─ node: Gossip, Responder, Initiators, license ── Disk ── FakeKernel
+//!               ├─> World: (time, seq, event) ─┤        wired as in `node`, with decisions by `membership`
+//! calls ────────┘        │                     └─ node …
+//!                        └─ Witness: checks invariants after each event, after convergence, and over the run
 //! ```
 
-mod book;
 mod calls;
 mod chaos;
 pub mod faults;
@@ -29,6 +28,7 @@ pub mod scale;
 pub mod scenarios;
 mod serve;
 pub mod shrink;
+mod spec;
 #[cfg(test)]
 mod tests;
 pub mod trace;
@@ -41,7 +41,8 @@ pub(crate) use runs::panic_text;
 pub use runs::{CHAOS_END, Plan, Run, plan, run, run_plan};
 pub use world::{Options, World};
 
-/// Signs with Ed25519 or, in a build with the feature `simulation`, with a keyed hash. Of this thread.
+/// Selects the signature scheme of this thread: Ed25519 if `real` is true, and otherwise a faster keyed hash. A build
+/// without the `simulation` feature always uses Ed25519.
 pub fn use_crypto(real: bool) {
     #[cfg(feature = "simulation")]
     arctic_core::model::stub::switch(!real);

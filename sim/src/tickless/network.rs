@@ -1,21 +1,21 @@
-//! Links between nodes: who reaches whom, how late, how damaged.
+//! The simulated links between nodes, with their reachability, latency and corruption.
 
 use super::faults::Kind;
 use arctic_core::model::{Endpoint, Mono, Rng};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Of a message over a link without faults.
+/// The maximum latency of a message on a link without faults.
 const BASE_LATENCY_MAX_MS: u64 = 40;
-/// One in so many delayed messages takes ten times as long.
+/// One delayed message in this many gets ten times the delay.
 const HEAVY_TAIL_ONE_IN: u64 = 16;
-/// Each layer of IP, TCP and HTTP headers around a body.
+/// The combined size of the IP, TCP and HTTP headers around a message body.
 pub const HEADERS_BYTES: usize = 400;
 
 /// A set of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Nodes {
     All,
-    /// One bit a node; nodes from 64 on are not in it.
+    /// The nodes whose bit is set. Nodes with an index of 64 or more are never included.
     Mask(u64),
     Not(u64),
     Below(usize),
@@ -39,20 +39,20 @@ impl Nodes {
     }
 }
 
-/// What one active fault does to messages from some nodes to others.
+/// The effect of one active fault on the messages from one set of nodes to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// Of the fault that made it.
+    /// The id of the fault that created the rule.
     pub id: u64,
     pub kind: Kind,
     pub from: Nodes,
     pub to: Nodes,
     pub amount: u64,
-    /// When a clogged link is freed.
+    /// The time at which a clogged link is released.
     pub until: Mono,
 }
 
-/// What becomes of one message.
+/// One delivery of a message, with its delay and any corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copy {
     pub delay: Duration,
@@ -63,12 +63,12 @@ pub struct Copy {
 pub enum Damage {
     Truncated(u64),
     Flipped(u64),
-    /// The other side hears of it, the sender only that the connection is gone.
+    /// The receiver gets the request, but the sender sees only a reset connection.
     Reset,
 }
 
 impl Damage {
-    /// The bytes as they arrive.
+    /// Applies the corruption to the bytes of a message.
     pub fn apply(self, bytes: &mut Vec<u8>) {
         if bytes.is_empty() {
             return;
@@ -84,20 +84,21 @@ impl Damage {
     }
 }
 
-/// A request or an answer.
+/// Whether a message is a request or a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leg {
     Request,
-    Answer,
+    Response,
 }
 
 #[derive(Debug, Default)]
 pub struct Network {
     pub rules: Vec<Rule>,
     hosts: BTreeMap<String, usize>,
-    /// Hosts that lead nowhere, or elsewhere, with the fault that did it.
-    astray: BTreeMap<String, (u64, Kind, Option<usize>)>,
-    /// How often each kind had an effect.
+    /// The host names and addresses that a fault has redirected, each with the fault's id and kind, and the node that
+    /// it now leads to, if any.
+    redirected: BTreeMap<String, (u64, Kind, Option<usize>)>,
+    /// How often each kind of fault has had an effect.
     pub fired: BTreeMap<Kind, u64>,
     pub carried_bytes: u64,
     pub carried: u64,
@@ -108,43 +109,43 @@ impl Network {
         self.hosts.insert(host.to_owned(), node);
     }
 
-    pub fn lead_astray(&mut self, host: &str, fault: u64, kind: Kind, to: Option<usize>) {
-        self.astray.insert(host.to_owned(), (fault, kind, to));
+    pub fn redirect(&mut self, host: &str, fault: u64, kind: Kind, to: Option<usize>) {
+        self.redirected.insert(host.to_owned(), (fault, kind, to));
     }
 
     pub fn end(&mut self, fault: u64) {
         self.rules.retain(|rule| rule.id != fault);
-        self.astray.retain(|_, (by, ..)| *by != fault);
+        self.redirected.retain(|_, (by, ..)| *by != fault);
     }
 
     pub fn fire(&mut self, kind: Kind) {
         *self.fired.entry(kind).or_default() += 1;
     }
 
-    /// The node that an endpoint leads to while no fault lasts.
+    /// Returns the node that an endpoint leads to when no fault is active.
     pub fn leads_to(&self, endpoint: &Endpoint) -> Option<usize> {
         self.hosts.get(endpoint.host()).copied()
     }
 
-    /// The node that an endpoint leads to now.
+    /// Returns the node that an endpoint leads to under the currently active faults.
     pub fn resolve(&mut self, endpoint: &Endpoint) -> Option<usize> {
-        if let Some((_, kind, to)) = self.astray.get(endpoint.host()).copied() {
+        if let Some((_, kind, to)) = self.redirected.get(endpoint.host()).copied() {
             self.fire(kind);
             return to;
         }
         self.hosts.get(endpoint.host()).copied()
     }
 
-    /// Whether nothing at all passes from one node to the other.
+    /// Returns whether a partition drops all traffic from node `from` to node `to`.
     pub fn is_cut(&mut self, from: usize, to: usize) -> bool {
-        let is_wall = |kind| matches!(kind, Kind::Partition | Kind::OneWay | Kind::Isolate | Kind::Bridge);
-        let wall = self.rules.iter().find(|r| is_wall(r.kind) && r.from.contains(from) && r.to.contains(to));
-        let Some(kind) = wall.map(|rule| rule.kind) else { return false };
+        let is_partition = |kind| matches!(kind, Kind::Partition | Kind::OneWay | Kind::Isolate | Kind::Bridge);
+        let partition = self.rules.iter().find(|r| is_partition(r.kind) && r.from.contains(from) && r.to.contains(to));
+        let Some(kind) = partition.map(|rule| rule.kind) else { return false };
         self.fire(kind);
         true
     }
 
-    /// The copies of a message that arrive, if any.
+    /// Applies the active faults to a message, and returns the zero, one or two copies that arrive.
     pub fn carry(
         &mut self,
         rng: &mut Rng,
@@ -170,7 +171,7 @@ impl Network {
             let hit = match rule.kind {
                 Kind::Loss if by_chance(rng) => return self.lost(Kind::Loss),
                 Kind::Mtu if bytes as u64 > rule.amount => return self.lost(Kind::Mtu),
-                Kind::HalfOpen if leg == Leg::Answer => return self.lost(Kind::HalfOpen),
+                Kind::HalfOpen if leg == Leg::Response => return self.lost(Kind::HalfOpen),
                 Kind::Latency => {
                     let tail = if rng.below(HEAVY_TAIL_ONE_IN) == 0 { 10 } else { 1 };
                     copy.delay += Duration::from_millis(rng.below(rule.amount + 1) * tail);
@@ -188,7 +189,7 @@ impl Network {
                     copy.delay += rule.until - now;
                     true
                 }
-                Kind::Drip if leg == Leg::Answer => {
+                Kind::Drip if leg == Leg::Response => {
                     copy.delay += Duration::from_secs(8);
                     true
                 }
@@ -200,7 +201,7 @@ impl Network {
                     copy.damage = Some(Damage::Flipped(rng.u64()));
                     true
                 }
-                Kind::Reset if leg == Leg::Answer && by_chance(rng) => {
+                Kind::Reset if leg == Leg::Response && by_chance(rng) => {
                     copy.damage = Some(Damage::Reset);
                     true
                 }

@@ -1,4 +1,4 @@
-//! One simulated agent: what survives it, and what a running process holds.
+//! One simulated agent, with the state that survives a crash and the state of its running process.
 
 use super::{
     ledger::{Disk, Fate, State},
@@ -27,29 +27,29 @@ use std::{
 
 const PPM: u128 = 1_000_000;
 const EIO: &str = "input/output error";
-/// The wall clock of a world at its start.
+/// The true wall-clock time at which every run of harness A starts.
 pub const EPOCH: UnixTime = UnixTime::from_secs(1_900_000_000);
 
 /// The clocks of one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostClock {
-    /// Added to the true wall time, in ms.
+    /// The offset of the wall clock from the true time, in milliseconds.
     pub skew_ms: i64,
-    /// The monotonic clock gains so many millionths.
+    /// How fast the monotonic clock runs ahead, in parts per million.
     pub drift_ppm: u32,
-    /// World time of the start of the process.
+    /// The simulated time at which the process started.
     pub booted: Mono,
 }
 
 impl HostClock {
-    /// The monotonic clock of the process.
+    /// Returns the reading of the process's monotonic clock at the simulated time `now`.
     pub fn mono(&self, now: Mono) -> Mono {
         let elapsed = (now - self.booted).as_nanos();
         let local = elapsed * (PPM + u128::from(self.drift_ppm)) / PPM;
         Mono::from_duration(Duration::from_nanos(u64::try_from(local).unwrap_or(u64::MAX)))
     }
 
-    /// The first world time at which the process reads `local` or later.
+    /// Returns the earliest simulated time at which the process's monotonic clock reads at least `local`.
     pub fn world(&self, local: Mono) -> Mono {
         let nanos = local.since_start().as_nanos() * PPM;
         let elapsed = nanos.div_ceil(PPM + u128::from(self.drift_ppm));
@@ -62,7 +62,7 @@ impl HostClock {
     }
 }
 
-/// How the disk of a node misbehaves while a fault lasts.
+/// The disk faults that are currently active on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskFault {
     pub no_space_percent: u64,
@@ -71,7 +71,7 @@ pub struct DiskFault {
     pub die_at_next_write: bool,
 }
 
-/// What a hostile member does; each bit of [`super::faults::Fault::amount`] by number.
+/// The behaviour of a hostile member. [`super::faults::Fault::amount`] selects it as an index into `ALL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hostility {
     Equivocates,
@@ -95,7 +95,7 @@ impl Hostility {
 
 pub struct Node {
     pub index: usize,
-    /// `peer.key`.
+    /// The node's identity, which a real agent keeps in `peer.key`.
     pub author: Author,
     pub customer: u8,
     pub endpoints: Vec<Endpoint>,
@@ -105,10 +105,10 @@ pub struct Node {
     pub disk_fault: DiskFault,
     pub clock: HostClock,
     pub process: Option<Process>,
-    /// Counts starts of a process, of whatever disk.
+    /// The number of times that a process has started on this node. Replacing the disk does not reset it.
     pub boots: u64,
     pub paused_until: Mono,
-    /// Restarts planned for a node that is down.
+    /// The time of the scheduled restart of a node that is down.
     pub restart_at: Option<Mono>,
     pub slow_factor: u64,
     pub queue_full_percent: u64,
@@ -116,10 +116,10 @@ pub struct Node {
     pub other_version: Option<String>,
     pub hidden_source: Option<IpAddr>,
     pub snapshot: Option<State>,
-    /// What a peer last said when it refused a request.
+    /// The error message of the last gossip request that a peer rejected.
     pub last_refusal: Option<String>,
     pub hostile: Option<Hostility>,
-    /// The node runs on a copy of the disk of another one.
+    /// The index of the original node, if this node runs on a copy of another node's disk.
     pub is_clone_of: Option<usize>,
     pub kernel: FakeKernel,
     pub applied: Option<Ruleset>,
@@ -127,7 +127,7 @@ pub struct Node {
     pub rng: Rng,
 }
 
-/// What a crash ends.
+/// The in-memory state of a running agent, which a crash destroys.
 pub struct Process {
     pub boot: u64,
     pub rng: Rng,
@@ -140,19 +140,19 @@ pub struct Process {
     pub member: Option<Member>,
     pub wake_at: Option<Mono>,
     pub reached: Reached,
-    /// Endpoints of peers as of one revision of the disk.
+    /// A cache of the peers' endpoints, which is valid for the disk revision `known_at`.
     pub known: BTreeMap<PeerId, Vec<Endpoint>>,
     pub known_at: u64,
 }
 
-/// What there is from bootstrap on: the product's member, and what its drivers know.
+/// The state that exists once a node is bootstrapped: the product's `membership::Member`, and the state of its drivers.
 pub struct Member {
     pub inner: membership::Member,
     pub license: Arc<LicenseDocument>,
     pub license_clock: EffectiveClock,
     pub entitlement: Entitlement,
     pub retry_at: Option<Mono>,
-    /// When own vouchers are looked at again.
+    /// The time of the next check whether the node's vouchers need renewal.
     pub vouchers_due: Mono,
     pub revision: u64,
     pub reconciled_revision: Option<(u64, bool)>,
@@ -171,13 +171,13 @@ impl DerefMut for Member {
     }
 }
 
-/// A call that is out.
+/// A call that is in flight.
 pub struct Pending {
     pub purpose: Purpose,
     pub current: Endpoint,
     pub rest: VecDeque<Endpoint>,
     pub message: Arc<Message>,
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -192,8 +192,8 @@ pub enum Purpose {
     Reverse {
         id: u64,
     },
-    /// Nobody waits for the answer.
-    Farewell,
+    /// A request whose response is ignored.
+    FireAndForget,
 }
 
 pub struct Handshake {
@@ -205,13 +205,13 @@ pub struct Handshake {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Why {
-    /// Of the agent's own accord.
+    /// The agent started the handshake by itself, to join this peer.
     Join(PeerId),
-    /// The operator asked, by this piece of work.
+    /// An operator started the handshake with this operation.
     Add(Work),
 }
 
-/// A call back that a responder makes before it answers step 2.
+/// The callback that a responder makes to the initiator before it responds to handshake step 2.
 pub struct Reverse {
     pub pending: PendingReverse,
     pub answers: Vec<ReverseAnswer>,
@@ -219,7 +219,7 @@ pub struct Reverse {
     pub ends: Mono,
 }
 
-/// Whoever waits for an answer.
+/// Identifies the call, node and process that wait for a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyTo {
     pub call: u64,
@@ -240,7 +240,7 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Of the running process; empty while there is none.
+    /// Returns the instance id of the running process, or an empty string if the node is down.
     pub fn instance(&self) -> String {
         self.process.as_ref().map(|p| p.instance.clone()).unwrap_or_default()
     }
@@ -253,7 +253,7 @@ impl Node {
         self.process.as_mut()?.member.as_mut()
     }
 
-    /// What the disk does with the next transaction.
+    /// Draws what the disk does with the next transaction, given the active disk faults.
     pub fn next_fate(&mut self) -> Fate {
         let fault = self.disk_fault;
         if fault == DiskFault::default() {
@@ -280,7 +280,7 @@ impl Node {
         }
     }
 
-    /// Where captured connections go on every simulated host.
+    /// Returns the local addresses to which every simulated host redirects captured connections.
     pub fn intercept() -> Intercept {
         Intercept {
             v4: Some(std::net::SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, 40001)),
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_never_met_too_early_whatever_the_clock_drifts() {
+    fn a_timer_never_fires_early_at_any_clock_drift() {
         for drift_ppm in [0, 1, 500, 333_333] {
             let clock = HostClock { skew_ms: 0, drift_ppm, booted: Mono::from_ms(1234) };
             for ns in [0, 1, 7, 999_999_999, 10_000_000_001_u64] {

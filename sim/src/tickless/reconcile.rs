@@ -1,4 +1,4 @@
-//! From the disk to the kernel of a simulated host: the production compiler and planner over `FakeKernel`.
+//! Applies a simulated node's stored services to its `FakeKernel`, using the production ruleset compiler and planner.
 
 use super::{node::Node, world::World};
 use arctic_agent::reconcile::{Compiled, Desired, FirewallStep, compile, plan};
@@ -10,7 +10,7 @@ use std::{
 };
 
 impl World {
-    /// One pass where something changed since the last.
+    /// Runs a reconciler pass on node `n` if its disk or its license has changed since the last pass.
     pub(super) fn reconcile(&mut self, n: usize) {
         if !self.options.reconciles {
             return;
@@ -31,7 +31,7 @@ impl World {
     }
 }
 
-/// What should be, of the node's disk.
+/// Compiles the desired ruleset from the node's disk.
 pub fn compiled(node: &mut Node) -> Compiled {
     let desired = desired(node);
     compile(&desired, Node::mask(), Node::intercept(), &mut node.marks)
@@ -65,10 +65,10 @@ impl Node {
     }
 }
 
-/// The kernel in memory answers at once.
+/// Polls a future of the fake kernel once, which is enough because that kernel never waits.
 fn now<T>(mut future: std::pin::Pin<Box<dyn Future<Output = T> + Send + '_>>) -> T {
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
-        Poll::Pending => unreachable!("the kernel in memory waits for nothing"),
+        Poll::Pending => unreachable!("the fake kernel never waits"),
     }
 }

@@ -1,25 +1,25 @@
-//! What a failure prints (simulation.md §6).
+//! The report that a failed run prints (simulation.md §6).
 
 use super::{runs::Plan, trace::Detail, world::World};
 use std::{fmt::Write as _, fs, path::PathBuf};
 
-/// Lines of history in a report; the file has all.
+/// The number of history lines in a report. The trace file has all of them.
 const HISTORY_LINES: usize = 24;
 
-/// A failure of a named scenario at a seed.
+/// The failure of one seed of a named scenario.
 pub struct Report<'a> {
     pub scenario: &'a str,
     pub seed: u64,
     pub world: &'a World,
-    /// The plan that failed, and what is left of it; none for a scenario, which is its own plan.
+    /// The original plan and the shrunk plan. A scripted scenario has no plan.
     pub plans: Option<(&'a Plan, &'a Plan)>,
-    /// `a1b2c3d (dirty)`.
+    /// The commit, in a form such as `a1b2c3d (dirty)`.
     pub commit: &'a str,
     pub reproduce: String,
 }
 
 impl Report<'_> {
-    /// Writes the files and gives the text.
+    /// Saves the trace, the plan and the node states to files, and returns the text of the report.
     pub fn write(&self) -> String {
         let dir = self.directory();
         let saved = self.save(&dir);
@@ -95,10 +95,10 @@ impl Report<'_> {
         };
         match write() {
             Ok(()) => format!("{}/{{trace.log,plan.txt,nodes.txt}}", dir.display()),
-            Err(e) => format!("not written: {e}"),
+            Err(e) => format!("cannot write the files: {e}"),
         }
     }
 }
 
-/// The detail of a run that is going to be reported.
+/// The level of trace detail for a run that will be reported.
 pub const REPORTED: Detail = Detail::Full;

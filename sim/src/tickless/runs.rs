@@ -1,4 +1,5 @@
-//! A run of chaos: a cluster is founded, faults and work come, faults stop, and everything must come to rest.
+//! A run with random faults. The nodes form a cluster, faults and operator requests occur, the faults stop, and the
+//! cluster must converge.
 
 use super::{
     faults::{self, Fault},
@@ -17,33 +18,33 @@ use std::{
     time::Duration,
 };
 
-/// Faults begin after the cluster has been founded,
+/// The time from which faults occur, which is after the cluster has formed.
 const CHAOS_BEGIN: Mono = Mono::from_ms(12_000);
-/// and stop here.
+/// The time at which all faults stop.
 pub const CHAOS_END: Mono = Mono::from_ms(150_000);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The invariant that a panic violates.
+/// The invariant id under which a panic is reported.
 pub(super) const PANIC: &str = "panic";
-/// One seed in so many uses Ed25519.
+/// One seed in this many uses real Ed25519 signatures.
 const REAL_CRYPTO_ONE_IN: u64 = 10;
 
-/// All that a seed decides.
+/// The options, faults and operator requests that a seed determines.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub options: Options,
     pub faults: Vec<Fault>,
     pub work: Vec<Op>,
-    /// A node that stays cut off one way while the others come to rest.
+    /// A node whose outgoing traffic stays blocked while the other nodes converge.
     pub outsider: Option<usize>,
 }
 
-/// What came of a run.
+/// The result of a run: the final state, and the coverage marks that were hit.
 pub struct Run {
     pub world: World,
     pub marks: BTreeMap<&'static str, u64>,
 }
 
-/// The plan of a seed.
+/// Draws the plan of a seed.
 pub fn plan(seed: u64) -> Plan {
     let mut rng = Rng::from_seed(derive(seed, "plan", 0));
     let nodes = 3 + rng.below(10) as usize;
@@ -51,7 +52,7 @@ pub fn plan(seed: u64) -> Plan {
     options.real_crypto = seed.is_multiple_of(REAL_CRYPTO_ONE_IN);
     options.encoding = if rng.below(3) == 0 { Encoding::Bytes } else { Encoding::Values };
     options.license_lasts = match rng.below(10) {
-        // The next state begins in the middle of the run.
+        // With these lifetimes, the license changes its state during the run.
         0 => 30 * DAY + Duration::from_secs(rng.below(150)),
         1 => Duration::from_secs(20 + rng.below(150)),
         _ => 365 * DAY,
@@ -73,18 +74,18 @@ pub fn plan(seed: u64) -> Plan {
     Plan { options, faults, work, outsider }
 }
 
-/// Runs a seed.
+/// Runs the plan of a seed.
 pub fn run(seed: u64, detail: Detail) -> Run {
     run_plan(&plan(seed), detail)
 }
 
-/// Runs a plan, of a seed or shrunk from one.
+/// Runs a plan, which may be a seed's full plan or a shrunk one.
 pub fn run_plan(plan: &Plan, detail: Detail) -> Run {
     drop(marks::take());
     let mut world = World::new(Options { detail, ..plan.options.clone() });
     world.plan_faults(plan.faults.clone());
     world.plan_work(plan.work.clone());
-    // A machine that panics has failed like one that breaks a rule, and is reported and shrunk like it.
+    // A panic is reported and shrunk like any other violated invariant.
     let ended = catch_unwind(AssertUnwindSafe(|| play(&mut world, plan)));
     if let Err(panic) = ended {
         world.violate(PANIC, panic_text(panic.as_ref()));
@@ -95,16 +96,16 @@ pub fn run_plan(plan: &Plan, detail: Detail) -> Run {
 fn play(world: &mut World, plan: &Plan) {
     world.run_until(CHAOS_END, |_| false);
     if world.failure.is_none() {
-        world.calm();
+        world.stop_faults();
         if let Some(outsider) = plan.outsider {
             world.set_outside(outsider);
         }
-        world.come_to_rest(CONVERGENCE_BOUND);
+        world.converge(CONVERGENCE_BOUND);
     }
 }
 
-/// What a panic says.
+/// Returns the message of a caught panic.
 pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without a text").to_owned()
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
 }

@@ -1,4 +1,4 @@
-//! What a node does with the requests of others, as `api` and `node` do.
+//! Serves the requests that a simulated node receives from its peers, as `api` and `node` do in the product.
 
 use super::{
     calls::{self, CONNECT_TIMEOUT, CallOutcome},
@@ -28,11 +28,11 @@ use serde_json::json;
 use std::net::IpAddr;
 
 impl World {
-    /// A request has arrived at node `n`.
+    /// Handles a request that has arrived at node `n`.
     pub(super) fn serve(&mut self, n: usize, source: IpAddr, reply_to: ReplyTo, message: &Message) {
         let now = self.now;
         if !self.nodes[n].is_up() {
-            // The connection dies with the process.
+            // The connection ended with the process, so there is no response.
             return;
         }
         self.trace.line(now, format_args!("n{} <= n{} {}", n + 1, reply_to.node + 1, message.path.name()));
@@ -63,7 +63,7 @@ impl World {
         calls::reply(self, n, reply_to, answer);
     }
 
-    /// `GET /v1/cluster/identity`.
+    /// Returns the response of node `n` to `GET /v1/cluster/identity`.
     fn identity_of(&self, n: usize) -> Identity {
         let node = &self.nodes[n];
         let cluster = node.disk.read(|s| s.facts.cluster.clone()).filter(|_| node.member().is_some());
@@ -98,7 +98,8 @@ impl World {
         Ok(PeerReply::Init(Box::new(response?)))
     }
 
-    /// Begins the call back; the answer follows when it is over.
+    /// Handles handshake step 2 by starting the callback. Unless the request is rejected, the response is sent when the
+    /// callback ends.
     pub(super) fn serve_finish(
         &mut self,
         n: usize,
@@ -133,25 +134,25 @@ impl World {
     }
 
     fn refusal(&mut self, refusal: Refusal) -> Refused {
-        sometimes!(refusal.reason == Reason::SessionExpired, "a responder knows the session no more");
+        sometimes!(refusal.reason == Reason::SessionExpired, "a responder's session has expired");
         refusal.into()
     }
 
     pub(super) fn mark_failure(&mut self, failure: &Failure) {
         match failure.reason {
-            Reason::LicenseMismatch => sometimes!("a foreign customer is refused"),
-            Reason::NodeLimitExceeded => sometimes!("a node limit refuses a peer"),
-            Reason::Revoked => sometimes!("a revoked peer is refused"),
+            Reason::LicenseMismatch => sometimes!("a peer of another customer is rejected"),
+            Reason::NodeLimitExceeded => sometimes!("the node limit rejects a peer"),
+            Reason::Revoked => sometimes!("a revoked peer is rejected"),
             Reason::AlreadyExists => sometimes!("a trusted peer is not added again"),
             Reason::InvalidSignature => sometimes!("a handshake fails on a signature"),
-            Reason::UnexpectedPeer => sometimes!("another peer answers at an endpoint"),
-            Reason::NotBootstrapped => sometimes!("an agent without a cluster is no peer"),
+            Reason::UnexpectedPeer => sometimes!("the wrong peer responds at an endpoint"),
+            Reason::NotBootstrapped => sometimes!("a handshake reaches an agent that is not bootstrapped"),
             Reason::Busy => sometimes!("a responder is busy"),
             _ => {}
         }
     }
 
-    /// The next endpoint of the initiator, or the end.
+    /// Calls the initiator back at its next endpoint, or ends the callback if no endpoint or time remains.
     fn call_back(&mut self, n: usize, id: u64) {
         let now = self.now;
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.get_mut(&id)) else { return };
@@ -166,9 +167,9 @@ impl World {
     pub(super) fn take_reverse_reply(&mut self, n: usize, id: u64, endpoint: &Endpoint, outcome: CallOutcome) {
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.get_mut(&id)) else { return };
         let result = match outcome {
-            CallOutcome::Answered(answer) => answer.to_identity().ok_or(Reason::ConnectionFailed),
+            CallOutcome::Responded(answer) => answer.to_identity().ok_or(Reason::ConnectionFailed),
             CallOutcome::Unsent(failure) => Err(failure),
-            CallOutcome::Unanswered => Err(Reason::ConnectionTimeout),
+            CallOutcome::NoResponse => Err(Reason::ConnectionTimeout),
         };
         reverse.answers.push(ReverseAnswer { endpoint: endpoint.clone(), result: result.clone() });
         let session = reverse.pending.session;
@@ -206,7 +207,7 @@ impl World {
         );
         let replayed = process.responder.handle_finish(here(&context, &self.roots), &replay_of(session), mono).err();
         self.witness_over(n, &session, replayed.map(|refusal| refusal.reason));
-        sometimes!(confirmed.is_err(), "the call back of a handshake fails");
+        sometimes!(confirmed.is_err(), "the callback of a handshake fails");
         let (response, accepted) = confirmed?;
         self.witness_confirmed(n, &session, reverse.pending.peer_id);
         match self.accept(n, accepted, By::Peer) {
@@ -216,7 +217,8 @@ impl World {
         }
     }
 
-    /// A peer-signed gossip request; no answer from a node that died over it.
+    /// Serves a peer-signed gossip request. Returns `None` if the node sends no response, for example because it
+    /// crashed.
     fn serve_gossip(&mut self, n: usize, op: Op, message: &Message) -> Option<Result<PeerReply, Refused>> {
         let from = match self.authenticate(n, op, message) {
             Ok(from) => from,
@@ -246,7 +248,7 @@ impl World {
         let node = &mut self.nodes[n];
         let member = node.process.as_mut().and_then(|process| process.member.as_mut());
         let Some(member) = member else { return Some(Err(not_bootstrapped())) };
-        member.tell_own_changes(&node.disk, mono).expect("a disk in memory is read");
+        member.tell_own_changes(&node.disk, mono).expect("reading an in-memory disk cannot fail");
         let reply = match member.gossip.handle_request(from, request, mono) {
             Ok(reply) => reply,
             Err(reject) => return Some(Err(reject.into())),
@@ -263,7 +265,8 @@ impl World {
         })
     }
 
-    /// A trusted peer, a clock near ours, a nonce not seen, a signature made for us.
+    /// Authenticates a gossip request. The sender must be trusted, the timestamp must be close to the local clock, the
+    /// signature must be made for this node, and the nonce must be new.
     fn authenticate(&mut self, n: usize, op: Op, message: &Message) -> Result<PeerId, Refused> {
         let unauthorized = |text: &str| Refused::new(Code::Unauthorized, text);
         let now = self.now;
@@ -286,12 +289,12 @@ impl World {
             return Err(unauthorized(&apart.to_string()));
         }
         if !auth.verify(&key, id, op.path(), message.body_bytes()) {
-            sometimes!("a damaged request fails its signature");
+            sometimes!("a corrupted request fails signature verification");
             return Err(unauthorized("signature"));
         }
         let Some(process) = node.process.as_mut() else { return Err(not_bootstrapped()) };
         if let Err(refusal) = process.nonces.take(auth.sender, auth.nonce, mono) {
-            sometimes!(refusal == NonceRefusal::Seen, "a request that comes twice is served once");
+            sometimes!(refusal == NonceRefusal::Seen, "a duplicated request is served only once");
             return Err(unauthorized(&refusal.to_string()));
         }
         self.witness_nonce(n, auth.sender, auth.nonce);
@@ -299,7 +302,7 @@ impl World {
     }
 }
 
-/// Step 2 of a session by someone who has none of its keys.
+/// Returns a step 2 message for `session` from a sender that has none of the session's keys.
 fn replay_of(session: SessionId) -> Finish {
     Finish { session, signature: Signature([0; 64]), sealed: Sealed(vec![0; 64]) }
 }

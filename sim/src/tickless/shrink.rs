@@ -1,12 +1,12 @@
-//! Cutting a failing plan down to the faults and the work that it takes.
+//! Shrinks a failing plan to the faults and operator requests that the failure needs.
 
 use super::{
     runs::{Plan, run_plan},
     trace::Detail,
 };
 
-/// Drops what is not needed for a violation of the same invariant: halves, then quarters, then single entries
-/// (delta debugging), while `more` allows another run.
+/// Removes the entries that are not needed to violate the same invariant. It tries halves, then quarters, and finally
+/// single entries (delta debugging), for as long as `more` allows another run.
 pub fn shrink(plan: &Plan, invariant: &'static str, mut more: impl FnMut() -> bool) -> Plan {
     let mut best = plan.clone();
     let fails =
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_it_takes_is_left() {
+    fn keeps_only_the_entries_that_the_failure_needs() {
         let list: Vec<u32> = (0..100).collect();
         let mut runs = 0;
         let needs = |l: &[u32]| l.contains(&17) && l.contains(&61);
@@ -65,6 +65,6 @@ mod tests {
         });
         assert_eq!(found, [17, 61]);
         assert!(runs < 80, "{runs}");
-        assert!(minimal(&list, &mut || false, needs).len() == 100, "no time, no change");
+        assert!(minimal(&list, &mut || false, needs).len() == 100, "without time for a run, the list stays unchanged");
     }
 }

@@ -1,4 +1,4 @@
-//! A fixed list of seeds; the sweep runs thousands.
+//! Tests of harness A itself, with a few fixed seeds. The sweep runs thousands of seeds.
 
 use super::{
     CONVERGENCE_BOUND, Options, World,
@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, time::Duration};
 const SEEDS: std::ops::Range<u64> = 1..13;
 
 #[test]
-fn chaos_leaves_no_invariant_violated_and_two_runs_of_a_seed_are_equal() {
+fn random_faults_violate_no_invariant_and_a_seed_replays_exactly() {
     for seed in crate::chosen_seeds(SEEDS) {
         let first = run(seed, Detail::Full).world;
         let lines = first.node_lines().join("\n");
@@ -32,27 +32,27 @@ fn chaos_leaves_no_invariant_violated_and_two_runs_of_a_seed_are_equal() {
 }
 
 #[test]
-fn no_bug_is_there_unless_it_is_planted() {
+fn no_bug_is_planted_by_default_and_bug_names_are_unique() {
     assert!(Bug::ALL.iter().all(|bug| !bug.is_planted()));
     let names: BTreeSet<_> = Bug::ALL.iter().map(|bug| bug.name()).collect();
     assert_eq!(names.len(), Bug::ALL.len());
 }
 
 #[test]
-fn a_run_is_the_same_on_whatever_thread() {
+fn a_run_gives_the_same_trace_on_any_thread() {
     let hash = |seed| run(seed, Detail::Recent).world.trace.hash();
     let here: Vec<u64> = crate::chosen_seeds(SEEDS).take(4).map(hash).collect();
     let there = std::thread::spawn(move || crate::chosen_seeds(SEEDS).take(4).map(hash).collect::<Vec<u64>>()).join();
     assert_eq!(Some(here), there.ok());
 }
 
-/// Three members at rest, the first of which has a service that leads to the second.
-fn at_rest() -> (World, RecordKey) {
+/// Returns a converged cluster of three members, and the key of a service from the first member to the second.
+fn converged_cluster() -> (World, RecordKey) {
     let mut world = World::new(Options::new(7, 3));
     world.plan_work(found_cluster(&mut Rng::from_seed([7; 32]), 3));
     world.run_for(Duration::from_secs(5));
     world.work_at(0, Work::Create { target: 1, name: 1 });
-    world.come_to_rest(CONVERGENCE_BOUND);
+    world.converge(CONVERGENCE_BOUND);
     assert_eq!(world.failure, None);
     let service = world.nodes[0].disk.read(|s| s.records.keys().find(|key| key.kind == kind::SERVICE).cloned());
     (world, service.expect("a service"))
@@ -62,8 +62,8 @@ fn edited<T>(world: &World, n: usize, edit: impl FnOnce(&Disk) -> Result<T, Disk
     world.nodes[n].disk.transaction(Fate::Synced, |tx| Ok(edit(tx)?)).expect("a disk without faults")
 }
 
-fn found_at_rest(world: &World) -> Option<&'static str> {
-    world.unquiet().map(|(invariant, _)| invariant)
+fn found_after_convergence(world: &World) -> Option<&'static str> {
+    world.find_divergence().map(|(invariant, _)| invariant)
 }
 
 fn found_by_event(world: &mut World) -> Option<&'static str> {
@@ -72,44 +72,44 @@ fn found_by_event(world: &mut World) -> Option<&'static str> {
 }
 
 #[test]
-fn an_acknowledged_write_that_its_owner_drops_is_missed_at_once_and_at_rest_also_after_another_write() {
-    let (mut world, service) = at_rest();
+fn detects_a_lost_acknowledged_write_even_after_a_later_write() {
+    let (mut world, service) = converged_cluster();
     edited(&world, 0, |disk| disk.forget_record(&service));
-    assert_eq!(found_at_rest(&world), Some("D1"));
+    assert_eq!(found_after_convergence(&world), Some("D1"));
     world.witness_ack(0);
-    assert_eq!(found_at_rest(&world), Some("D1"), "a later acknowledgement hides nothing");
+    assert_eq!(found_after_convergence(&world), Some("D1"), "a later acknowledgement must not hide the loss");
     assert_eq!(found_by_event(&mut world), Some("D1"));
 }
 
 #[test]
-fn a_deleted_service_that_returns_everywhere_is_found_at_once_and_at_rest() {
-    let (mut world, service) = at_rest();
-    let record = edited(&world, 0, |disk| disk.record(&service)).expect("it is held");
+fn detects_a_deleted_service_that_reappears_on_every_node() {
+    let (mut world, service) = converged_cluster();
+    let record = edited(&world, 0, |disk| disk.record(&service)).expect("the record is stored");
     world.work_at(0, Work::Delete);
     world.run_for(Duration::from_secs(180));
     assert_eq!(world.failure, None);
     let author = world.nodes[0].author.clone();
     let back = Record::sign(&author.key, author.peer_id, &service.kind, &service.id, 900, record.body).expect("small");
     (0..3).for_each(|n| edited(&world, n, |disk| disk.put_record(&back, Origin::Taken)));
-    assert_eq!(found_at_rest(&world), Some("R1"));
+    assert_eq!(found_after_convergence(&world), Some("R1"));
     assert_eq!(found_by_event(&mut world), Some("R1"));
 }
 
 #[test]
-fn two_members_that_silently_end_their_trust_are_found_at_rest() {
-    let (world, _) = at_rest();
+fn detects_two_members_that_silently_stop_trusting_each_other() {
+    let (world, _) = converged_cluster();
     for (a, b) in [(0, 1), (1, 0)] {
         let other = world.nodes[b].id();
-        let row = edited(&world, a, |disk| disk.peer(other)).expect("it is known");
+        let row = edited(&world, a, |disk| disk.peer(other)).expect("the peer is stored");
         edited(&world, a, |disk| disk.put_peer(&PeerRow { trusted: false, ..row }));
     }
-    assert_eq!(found_at_rest(&world), Some("R4"));
+    assert_eq!(found_after_convergence(&world), Some("R4"));
 }
 
 #[test]
-fn a_state_that_is_not_what_all_updates_come_to_is_found_by_merging_them_once_more() {
-    let (mut world, service) = at_rest();
-    let first = edited(&world, 0, |disk| disk.record(&service)).expect("it is held");
+fn detects_a_state_that_differs_from_merging_all_updates_again() {
+    let (mut world, service) = converged_cluster();
+    let first = edited(&world, 0, |disk| disk.record(&service)).expect("the record is stored");
     world.work_at(0, Work::Update);
     world.run_for(Duration::from_secs(5));
     world.check_merge_order(1);
@@ -120,10 +120,10 @@ fn a_state_that_is_not_what_all_updates_come_to_is_found_by_merging_them_once_mo
 }
 
 #[test]
-fn a_smaller_hash_that_wins_is_found_at_once() {
-    let (mut world, _) = at_rest();
+fn detects_a_conflict_in_which_the_smaller_hash_wins() {
+    let (mut world, _) = converged_cluster();
     let author = world.nodes[0].author.clone();
-    // Only a hostile owner writes one version twice.
+    // Only a hostile owner writes two records with the same version.
     world.witness.hostile.insert(author.peer_id);
     let content = |text| Record::sign(&author.key, author.peer_id, kind::STATUS, "x", 900, text).expect("small");
     let mut both = [content(json!("one")), content(json!("other"))];
@@ -137,16 +137,16 @@ fn a_smaller_hash_that_wins_is_found_at_once() {
 }
 
 #[test]
-fn a_cluster_id_that_a_member_forgets_is_found_at_rest() {
-    let (world, _) = at_rest();
+fn detects_a_member_that_forgets_a_cluster_id() {
+    let (world, _) = converged_cluster();
     let facts = world.nodes[1].disk.read(|s| s.facts.cluster.clone()).expect("a member");
     edited(&world, 1, |disk| disk.set_cluster(&ClusterFacts { aliases: Vec::new(), ..facts }));
-    assert_eq!(found_at_rest(&world), Some("C2"));
+    assert_eq!(found_after_convergence(&world), Some("C2"));
 }
 
 #[test]
-fn a_version_that_a_clock_has_given_is_found_at_once() {
-    let (mut world, service) = at_rest();
+fn detects_a_version_that_was_taken_from_a_clock() {
+    let (mut world, service) = converged_cluster();
     let author = world.nodes[0].author.clone();
     let by_clock = Record::sign(&author.key, author.peer_id, &service.kind, &service.id, 1_900_000_000_000, json!({}));
     edited(&world, 0, |disk| disk.put_record(&by_clock?, Origin::Written));
@@ -155,8 +155,8 @@ fn a_version_that_a_clock_has_given_is_found_at_once() {
 }
 
 #[test]
-fn half_a_transaction_after_a_crash_is_found() {
-    let (mut world, service) = at_rest();
+fn detects_a_partial_transaction_after_a_crash() {
+    let (mut world, service) = converged_cluster();
     let died = world.nodes[0].disk.transaction(Fate::DiesAfter, |tx| Ok(tx.set_own_version(900)?));
     assert_eq!(died, Err(NoResult::Dead));
     world.nodes[0].disk.damage(&service, |record| Record { body: json!({}), ..record.clone() });
@@ -165,10 +165,10 @@ fn half_a_transaction_after_a_crash_is_found() {
 }
 
 #[test]
-fn a_panic_of_a_machine_is_a_violation_of_its_seed() {
-    // A plan for fewer nodes than it works on.
+fn reports_a_panic_as_a_violation() {
+    // An operation on a node that does not exist causes a panic.
     let mut plan = super::plan(1);
     plan.work.push(Op { at: Mono::from_ms(2000), node: 99, work: Work::Sync });
-    let failure = super::run_plan(&plan, Detail::Off).world.failure.expect("it failed");
+    let failure = super::run_plan(&plan, Detail::Off).world.failure.expect("the run fails");
     assert_eq!(failure.invariant, "panic");
 }

@@ -1,4 +1,4 @@
-//! What happened, line by line. Lines always feed a hash; they are kept only where someone will read them.
+//! The trace of a run of harness A. Every line feeds a hash, and `Detail` decides how many lines are kept.
 
 use arctic_core::model::Mono;
 use std::{
@@ -6,19 +6,19 @@ use std::{
     fmt::{Arguments, Write as _},
 };
 
-/// Lines kept for the report of a run that fails.
+/// The number of recent lines that are kept for the report of a failed run.
 const RECENT_MAX_LINES: usize = 400;
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// How much of a run is written down.
+/// How much of a run's trace is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
-    /// Nothing: runs that are only measured.
+    /// Nothing is recorded, which suits measurements.
     Off,
-    /// A hash over all lines, and the last of them.
+    /// All lines are hashed, and the most recent ones are kept.
     Recent,
-    /// Every line.
+    /// All lines are hashed and kept.
     Full,
 }
 
@@ -53,12 +53,12 @@ impl Trace {
         self.lines.push_back(self.buffer.clone());
     }
 
-    /// Over all lines so far.
+    /// Returns the hash of all lines so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Lines so far.
+    /// Returns the number of lines so far, including those that were not kept.
     pub fn len(&self) -> u64 {
         self.count
     }

@@ -1,4 +1,4 @@
-//! What operators do to a cluster in a run.
+//! The requests that simulated operators send to a cluster during a run.
 
 use super::{
     ledger::NoResult,
@@ -20,10 +20,10 @@ use arctic_core::{
 };
 use std::{fmt, time::Duration};
 
-/// How long the others may take to hear that a peer leaves.
+/// How long a departing peer waits for its announcement to reach the other peers.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A piece of work at one node.
+/// An operator's request to one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Work {
     Bootstrap,
@@ -42,12 +42,12 @@ pub enum Work {
     Renew,
     Oversize,
     Sync,
-    /// `peers remove-self`.
+    /// The node leaves the cluster, as with `peers remove-self`.
     Leave,
 }
 
 impl Work {
-    /// The row of the allow-lists that its request falls under.
+    /// Returns the endpoint group under which the license's allow-lists classify this request.
     fn group(&self) -> EndpointGroup {
         match self {
             Work::Bootstrap => EndpointGroup::Unlisted,
@@ -73,7 +73,7 @@ impl fmt::Display for Op {
     }
 }
 
-/// Bootstraps and joins, then work at random between `from` and `until`.
+/// Returns the requests that form the cluster, followed by `count` random requests between `from` and `until`.
 pub fn draw(rng: &mut Rng, nodes: usize, count: usize, from: Mono, until: Mono) -> Vec<Op> {
     let mut work = found_cluster(rng, nodes);
     let span_ms = (until - from).as_millis() as u64;
@@ -98,7 +98,8 @@ pub fn draw(rng: &mut Rng, nodes: usize, count: usize, from: Mono, until: Mono) 
     work
 }
 
-/// Everyone bootstraps, then the first takes the others in, some of them through the second.
+/// Returns the requests that form a cluster. Every node bootstraps, and then the first or second node adds each other
+/// node.
 pub fn found_cluster(rng: &mut Rng, nodes: usize) -> Vec<Op> {
     let mut work: Vec<Op> =
         (0..nodes).map(|node| Op { at: Mono::from_ms(rng.below(1000)), node, work: Work::Bootstrap }).collect();
@@ -116,7 +117,7 @@ impl World {
         self.work_at(node, work);
     }
 
-    /// The operator of node `n` does something now. What a node that is down is asked is lost.
+    /// Sends an operator's request to node `n` now. A request to a node that is down is lost.
     pub fn work_at(&mut self, n: usize, work: Work) {
         if work == Work::Bootstrap {
             let _refused_or_dead = self.bootstrap(n);
@@ -175,7 +176,7 @@ impl World {
         self.begin_handshake(n, target, Why::Add(work.clone()));
     }
 
-    /// An operation that took its time is over.
+    /// Records the end of an operator's request that did not complete immediately.
     pub(super) fn work_done(&mut self, n: usize, work: &Work, succeeded: bool) {
         self.trace.line(self.now, format_args!("n{} {work:?} {}", n + 1, if succeeded { "done" } else { "failed" }));
         if succeeded {
@@ -197,12 +198,12 @@ impl World {
             }
             let services = tx.services()?;
             if services.len() >= max_services {
-                sometimes!("a service limit refuses a service");
+                sometimes!("the service limit rejects a service");
                 return Err(Refused::new(Code::ServiceLimitExceeded, "service limit exceeded").into());
             }
             let name = format!("service-{name}");
             if services.iter().any(|s| s.body.name == name) {
-                sometimes!("two services want one name");
+                sometimes!("two services have the same name");
             }
             let mut body = ServiceBody::plain(&name, own.author.peer_id, target, wall);
             body.routes.push(Route {
@@ -219,7 +220,7 @@ impl World {
         })
     }
 
-    /// Updates or deletes one of the own services, if there is any.
+    /// Updates or deletes a random service of node `n`, if the node owns any.
     fn change_service(&mut self, n: usize, deletes: bool) -> Result<(), NoResult> {
         let own_id: PeerId = self.nodes[n].id();
         let services = self.nodes[n].disk.services().unwrap_or_default();
@@ -247,7 +248,7 @@ impl World {
         written
     }
 
-    /// `peers delete`.
+    /// Makes node `n` remove node `other`, as `peers delete` does.
     pub fn remove_peer(&mut self, n: usize, other: usize) -> Result<(), NoResult> {
         let subject = self.nodes[other].id();
         let wall = self.nodes[n].clock.unix(self.now);
@@ -260,8 +261,8 @@ impl World {
         Ok(())
     }
 
-    /// `peers remove-self`: the others are told for 3 s, then the disk is emptied and the agent stops. Whoever runs the
-    /// host starts it again, without a cluster.
+    /// Makes node `n` leave, as `peers remove-self` does. It announces its departure for 3 s, clears its disk and
+    /// stops. It is then restarted without a cluster.
     fn leave_cluster(&mut self, n: usize) -> Result<(), NoResult> {
         let own = self.nodes[n].id();
         let wall = self.nodes[n].clock.unix(self.now);
@@ -280,7 +281,7 @@ impl World {
         for peer in peers {
             let (instance, records) = (String::new(), departure.last_words.clone().into());
             let push = Request::Push(PushRequest { instance, records, hops, digests });
-            self.shoot(n, peer, push, super::node::Purpose::Farewell);
+            self.send_unsolicited(n, peer, push, super::node::Purpose::FireAndForget);
         }
         if let Some(process) = self.nodes[n].process.as_mut() {
             process.member = None;
@@ -289,21 +290,21 @@ impl World {
         Ok(())
     }
 
-    /// What a peer that has left keeps.
+    /// Clears the disk of a node that has left the cluster. Only its version and start counters remain.
     pub(super) fn clear_membership(&mut self, n: usize) {
         let (own_version, starts) = self.nodes[n].disk.read(|s| (s.facts.own_version, s.facts.starts));
         let facts = super::ledger::Facts { own_version, starts, ..Default::default() };
         self.put_disk(n, super::ledger::State { facts, ..Default::default() });
     }
 
-    /// What was to be said is said.
+    /// Stops, clears and restarts a node that has finished announcing its departure.
     pub(super) fn end_membership(&mut self, n: usize) {
         self.crash(n);
         self.clear_membership(n);
         self.restart_after(n, Duration::from_secs(1));
     }
 
-    /// `PUT /v1/license` with a new issue.
+    /// Installs a newly issued license on node `n`, as `PUT /v1/license` does.
     pub fn renew_license(&mut self, n: usize) -> Result<(), NoResult> {
         let (customer, lasts) = (self.nodes[n].customer, self.options.license_lasts);
         let issued_at = super::node::EPOCH.plus(self.now.since_start());
@@ -328,7 +329,7 @@ impl World {
         Ok(())
     }
 
-    /// A body above the limit of a record is refused at its source.
+    /// Tries to write a record that exceeds the size limit, which its own node must reject.
     fn write_oversize(&mut self, n: usize) -> Result<(), NoResult> {
         let body = serde_json::json!("x".repeat(arctic_core::wire::record::RECORD_MAX_BYTES));
         let written = self.write(n, |tx, own| {
@@ -338,7 +339,7 @@ impl World {
         if written.is_ok() {
             self.violate("G7", format!("n{} wrote a record above the limit", n + 1));
         }
-        sometimes!("a record above the limit is refused");
+        sometimes!("an oversize record is rejected");
         written
     }
 }

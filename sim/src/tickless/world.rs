@@ -1,4 +1,4 @@
-//! The world: nodes, links and one event queue in virtual time. Nothing happens between two events.
+//! The simulated world, which has nodes, links and one event queue in virtual time. Nothing happens between two events.
 
 use super::{
     calls,
@@ -23,24 +23,25 @@ use std::{
 
 pub use super::workload::Work;
 
-/// How a run is made.
+/// The parameters of a run of harness A.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub seed: u64,
     pub nodes: usize,
-    /// Ed25519 instead of keyed hashes. Has a meaning only in a build with the feature `simulation`.
+    /// Whether to sign with Ed25519 instead of keyed hashes. A build without the `simulation` feature always uses
+    /// Ed25519.
     pub real_crypto: bool,
     pub encoding: Encoding,
     pub detail: Detail,
-    /// Whether requests between peers are signed and checked.
+    /// Whether requests between peers are signed and verified.
     pub authenticates: bool,
-    /// Whether each node keeps a ruleset.
+    /// Whether each node compiles and applies an nftables ruleset.
     pub reconciles: bool,
     pub max_nodes: u32,
     pub max_services: u32,
-    /// Until the licenses of the first issue expire.
+    /// The lifetime of the licenses that the nodes are issued.
     pub license_lasts: Duration,
-    /// Nodes from this index on belong to another customer.
+    /// The nodes with this index or a higher one belong to a second customer.
     pub foreigners_from: usize,
 }
 
@@ -62,9 +63,9 @@ impl Options {
     }
 }
 
-/// What is going to happen.
+/// An entry of the event queue.
 pub enum Event {
-    /// A machine of the node has something to do.
+    /// A timer of one of the node's state machines is due.
     Wake {
         node: usize,
         boot: u64,
@@ -75,16 +76,16 @@ pub enum Event {
         reply_to: ReplyTo,
         message: Arc<Message>,
     },
-    Answer {
+    Response {
         to: ReplyTo,
-        answer: Box<PeerReply>,
+        response: Box<PeerReply>,
     },
-    /// A connection was not made.
+    /// A connection attempt has failed.
     Unconnected {
         caller: ReplyTo,
         failure: arctic_cluster::handshake::Reason,
     },
-    /// No answer in time.
+    /// The timeout for a call's response has expired.
     GiveUp {
         caller: ReplyTo,
     },
@@ -98,13 +99,13 @@ pub enum Event {
     Restart {
         node: usize,
     },
-    /// A node that says good-bye has said it.
+    /// A departing node has finished announcing its departure.
     Leave {
         node: usize,
     },
 }
 
-/// Events at one moment; more are a loop.
+/// The most events at one instant of simulated time. More than this indicates an endless loop.
 const STEPS_AT_ONCE_MAX: u64 = 1_000_000;
 
 struct Slot {
@@ -147,20 +148,20 @@ pub struct World {
     pub work: Vec<Op>,
     pub vendor: SigningKey,
     pub roots: TrustRoots,
-    /// Nodes that a fault may go on to trouble while the others come to rest.
+    /// The nodes that may stay faulty while the other nodes converge.
     pub outside: BTreeSet<usize>,
-    /// How long the world took to come to rest, once it has.
-    pub rested_after: Option<Duration>,
+    /// The time that the cluster took to converge, once it has.
+    pub converged_after: Option<Duration>,
     pub(super) next_call: u64,
 }
 
-/// 32 bytes that depend on all three.
+/// Derives the 32-byte seed of a random stream from the run's seed, a label and a number.
 pub fn derive(seed: u64, label: &str, n: u64) -> [u8; 32] {
     Sha256::new().chain_update(seed.to_be_bytes()).chain_update(n.to_be_bytes()).chain_update(label).finalize().into()
 }
 
 impl World {
-    /// Nodes with identities, processes and no cluster.
+    /// Creates a world whose nodes have identities and running processes, but are not bootstrapped.
     pub fn new(options: Options) -> Self {
         crate::tickless::use_crypto(options.real_crypto);
         let vendor = SigningKey::from_seed(derive(options.seed, "vendor", 0));
@@ -181,7 +182,7 @@ impl World {
             roots: TrustRoots::from_keys([vendor.public()]),
             vendor,
             outside: BTreeSet::new(),
-            rested_after: None,
+            converged_after: None,
             next_call: 0,
             options,
         };
@@ -191,7 +192,7 @@ impl World {
         world
     }
 
-    /// A license of a customer, issued at `issued_at`.
+    /// Issues a license for `customer` that is valid for `lasts` from `issued_at`.
     pub fn license(&mut self, customer: u8, issued_at: UnixTime, lasts: Duration) -> Arc<LicenseDocument> {
         let customer_id = CustomerId::mint(
             UnixTime::default(),
@@ -219,7 +220,7 @@ impl World {
         self.at(self.now + wait, event);
     }
 
-    /// Puts faults on the calendar.
+    /// Schedules the start and the end of each fault.
     pub fn plan_faults(&mut self, faults: Vec<Fault>) {
         for fault in faults {
             let index = self.faults.len();
@@ -230,7 +231,7 @@ impl World {
         }
     }
 
-    /// Puts work of the operators on the calendar.
+    /// Schedules the operators' requests.
     pub fn plan_work(&mut self, work: Vec<Op>) {
         for op in work {
             let index = self.work.len();
@@ -244,8 +245,8 @@ impl World {
         self.run_until(self.now + duration, |_| false);
     }
 
-    /// Runs until `done`, which is asked after every event, or until `end`; says whether it was done. A violated
-    /// invariant ends the run.
+    /// Runs until `done` holds or the time `end` is reached, and returns whether `done` holds. `done` is checked after
+    /// every event. A violated invariant ends the run.
     pub fn run_until(&mut self, end: Mono, done: impl Fn(&World) -> bool) -> bool {
         while self.failure.is_none() {
             if done(self) {
@@ -260,7 +261,7 @@ impl World {
             self.now = slot.at;
             self.steps += 1;
             if self.steps_at_once > STEPS_AT_ONCE_MAX {
-                self.violate("G6", "a moment that never ends".to_owned());
+                self.violate("G6", "events repeat endlessly while time does not advance".to_owned());
             }
             self.take(slot.event);
         }
@@ -270,7 +271,8 @@ impl World {
         self.failure.is_none() && done(self)
     }
 
-    /// Every host sleeps: the clocks go on, and what was due meanwhile happens at once afterwards.
+    /// Suspends every host for `span`. The clocks keep running, and all events that became due happen immediately
+    /// afterwards.
     pub fn leap(&mut self, span: Duration) {
         self.trace.line(self.now, format_args!("all sleep for {span:?}"));
         self.now = self.now + span;
@@ -283,14 +285,14 @@ impl World {
         if let Some(node) = node_of(&event)
             && self.nodes[node].paused_until > self.now
         {
-            // A stopped process sees everything when it goes on.
+            // A paused process handles its events when it resumes.
             let until = self.nodes[node].paused_until;
             return self.at(until, event);
         }
         match event {
             Event::Wake { node, boot } => self.wake(node, boot),
             Event::Request { to, source, reply_to, message } => self.serve(to, source, reply_to, &message),
-            Event::Answer { to, answer } => calls::answered(self, to, *answer),
+            Event::Response { to, response } => calls::answered(self, to, *response),
             Event::Unconnected { caller, failure } => calls::unconnected(self, caller, failure),
             Event::GiveUp { caller } => calls::gave_up(self, caller),
             Event::LicenseTick { node, boot } => self.tick_license(node, boot),
@@ -302,7 +304,7 @@ impl World {
         }
     }
 
-    /// The run has shown something that must not be.
+    /// Records the violation of an invariant. Only the first violation of a run is kept.
     pub fn violate(&mut self, invariant: &'static str, what: String) {
         if self.failure.is_none() {
             self.trace.line(self.now, format_args!("VIOLATED {invariant} {what}"));
@@ -322,18 +324,18 @@ impl World {
         self.witness.index_of.get(&peer).copied()
     }
 
-    /// `n3`, or the id of a peer that is no node.
+    /// Returns the name of a peer's node, such as `n3`, or the peer id if no node has that id.
     pub fn peer_name(&self, peer: arctic_core::model::PeerId) -> String {
         self.node_of_peer(peer).map_or_else(|| peer.to_string(), |n| format!("n{}", n + 1))
     }
 }
 
-/// The node that has to be awake for an event.
+/// Returns the node that must not be paused for the event to be handled.
 fn node_of(event: &Event) -> Option<usize> {
     match event {
         Event::Wake { node, .. } | Event::LicenseTick { node, .. } => Some(*node),
         Event::Request { to, .. } => Some(*to),
-        Event::Answer { to: caller, .. } | Event::Unconnected { caller, .. } | Event::GiveUp { caller } => {
+        Event::Response { to: caller, .. } | Event::Unconnected { caller, .. } | Event::GiveUp { caller } => {
             Some(caller.node)
         }
         Event::Begin(_) | Event::End(_) | Event::Operate(_) | Event::Restart { .. } | Event::Leave { .. } => None,

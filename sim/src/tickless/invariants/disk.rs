@@ -1,4 +1,4 @@
-//! What a crash and a bad page leave of a disk.
+//! Checks the state of a disk after a crash or a corrupted page.
 
 use super::super::world::{World, derive};
 use crate::sometimes;
@@ -9,17 +9,18 @@ use arctic_core::{
 use serde_json::{Value, json};
 
 impl World {
-    /// D2: a process died over a transaction; its disk holds all of it, or nothing. Says whether it died over one.
+    /// Checks D2: after a crash during a transaction, the disk holds all of the transaction or none of it. Returns
+    /// whether node `n` crashed during a transaction.
     pub(super) fn check_whole_transaction(&mut self, n: usize) -> bool {
         let Some((before, after)) = self.nodes[n].disk.take_dying() else { return false };
         let is_whole = self.nodes[n].disk.read(|s| s.holds_the_same(&before) || s.holds_the_same(&after));
         if !is_whole {
-            self.violate("D2", format!("n{} died over a transaction, and its disk holds half of it", n + 1));
+            self.violate("D2", format!("n{} crashed during a transaction, and its disk holds only part of it", n + 1));
         }
         true
     }
 
-    /// A page of the database of `n` is flipped: one record is another one, and its hash is what it was.
+    /// Corrupts a database page of node `n`: one record's body changes, but its stored hash does not.
     pub(in super::super) fn flip_page(&mut self, n: usize) {
         let mut rng = Rng::from_seed(derive(self.options.seed, "page", self.steps));
         let held: Vec<RecordKey> = self.nodes[n].disk.read(|s| s.records.keys().cloned().collect());
@@ -31,7 +32,7 @@ impl World {
         self.witness.flipped.entry(n).or_default().insert(key);
     }
 
-    /// D3: no process serves what was on a page that was flipped before it started.
+    /// Checks D3: a process never serves a record that was corrupted before the process started.
     pub(super) fn check_disk_is_sound(&mut self, n: usize) {
         let Some(flipped) = self.witness.flipped.get(&n) else { return };
         sometimes!("a node starts after a page was flipped");
@@ -40,13 +41,13 @@ impl World {
             disk.read(|s| s.records.get(*key).is_none_or(|held| held.record.head().is_ok_and(|head| head == held.head)))
         };
         if let Some(key) = flipped.iter().find(|key| !is_whole(key)) {
-            let what = format!("n{} serves a damaged {} after its start", n + 1, key.kind);
+            let what = format!("n{} serves a damaged {} record after starting", n + 1, key.kind);
             self.violate("D3", what);
         }
     }
 }
 
-/// Still JSON, and not the same.
+/// Returns a different body that is still valid JSON.
 fn flipped(body: &Value) -> Value {
     match body {
         Value::Object(fields) => {

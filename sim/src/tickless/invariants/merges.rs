@@ -1,4 +1,4 @@
-//! Two clusters become one: wholly or not at all, whatever dies meanwhile.
+//! Checks that two clusters merge completely or not at all, even if nodes crash during the merge.
 
 use super::super::{ledger::NoResult, world::World};
 use crate::sometimes;
@@ -12,12 +12,12 @@ use arctic_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a node was before it stored a peer, and what that peer is.
+/// A peer that a node is about to store, and the node's state before it does so.
 #[derive(Debug, Clone)]
 pub(in super::super) struct Merge {
     peer: PeerId,
     key: PublicKey,
-    /// Of its own record.
+    /// The head of the new peer's own `peer` record.
     head: Option<RecordHead>,
     cluster_id: ClusterId,
     is_too_large: bool,
@@ -25,7 +25,7 @@ pub(in super::super) struct Merge {
     before: Members,
 }
 
-/// As much of a disk as a merge changes.
+/// The part of a node's disk that a merge changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Members {
     cluster: Option<ClusterFacts>,
@@ -42,7 +42,7 @@ impl World {
         Members { cluster, trusted: disk.trusted_keys(), own_version, records }
     }
 
-    /// A proven peer is about to be stored.
+    /// Records the state of node `n` just before it stores a peer that has completed a handshake.
     pub(in super::super) fn witness_merge(&self, n: usize, accepted: &Accepted) -> Merge {
         Merge {
             peer: accepted.peer_id,
@@ -55,7 +55,8 @@ impl World {
         }
     }
 
-    /// cluster.md §3: the members of both sides, unless the peer has been counted before.
+    /// Returns whether the members of both clusters together exceed the node limit. The limit does not apply if the
+    /// peer has already been counted (cluster.md §3).
     fn is_too_large(&self, n: usize, accepted: &Accepted) -> bool {
         let (disk, own, peer) = (&self.nodes[n].disk, self.nodes[n].id(), accepted.peer_id);
         let mut members: BTreeSet<PeerId> = disk.trusted_keys().into_keys().chain([own]).collect();
@@ -67,17 +68,18 @@ impl World {
         !is_counted && members.len() > own_max.min(accepted.max_nodes) as usize
     }
 
-    /// C3: what was stored is stored wholly; what was not has changed nothing. One that died is looked at when it is down.
+    /// Checks C3: a successful merge is stored completely, and a failed merge changes nothing. If the node crashed
+    /// during the merge, the check waits until the node is down.
     pub(in super::super) fn check_merge(&mut self, n: usize, merge: Merge, ending: Result<(), &NoResult>) {
         match ending {
             Err(NoResult::Dead) => drop(self.witness.merging.insert(n, merge)),
             Ok(()) => {
                 let peer = self.peer_name(merge.peer);
                 if merge.is_too_large {
-                    self.violate("C3", format!("n{} takes {peer} in over the node limit", n + 1));
+                    self.violate("C3", format!("n{} admits {peer} although that exceeds the node limit", n + 1));
                 }
                 if let Some(missing) = self.missing_of(n, &merge) {
-                    self.violate("C3", format!("n{} has taken {peer} in without {missing}", n + 1));
+                    self.violate("C3", format!("n{} admitted {peer} without storing {missing}", n + 1));
                 }
             }
             Err(_) => {
@@ -86,7 +88,7 @@ impl World {
         }
     }
 
-    /// C3 for a node that died over a merge and is down now.
+    /// Checks C3 for a node that crashed during a merge and is now down.
     pub(super) fn check_torn_merge(&mut self, n: usize, merge: &Merge) {
         let is_stored = self.nodes[n].disk.trusted_key(merge.peer).is_some();
         sometimes!(is_stored, "a node dies after it has stored a merge");
@@ -96,18 +98,24 @@ impl World {
             && self.members_of(n) != merge.before
         {
             let peer = self.peer_name(merge.peer);
-            self.violate("C3", format!("n{} died over taking {peer} in, and has half of it: not {missing}", n + 1));
+            self.violate(
+                "C3",
+                format!(
+                    "n{} crashed while admitting {peer}, and stored only part of the merge, without {missing}",
+                    n + 1
+                ),
+            );
         }
     }
 
     fn check_untouched(&mut self, n: usize, merge: &Merge) {
         if self.members_of(n) != merge.before {
             let peer = self.peer_name(merge.peer);
-            self.violate("C3", format!("n{} has not taken {peer} in, and is another than before", n + 1));
+            self.violate("C3", format!("n{} did not admit {peer}, but its state has changed", n + 1));
         }
     }
 
-    /// What a whole merge leaves on the disk, and is not there.
+    /// Returns the first part of a complete merge that is missing from the disk of node `n`.
     fn missing_of(&self, n: usize, merge: &Merge) -> Option<&'static str> {
         let (disk, own) = (&self.nodes[n].disk, self.nodes[n].id());
         if disk.trusted_key(merge.peer) != Some(merge.key) {
@@ -120,9 +128,9 @@ impl World {
         if held < merge.head {
             return Some("its record");
         }
-        let word = record(kind::VOUCHER, id.clone(), own).filter(|record| !record.deleted);
-        let word: Option<Voucher> = word.and_then(|record| record.body_as().ok());
-        if word.is_none_or(|word| word.subject_public_key != merge.key) {
+        let voucher = record(kind::VOUCHER, id.clone(), own).filter(|record| !record.deleted);
+        let voucher: Option<Voucher> = voucher.and_then(|record| record.body_as().ok());
+        if voucher.is_none_or(|voucher| voucher.subject_public_key != merge.key) {
             return Some("its voucher");
         }
         if merge.is_readmitted && record(kind::READMISSION, id, own).is_none_or(|record| record.deleted) {
@@ -132,7 +140,8 @@ impl World {
         self.id_missing(n, ids.into_iter().flatten()).then_some("the id of its cluster")
     }
 
-    /// Whether the cluster of `n` does not go by the smallest of the ids, or has forgotten one of them.
+    /// Returns whether the cluster of node `n` fails to use the smallest of `ids` as its id, or has forgotten one of
+    /// them.
     fn id_missing(&self, n: usize, mut ids: impl Iterator<Item = ClusterId>) -> bool {
         let facts = self.nodes[n].disk.read(|s| s.facts.cluster.clone());
         facts.is_none_or(|facts| {
@@ -141,7 +150,8 @@ impl World {
         })
     }
 
-    /// C2 at rest: of the ids that members were born with the smallest is the id, and the others are its aliases.
+    /// Checks C2 after convergence: the smallest of the members' original cluster ids is the cluster's id, and the
+    /// others are its aliases.
     pub(super) fn lost_cluster_id(&self, n: usize) -> Option<String> {
         self.nodes[n].member()?;
         let trusted = |owner: PeerId| self.nodes[n].disk.trusted_key(owner).is_some();
@@ -161,6 +171,6 @@ impl World {
             .map(|(_, id)| id)
             .collect();
         let lost = self.id_missing(n, births.into_iter());
-        lost.then(|| format!("n{} does not go by the smallest id of its members, or not by one of the others", n + 1))
+        lost.then(|| format!("n{} does not use the smallest cluster id of its members, or has lost an alias", n + 1))
     }
 }

@@ -1,11 +1,12 @@
-//! What must hold (simulation.md §4), by letter and number: E after every event, Q at quiescence, T over the whole run.
+//! The invariants of simulation.md §4. Some are checked after every event, some after convergence, and some over the
+//! whole run.
 
+mod convergence;
 mod disk;
 mod merges;
 mod order;
 mod promises;
 pub(super) mod proofs;
-mod quiet;
 mod records;
 mod sessions;
 mod terms;
@@ -20,82 +21,85 @@ use arctic_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use quiet::CONVERGENCE_BOUND;
+pub use convergence::CONVERGENCE_BOUND;
 
-/// An invariant that does not hold.
+/// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Its letter and number.
+    /// The invariant's id, such as `G1`.
     pub invariant: &'static str,
     pub what: String,
     pub at: Mono,
     pub step: u64,
 }
 
-/// What an all-knowing observer remembers of a run.
+/// An observer that sees all nodes, and remembers what the invariants need to know about a run.
 #[derive(Debug, Default)]
 pub struct Witness {
     pub index_of: BTreeMap<PeerId, usize>,
     pub customer_of: BTreeMap<PeerId, u8>,
-    /// What owners have written, and what became of it.
+    /// The history of the record versions that owners have written and nodes have stored.
     pub order: order::Order,
-    /// Own records of each node whose write was acknowledged to an operator, until it deletes them or loses its disk.
+    /// Each node's own records whose write was acknowledged to an operator. An entry stays until the node deletes the
+    /// record or loses its disk.
     pub acked: BTreeMap<usize, BTreeMap<RecordKey, RecordHead>>,
-    /// The last tombstone that each owner wrote, by version.
+    /// The version of the last tombstone that the owner wrote for each record.
     pub tombstones: BTreeMap<RecordKey, u64>,
-    /// Services that their owners deleted and no operator has written since.
+    /// The services that their owners deleted and that no operator has written since.
     pub deleted: BTreeSet<RecordKey>,
-    /// Nodes that have held the tombstone of a service on a disk that they still have.
+    /// Pairs of a node and a service whose tombstone the node has stored on its current disk.
     pub knew_deleted: BTreeSet<(usize, RecordKey)>,
-    /// Pairs of nodes, the lower first, that have trusted each other; a removal, or a loss on both sides, ends one.
+    /// Pairs of nodes that have trusted each other, with the lower index first. A removal, or a data loss on both
+    /// sides, deletes the pair.
     pub members: BTreeSet<(usize, usize)>,
-    /// Revocations that operators were told of, with the time of the last one.
+    /// The peers whose removal was acknowledged to an operator, with the time of the last removal.
     pub removed: BTreeMap<PeerId, Mono>,
-    /// When an operator last asked to take a revoked peer back.
+    /// The last time that an operator asked to readmit each revoked peer.
     pub readmitted: BTreeMap<PeerId, Mono>,
-    /// Nodes that have held the revocation of a peer on a disk that they still have.
+    /// Pairs of a node and a peer whose revocation the node has stored on its current disk.
     pub knew: BTreeSet<(usize, PeerId)>,
-    /// Members that were hostile at some time.
+    /// The members that were hostile at any time in the run.
     pub hostile: BTreeSet<PeerId>,
-    /// Nodes that lost their disk, or got an older one; who left the cluster has emptied it rightly.
+    /// The nodes that lost their disk or were restored from an older one. A node that cleared its disk by leaving the
+    /// cluster is not included.
     pub wiped: BTreeSet<usize>,
-    /// Nodes that have removed themselves.
+    /// The nodes that have removed themselves from the cluster.
     pub left: BTreeSet<usize>,
-    /// Copies of nodes, with what they are copies of.
+    /// The index of the original node for each clone.
     pub clones: BTreeMap<usize, usize>,
-    /// Peers that each node trusted when it was looked at last; none before the first look at its disk.
+    /// The peers that each node trusted at the last check. A node has no entry before the first check of its disk.
     pub(super) trusted: BTreeMap<usize, Vec<PeerId>>,
-    /// Merges over which a node has died.
+    /// The merge during which each node crashed.
     pub(super) merging: BTreeMap<usize, merges::Merge>,
-    /// Records that were on pages of a node when these were flipped.
+    /// Each node's records that were on a corrupted page.
     pub(super) flipped: BTreeMap<usize, BTreeSet<RecordKey>>,
-    /// Who has sent which first step of a handshake, by its challenge.
+    /// The first message of each handshake and the node that sent it, by the message's challenge.
     pub(super) offers: BTreeMap<[u8; 32], (usize, Init)>,
-    /// Sessions of each node and boot.
+    /// The responder's handshake sessions, by node and boot number.
     pub(super) handshakes: BTreeMap<(usize, u64), BTreeMap<[u8; 16], proofs::Seen>>,
-    /// Sessions that a call to a node goes on with.
+    /// The handshake session that each step 2 request continues, by responder and call id.
     pub(super) finishing: BTreeMap<(usize, u64), [u8; 16]>,
     pub(super) challenges: BTreeSet<(usize, u64, [u8; 32])>,
     pub(super) sessions: BTreeSet<(usize, [u8; 16])>,
     pub(super) minted: BTreeSet<(usize, u64, [u8; 16])>,
     pub(super) nonces: BTreeSet<(usize, u64, PeerId, [u8; 16])>,
-    /// The high-water mark of each node's license clock, by its boot.
+    /// The high-water mark of each node's license clock, with the boot number at which it was seen.
     pub(super) marks: BTreeMap<usize, (u64, arctic_core::model::UnixTime)>,
-    /// Revision of each disk that was looked at.
+    /// The revision of each node's disk at the last check.
     pub(super) seen_revision: BTreeMap<usize, u64>,
-    /// When each node started last.
+    /// The time of each node's last start.
     pub(super) started: BTreeMap<usize, Mono>,
 }
 
 impl Witness {
-    /// Whether a peer is an honest node of this world.
+    /// Returns whether the peer is a node of this simulation that has never been hostile.
     pub fn is_honest(&self, peer: PeerId) -> bool {
         self.index_of.contains_key(&peer) && !self.hostile.contains(&peer)
     }
 }
 
 impl World {
-    /// What nodes say of themselves, for reports.
+    /// Returns a status line for each node, for use in reports.
     pub fn node_lines(&self) -> Vec<String> {
         self.nodes.iter().map(|node| self.node_line(node)).collect()
     }

@@ -1,4 +1,4 @@
-//! What orders records: versions and hashes, whatever clocks say and in whatever order records come.
+//! Checks that only versions and hashes order records, regardless of clocks and of the order in which records arrive.
 
 use super::super::{
     ledger::{Change, Disk, StoredRecord},
@@ -22,44 +22,45 @@ use std::{
     sync::Arc,
 };
 
-/// Updates of one node that are merged once more, in other orders, each time it is asked.
+/// The most updates of one node that a check of G2 merges again in a different order.
 const REPLAYED_MAX_UPDATES: usize = 96;
-/// One in so many commits of a world is followed by that.
+/// G2 is checked after one commit in this many.
 const COMMITS_REPLAYED_ONE_IN: u64 = 1024;
-/// Larger worlds are about other things.
+/// G2 is not checked in simulations with more nodes than this, because they measure other things.
 const REPLAYED_MAX_NODES: usize = 64;
-/// One in so many own records has its signature looked at.
-const WRITTEN_LOOKED_AT_ONE_IN: u64 = 4;
+/// The signature of one in this many of a node's own records is verified.
+const WRITTEN_VERIFIED_ONE_IN: u64 = 4;
 
-/// One version of one record, by its contents.
+/// The content hashes that exist for one version of one record.
 #[derive(Debug, Default)]
 pub(in super::super) struct Contents {
-    /// Contents that the owner committed,
+    /// The hashes that the record's owner has committed.
     pub genuine: BTreeSet<[u8; 32]>,
-    /// and those that anyone has held, with the last node that came to hold each.
+    /// The hashes that any node has stored.
     seen: BTreeSet<[u8; 32]>,
 }
 
-/// What is known of the owners' writing.
+/// The history of the record versions that owners have written and nodes have stored.
 #[derive(Debug, Default)]
 pub struct Order {
-    /// Every content that anyone has held.
+    /// Every content that any node has stored, by record and version.
     contents: BTreeMap<RecordKey, BTreeMap<u64, Contents>>,
-    /// The highest version that anyone has held of an owner.
+    /// The highest version that any node has stored, by owner.
     highest: BTreeMap<PeerId, u64>,
-    /// The highest version that a node has given on the disk it has.
+    /// The highest version that each node has assigned on its current disk.
     given: BTreeMap<usize, u64>,
-    /// Versions of which there are two contents, with the largest hash that each node has held since.
+    /// The record versions that exist with more than one content, and the largest hash that each node has stored for
+    /// them.
     conflicts: BTreeMap<(RecordKey, u64), BTreeMap<usize, [u8; 32]>>,
-    /// Contents that gave way to another one of their version, by node and boot.
-    gave_way: BTreeMap<(usize, u64), u64>,
-    /// All that a node has taken or written on the disk it has, by record.
+    /// How often a record was replaced by another content of the same version, by node and boot number.
+    replaced: BTreeMap<(usize, u64), u64>,
+    /// Every update that each node has received or written on its current disk, by record.
     updates: BTreeMap<usize, BTreeMap<RecordKey, Vec<Arc<Record>>>>,
     commits: u64,
 }
 
 impl Order {
-    /// Another disk is in the node.
+    /// Forgets the history of node `n`, whose disk was replaced.
     pub(super) fn forget(&mut self, n: usize) {
         self.given.remove(&n);
         self.updates.remove(&n);
@@ -90,8 +91,9 @@ impl Order {
 }
 
 impl World {
-    /// G5, G8 and H3 at a change of one record of node `n`; the first look after a start cannot say who counted what.
-    pub(super) fn check_order(&mut self, n: usize, change: &Change, is_first_look: bool) {
+    /// Checks G5, G8 and H3 for one changed record of node `n`. The first check after a start skips the conflict
+    /// counter, because the change may come from the previous process.
+    pub(super) fn check_order(&mut self, n: usize, change: &Change, is_first_check: bool) {
         let Some(after) = &change.after else {
             if let Some(of_node) = self.witness.order.updates.get_mut(&n) {
                 of_node.remove(&change.key);
@@ -106,7 +108,7 @@ impl World {
             self.note_conflict(&change.key, after.head.version);
         }
         if let Some(before) = change.before.as_ref().filter(|before| before.head.version == after.head.version) {
-            self.check_equal_versions(n, change, before, after, is_first_look);
+            self.check_equal_versions(n, change, before, after, is_first_check);
         }
         if !self.witness.order.conflicts.is_empty() {
             let at = (change.key.clone(), after.head.version);
@@ -120,7 +122,7 @@ impl World {
         }
     }
 
-    /// G8: versions count the writes of their owner, so no clock has a part in them.
+    /// Checks G8: a version counts the writes of its owner, so it does not depend on any clock.
     fn check_given(&mut self, n: usize, after: &StoredRecord) {
         let (version, owner) = (after.head.version, after.record.key.owner);
         let before = self.witness.order.given.insert(n, version);
@@ -130,47 +132,53 @@ impl World {
             self.violate("G8", format!("n{} writes version {version} of a {kind} after version {before}", n + 1));
         }
         if version > highest + 1 && !self.witness.hostile.contains(&owner) {
-            self.violate("G8", format!("n{} writes version {version} of a {kind}, and {highest} was the last", n + 1));
+            self.violate(
+                "G8",
+                format!("n{} writes version {version} of a {kind}, but its previous version was {highest}", n + 1),
+            );
         }
-        if version.is_multiple_of(WRITTEN_LOOKED_AT_ONE_IN) {
+        if version.is_multiple_of(WRITTEN_VERIFIED_ONE_IN) {
             self.check_written_signature(n, &after.record, &after.head.hash);
         }
     }
 
-    /// G5: of two contents of one version the larger hash stays, and the conflict is counted.
+    /// Checks G5: if two records have the same version, the larger hash wins and the conflict is counted.
     fn check_equal_versions(
         &mut self,
         n: usize,
         change: &Change,
         before: &StoredRecord,
         after: &StoredRecord,
-        is_first_look: bool,
+        is_first_check: bool,
     ) {
         let (key, version) = (&change.key, after.head.version);
         if after.head.hash == before.head.hash {
             return;
         }
-        sometimes!("of two contents of one version the larger hash wins");
+        sometimes!("the larger hash wins between equal versions");
         if after.head.hash < before.head.hash {
             let owner = self.peer_name(key.owner);
             let what = format!("n{} lets the smaller hash win, in version {version} of {} of {owner}", n + 1, key.kind);
             self.violate("G5", what);
         }
-        // Those may have come with a handshake or a refusal.
+        // Records of these kinds may also arrive in a handshake or a rejection, where gossip does not count them.
         let is_gossiped = !matches!(key.kind.as_str(), kind::PEER | kind::REVOCATION | kind::READMISSION);
-        if is_first_look || !is_gossiped || key.owner == self.nodes[n].id() {
+        if is_first_check || !is_gossiped || key.owner == self.nodes[n].id() {
             return;
         }
         let at = (n, self.nodes[n].boots);
-        let gave_way = self.witness.order.gave_way.entry(at).or_default();
-        *gave_way += 1;
-        let (happened, member) = (*gave_way, self.nodes[n].member());
+        let replaced = self.witness.order.replaced.entry(at).or_default();
+        *replaced += 1;
+        let (happened, member) = (*replaced, self.nodes[n].member());
         if let Some(counted) = member.map(|m| m.gossip.drops().equivocations).filter(|counted| *counted < happened) {
-            self.violate("G5", format!("n{} counts {counted} of {happened} conflicts of equal versions", n + 1));
+            self.violate(
+                "G5",
+                format!("n{} counted only {counted} of {happened} conflicts between equal versions", n + 1),
+            );
         }
     }
 
-    /// There are two contents of one version: what everyone holds of it is noted from here on.
+    /// Starts tracking which content each node stores for a record version that exists with two contents.
     fn note_conflict(&mut self, key: &RecordKey, version: u64) {
         let mut held = BTreeMap::new();
         for (n, node) in self.nodes.iter().enumerate() {
@@ -184,14 +192,15 @@ impl World {
         }
     }
 
-    /// G5 at rest, of two nodes that trust each other: what `a` holds of a version is no smaller than what `b` has held.
+    /// Checks G5 after convergence for two nodes that trust each other: for each conflicting version, the hash that `a`
+    /// stores is at least as large as any that `b` has stored.
     pub(super) fn smaller_hash(&self, a: usize, b: usize) -> Option<String> {
         for ((key, version), held) in &self.witness.order.conflicts {
             let Some(seen) = held.get(&b) else { continue };
             let head = self.nodes[a].disk.read(|s| s.records.get(key).map(|held| held.head));
             if head.is_some_and(|head| head.version == *version && head.hash < *seen) {
                 let owner = self.peer_name(key.owner);
-                let what = format!("n{} holds a smaller hash than n{} has held", a + 1, b + 1);
+                let what = format!("n{} stores a smaller hash than n{} has stored", a + 1, b + 1);
                 return Some(format!("{what}, in version {version} of {} of {owner}", key.kind));
             }
         }
@@ -211,7 +220,7 @@ impl World {
         }
     }
 
-    /// G2 now and then, after a commit of node `n`.
+    /// Counts a commit of node `n`, and checks G2 after a sample of the commits.
     pub(super) fn sample_merge(&mut self, n: usize) {
         self.witness.order.commits += 1;
         if self.witness.order.commits.is_multiple_of(COMMITS_REPLAYED_ONE_IN) {
@@ -219,11 +228,12 @@ impl World {
         }
     }
 
-    /// G2: merging what a node has merged in other orders, and some of it twice, comes to what the node holds.
+    /// Checks G2: merging a node's updates in a different order, with some of them repeated, gives the state that the
+    /// node stores.
     pub(in super::super) fn check_merge_order(&mut self, n: usize) {
         let mut rng = Rng::from_seed(derive(self.options.seed, "order", self.steps));
         let updates = self.some_updates(n, &mut rng);
-        // A page that was flipped was not merged.
+        // A corrupted record did not come from a merge, so a damaged disk cannot be compared.
         if updates.is_empty() || !self.nodes[n].disk.is_sound() {
             return;
         }
@@ -234,24 +244,35 @@ impl World {
         let held: Vec<Arc<Record>> = self.nodes[n]
             .disk
             .read(|s| keys.iter().filter_map(|key| s.records.get(*key)).map(|held| held.record.clone()).collect());
-        sometimes!(other.len() > held.len() + updates.len() / 2, "what was merged is merged in another order");
+        sometimes!(other.len() > held.len() + updates.len() / 2, "updates are merged again in a different order");
         let [is, straight, shuffled] = [&held, &updates, &other].map(|records| self.digests_of(n, records));
         let name = n + 1;
         if is != straight || is != shuffled {
-            self.violate("G2", format!("n{name} merges {} updates to another state in another order", updates.len()));
+            self.violate(
+                "G2",
+                format!(
+                    "n{name} reaches a different state when it merges {} updates in a different order",
+                    updates.len()
+                ),
+            );
         }
         let ledger = Disk::default();
         let merged = other.iter().try_for_each(|record| ledger.put_verified(record).map(drop));
         let differs = |record: &&Arc<Record>| ledger.record(&record.key).ok().flatten().as_ref() != Some(&***record);
         if merged.is_err() || held.iter().any(|record| differs(&record)) {
-            self.violate("G2", format!("n{name} holds another state than its ledger in another order"));
+            self.violate(
+                "G2",
+                format!(
+                    "n{name} stores a different state than a ledger that merges the same updates in a different order"
+                ),
+            );
         }
     }
 
-    /// All updates of some records, in their order.
+    /// Picks some of the records of node `n`, and returns all their updates in order.
     fn some_updates(&self, n: usize, rng: &mut Rng) -> Vec<Arc<Record>> {
         let Some(of_node) = self.witness.order.updates.get(&n) else { return Vec::new() };
-        // Records with a history first: the others say little.
+        // Records with several updates come first, because a single update tests little.
         let (old, young): (Vec<_>, Vec<_>) = of_node.values().partition(|updates| updates.len() > 1);
         let mut chosen = Vec::new();
         for of_key in [old, young] {
@@ -266,7 +287,7 @@ impl World {
         chosen
     }
 
-    /// The digests of a machine that is given the records in this order.
+    /// Returns the digests of a new gossip state machine that is given the records in this order.
     fn digests_of(&self, n: usize, records: &[Arc<Record>]) -> Option<Digests> {
         let node = &self.nodes[n];
         let local = Local { peer_id: node.id(), public_key: node.author.key.public() };

@@ -1,5 +1,5 @@
-//! What operators were told stays true: a write that was acknowledged is there, what was deleted is not, and members stay
-//! members. Only its owner's disk, where nobody else had it, takes such a promise along (cluster.md §7).
+//! Checks that what operators were told stays true: acknowledged writes survive, deleted objects stay deleted, and
+//! members stay members. The only exception is the loss of an owner's disk that held the only copy (cluster.md §7).
 
 use super::super::{
     ledger::{Change, StoredRecord},
@@ -12,14 +12,15 @@ use arctic_core::{
 };
 
 impl World {
-    /// An operator was told that its write is done: what the node wrote is durable from here on.
+    /// Notes that node `n` acknowledged a write to an operator. All of its own records must be durable from now on.
     pub(in super::super) fn witness_ack(&mut self, n: usize) {
         let own = self.nodes[n].id();
         let heads: Vec<(RecordKey, RecordHead)> = self.nodes[n].disk.read(|s| {
             let own = s.records.iter().filter(|(key, held)| key.owner == own && !held.record.deleted);
             own.map(|(key, held)| (key.clone(), held.head)).collect()
         });
-        // What was acknowledged before and is gone stays in the list: it is missed.
+        // A record that was acknowledged earlier and has vanished stays in the list, so that its loss is still
+        // reported.
         self.witness.acked.entry(n).or_default().extend(heads);
     }
 
@@ -33,10 +34,10 @@ impl World {
         self.check_disk_is_sound(n);
     }
 
-    /// D1: an acknowledged own record that the disk of `n` does not hold.
+    /// Checks D1, and describes any acknowledged record of its own that the disk of node `n` has lost.
     pub(super) fn lost_write(&self, n: usize) -> Option<String> {
         let acked = self.witness.acked.get(&n)?;
-        // After a loss a peer may give back an earlier state of what was written since.
+        // After a data loss, a peer may return an earlier version of a record that was written since.
         let is_old = |held: RecordHead, acked: RecordHead| held < acked && !self.witness.wiped.contains(&n);
         self.nodes[n].disk.read(|s| {
             let is_lost = |(key, head): &(&_, &RecordHead)| {
@@ -47,7 +48,7 @@ impl World {
         })
     }
 
-    /// D1: no own record goes that an operator was told of.
+    /// Checks D1 when node `n` drops one of its own records, which must not have been acknowledged.
     pub(super) fn check_own_forgotten(&mut self, n: usize, key: &RecordKey, head: RecordHead) {
         if !self.witness.wiped.contains(&n) && self.witness.acked.get(&n).is_some_and(|acked| acked.contains_key(key)) {
             let (version, kind) = (head.version, &key.kind);
@@ -55,7 +56,8 @@ impl World {
         }
     }
 
-    /// G3: whether a live record may only go, where its owner is trusted, when the owner deletes it.
+    /// Returns whether a node that trusts the owner must keep this live record (G3). The node may drop it if the owner
+    /// has deleted it or may have lost it.
     pub(super) fn ought_to_live(&self, key: &RecordKey, head: RecordHead) -> bool {
         let Some(owner) = self.node_of_peer(key.owner) else { return true };
         let stands = |held: &StoredRecord| !held.record.deleted && held.head >= head;
@@ -67,7 +69,7 @@ impl World {
         is_held || !was_deleted && !may_be_lost
     }
 
-    /// R1: a service that its owner deleted is read by nobody again who knew of it.
+    /// Checks R1: a node that knew of a service's deletion never stores that service again.
     pub(super) fn check_deletion(&mut self, n: usize, change: &Change) {
         let (key, own) = (&change.key, self.nodes[n].id());
         let is_service = key.kind == kind::SERVICE;
@@ -82,7 +84,7 @@ impl World {
                 }
                 if is_service {
                     self.witness.knew_deleted.insert((n, key.clone()));
-                    // What a copy of the node deleted is deleted when the node hears of it.
+                    // A deletion by a clone counts only once the original node has learned of it.
                     if key.owner == own && self.nodes[n].is_clone_of.is_none() {
                         self.witness.deleted.insert(key.clone());
                     }
@@ -92,11 +94,11 @@ impl World {
                 let owner = self.peer_name(key.owner);
                 self.violate(
                     "R1",
-                    format!("n{} reads {} of {owner} again, which it knew to be deleted", n + 1, key.id),
+                    format!("n{} stores {} of {owner} again, although it knew of the deletion", n + 1, key.id),
                 );
             }
             (Some(before), None) if is_service && before.record.deleted => {
-                // With its owner's removal all knowledge of it goes; a readmission begins anew.
+                // Removing the owner discards all knowledge of its records, and a readmission starts afresh.
                 let disk = &self.nodes[n].disk;
                 let is_clear = disk.revocations().is_ok_and(|r| r.standing(key.owner, None) == RevocationStatus::Clear);
                 if !is_clear || disk.trusted_key(key.owner).is_none() {
@@ -112,11 +114,13 @@ impl World {
         is_honest && self.witness.deleted.contains(key) && self.witness.knew_deleted.contains(&(n, key.clone()))
     }
 
-    /// R1 at rest: a deleted service that `n` reads, whose owner it trusts and is trusted by.
+    /// Checks R1 after convergence, and describes any deleted service that node `n` still stores although it and the
+    /// owner trust each other.
     pub(super) fn returned_service(&self, n: usize) -> Option<String> {
-        // A removed peer goes on alone, perhaps with one that lost the removal; of one that a fault never leaves nothing comes.
-        // So does one whose license ran out by a wrong clock of most of its peers.
-        let is_member = |n: usize| !self.is_removed(n) && !self.outside.contains(&n) && !self.was_led_ahead(n);
+        // Three kinds of node cannot be expected to agree. A removed peer continues alone, perhaps with a peer that
+        // lost the removal. A permanently cut-off node sends nothing. A node whose license expired because most of its
+        // peers had wrong clocks also continues alone.
+        let is_member = |n: usize| !self.is_removed(n) && !self.outside.contains(&n) && !self.adopted_future_time(n);
         let is_close = |owner: usize| owner == n || self.trusts(n, owner) && self.trusts(owner, n) && is_member(owner);
         if !is_member(n) {
             return None;
@@ -125,13 +129,14 @@ impl World {
         for key in deleted {
             let Some(owner) = self.node_of_peer(key.owner).filter(|owner| is_close(*owner)) else { continue };
             if self.nodes[n].disk.read(|s| s.records.get(key).is_some_and(|held| !held.record.deleted)) {
-                return Some(format!("n{} reads {} of n{}, who deleted it", n + 1, key.id, owner + 1));
+                return Some(format!("n{} still stores {}, which its owner n{} deleted", n + 1, key.id, owner + 1));
             }
         }
         None
     }
 
-    /// An operator wrote a service of node `n` after a loss had undone its deletion: it counts from here on.
+    /// Notes that an operator wrote a service of node `n`. If a data loss had undone the service's deletion, the
+    /// service counts as existing again.
     pub(in super::super) fn witness_service_written(&mut self, n: usize, id: &str) {
         let key = RecordKey { kind: kind::SERVICE.into(), id: id.into(), owner: self.nodes[n].id() };
         if self.witness.deleted.remove(&key) {
@@ -139,7 +144,7 @@ impl World {
         }
     }
 
-    /// Another disk is in the node: what it had written and nobody else knows may be gone.
+    /// Notes that the disk of node `n` was replaced. Writes that no other node has received may be lost.
     pub(in super::super) fn witness_disk_replaced(&mut self, n: usize) {
         let own = self.nodes[n].id();
         let disk = &self.nodes[n].disk;
@@ -166,7 +171,7 @@ impl World {
         self.witness.members = members;
     }
 
-    /// Two nodes that have come to trust each other are members of one cluster.
+    /// Records node `n` and `peer` as members of one cluster if they now trust each other.
     pub(super) fn witness_membership(&mut self, n: usize, peer: PeerId) {
         let Some(other) = self.node_of_peer(peer).filter(|_| self.nodes[n].is_clone_of.is_none()) else { return };
         let trust = |a: usize, b: usize| self.nodes[a].disk.trusted_key(self.nodes[b].id()).is_some();
@@ -181,10 +186,11 @@ impl World {
         }
     }
 
-    /// R4 at rest: only a removal ends trust between members.
+    /// Checks R4 after convergence: only a removal ends the trust between members.
     pub(super) fn lost_member(&self, core: &[usize]) -> Option<String> {
-        // One whose license ran out by the clocks of others shakes no hands.
-        let is_open = |n: usize| self.nodes[n].member().is_some() && !self.is_removed(n) && !self.was_led_ahead(n);
+        // A node whose license expired because of its peers' wrong clocks takes part in no handshake.
+        let is_open =
+            |n: usize| self.nodes[n].member().is_some() && !self.is_removed(n) && !self.adopted_future_time(n);
         let runs = |n: &usize| core.contains(n) && is_open(*n);
         let pairs = self.witness.members.iter().filter(|(a, b)| runs(a) && runs(b));
         for (a, b) in pairs.flat_map(|(a, b)| [(*a, *b), (*b, *a)]) {
@@ -192,12 +198,16 @@ impl World {
             let clear = |n: usize| {
                 self.nodes[n].disk.revocations().is_ok_and(|r| r.standing(id, Some(&key)) == RevocationStatus::Clear)
             };
-            // A removal that either of them knows of, though it came to one of them only.
+            // A removal that either node knows of explains the lost trust, even if the other node never received it.
             let other = (self.nodes[a].id(), self.nodes[a].author.key.public());
             let knows_removal = self.nodes[b].disk.revoked_identities().is_ok_and(|r| r.contains(&other));
-            if !self.trusts(a, b) && clear(a) && !knows_removal && !self.has_filled_up(a) && !self.needs_approval(b, a)
+            if !self.trusts(a, b)
+                && clear(a)
+                && !knows_removal
+                && !self.is_at_node_limit(a)
+                && !self.needs_approval(b, a)
             {
-                return Some(format!("n{} trusts member n{} no more, and nobody removed it", a + 1, b + 1));
+                return Some(format!("n{} no longer trusts member n{}, although nobody removed it", a + 1, b + 1));
             }
         }
         None

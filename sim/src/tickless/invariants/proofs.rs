@@ -1,9 +1,10 @@
-//! Handshakes where they cross the network: who has proven what before anything is told, and what a failed one costs.
+//! Checks handshakes as they cross the network: what each side has proven before anything is disclosed, and what a
+//! failed handshake costs the responder.
 
 use super::super::{
-    book::{self, domain},
     message::{Message, PeerOp, PeerReply},
     node::{Purpose, ReplyTo},
+    spec::{self, domain},
     world::World,
 };
 use arctic_cluster::{
@@ -19,32 +20,32 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// What a stranger may make a responder keep, and what it is told.
+/// The most bytes that a responder may store for an unauthenticated initiator, or send to it in a rejection.
 const FAILED_COSTS_MAX_BYTES: usize = 4 * 1024;
 const FAILED_COSTS_MAX_VERIFICATIONS: u64 = 1;
 const SESSION_LASTS: Duration = Duration::from_secs(30);
-/// Sessions of which nobody asks any more go when there are so many, or a multiple of it.
+/// The witness purges expired sessions whenever their number reaches a multiple of this value.
 const SESSIONS_PURGED_AT: usize = 256;
-/// One in so many calls has its signature looked at.
-const CALLS_LOOKED_AT_ONE_IN: u64 = 16;
+/// The signature of one call in this many is verified.
+const CALLS_VERIFIED_ONE_IN: u64 = 16;
 
-/// What was seen of one session of a responder.
+/// What the witness has observed of one handshake session of a responder.
 #[derive(Debug)]
 pub(in super::super) struct Seen {
-    /// By the clock of the responder.
+    /// When the session was opened, by the responder's monotonic clock.
     opened: Mono,
     init: Init,
     response: InitResponse,
     verifications: u64,
-    /// The initiator has signed for it,
+    /// Whether the responder has accepted the initiator's signature.
     proven: bool,
-    /// was called back and answered,
+    /// Whether the initiator has responded to the callback.
     reached: bool,
-    /// and the session has been used up.
+    /// Whether the session has ended.
     is_over: bool,
 }
 
-/// Signatures that this thread has verified; always 0 in a build without the feature `simulation`.
+/// Returns the number of signatures that this thread has verified. It is always 0 without the `simulation` feature.
 pub(in super::super) fn verifications() -> u64 {
     #[cfg(feature = "simulation")]
     return arctic_core::model::stub::verifications();
@@ -61,7 +62,8 @@ impl World {
         (n, self.nodes[n].boots)
     }
 
-    /// Step 1 is answered. H3: what the responder signs covers what it has to, for its purpose. H6, L5.
+    /// Checks the response to handshake step 1: the signature covers the right fields in the right domain (H3), the
+    /// cost is bounded (H6), and the license permits the handshake (L5).
     pub(in super::super) fn witness_opening(
         &mut self,
         n: usize,
@@ -70,20 +72,23 @@ impl World {
         verifications: u64,
     ) {
         if verifications > FAILED_COSTS_MAX_VERIFICATIONS {
-            self.violate("H6", format!("n{} verifies {verifications} signatures of a stranger's first words", n + 1));
+            self.violate(
+                "H6",
+                format!("n{} verifies {verifications} signatures for the first message of an unknown initiator", n + 1),
+            );
         }
         let Some(response) = response else { return };
         let kept = json_bytes(init);
         if kept > FAILED_COSTS_MAX_BYTES {
             self.violate("H6", format!("n{} opens a session of {kept} bytes", n + 1));
         }
-        let signed = book::exchange(domain::RESPONDER, response.license_id, init, response);
+        let signed = spec::exchange(domain::RESPONDER, response.license_id, init, response);
         if !self.nodes[n].author.key.public().verify(&signed.0, &response.signature) {
-            self.violate("H3", format!("n{} signs something else than cluster.md says, as responder", n + 1));
+            self.violate("H3", format!("n{} signs a handshake response differently than cluster.md specifies", n + 1));
         }
         let is_known = self.nodes[n].disk.trusted_key(init.peer_id).is_some();
         let group = if is_known { EndpointGroup::HandshakeKnownPeer } else { EndpointGroup::HandshakeNewPeer };
-        self.check_served(n, group, "shakes hands");
+        self.check_served(n, group, "responds to a handshake");
         let opened = self.nodes[n].clock.mono(self.now);
         let seen = Seen {
             opened,
@@ -102,7 +107,8 @@ impl World {
         sessions.insert(response.session.0, seen);
     }
 
-    /// Step 2. H1, H3: only who has offered it, and signs all of it, is believed. H6: whoever is not, costs little.
+    /// Checks handshake step 2. The responder accepts only the peer that sent step 1 and signed all fields (H1, H3),
+    /// and a rejection costs little (H6).
     pub(in super::super) fn witness_finish(
         &mut self,
         n: usize,
@@ -115,19 +121,20 @@ impl World {
         let seen = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&finish.session.0));
         let Some(seen) = seen else {
             if outcome.is_ok() {
-                self.violate("H2", format!("n{} goes on with a session that it never opened", n + 1));
+                self.violate("H2", format!("n{} continues a session that it never opened", n + 1));
             }
             return;
         };
         seen.verifications += verifications;
         let (spent, age) = (seen.verifications, mono.saturating_since(seen.opened));
         let Seen { init, response, .. } = &seen;
-        let signed = book::exchange(domain::INITIATOR, init.license_id, init, response);
+        let signed = spec::exchange(domain::INITIATOR, init.license_id, init, response);
         let is_signed = init.public_key.verify(&signed.0, &finish.signature);
         if outcome.is_err() {
-            // Who has signed is no stranger: what else it shows may be looked at.
+            // An initiator with a valid signature is authenticated, so the responder may verify more of what it
+            // presents.
             if !seen.proven && !is_signed && spent > FAILED_COSTS_MAX_VERIFICATIONS {
-                self.violate("H6", format!("n{} verifies {spent} signatures for a handshake that it refuses", n + 1));
+                self.violate("H6", format!("n{} verifies {spent} signatures for a handshake that it rejects", n + 1));
             }
             return;
         }
@@ -142,14 +149,17 @@ impl World {
             self.violate("H2", format!("n{} uses a session of {name} that is {age:?} old", n + 1));
         }
         if !is_signed {
-            self.violate("H3", format!("n{} believes a signature of {name} that is not over all of it", n + 1));
+            self.violate(
+                "H3",
+                format!("n{} accepts a signature of {name} that does not cover the whole handshake", n + 1),
+            );
         }
         if !is_offered {
-            self.violate("H1", format!("n{} takes someone for {name} who is not, or said something else", n + 1));
+            self.violate("H1", format!("n{} accepts a handshake that {name} did not send, or that was altered", n + 1));
         }
     }
 
-    /// An endpoint of the initiator has answered the call back.
+    /// Notes the result of the responder's callback to one endpoint of the initiator.
     pub(in super::super) fn witness_called_back(&mut self, n: usize, session: &SessionId, answered: Option<&Identity>) {
         let key = self.session_key(n);
         let seen = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0));
@@ -159,25 +169,26 @@ impl World {
         }
     }
 
-    /// The session is over, well or not. H5: `replayed` is what the responder says to a second step 2 of it now; had it
-    /// the keys, it would say that the seal is wrong.
+    /// Notes that a session has ended, successfully or not, and checks that its keys are gone (H5). `replayed` is the
+    /// responder's reason for rejecting a second step 2. A responder that still had the keys would report a decryption
+    /// failure instead of an expired session.
     pub(in super::super) fn witness_over(&mut self, n: usize, session: &SessionId, replayed: Option<Reason>) {
         let key = self.session_key(n);
         if let Some(seen) = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0)) {
             seen.is_over = true;
         }
         if replayed != Some(Reason::SessionExpired) {
-            self.violate("H5", format!("n{} keeps the keys of a handshake that is over: {replayed:?}", n + 1));
+            self.violate("H5", format!("n{} keeps the keys of a finished handshake: {replayed:?}", n + 1));
         }
     }
 
-    /// H5: no more sessions, with their keys, than are alive.
+    /// Checks H5: the responder keeps keys only for sessions that have neither ended nor expired.
     pub(super) fn check_sessions(&mut self, n: usize) {
         let now = self.now;
         let node = &self.nodes[n];
         let Some(process) = node.process.as_ref() else { return };
         let open = process.responder.open_sessions();
-        // A host that was stopped is about to look at its clock.
+        // A process whose timer is due, for example after a pause, is about to expire its sessions.
         if open == 0 || process.wake_at.is_some_and(|at| at <= now + Duration::from_micros(1)) {
             return;
         }
@@ -186,34 +197,41 @@ impl World {
         let sessions = self.witness.handshakes.get(&(n, node.boots));
         let alive = sessions.map_or(0, |all| all.values().filter(is_alive).take(open).count());
         if open > alive {
-            self.violate("H5", format!("n{} keeps the keys of {open} handshakes, and only {alive} are alive", n + 1));
+            self.violate(
+                "H5",
+                format!("n{} keeps the keys of {open} handshakes, but only {alive} are in progress", n + 1),
+            );
         }
     }
 
-    /// H4: what a responder tells before the initiator has signed and was called back is about the two, and its size (H6).
-    pub(in super::super) fn witness_answer(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
+    /// Checks a response. Until the initiator has signed and been called back, the responder discloses nothing about
+    /// other peers (H4). A rejection is also limited in size (H6).
+    pub(in super::super) fn witness_response(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
         match answer {
-            PeerReply::Finish(_) => self.check_told_under_seal(from, to),
+            PeerReply::Finish(_) => self.check_disclosure(from, to),
             PeerReply::Refused { body, .. } if self.is_handshake(to) => self.check_refusal(from, to, body),
             PeerReply::Identity(Identity { peer_id: Some(told), .. }) if *told != self.nodes[from].id() => {
-                self.violate("H4", format!("n{} tells who others are", from + 1));
+                self.violate("H4", format!("n{} responds with the identity of another peer", from + 1));
             }
             _ => {}
         }
     }
 
-    fn check_told_under_seal(&mut self, from: usize, to: ReplyTo) {
+    fn check_disclosure(&mut self, from: usize, to: ReplyTo) {
         let session = self.witness.finishing.get(&(from, to.call));
         let sessions = self.witness.handshakes.get(&self.session_key(from));
         let seen = session.and_then(|session| sessions?.get(session));
         let missing = match seen {
             None => "a session",
             Some(seen) if !seen.proven => "its signature",
-            Some(seen) if !seen.reached => "the call back",
+            Some(seen) if !seen.reached => "a successful callback",
             Some(_) => return,
         };
         let name = self.nodes[to.node].name();
-        self.violate("H4", format!("n{} tells {name} its license, members and record without {missing}", from + 1));
+        self.violate(
+            "H4",
+            format!("n{} sends {name} its license, member list and peer record without {missing}", from + 1),
+        );
     }
 
     fn is_handshake(&self, to: ReplyTo) -> bool {
@@ -225,25 +243,29 @@ impl World {
     fn check_refusal(&mut self, from: usize, to: ReplyTo, body: &ErrorBody) {
         let Ok(text) = serde_json::to_string(body) else { return };
         if text.len() > FAILED_COSTS_MAX_BYTES {
-            self.violate("H6", format!("n{} refuses a handshake with {} bytes", from + 1, text.len()));
+            self.violate("H6", format!("n{} rejects a handshake with a response of {} bytes", from + 1, text.len()));
         }
         let others = (0..self.nodes.len()).map(|n| self.nodes[n].id());
         let mut others = others.filter(|id| *id != self.nodes[from].id() && *id != self.nodes[to.node].id());
         if let Some(named) = others.find(|id| text.contains(&id.to_string())) {
             let name = self.peer_name(named);
-            self.violate("H4", format!("n{} names {name} to n{}, which has proven nothing", from + 1, to.node + 1));
+            self.violate(
+                "H4",
+                format!("n{} discloses {name} to n{}, which is not authenticated", from + 1, to.node + 1),
+            );
         }
     }
 
-    /// H4: gossip is answered only to who was trusted when it asked; L5: and only while the license permits it.
+    /// Checks that node `n` responds to gossip only if it trusted the sender when the request arrived (H4), and only
+    /// while its license permits gossip (L5).
     pub(in super::super) fn witness_gossiped(&mut self, n: usize, with: usize, was_trusted: bool) {
         if !was_trusted {
             self.violate("H4", format!("n{} gossips with n{}, which it does not trust", n + 1, with + 1));
         }
-        self.check_served(n, EndpointGroup::Gossip, "answers gossip");
+        self.check_served(n, EndpointGroup::Gossip, "responds to gossip");
     }
 
-    /// A request leaves node `n`.
+    /// Checks a request that node `n` is about to send.
     pub(in super::super) fn witness_request(&mut self, n: usize, call: u64, purpose: Purpose, message: &Message) {
         match message.path {
             PeerOp::Identity | PeerOp::Finish => {}
@@ -256,7 +278,7 @@ impl World {
             PeerOp::Gossip(op) => {
                 let Purpose::Gossip { to, .. } = purpose else { return };
                 self.check_served(n, EndpointGroup::Gossip, "gossips");
-                if self.options.authenticates && call.is_multiple_of(CALLS_LOOKED_AT_ONE_IN) {
+                if self.options.authenticates && call.is_multiple_of(CALLS_VERIFIED_ONE_IN) {
                     self.check_request_signature(n, to, op.path(), message);
                 }
             }
@@ -265,33 +287,33 @@ impl World {
 
     fn check_request_signature(&mut self, n: usize, to: PeerId, path: &str, message: &Message) {
         let Some(auth) = message.auth.as_ref() else { return };
-        let signed = book::request(auth, to, path, message.body_bytes());
+        let signed = spec::request(auth, to, path, message.body_bytes());
         if !self.nodes[n].author.key.public().verify(&signed.0, &auth.signature) {
-            self.violate("H3", format!("n{} signs something else than api.md says, in a request", n + 1));
+            self.violate("H3", format!("n{} signs a request differently than api.md specifies", n + 1));
         }
     }
 
-    /// H3 for what a node has written: its own key, over all of it.
+    /// Checks H3 for a record that node `n` wrote: the node's own key signs all of the record's fields.
     pub(super) fn check_written_signature(&mut self, n: usize, record: &Record, body_hash: &[u8; 32]) {
         let public = self.nodes[n].author.key.public();
-        let signed = book::record(&record.key, record.version, record.deleted, body_hash);
+        let signed = spec::record(&record.key, record.version, record.deleted, body_hash);
         let mut is_good = public.verify(&signed.0, &record.signature);
         if record.key.kind == kind::VOUCHER && !record.deleted {
             let voucher: Option<Voucher> = record.body_as().ok();
-            is_good &= voucher.is_some_and(|v| public.verify(&book::voucher(&v).0, &v.signature));
+            is_good &= voucher.is_some_and(|v| public.verify(&spec::voucher(&v).0, &v.signature));
         }
         if !is_good {
             self.violate(
                 "H3",
-                format!("n{} signs something else than cluster.md says, in a {}", n + 1, record.key.kind),
+                format!("n{} signs a {} record differently than cluster.md specifies", n + 1, record.key.kind),
             );
         }
     }
 
-    /// L5 where something has been done.
+    /// Checks L5: the license state of node `n` permits the operation that the node has just performed.
     pub(in super::super) fn check_served(&mut self, n: usize, group: EndpointGroup, what: &str) {
         let Some(state) = self.nodes[n].member().map(|member| member.entitlement.state) else { return };
-        if state > State::GracePeriod && !super::terms::is_served_by_the_book(state, group, false) {
+        if state > State::GracePeriod && !super::terms::is_served_by_spec(state, group, false) {
             self.violate("L5", format!("n{} {what} while its license is {state}", n + 1));
         }
     }

@@ -1,4 +1,4 @@
-//! Records, removal and durability: what a disk may come to hold, and what it may lose.
+//! Checks records, removal and durability: what a node's disk may gain, and what it may lose.
 
 use super::super::{ledger::Change, world::World};
 use arctic_cluster::{gossip::RevocationStatus, license::State, membership::LedgerView};
@@ -11,7 +11,8 @@ use arctic_core::{
 };
 
 impl World {
-    /// G3, G4, C1, R1 after every event at node `n`: only what its transactions changed is looked at.
+    /// Checks G3, G4, C1 and R1 after an event at node `n`. Only the records that its transactions changed are
+    /// examined.
     pub(in super::super) fn check_node(&mut self, n: usize) {
         let revision = self.nodes[n].disk.revision();
         let seen = self.witness.seen_revision.insert(n, revision);
@@ -20,25 +21,26 @@ impl World {
             return;
         }
         let changes = self.nodes[n].disk.take_changes();
-        // The first look after a start, or after a commit that failed, is at all.
+        // The first check after a start or a failed commit examines everything.
         let mut revoking = seen.is_none();
         for change in &changes {
             revoking |= Registry::of(&change.key.kind) == Registry::Revocations;
             self.check_change(n, change);
             self.check_order(n, change, seen.is_none());
         }
-        // What the node deleted and was not acknowledged when it died counts as deleted by now.
+        // D1 is checked only now, so that a deletion that was committed but not acknowledged before a crash already
+        // counts.
         if let Some(what) = self.lost_write(n).filter(|_| seen.is_none()) {
             self.violate("D1", what);
         }
-        // A revocation and its consequences are two transactions: cluster.md §8 is about what an agent does, and one that
-        // died between them reads nothing to anyone. Its next start draws the consequences before it does anything, and
-        // is looked at then. Until the disk takes what the machine decided, the machine is ahead of it.
-        let says_goodbye = self.witness.left.contains(&n);
+        // A revocation and its consequences are two transactions. A node that crashes between them serves nothing, so
+        // it does not violate cluster.md §8. Its next start applies the consequences first, and the check runs then.
+        // The check also waits while the state machine has decisions that are not yet on disk.
+        let has_left = self.witness.left.contains(&n);
         let waits = self.nodes[n].member().is_some_and(|m| m.is_ahead());
         if waits {
             self.witness.seen_revision.remove(&n);
-        } else if self.nodes[n].is_up() && !says_goodbye {
+        } else if self.nodes[n].is_up() && !has_left {
             self.check_removal(n, revoking);
         }
         self.check_trust(n, seen.is_none());
@@ -56,10 +58,14 @@ impl World {
             }
             (Some(before), None) if !before.record.deleted && key.owner != own => {
                 let standing = self.nodes[n].disk.revocations().map(|r| r.standing(key.owner, None));
-                // What an owner wrote that is trusted no more, nobody else takes from here.
+                // The records of an owner that is no longer trusted may go, because no other peer would accept them
+                // from this node.
                 let is_trusted = self.nodes[n].disk.trusted_key(key.owner).is_some();
                 if standing.is_ok_and(|s| s.keeps(&key.kind)) && is_trusted && self.ought_to_live(key, before.head) {
-                    self.violate("G3", format!("n{name} forgot a live {} of {owner}, who is not removed", key.kind));
+                    self.violate(
+                        "G3",
+                        format!("n{name} dropped a live {} of {owner}, which was not removed", key.kind),
+                    );
                 }
             }
             (Some(before), None) if !before.record.deleted => self.check_own_forgotten(n, key, before.head),
@@ -71,17 +77,24 @@ impl World {
         let is_forged = key.owner != own && self.witness.is_honest(key.owner);
         if is_forged && !self.witness.order.is_genuine(key, after.head) {
             let (version, kind) = (after.head.version, &key.kind);
-            self.violate("G4", format!("n{name} took version {version} of {kind} of {owner}, who never wrote it"));
+            self.violate(
+                "G4",
+                format!("n{name} accepted version {version} of {kind} of {owner}, which never wrote it"),
+            );
         }
         let customers = (self.witness.customer_of.get(&key.owner), self.witness.customer_of.get(&own));
         if let (Some(theirs), Some(ours)) = customers
             && theirs != ours
         {
-            self.violate("C1", format!("n{name} took a {} of {owner}, who belongs to another customer", key.kind));
+            self.violate(
+                "C1",
+                format!("n{name} accepted a {} of {owner}, which belongs to another customer", key.kind),
+            );
         }
     }
 
-    /// R2: a tombstone stays as long as its owner is trusted. No run deletes so much that an owner lets any go.
+    /// Checks R2: a tombstone stays as long as its owner is trusted. No run deletes enough records for an owner to
+    /// raise its floor.
     fn check_tombstone_gone(&mut self, n: usize, change: &Change) {
         let owner = change.key.owner;
         let standing = self.nodes[n].disk.revocations().map(|r| r.standing(owner, None));
@@ -91,7 +104,8 @@ impl World {
         }
     }
 
-    /// R1: nothing of a removed peer is read; R4: only an operator brings it back.
+    /// Checks R1: node `n` neither trusts a removed peer nor stores its records. It also notes the known removals for
+    /// R4.
     fn check_removal(&mut self, n: usize, revoking: bool) {
         let has_any = self.nodes[n].disk.read(|s| s.records.keys().any(|k| k.kind == kind::REVOCATION));
         if !has_any {
@@ -139,8 +153,9 @@ impl World {
         });
     }
 
-    /// C1, H1: trust only within one customer, and only in identities that exist; past grace in nobody new.
-    fn check_trust(&mut self, n: usize, is_first_look: bool) {
+    /// Checks C1 and H1: a node trusts only real identities of its own customer, and admits no new peer after the
+    /// license's grace period.
+    fn check_trust(&mut self, n: usize, is_first_check: bool) {
         let own = self.witness.customer_of.get(&self.nodes[n].id()).copied();
         let mut wrong = Vec::new();
         let trusted = self.nodes[n].disk.trusted_keys();
@@ -148,15 +163,18 @@ impl World {
         if !known.iter().eq(trusted.keys()) {
             let known = std::mem::replace(known, trusted.keys().copied().collect());
             let is_past_grace = self.nodes[n].member().is_some_and(|m| m.entitlement.state > State::GracePeriod);
-            if is_past_grace && !is_first_look && trusted.keys().any(|peer| !known.contains(peer)) {
-                wrong.push(("H1", format!("n{} takes a new peer in though its license is past grace", n + 1)));
+            if is_past_grace && !is_first_check && trusted.keys().any(|peer| !known.contains(peer)) {
+                wrong.push((
+                    "H1",
+                    format!("n{} admits a new peer although its license's grace period has ended", n + 1),
+                ));
             }
         }
         for (peer, key) in trusted {
             match self.node_of_peer(peer) {
-                None => wrong.push(("H1", format!("n{} trusts {peer}, which nobody is", n + 1))),
+                None => wrong.push(("H1", format!("n{} trusts {peer}, which does not exist", n + 1))),
                 Some(other) if self.nodes[other].author.key.public() != key => {
-                    wrong.push(("H1", format!("n{} holds a wrong key for n{}", n + 1, other + 1)));
+                    wrong.push(("H1", format!("n{} stores the wrong key for n{}", n + 1, other + 1)));
                 }
                 Some(other) if self.witness.customer_of.get(&peer).copied() != own => {
                     wrong.push(("C1", format!("n{} trusts n{} of another customer", n + 1, other + 1)));
@@ -169,7 +187,7 @@ impl World {
         }
     }
 
-    /// G7: nothing above the frame limit leaves.
+    /// Checks G7: no message exceeds the size limit.
     pub(in super::super) fn check_frame(&mut self, n: usize, bytes: usize) {
         if bytes > MESSAGE_MAX_BYTES {
             self.violate("G7", format!("n{} sends {bytes} bytes", n + 1));
@@ -201,10 +219,10 @@ impl World {
         self.witness.readmitted.insert(peer, self.now);
     }
 
-    /// R4, C1 as trust begins.
+    /// Checks R4 when node `n` admits a peer: only an operator can bring back a removed peer.
     pub(in super::super) fn witness_accept(&mut self, n: usize, peer: PeerId, readmitted: bool, by_operator: bool) {
         if by_operator {
-            // Asked for before the removal and done after it: the later of two that overlap.
+            // An addition that was requested before a removal and completed after it counts as the later of the two.
             self.witness_readmission(n, peer);
         }
         if readmitted && !by_operator {

@@ -1,4 +1,4 @@
-//! Handshake sessions and signed requests: each serves once.
+//! Checks that handshake sessions and signed requests cannot be replayed.
 
 use super::super::world::World;
 use arctic_cluster::handshake::SESSIONS_MAX;
@@ -8,7 +8,7 @@ use arctic_core::{
 };
 
 impl World {
-    /// H2 at the first step: a challenge opens one session; there are never too many.
+    /// Checks H2 at handshake step 1: a challenge opens at most one session, and the number of sessions is bounded.
     pub(in super::super) fn witness_session(
         &mut self,
         n: usize,
@@ -23,30 +23,30 @@ impl World {
             self.violate("H2", format!("n{} holds {open} sessions open", n + 1));
         }
         if response.is_some() && !self.witness.challenges.insert((n, boot, init.challenge.0)) {
-            self.violate("H2", format!("n{} serves one challenge twice", n + 1));
+            self.violate("H2", format!("n{} accepts the same challenge twice", n + 1));
         }
     }
 
-    /// H2 at the last step: a session serves once.
+    /// Checks H2 at the last handshake step: a session is used only once.
     pub(in super::super) fn witness_confirmed(&mut self, n: usize, session: &SessionId, peer: PeerId) {
         if !self.witness.sessions.insert((n, session.0)) {
             self.violate("H2", format!("n{} uses a session of {} twice", n + 1, self.peer_name(peer)));
         }
     }
 
-    /// C4: no process makes a nonce twice.
+    /// Checks that a process never generates the same nonce twice. A violation is reported as C4.
     pub(in super::super) fn witness_minted(&mut self, n: usize, nonce: [u8; 16]) {
         let boot = self.nodes[n].boots;
         if !self.witness.minted.insert((n, boot, nonce)) {
-            self.violate("C4", format!("n{} makes a nonce twice", n + 1));
+            self.violate("C4", format!("n{} generates the same nonce twice", n + 1));
         }
     }
 
-    /// C4: no nonce is taken twice by one process.
+    /// Checks that a process never accepts the same nonce twice. A violation is reported as C4.
     pub(in super::super) fn witness_nonce(&mut self, n: usize, sender: PeerId, nonce: [u8; 16]) {
         let boot = self.nodes[n].boots;
         if !self.witness.nonces.insert((n, boot, sender, nonce)) {
-            self.violate("C4", format!("n{} takes a signed request of {} twice", n + 1, self.peer_name(sender)));
+            self.violate("C4", format!("n{} accepts a signed request of {} twice", n + 1, self.peer_name(sender)));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The license: state, clock, data plane.
+//! Checks the license state, the license clock, and their effect on the data plane.
 
 use super::super::world::World;
 use crate::sometimes;
@@ -8,8 +8,8 @@ use arctic_core::model::{Code, UnixTime};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// licensing.md §3, written a second time.
-fn state_by_the_book(expires_at: UnixTime, at: UnixTime) -> State {
+/// Returns the license state at the time `at`. This is an independent implementation of licensing.md §3.
+fn state_by_spec(expires_at: UnixTime, at: UnixTime) -> State {
     let (e, t) = (expires_at.as_ms(), at.as_ms());
     if t + 30 * DAY_MS < e {
         State::Valid
@@ -24,8 +24,9 @@ fn state_by_the_book(expires_at: UnixTime, at: UnixTime) -> State {
     }
 }
 
-/// The allow-lists of licensing.md §3, written a second time.
-pub(super) fn is_served_by_the_book(state: State, group: EndpointGroup, has_recovery_token: bool) -> bool {
+/// Returns whether a license state permits a group of endpoints. This is an independent implementation of the
+/// allow-lists in licensing.md §3.
+pub(super) fn is_served_by_spec(state: State, group: EndpointGroup, has_recovery_token: bool) -> bool {
     use EndpointGroup::*;
     let writes = matches!(group, CreateOrUpdate | HandshakeNewPeer);
     let by_token = has_recovery_token && !writes && !matches!(group, Gossip | HandshakeKnownPeer);
@@ -37,30 +38,33 @@ pub(super) fn is_served_by_the_book(state: State, group: EndpointGroup, has_reco
 }
 
 impl World {
-    /// L5 after every tick: every group is asked for, with a recovery token and without.
+    /// Checks L5 after a license tick, for every endpoint group with and without a recovery token.
     fn check_allow_list(&mut self, n: usize) {
         let Some(member) = self.nodes[n].member() else { return };
         let (entitlement, state) = (&member.entitlement, member.entitlement.state);
         let code = if state == State::Suspended { Code::LicenseSuspended } else { Code::LicenseReadOnly };
         let asked = EndpointGroup::ALL.into_iter().flat_map(|group| [(group, false), (group, true)]);
         let wrong = asked.into_iter().find(|(group, token)| match entitlement.check(*group, *token) {
-            Ok(()) => !is_served_by_the_book(state, *group, *token),
-            Err(refusal) => is_served_by_the_book(state, *group, *token) || refusal.code != code,
+            Ok(()) => !is_served_by_spec(state, *group, *token),
+            Err(refusal) => is_served_by_spec(state, *group, *token) || refusal.code != code,
         });
         if let Some((group, token)) = wrong {
-            let what = format!("n{} is {state} and is wrong about {group:?}, recovery token: {token}", n + 1);
+            let what = format!(
+                "n{} in license state {state} decides wrongly about {group:?} (recovery token: {token})",
+                n + 1
+            );
             self.violate("L5", what);
         }
     }
 
-    /// L5 where an operator has had something done.
+    /// Checks L5 after an operator's request: the request succeeded only if the license state permits it.
     pub(in super::super) fn witness_work(&mut self, n: usize, group: EndpointGroup, state: State, is_done: bool) {
-        if is_done && !is_served_by_the_book(state, group, false) {
+        if is_done && !is_served_by_spec(state, group, false) {
             self.violate("L5", format!("n{} does {group:?} for an operator while its license is {state}", n + 1));
         }
     }
 
-    /// L1-L3 after every tick.
+    /// Checks L1 to L3 after a license tick.
     pub(in super::super) fn check_license(&mut self, n: usize) {
         let now = self.now;
         let node = &self.nodes[n];
@@ -71,12 +75,15 @@ impl World {
         let (state, mark, suspect) = (member.entitlement.state, clock.mark(), clock.is_suspect());
         let expires_at = member.license.expires_at();
         let time = wall.max(mark);
-        let by_the_book = state_by_the_book(expires_at, time);
-        let worst = state_by_the_book(expires_at, mark).max(State::ReadOnly);
-        let expected = if suspect { by_the_book.min(worst) } else { by_the_book };
+        let by_spec = state_by_spec(expires_at, time);
+        let worst = state_by_spec(expires_at, mark).max(State::ReadOnly);
+        let expected = if suspect { by_spec.min(worst) } else { by_spec };
         let mut wrong = Vec::new();
         if member.entitlement.effective_time != time {
-            wrong.push(("L2", format!("goes by {} at {time}", member.entitlement.effective_time)));
+            wrong.push((
+                "L2",
+                format!("uses {} as its effective time instead of {time}", member.entitlement.effective_time),
+            ));
         }
         if state != expected {
             let invariant = if suspect { "L3" } else { "L1" };
@@ -86,7 +93,7 @@ impl World {
             && at_boot == boot
             && mark < before
         {
-            wrong.push(("L2", format!("moved its mark back from {before} to {mark}")));
+            wrong.push(("L2", format!("moved its high-water mark back from {before} to {mark}")));
         }
         for (invariant, what) in wrong {
             self.violate(invariant, format!("n{} {what}", n + 1));
@@ -94,7 +101,8 @@ impl World {
         self.check_allow_list(n);
     }
 
-    /// L4 and K1 after every pass: a license that runs captures what its services say; a suspended one nothing.
+    /// Checks L4 and K1 after a reconciler pass: a node captures what its services specify, or nothing if its license
+    /// is suspended.
     pub(in super::super) fn check_plan(&mut self, n: usize, compiled: &Compiled) {
         let node = &self.nodes[n];
         let Some(member) = node.member() else { return };
@@ -109,7 +117,7 @@ impl World {
             self.violate("L4", format!("n{} stops services that its license permits", n + 1));
         }
         if applied.as_ref() != Some(&compiled.ruleset) || tables != Some(compiled.ruleset.tables().to_vec()) {
-            self.violate("K1", format!("n{} applied another ruleset than it compiled", n + 1));
+            self.violate("K1", format!("n{} applied a different ruleset than it compiled", n + 1));
         }
     }
 }

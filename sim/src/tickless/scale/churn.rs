@@ -1,7 +1,7 @@
-//! N7 of simulation.md §7: a cluster of which a tenth of the members goes and as many come every minute.
+//! Measures N7 of simulation.md §7: a cluster in which a tenth of the members leave every minute, and as many join.
 //!
-//! Only the gossip machines are the product's. Joining and removal are a script that loads them, and prove nothing of
-//! `membership::Member`, whose vouchers are too many at this size ([`VOUCHED_BY`]).
+//! Only the gossip state machines are the product's. A script performs the joins and removals, so this proves nothing
+//! about `membership::Member`, which would write too many vouchers at this size (see [`VOUCHED_BY`]).
 
 use super::fleet::{Fleet, facts};
 use arctic_cluster::{
@@ -19,62 +19,65 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 pub const MEMBERS: usize = 300;
-/// Members that go in a minute, and as many that come: a tenth.
+/// The number of members that leave per minute, which is a tenth of the cluster. As many join.
 const CHANGES_EACH_MINUTE: u64 = 30;
-/// Nobody comes or goes before all have met.
+/// The time before the first member joins or leaves, during which all members exchange heartbeats.
 const SETTLED_AFTER: Duration = Duration::from_secs(60);
-/// Drivers commit and act on what machines say so much later at most.
+/// The longest delay before the script acts on an event from a state machine.
 const STEP: Duration = Duration::from_millis(100);
-/// Services made in a minute, and as many deleted.
+/// The number of services that are created per minute. As many are deleted.
 const SERVICES_EACH_MINUTE: u64 = 20;
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
-/// Who went is judged for so long after others should know; for ever, the share would fall by itself.
+/// How long the views of a departed member are checked, once the others should know of its departure. Without this
+/// limit, the share of wrong views would fall by itself over time.
 const JUDGED_FOR: Duration = Duration::from_secs(120);
-/// An operator finds a dead host and removes it.
+/// The time after which an operator notices a dead host and removes it.
 const FOUND_DEAD_AFTER: Duration = Duration::from_secs(60);
-/// A stopped agent comes back after so long, and up to as much more.
+/// The minimum downtime of a stopped agent. A random time of up to `STOPPED_UP_TO_MS` is added.
 const STOPPED_AT_LEAST_MS: u64 = 20_000;
 const STOPPED_UP_TO_MS: u64 = 80_000;
-/// Members that give their word about one peer. In production all that have met it do: n² records, too many to simulate
-/// for half an hour; who brought it in may go at once, so one is too few.
+/// The number of members that vouch for each peer. In production every member that has met the peer does, but n²
+/// records are too many to simulate for half an hour. One voucher is too few, because its issuer may leave at once.
 const VOUCHED_BY: usize = 3;
-/// Two calls there and one back.
+/// The messages of a handshake: two calls to the responder and one callback, each with a response.
 const HANDSHAKE_MESSAGES: u32 = 6;
-/// Seconds until a failed handshake is tried again (cluster.md §4).
+/// The backoff before each retry of a failed handshake, in seconds (cluster.md §4).
 const HANDSHAKE_PAUSES_S: [u64; 7] = [1, 2, 10, 20, 40, 80, 160];
 
-/// How a member goes, in turn: two in five come back, the others make room for a newcomer.
+/// How a member departs. The kinds take turns: two in five members come back, and the others are replaced by a new
+/// member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Going {
+enum Departure {
     Stops,
     Leaves,
     IsRemoved,
     Dies,
 }
 
-const GOINGS: [Going; 5] = [Going::Stops, Going::Leaves, Going::Stops, Going::IsRemoved, Going::Dies];
+const DEPARTURES: [Departure; 5] =
+    [Departure::Stops, Departure::Leaves, Departure::Stops, Departure::IsRemoved, Departure::Dies];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Up(Mono),
     Down(Mono),
-    /// For good. One that was removed may run until it hears of it.
+    /// The member has left permanently. A removed member may keep running until it learns of its removal.
     Gone(Mono),
 }
 
-/// What of a member is on disk besides records.
+/// The persistent state of a member, apart from its records.
 struct ScriptedPeer {
     state: State,
     starts: u64,
     trusted: BTreeMap<PeerId, PublicKey>,
-    /// Members that gave their word about it.
+    /// The number of members that have vouched for this member.
     vouched_by: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Due {
     Restart(usize),
-    /// An operator removes the dead one.
+    /// An operator removes the dead member with this index.
     Remove(usize),
     Handshake {
         from: usize,
@@ -83,7 +86,7 @@ enum Due {
     },
 }
 
-/// Views that were wrong when they should have been right, of all that were judged.
+/// How many views of one member by another were checked, and how many were wrong in each way.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Views {
     pub judged: u64,
@@ -102,14 +105,14 @@ impl Views {
 pub struct Churn {
     pub fleet: Fleet,
     members: Vec<ScriptedPeer>,
-    /// All that was ever written, oldest first.
+    /// Every version of every record that was written, oldest first.
     written: BTreeMap<RecordKey, Vec<Arc<Record>>>,
-    /// Live services and where they are from.
+    /// The live services, each as the index of its owner and its name.
     services: Vec<(usize, String)>,
     revocations: BTreeMap<PeerId, RecordKey>,
     due: BTreeMap<(Mono, u64), Due>,
     sequence: u64,
-    goings: usize,
+    departures: usize,
     named: u64,
     pub views: Views,
 }
@@ -119,7 +122,7 @@ impl Churn {
         let mut fleet = Fleet::new(MEMBERS, 8, 0, 0);
         fleet.loss_percent = loss_percent;
         fleet.sample = u64::MAX;
-        fleet.said = Some(Vec::new());
+        fleet.unhandled = Some(Vec::new());
         let trusted: BTreeMap<_, _> = fleet.ids.iter().zip(&fleet.keys).map(|(id, key)| (*id, key.public())).collect();
         let member = |_| ScriptedPeer {
             state: State::Up(Mono::default()),
@@ -135,7 +138,7 @@ impl Churn {
             revocations: BTreeMap::new(),
             due: BTreeMap::new(),
             sequence: 0,
-            goings: 0,
+            departures: 0,
             named: 0,
             views: Views::default(),
         };
@@ -143,24 +146,25 @@ impl Churn {
         churn
     }
 
-    /// Every member holds one service of each, and the words of some about each.
+    /// Starts the initial members. Each stores one service of every member, and `VOUCHED_BY` vouchers for every member.
     fn found(&mut self) {
-        for place in 0..MEMBERS {
-            drop(self.new_service(place));
-            for subject in (1..=VOUCHED_BY).map(|n| (place + n) % MEMBERS) {
-                drop(self.vouch(place, subject));
+        for index in 0..MEMBERS {
+            drop(self.new_service(index));
+            for subject in (1..=VOUCHED_BY).map(|n| (index + n) % MEMBERS) {
+                drop(self.vouch(index, subject));
             }
         }
         let records: Vec<_> = self.written.values().flatten().cloned().collect();
-        for place in 0..MEMBERS {
-            let rng = Rng::from_seed(std::array::from_fn(|i| (place >> (8 * (i % 2))) as u8));
-            let (id, key) = (self.fleet.ids[place], self.fleet.keys[place].clone());
-            let machine = self.machine(place, id, &key, records.clone(), rng);
+        for index in 0..MEMBERS {
+            let rng = Rng::from_seed(std::array::from_fn(|i| (index >> (8 * (i % 2))) as u8));
+            let (id, key) = (self.fleet.ids[index], self.fleet.keys[index].clone());
+            let machine = self.machine(index, id, &key, records.clone(), rng);
             self.fleet.start(id, key, machine);
         }
     }
 
-    /// Lives for `span`, or until `more` says that the time of the wall is used up; gives how long members came and went.
+    /// Runs with churn for `span` of simulated time, or until `more` returns false because the real-time limit is
+    /// reached. Returns how long the churn lasted.
     pub fn live(&mut self, span: Duration, more: &dyn Fn() -> bool) -> Duration {
         let began = Mono::default() + SETTLED_AFTER;
         let each = |per_minute: u64| Duration::from_millis(60_000 / per_minute);
@@ -175,8 +179,8 @@ impl Churn {
             }
             if now >= service_at {
                 service_at = service_at + each(SERVICES_EACH_MINUTE);
-                let place = self.some_member();
-                self.make_service(place);
+                let index = self.some_member();
+                self.make_service(index);
                 self.delete_service();
             }
             if now >= sample_at {
@@ -187,15 +191,15 @@ impl Churn {
         self.fleet.now.saturating_since(began)
     }
 
-    fn is_up(&self, place: usize) -> bool {
-        matches!(self.members[place].state, State::Up(_))
+    fn is_up(&self, index: usize) -> bool {
+        matches!(self.members[index].state, State::Up(_))
     }
 
     fn some_member(&mut self) -> usize {
         loop {
-            let place = self.fleet.below(self.members.len());
-            if self.is_up(place) {
-                return place;
+            let index = self.fleet.below(self.members.len());
+            if self.is_up(index) {
+                return index;
             }
         }
     }
@@ -205,35 +209,35 @@ impl Churn {
         self.due.insert((self.fleet.now + wait, self.sequence), due);
     }
 
-    /// One goes, and one comes: at once where it is another one.
+    /// Makes one member depart. A replacement joins immediately, unless the member has only stopped and will restart.
     fn change(&mut self) {
-        let going = GOINGS[self.goings % GOINGS.len()];
-        self.goings += 1;
-        let (place, now) = (self.some_member(), self.fleet.now);
-        match going {
-            Going::Stops => {
+        let departure = DEPARTURES[self.departures % DEPARTURES.len()];
+        self.departures += 1;
+        let (index, now) = (self.some_member(), self.fleet.now);
+        match departure {
+            Departure::Stops => {
                 let more = self.fleet.below(STOPPED_UP_TO_MS as usize) as u64;
-                self.stop(place, State::Down(now));
-                self.plan(Duration::from_millis(STOPPED_AT_LEAST_MS + more), Due::Restart(place));
+                self.stop(index, State::Down(now));
+                self.plan(Duration::from_millis(STOPPED_AT_LEAST_MS + more), Due::Restart(index));
             }
-            Going::Dies => {
-                self.stop(place, State::Down(now));
-                self.plan(FOUND_DEAD_AFTER, Due::Remove(place));
+            Departure::Dies => {
+                self.stop(index, State::Down(now));
+                self.plan(FOUND_DEAD_AFTER, Due::Remove(index));
             }
-            Going::IsRemoved => self.remove(place),
-            Going::Leaves => self.leave(place),
+            Departure::IsRemoved => self.remove(index),
+            Departure::Leaves => self.leave(index),
         }
-        if going != Going::Stops {
-            self.come();
+        if departure != Departure::Stops {
+            self.add_member();
         }
     }
 
-    fn stop(&mut self, place: usize, state: State) {
-        self.members[place].state = state;
-        self.fleet.dead.insert(place);
+    fn stop(&mut self, index: usize, state: State) {
+        self.members[index].state = state;
+        self.fleet.dead.insert(index);
     }
 
-    /// `peers delete` at some member.
+    /// Removes a member, as `peers delete` on a random other member would.
     fn remove(&mut self, subject: usize) {
         let by = loop {
             let by = self.some_member();
@@ -245,22 +249,22 @@ impl Churn {
         self.members[subject].state = State::Gone(self.fleet.now);
         let id = self.fleet.ids[subject];
         self.members[by].trusted.remove(&id);
-        self.fleet.tell(by, &[revocation]);
+        self.fleet.apply_local(by, &[revocation]);
     }
 
-    /// `peers remove-self`: the last word goes to all that can be reached.
-    fn leave(&mut self, place: usize) {
-        let revocation = Arc::new(self.revoke(place, place, RevocationReason::Deactivated));
-        let others = self.members[place].trusted.keys().filter(|id| **id != self.fleet.ids[place]);
-        let others: Vec<usize> = others.filter_map(|id| self.fleet.place(*id)).collect();
+    /// Makes a member leave as `peers remove-self` does, by pushing its revocation to all reachable peers.
+    fn leave(&mut self, index: usize) {
+        let revocation = Arc::new(self.revoke(index, index, RevocationReason::Deactivated));
+        let others = self.members[index].trusted.keys().filter(|id| **id != self.fleet.ids[index]);
+        let others: Vec<usize> = others.filter_map(|id| self.fleet.index(*id)).collect();
         let hops = if others.len() > PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
-        let digests = self.fleet.machines[place].digests();
+        let digests = self.fleet.machines[index].digests();
         for other in others {
             let records = Records::shared(vec![revocation.clone()]);
             let push = PushRequest { instance: String::new(), records, hops, digests };
-            self.fleet.post(place, other as u32, Request::Push(push));
+            self.fleet.post(index, other as u32, Request::Push(push));
         }
-        self.stop(place, State::Gone(self.fleet.now));
+        self.stop(index, State::Gone(self.fleet.now));
     }
 
     fn revoke(&mut self, by: usize, subject: usize, reason: RevocationReason) -> Record {
@@ -277,8 +281,8 @@ impl Churn {
         revocation
     }
 
-    /// A newcomer that an operator adds at some member.
-    fn come(&mut self) {
+    /// Creates a new host, which an operator adds on a random member.
+    fn add_member(&mut self) {
         let seed = self.members.len() as u64;
         let mut rng = Rng::from_seed(std::array::from_fn(|i| seed.to_be_bytes()[i % 8] ^ i as u8));
         let id = PeerId::mint(UnixTime::from_secs(1_700_100_000 + seed), &mut rng);
@@ -288,45 +292,45 @@ impl Churn {
         let now = self.fleet.now;
         self.members.push(ScriptedPeer { state: State::Up(now), starts: 1, trusted, vouched_by: 0 });
         let machine = self.machine(self.members.len() - 1, id, &key, Vec::new(), rng);
-        let place = self.fleet.start(id, key, machine);
-        self.make_service(place);
-        self.plan(STEP, Due::Handshake { from: host, to: place, failed: 0 });
+        let index = self.fleet.start(id, key, machine);
+        self.make_service(index);
+        self.plan(STEP, Due::Handshake { from: host, to: index, failed: 0 });
     }
 
-    fn machine(&self, place: usize, id: PeerId, key: &SigningKey, held: Vec<Arc<Record>>, mut rng: Rng) -> Gossip {
-        let member = &self.members[place];
+    fn machine(&self, index: usize, id: PeerId, key: &SigningKey, held: Vec<Arc<Record>>, mut rng: Rng) -> Gossip {
+        let member = &self.members[index];
         let instance = format!("{:016x}", rng.u128() >> 64);
         let facts = Facts { instance, starts: member.starts, ..facts() };
         let local = Local { peer_id: id, public_key: key.public() };
         Gossip::new(local, facts, held, &member.trusted, rng, self.fleet.now)
     }
 
-    /// The agent of a stopped member starts again, with what it held.
-    fn restart(&mut self, place: usize) {
+    /// Restarts the agent of a stopped member with the records that it had stored.
+    fn restart(&mut self, index: usize) {
         let now = self.fleet.now;
-        let member = &mut self.members[place];
+        let member = &mut self.members[index];
         if member.state == State::Up(now) || matches!(member.state, State::Gone(_)) {
             return;
         }
         member.state = State::Up(now);
         member.starts += 1;
-        let (id, key) = (self.fleet.ids[place], self.fleet.keys[place].clone());
-        let before = &self.fleet.machines[place];
+        let (id, key) = (self.fleet.ids[index], self.fleet.keys[index].clone());
+        let before = &self.fleet.machines[index];
         let held_of = |(key, versions): (&RecordKey, &Vec<Arc<Record>>)| {
             let version = before.record(key)?.version;
             versions.iter().rev().find(|record| record.version == version).cloned()
         };
         let held = self.written.iter().filter_map(held_of).collect();
-        let seed = (place as u64) << 32 | self.members[place].starts;
+        let seed = (index as u64) << 32 | self.members[index].starts;
         let rng = Rng::from_seed(std::array::from_fn(|i| seed.to_be_bytes()[i % 8] ^ i as u8));
-        let machine = self.machine(place, id, &key, held, rng);
+        let machine = self.machine(index, id, &key, held, rng);
         self.fleet.start(id, key, machine);
     }
 
-    /// Signs the next record of a key; a tombstone without a body.
-    fn sign(&mut self, place: usize, record_kind: &str, id: &str, body: Option<Value>) -> Record {
+    /// Signs the next version of a record, or a tombstone if `body` is `None`.
+    fn sign(&mut self, index: usize, record_kind: &str, id: &str, body: Option<Value>) -> Record {
         let version = self.fleet.next_version();
-        let (key, owner) = (&self.fleet.keys[place], self.fleet.ids[place]);
+        let (key, owner) = (&self.fleet.keys[index], self.fleet.ids[index]);
         let signed = match body {
             Some(body) => Record::sign(key, owner, record_kind, id, version, body),
             None => {
@@ -339,87 +343,89 @@ impl Churn {
         record
     }
 
-    fn new_service(&mut self, place: usize) -> Record {
+    fn new_service(&mut self, index: usize) -> Record {
         self.named += 1;
         let name = format!("svc-{}", self.named);
-        let record = self.sign(place, kind::SERVICE, &name, Some(json!({"dest": "192.0.2.0/24", "n": self.named})));
-        self.services.push((place, name));
+        let record = self.sign(index, kind::SERVICE, &name, Some(json!({"dest": "192.0.2.0/24", "n": self.named})));
+        self.services.push((index, name));
         record
     }
 
-    fn make_service(&mut self, place: usize) {
-        let record = self.new_service(place);
-        self.fleet.tell(place, &[record]);
+    fn make_service(&mut self, index: usize) {
+        let record = self.new_service(index);
+        self.fleet.apply_local(index, &[record]);
     }
 
     fn delete_service(&mut self) {
         for _ in 0..self.services.len() {
-            let (place, name) = self.services.swap_remove(self.fleet.below(self.services.len()));
-            match self.members[place].state {
+            let (index, name) = self.services.swap_remove(self.fleet.below(self.services.len()));
+            match self.members[index].state {
                 State::Up(_) => {
-                    let tombstone = self.sign(place, kind::SERVICE, &name, None);
-                    return self.fleet.tell(place, &[tombstone]);
+                    let tombstone = self.sign(index, kind::SERVICE, &name, None);
+                    return self.fleet.apply_local(index, &[tombstone]);
                 }
-                State::Down(_) => self.services.push((place, name)),
+                State::Down(_) => self.services.push((index, name)),
                 State::Gone(_) => {}
             }
         }
     }
 
-    /// What drivers do: about what machines said, refused calls, and what is due.
+    /// Does the work of the real drivers: handles rejected calls, the events of the state machines, and the scheduled
+    /// actions.
     fn act(&mut self) {
         for (caller, called) in std::mem::take(&mut self.fleet.refused) {
-            self.tell_grounds(caller, called);
+            self.send_revocation(caller, called);
         }
         loop {
-            let said = self.fleet.said.as_mut().map(std::mem::take).unwrap_or_default();
-            if said.is_empty() {
+            let unhandled = self.fleet.unhandled.as_mut().map(std::mem::take).unwrap_or_default();
+            if unhandled.is_empty() {
                 break;
             }
-            for (place, event) in said {
-                self.take(place, event);
+            for (index, event) in unhandled {
+                self.take(index, event);
             }
         }
         while let Some(entry) = self.due.first_entry().filter(|entry| entry.key().0 <= self.fleet.now) {
             match entry.remove() {
-                Due::Restart(place) => self.restart(place),
-                Due::Remove(place) => self.remove(place),
+                Due::Restart(index) => self.restart(index),
+                Due::Remove(index) => self.remove(index),
                 Due::Handshake { from, to, failed } => self.shake_hands(from, to, failed),
             }
         }
         self.fleet.blamed.clear();
     }
 
-    fn take(&mut self, place: usize, event: Event) {
-        if self.fleet.dead.contains(&place) {
+    fn take(&mut self, index: usize, event: Event) {
+        if self.fleet.dead.contains(&index) {
             return;
         }
         match event {
             Event::Vouched(voucher) => {
                 let wait = Duration::from_millis(50 + self.fleet.below(200) as u64);
-                if let Some(to) = self.fleet.place(voucher.subject_peer_id) {
-                    self.plan(wait, Due::Handshake { from: place, to, failed: 0 });
+                if let Some(to) = self.fleet.index(voucher.subject_peer_id) {
+                    self.plan(wait, Due::Handshake { from: index, to, failed: 0 });
                 }
             }
-            Event::Revoked { peer, .. } if peer == self.fleet.ids[place] => {
-                self.members[place].trusted.clear();
-                self.stop(place, State::Gone(self.fleet.now));
+            Event::Revoked { peer, .. } if peer == self.fleet.ids[index] => {
+                self.members[index].trusted.clear();
+                self.stop(index, State::Gone(self.fleet.now));
             }
             Event::Revoked { peer, .. } => {
-                self.members[place].trusted.remove(&peer);
+                self.members[index].trusted.remove(&peer);
             }
             _ => {}
         }
     }
 
-    /// A removed peer that calls is told the revocation, and takes it if it trusts its issuer.
-    fn tell_grounds(&mut self, caller: usize, called: usize) {
+    /// Gives a removed peer the revocation for which its call was rejected. The peer accepts it only if it trusts the
+    /// issuer.
+    fn send_revocation(&mut self, caller: usize, called: usize) {
         let Some(key) = self.revocations.get(&self.fleet.ids[caller]) else { return };
         let is_trusted = self.members[caller].trusted.contains_key(&key.owner);
         if let Some(record) = self.fleet.machines[called].record(key).filter(|_| is_trusted).cloned()
             && !self.fleet.dead.contains(&caller)
         {
-            self.fleet.tell(caller, &[record]);
+            self.fleet.apply_local(caller, &[record]);
         }
     }
 
@@ -441,21 +447,21 @@ impl Churn {
             }
             return;
         }
-        for (place, other) in [(from, to), (to, from)] {
+        for (index, other) in [(from, to), (to, from)] {
             let (id, key) = (self.fleet.ids[other], self.fleet.keys[other].public());
-            self.members[place].trusted.insert(id, key);
-            let trusted = std::mem::take(&mut self.members[place].trusted);
-            self.fleet.trust(place, &trusted);
-            self.members[place].trusted = trusted;
+            self.members[index].trusted.insert(id, key);
+            let trusted = std::mem::take(&mut self.members[index].trusted);
+            self.fleet.trust(index, &trusted);
+            self.members[index].trusted = trusted;
             if self.members[other].vouched_by < VOUCHED_BY {
                 self.members[other].vouched_by += 1;
-                let record = self.vouch(place, other);
-                self.fleet.tell(place, &[record]);
+                let record = self.vouch(index, other);
+                self.fleet.apply_local(index, &[record]);
             }
         }
     }
 
-    /// The voucher of one for another.
+    /// Signs a voucher of `issuer` for `subject`.
     fn vouch(&mut self, issuer: usize, subject: usize) -> Record {
         let issued_at = UnixTime::from_secs(1_790_000_000);
         let mut voucher = Voucher {
@@ -472,15 +478,16 @@ impl Churn {
         self.sign(issuer, kind::VOUCHER, &voucher.subject_peer_id.to_string(), Some(json!(voucher)))
     }
 
-    /// Looks at what every member that is up says of every other one, as far as both have been what they are for so long
-    /// that it should know: the silence limit after a start or a removal, and the expected rumour delay (a third of that
-    /// limit) longer after a death. A view is wrong where one that is up is not healthy or not known, and where one that
-    /// is down or gone is healthy.
+    /// Checks each running member's view of every other member. A view is wrong if a running member is unknown or not
+    /// healthy, or if a stopped or departed member is healthy.
+    ///
+    /// A view counts only after a change has had time to spread. That time is the silence limit after a start. After a
+    /// stop or departure it is a third longer, which is the expected gossip delay.
     fn judge(&mut self) {
         let now = self.fleet.now;
         let since = |at: Mono| now.saturating_since(at);
         let mut views = self.views;
-        for by in (0..self.members.len()).filter(|place| self.is_up(*place)) {
+        for by in (0..self.members.len()).filter(|index| self.is_up(*index)) {
             let machine = &self.fleet.machines[by];
             let known_after = machine.silence_limit();
             let dead_after = known_after + known_after / 3;

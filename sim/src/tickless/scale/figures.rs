@@ -1,4 +1,4 @@
-//! N1-N8 of simulation.md §7, each step within its own time of the wall.
+//! Measures N1-N8 of simulation.md §7. Each measurement has its own real-time limit.
 
 use super::{
     churn::{Churn, MEMBERS},
@@ -10,17 +10,17 @@ use arctic_core::model::{Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime};
 use std::{collections::BTreeMap, time::Duration};
 
 const KIB: u64 = 1024;
-/// How the text of a figure without a goal begins.
+/// The prefix of the goal text for a measurement that has no goal.
 const NO_GOAL: &str = "none";
 const PAGE_BYTES: u64 = 4096;
 
-/// Resident bytes of this process.
+/// Returns the resident memory of this process in bytes.
 pub fn resident() -> u64 {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     text.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * PAGE_BYTES
 }
 
-/// Processor time that this process has used: what others on the host do does not count.
+/// Returns the CPU time that this process has used, which other load on the host does not affect.
 pub fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split_whitespace().next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
@@ -59,7 +59,8 @@ struct Size {
     nodes: usize,
     changes: usize,
     rounds_goal: f64,
-    /// Seconds of the wall for the first rounds, for the changes, and for each half of the split.
+    /// The real-time limits in seconds for the idle phase, for the changes, and for each of the two phases of the
+    /// partition.
     caps: [u64; 3],
 }
 
@@ -68,17 +69,17 @@ const SIZES: [Size; 3] = [
     Size { nodes: 1_000, changes: 40, rounds_goal: 3.0, caps: [25, 25, 15] },
     Size { nodes: 10_000, changes: 5, rounds_goal: 4.0, caps: [30, 150, 30] },
 ];
-/// Of the wall, for half an hour of members that come and go.
+/// The real-time limit in seconds for simulating half an hour of churn.
 const CHURN_SECONDS: u64 = 600;
-/// Links of 64 bytes, and as much again for what was heard and what is on its way.
+/// The estimated memory per pair of peers: 64 bytes for the link, plus liveness data and messages in flight.
 const BYTES_PER_LINK: u64 = 96;
 
 pub fn print(whole: bool) {
     println!(
-        "scale: gossip machines that trust each other from the start (no handshakes, no store) on one lean queue; \
-         stub signatures, loss 10 % each way, one thread"
+        "scale: gossip state machines that trust each other from the start (no handshakes, no store); stub \
+             signatures, 10 % loss in each direction, one thread"
     );
-    // First: later the process has memory to spare, and nothing is seen of what this takes.
+    // Memory is measured first. Later the allocator has spare memory, so the resident size would not grow.
     print_memory();
     print_exchange();
     print_join();
@@ -102,13 +103,13 @@ fn print_size(size: &Size) {
     let Size { nodes, changes, rounds_goal, caps: [idle_cap, changes_cap, split_cap] } = *size;
     let need = (nodes as u64).pow(2) * BYTES_PER_LINK;
     if need > available_bytes() {
-        let why = format!("takes {} MiB, {} are free", need / KIB / KIB, available_bytes() / KIB / KIB);
+        let why = format!("needs {} MiB, but only {} are free", need / KIB / KIB, available_bytes() / KIB / KIB);
         return line("N1", &format!("{nodes} nodes"), &why, "", None);
     }
     let mut fleet = Fleet::new(nodes, 1, 0, 0);
     fleet.loss_percent = 10;
     let (cpu_from, more) = (cpu(), until(idle_cap));
-    // The first round is not the steady state.
+    // The first heartbeat round is not the steady state.
     fleet.run(Mono::from_ms(12_000), &more, |_| false);
     let (from, bytes) = (fleet.now, fleet.bytes);
     fleet.run(from + Duration::from_secs(20), &more, |_| false);
@@ -117,13 +118,13 @@ fn print_size(size: &Size) {
     let speed = fleet.now.since_start().as_secs_f64() / (cpu() - cpu_from).as_secs_f64();
     line(
         "-",
-        &format!("{nodes} nodes idle: bytes sent a node and second"),
+        &format!("{nodes} nodes idle: bytes sent per node and second"),
         &format!("{rate:.0} B over {span:.1} sim-s"),
         "none set",
         (span >= 1.0).then_some(true),
     );
     let took = spread(&mut fleet, "one", changes, changes_cap);
-    let what = format!("{nodes} nodes: one change everywhere");
+    let what = format!("{nodes} nodes: a change reaches all nodes");
     let goal = format!("p99 <= {rounds_goal} rounds");
     let (half, most) = (at(&took, 50), at(&took, 99));
     let text = format!(
@@ -138,19 +139,19 @@ fn print_size(size: &Size) {
     line(
         "-",
         &format!("{nodes} nodes: memory of the process, speed"),
-        &format!("{held} MiB, {speed:.2} sim-s a CPU-s"),
+        &format!("{held} MiB, {speed:.2} sim-s per CPU-s"),
         "<= 8192 MiB",
         Some(held <= 8192),
     );
 }
 
-/// Writes `changes` services at random places 0.2 s apart; how long each took to be everywhere, sorted.
+/// Writes `changes` services on random nodes, 0.2 s apart. Returns the sorted times that they took to reach all nodes.
 fn spread(fleet: &mut Fleet, prefix: &str, changes: usize, seconds: u64) -> Vec<Duration> {
     let more = until(seconds);
     let mut written = Vec::new();
     for n in 0..changes {
-        let (place, name) = (fleet.below(fleet.ids.len()), format!("{prefix}-{n}"));
-        fleet.write_followed(place, &name);
+        let (index, name) = (fleet.below(fleet.ids.len()), format!("{prefix}-{n}"));
+        fleet.write_followed(index, &name);
         written.push((name, fleet.now));
         fleet.run(fleet.now + Duration::from_millis(200), &more, |_| false);
     }
@@ -167,7 +168,8 @@ fn spread(fleet: &mut Fleet, prefix: &str, changes: usize, seconds: u64) -> Vec<
     took
 }
 
-/// A split of a minute, or of what the time of the wall allows; one change in each half during it.
+/// Partitions the cluster for a minute, or less if the real-time limit is reached, and writes one change in each half.
+/// Prints how long the cluster takes to heal.
 fn print_split(fleet: &mut Fleet, nodes: usize, seconds: u64) {
     fleet.split_at = Some(nodes / 2);
     fleet.write_followed(0, "low");
@@ -181,8 +183,11 @@ fn print_split(fleet: &mut Fleet, nodes: usize, seconds: u64) {
     let done = fleet.run(healed + Duration::from_secs(120), &until(seconds), is_whole);
     let took = fleet.now - healed;
     let what = format!("{nodes} nodes: a 50/50 split heals");
-    let text =
-        if done { format!("{took:.1?} after {lasted:.0?}") } else { format!("not after {took:.1?} (time used up)") };
+    let text = if done {
+        format!("{took:.1?} after {lasted:.0?}")
+    } else {
+        format!("not after {took:.1?} (time limit reached)")
+    };
     line(
         "N2",
         &what,
@@ -198,20 +203,21 @@ fn print_exchange() {
         fleet.run(Mono::from_ms(40_000), &until(10), |_| false);
         let bytes = fleet.exchange_bytes();
         let what = format!("in-sync exchange, 2 peers, {records} records");
-        let text = bytes.map_or("no answer".into(), |b| format!("{b} B both ways, 492 of them headers"));
+        let text = bytes.map_or("no response".into(), |b| format!("{b} B in total, including 492 B of headers"));
         line("N3", &what, &text, "<= 1600 B", bytes.map(|b| b <= 1600));
     }
     let mut fleet = Fleet::new(120, 2, 0, 0);
     fleet.run(Mono::from_ms(40_000), &until(10), |_| false);
-    let text = fleet.exchange_bytes().map_or("no answer".into(), |b| format!("{b} B both ways, 492 of them headers"));
-    line("N3", "the same, 120 peers: with signs of life", &text, "none set above 50 peers", Some(true));
+    let text =
+        fleet.exchange_bytes().map_or("no response".into(), |b| format!("{b} B in total, including 492 B of headers"));
+    line("N3", "in-sync exchange, 120 peers, with liveness", &text, "none set above 50 peers", Some(true));
     let mut fleet = Fleet::new(2, 2, 10_000, 2);
     fleet.sample = 1;
     fleet.run(Mono::from_ms(40_000), &until(10), |_| false);
     let in_sync = fleet.exchange_bytes().unwrap_or(0);
     fleet.split_at = Some(1);
     fleet.write_followed(0, "one");
-    // Until its pushes have been given up.
+    // Wait until the writer has given up pushing the change.
     fleet.run(fleet.now + Duration::from_secs(20), &until(10), |_| false);
     fleet.split_at = None;
     let before = fleet.bytes;
@@ -273,7 +279,7 @@ fn print_blame(loss_percent: u64, allowed: usize, whole: bool) {
     let text = format!("p50 {:.1?} p99 {:.1?}, {} of {expected} views", at(&took, 50), at(&took, 99), took.len());
     line(
         "N5",
-        &format!("100 peers, {loss_percent} % loss: a death is known"),
+        &format!("100 peers, {loss_percent} % loss: failure detection"),
         &text,
         "p99 <= 45 s",
         (took.len() == expected).then(|| at(&took, 99) <= Duration::from_secs(45)),
@@ -327,7 +333,7 @@ fn print_flood() {
     );
     line(
         "N8",
-        "CPU of another member (all it does, stub crypto)",
+        "CPU of another member (total, stub crypto)",
         &format!("{share:.1} % of a core"),
         "<= 5 %",
         Some(share <= 5.0),
@@ -343,7 +349,7 @@ fn print_churn(whole: bool) {
     let text = format!("{:.2} % of {:.1} M in {minutes:.0} min", views.wrong_percent(), views.judged as f64 / 1e6);
     line(
         "N7",
-        &format!("{MEMBERS} peers, 10 %/min come and go: wrong views"),
+        &format!("{MEMBERS} peers, 10 %/min churn: wrong views"),
         &text,
         "< 1 %",
         is_whole.then(|| views.wrong_percent() < 1.0),
@@ -365,7 +371,7 @@ fn print_memory() {
     line(
         "N6",
         "10,000 peers, 100,000 records",
-        &format!("{mib} MiB resident for the machine, {held} records"),
+        &format!("{mib} MiB resident for gossip, {held} records"),
         "<= 400 MiB",
         Some(mib <= 400 && held == 100_000),
     );

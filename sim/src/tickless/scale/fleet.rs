@@ -1,5 +1,5 @@
-//! Gossip machines alone on a lean event queue: no store, no handshakes, messages handed over as they are. For figures of
-//! clusters that are too large for [`World`](super::super::World).
+//! Runs only the gossip state machines on a minimal event queue, without stores, handshakes or message encoding. This
+//! measures clusters that are too large for [`World`](super::super::World).
 
 use arctic_cluster::gossip::{CallFailed, Event, Facts, Gossip, Local, Reject, Transmit};
 use arctic_core::{
@@ -19,42 +19,44 @@ use std::{
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const LATENCY_MAX_MS: u64 = 50;
-/// Counted by hand: request line, host, type, length and the four headers of a signed request; status line, type,
-/// length, date and request id of an answer.
+/// The size of a request's HTTP head: the request line, host, content type, length and the four signature headers. The
+/// size of a response's head, below, counts the status line, content type, length, date and request id.
 const REQUEST_HEAD_BYTES: u64 = 342;
-const ANSWER_HEAD_BYTES: u64 = 150;
-/// Events between two looks at the clock of the wall.
-const LOOK_EVERY: u64 = 4096;
+const RESPONSE_HEAD_BYTES: u64 = 150;
+/// The number of events between two checks of the real-time limit.
+const CLOCK_CHECK_EVERY: u64 = 4096;
 
 enum Arrival {
     Request { from: u32, to: u32, request: Box<Request> },
-    Answer { from: u32, to: u32, answer: Result<Box<Reply>, CallFailed> },
+    Response { from: u32, to: u32, response: Result<Box<Reply>, CallFailed> },
 }
 
 pub struct Fleet {
     pub ids: Vec<PeerId>,
-    places: BTreeMap<PeerId, u32>,
+    indices: BTreeMap<PeerId, u32>,
     pub keys: Vec<SigningKey>,
     pub machines: Vec<Gossip>,
     pub now: Mono,
     pub loss_percent: u64,
-    /// Neither called nor awake.
+    /// The nodes that are down. They receive no requests and their timers do not fire.
     pub dead: BTreeSet<usize>,
-    /// Peers are split into those below and those above.
+    /// If set, a partition separates the nodes below this index from the rest.
     pub split_at: Option<usize>,
-    /// (observer, subject, when) of each peer that was found unhealthy.
+    /// The observer, the subject and the time of each event that reported a peer as unhealthy.
     pub blamed: Vec<(usize, PeerId, Mono)>,
-    /// Of each written service: who holds it, and since when the last of them does.
+    /// For each tracked service, the number of nodes that store it and the time at which the last of them received it.
     pub reached: BTreeMap<String, (usize, Mono)>,
-    /// One message in so many is encoded to count its bytes.
+    /// One message in this many is encoded to count its bytes.
     pub sample: u64,
-    /// Bytes with headers, as far as the samples tell.
+    /// The bytes sent, including headers, as estimated from the sampled messages.
     pub bytes: u64,
     pub messages: u64,
     pub steps: u64,
-    /// What machines said that nothing here follows, for who drives members that come and go; none is kept otherwise.
-    pub said: Option<Vec<(usize, Event)>>,
-    /// (caller, called) of calls that were refused for want of trust, where they are kept.
+    /// The state machines' events that the fleet does not handle itself. They are collected only if this is `Some`, as
+    /// the churn script needs.
+    pub unhandled: Option<Vec<(usize, Event)>>,
+    /// The caller and the receiver of each call that was rejected as untrusted. They are collected only if `unhandled`
+    /// is `Some`.
     pub refused: Vec<(usize, usize)>,
     version: u64,
     timers: BinaryHeap<Reverse<(Mono, u32)>>,
@@ -78,7 +80,7 @@ pub fn facts() -> Facts {
     }
 }
 
-/// `count` services of `owner`.
+/// Returns `count` signed service records of `owner`.
 pub fn services(key: &SigningKey, owner: PeerId, count: u64) -> Vec<Arc<Record>> {
     let body = |n: u64| json!({"name": format!("svc-{n}"), "dest": "192.0.2.0/24", "port": n % 65_536});
     let record = |n: u64| Record::sign(key, owner, kind::SERVICE, &format!("old-{n}"), n + 1, body(n)).ok();
@@ -86,7 +88,8 @@ pub fn services(key: &SigningKey, owner: PeerId, count: u64) -> Vec<Arc<Record>>
 }
 
 impl Fleet {
-    /// All trust each other; the first `knowing` of them hold `records` services of the first.
+    /// Creates `size` nodes that all trust each other. The first `knowing` nodes store `records` services of the first
+    /// node.
     pub fn new(size: usize, seed: u8, records: u64, knowing: usize) -> Self {
         let mut rng = Rng::from_seed([seed; 32]);
         let ids: Vec<_> =
@@ -95,14 +98,14 @@ impl Fleet {
         let trusted: BTreeMap<PeerId, PublicKey> = ids.iter().zip(&keys).map(|(id, key)| (*id, key.public())).collect();
         let first = ids.first().zip(keys.first());
         let held = first.map(|(id, key)| services(key, *id, records)).unwrap_or_default();
-        let machine = |(place, id): (usize, &PeerId)| {
-            let local = Local { peer_id: *id, public_key: keys[place].public() };
-            let held = if place < knowing { held.as_slice() } else { &[] };
+        let machine = |(index, id): (usize, &PeerId)| {
+            let local = Local { peer_id: *id, public_key: keys[index].public() };
+            let held = if index < knowing { held.as_slice() } else { &[] };
             Gossip::new(local, facts(), held.iter().cloned(), &trusted, rng.fork(), Mono::default())
         };
         let machines = ids.iter().enumerate().map(machine).collect();
         let mut fleet = Self {
-            places: ids.iter().enumerate().map(|(place, id)| (*id, place as u32)).collect(),
+            indices: ids.iter().enumerate().map(|(index, id)| (*id, index as u32)).collect(),
             ids,
             keys,
             machines,
@@ -116,7 +119,7 @@ impl Fleet {
             bytes: 0,
             messages: 0,
             steps: 0,
-            said: None,
+            unhandled: None,
             refused: Vec::new(),
             version: records + 1,
             timers: BinaryHeap::new(),
@@ -127,85 +130,86 @@ impl Fleet {
             sequence: 0,
             rng,
         };
-        (0..size).for_each(|place| fleet.flush(place));
+        (0..size).for_each(|index| fleet.flush(index));
         fleet
     }
 
-    /// Writes services of these names at `place` and tells them to its machine at once.
-    pub fn write(&mut self, place: usize, names: &[String]) {
+    /// Writes services with these names on the node `index`, and passes them to its state machine in one batch.
+    pub fn write(&mut self, index: usize, names: &[String]) {
         let mut records = Vec::new();
         for name in names {
             let version = self.next_version();
             let body = json!({"at": version});
-            records.extend(Record::sign(&self.keys[place], self.ids[place], kind::SERVICE, name, version, body));
+            records.extend(Record::sign(&self.keys[index], self.ids[index], kind::SERVICE, name, version, body));
         }
-        self.tell(place, &records);
+        self.apply_local(index, &records);
     }
 
-    /// Above all that were ever given: nobody's counter falls.
+    /// Returns a version above every version assigned so far, so that no node's version counter ever falls.
     pub fn next_version(&mut self) -> u64 {
         self.version += 1;
         self.version
     }
 
-    /// Tells a machine of records that were committed at its place.
-    pub fn tell(&mut self, place: usize, records: &[Record]) {
-        self.machines[place].handle_local_change(records, self.now);
-        self.flush(place);
+    /// Passes locally committed records to the state machine of the node `index`.
+    pub fn apply_local(&mut self, index: usize, records: &[Record]) {
+        self.machines[index].handle_local_change(records, self.now);
+        self.flush(index);
     }
 
-    pub fn trust(&mut self, place: usize, trusted: &BTreeMap<PeerId, PublicKey>) {
-        self.machines[place].handle_trust(trusted, self.now);
-        self.flush(place);
+    pub fn trust(&mut self, index: usize, trusted: &BTreeMap<PeerId, PublicKey>) {
+        self.machines[index].handle_trust(trusted, self.now);
+        self.flush(index);
     }
 
-    /// Puts a machine at a new place, or at that of one that was dead.
+    /// Starts a state machine for a new node, or for a node that was down. Returns the node's index.
     pub fn start(&mut self, id: PeerId, key: SigningKey, machine: Gossip) -> usize {
-        let place = match self.places.get(&id) {
-            Some(place) => *place as usize,
+        let index = match self.indices.get(&id) {
+            Some(index) => *index as usize,
             None => {
-                self.places.insert(id, self.ids.len() as u32);
+                self.indices.insert(id, self.ids.len() as u32);
                 self.ids.push(id);
                 self.keys.push(key);
                 self.queued.push(None);
                 self.ids.len() - 1
             }
         };
-        if place == self.machines.len() {
+        if index == self.machines.len() {
             self.machines.push(machine);
         } else {
-            self.machines[place] = machine;
+            self.machines[index] = machine;
         }
-        self.dead.remove(&place);
-        self.flush(place);
-        place
+        self.dead.remove(&index);
+        self.flush(index);
+        index
     }
 
-    pub fn place(&self, id: PeerId) -> Option<usize> {
-        self.places.get(&id).map(|place| *place as usize)
+    pub fn index(&self, id: PeerId) -> Option<usize> {
+        self.indices.get(&id).map(|index| *index as usize)
     }
 
-    /// Writes one service whose spread is followed.
-    pub fn write_followed(&mut self, place: usize, name: &str) {
+    /// Writes one service, and tracks its spread in `reached`.
+    pub fn write_followed(&mut self, index: usize, name: &str) {
         self.reached.insert(name.to_owned(), (1, self.now));
-        self.write(place, &[name.to_owned()]);
+        self.write(index, &[name.to_owned()]);
     }
 
-    /// Runs until `done`, `end`, or until `more` says that the time of the wall is used up; says whether `done` came.
+    /// Runs until `done` holds, until the time `end`, or until `more` returns false because the real-time limit is
+    /// reached. Returns whether `done` holds.
     pub fn run(&mut self, end: Mono, more: &dyn Fn() -> bool, done: impl Fn(&Self) -> bool) -> bool {
-        let mut look_at = self.now;
+        let mut check_at = self.now;
         loop {
             let timer = self.timers.peek().map(|Reverse(next)| *next);
             let arrival = self.times.peek().map(|Reverse(next)| *next);
             let next = [timer.map(|t| t.0), arrival.map(|a| a.0)].into_iter().flatten().min();
             let next = next.unwrap_or(end);
-            if next >= look_at {
-                look_at = next + Duration::from_millis(100);
+            if next >= check_at {
+                check_at = next + Duration::from_millis(100);
                 if done(self) {
                     return true;
                 }
             }
-            if next >= end || (self.steps.is_multiple_of(LOOK_EVERY) && !more()) {
+            if next >= end || (self.steps.is_multiple_of(CLOCK_CHECK_EVERY) && !more()) {
                 self.now = self.now.max(next.min(end));
                 return done(self);
             }
@@ -221,14 +225,14 @@ impl Fleet {
                 }
                 None => {
                     self.timers.pop();
-                    let Some((at, place)) = timer else { continue };
-                    if self.queued[place as usize] == Some(at) {
-                        self.queued[place as usize] = None;
-                        if self.dead.contains(&(place as usize)) {
+                    let Some((at, index)) = timer else { continue };
+                    if self.queued[index as usize] == Some(at) {
+                        self.queued[index as usize] = None;
+                        if self.dead.contains(&(index as usize)) {
                             continue;
                         }
-                        self.machines[place as usize].handle_timeout(self.now);
-                        self.flush(place as usize);
+                        self.machines[index as usize].handle_timeout(self.now);
+                        self.flush(index as usize);
                     }
                 }
             }
@@ -238,29 +242,29 @@ impl Fleet {
     fn deliver(&mut self, arrival: Arrival) {
         match arrival {
             Arrival::Request { from, to, request } if self.dead.contains(&(to as usize)) => {
-                let answer = Err(CallFailed { op: request.op() });
-                self.schedule(CALL_TIMEOUT, Arrival::Answer { from: to, to: from, answer });
+                let response = Err(CallFailed { op: request.op() });
+                self.schedule(CALL_TIMEOUT, Arrival::Response { from: to, to: from, response });
             }
-            // It died before the answer came.
-            Arrival::Answer { to, .. } if self.dead.contains(&(to as usize)) => {}
+            // The caller went down before the response arrived.
+            Arrival::Response { to, .. } if self.dead.contains(&(to as usize)) => {}
             Arrival::Request { from, to, request } => {
                 let op = request.op();
                 let reply = self.machines[to as usize].handle_request(self.ids[from as usize], &request, self.now);
-                if self.said.is_some() && matches!(reply, Err(Reject::NotTrusted)) {
+                if self.unhandled.is_some() && matches!(reply, Err(Reject::NotTrusted)) {
                     self.refused.push((from as usize, to as usize));
                 }
                 self.flush(to as usize);
-                self.count(ANSWER_HEAD_BYTES, || reply.as_ref().map_or(64, |reply| reply.encode().len()));
-                let (delay, answer) = if self.is_lost(to, from) {
+                self.count(RESPONSE_HEAD_BYTES, || reply.as_ref().map_or(64, |reply| reply.encode().len()));
+                let (delay, response) = if self.is_lost(to, from) {
                     (CALL_TIMEOUT, Err(CallFailed { op }))
                 } else {
                     (self.delay(), reply.map(Box::new).map_err(|_| CallFailed { op }))
                 };
-                self.schedule(delay, Arrival::Answer { from: to, to: from, answer });
+                self.schedule(delay, Arrival::Response { from: to, to: from, response });
             }
-            Arrival::Answer { from, to, answer } => {
-                let reply = answer.as_deref().map_err(|failed| *failed);
-                // An answer that the machine no longer waits for changes nothing.
+            Arrival::Response { from, to, response } => {
+                let reply = response.as_deref().map_err(|failed| *failed);
+                // A response that the state machine no longer waits for has no effect.
                 let _stale = self.machines[to as usize].handle_reply(self.ids[from as usize], reply, self.now);
                 self.flush(to as usize);
             }
@@ -274,11 +278,11 @@ impl Fleet {
         }
     }
 
-    fn flush(&mut self, place: usize) {
-        while let Some(event) = self.machines[place].poll_event() {
+    fn flush(&mut self, index: usize) {
+        while let Some(event) = self.machines[index].poll_event() {
             match event {
                 Event::PeerStatus { peer, status: PeerStatus::Unhealthy, .. } => {
-                    self.blamed.push((place, peer, self.now));
+                    self.blamed.push((index, peer, self.now));
                 }
                 Event::Merge(records) => {
                     for record in records {
@@ -287,26 +291,26 @@ impl Fleet {
                         }
                     }
                 }
-                event => self.said.iter_mut().for_each(|said| said.push((place, event.clone()))),
+                event => self.unhandled.iter_mut().for_each(|unhandled| unhandled.push((index, event.clone()))),
             }
         }
-        while let Some(Transmit { to, request }) = self.machines[place].poll_transmit() {
-            self.post(place, self.places[&to], request);
+        while let Some(Transmit { to, request }) = self.machines[index].poll_transmit() {
+            self.post(index, self.indices[&to], request);
         }
-        let due = self.machines[place].poll_timeout().map(|(at, _)| at);
-        if due != self.queued[place] {
-            self.timers.extend(due.map(|at| Reverse((at, place as u32))));
-            self.queued[place] = due;
+        let due = self.machines[index].poll_timeout().map(|(at, _)| at);
+        if due != self.queued[index] {
+            self.timers.extend(due.map(|at| Reverse((at, index as u32))));
+            self.queued[index] = due;
         }
     }
 
-    /// Posts a request, of a machine or of its driver.
+    /// Sends a request, which may come from a state machine or from the churn script.
     pub fn post(&mut self, from: usize, to: u32, request: Request) {
         let from = from as u32;
         self.count(REQUEST_HEAD_BYTES, || request.encode().len());
         if self.is_lost(from, to) {
-            let answer = Err(CallFailed { op: request.op() });
-            self.schedule(CALL_TIMEOUT, Arrival::Answer { from: to, to: from, answer });
+            let response = Err(CallFailed { op: request.op() });
+            self.schedule(CALL_TIMEOUT, Arrival::Response { from: to, to: from, response });
         } else {
             let delay = self.delay();
             self.schedule(delay, Arrival::Request { from, to, request: Box::new(request) });
@@ -337,8 +341,8 @@ impl Fleet {
         self.rng.below(bound as u64) as usize
     }
 
-    /// A heartbeat of the second machine to the first and its answer, in bytes with headers; waits for a moment in which
-    /// none is under way.
+    /// Returns the size in bytes of a heartbeat from the second node to the first plus its response, including headers.
+    /// It first waits until no heartbeat is in flight.
     pub fn exchange_bytes(&mut self) -> Option<u64> {
         (0..20).find_map(|_| {
             self.run(self.now + Duration::from_millis(700), &|| true, |_| false);
@@ -353,7 +357,7 @@ impl Fleet {
         let sent = sent.into_iter().find(|t| t.to == to && t.request.op() == Op::Heartbeat)?;
         let reply = self.machines[0].handle_request(self.ids[1], &sent.request, self.now).ok()?;
         let bodies = sent.request.encode().len() + reply.encode().len();
-        Some(bodies as u64 + REQUEST_HEAD_BYTES + ANSWER_HEAD_BYTES)
+        Some(bodies as u64 + REQUEST_HEAD_BYTES + RESPONSE_HEAD_BYTES)
     }
 
     pub fn are_equal(&self) -> bool {

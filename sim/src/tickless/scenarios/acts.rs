@@ -1,4 +1,4 @@
-//! What scenarios do to a world beyond the work of operators.
+//! Actions that scenarios need in addition to the usual operator requests.
 
 use super::super::{
     invariants::proofs::verifications,
@@ -18,15 +18,15 @@ use arctic_core::{
 use std::net::IpAddr;
 
 impl World {
-    /// `peers add` of whoever answers at these endpoints.
+    /// Runs `peers add` on node `from` for whichever agent responds at these endpoints.
     pub(super) fn add_at(&mut self, from: usize, endpoints: Vec<Endpoint>) {
         let target = Target { endpoints, pinned_key: None, expected_peer: None, purpose: Purpose::Add };
         self.begin_handshake(from, target, Why::Add(Work::Sync));
         self.settle(from);
     }
 
-    /// Strangers at these addresses make the first step of a handshake with `n` and no second; gives how many sessions
-    /// are open then.
+    /// Sends only step 1 of a handshake to node `n` from an unknown host at each of the addresses. Returns the number
+    /// of sessions that are open afterwards.
     pub(super) fn open_sessions_from(&mut self, n: usize, sources: impl IntoIterator<Item = IpAddr>) -> usize {
         let mut rng: Rng = self.rng.fork();
         for source in sources {

@@ -1,8 +1,8 @@
-//! Clocks that are wrong: scenarios 8 and 9.
+//! Scenarios with wrong clocks.
 
 use super::{
     super::{node::EPOCH, workload::Work, world::World},
-    stage::{Casting, DAY, HOUR, Stage, id, services},
+    stage::{DAY, HOUR, RunConfig, Stage, id, services},
 };
 use arctic_cluster::{license::State, membership::LedgerView};
 use arctic_core::model::UnixTime;
@@ -13,44 +13,49 @@ const TICKS: Duration = Duration::from_secs(150);
 const SOON: Duration = Duration::from_secs(120);
 
 fn skew_to(year: u64) -> i64 {
-    // In its middle, whatever the leap years before.
+    // Aim for the middle of the year, so that leap days cannot change the year.
     let at = UnixTime::from_secs((year - 1970) * 31_556_952 + 180 * DAY.as_secs());
     at.as_ms() as i64 - EPOCH.as_ms() as i64
 }
 
-/// A node whose clock says 2080 writes, others write after it, and it writes once more with its clock set right: the
-/// order of versions decides, the year nothing.
-pub fn future_clock_wins_nothing(casting: Casting) -> World {
-    let mut stage = Stage::founded(casting, 4, |_| {});
+/// A node writes while its clock reads 2080, other nodes write afterwards, and the node writes again with a correct
+/// clock. Only the versions may decide which write wins.
+pub fn future_clock_wins_nothing(config: RunConfig) -> World {
+    let mut stage = Stage::founded(config, 4, |_| {});
     let ahead = stage.rng.below(4) as usize;
     let others: Vec<usize> = (0..4).filter(|n| *n != ahead).collect();
     let Some(service) = stage.serve(ahead, others[0]) else { return stage.world };
-    stage.rest();
+    stage.converge();
     stage.world.set_skew(ahead, skew_to(2080));
     for _ in 0..3 {
         stage.world.work_at(ahead, Work::Update);
         stage.busy(&others, 2, Duration::from_secs(5));
     }
     stage.world.run_for(TICKS);
-    // Whoever differs by more than the window is told so, with both clocks.
+    // A request whose timestamp is outside the allowed window is rejected with a message that shows both clocks.
     let text = stage.world.nodes[ahead].last_refusal.clone().unwrap_or_default();
-    stage.demand("G8", text.contains("2080-") && text.contains("2030-"), || {
-        format!("the refusal does not name both clocks: {text:?}")
+    stage.require("G8", text.contains("2080-") && text.contains("2030-"), || {
+        format!("the rejection does not show both clocks: {text:?}")
     });
     stage.world.set_skew(ahead, 0);
     stage.world.work_at(ahead, Work::Update);
     let last = stage.world.nodes[ahead].disk.service(service).ok().flatten();
     let Some(last) = last else { return stage.world };
-    stage.within(SOON, "G8", "the last write of the owner is everywhere, whatever year the one before had", |w| {
-        others
-            .iter()
-            .all(|n| w.nodes[*n].disk.service(service).ok().flatten().is_some_and(|s| s.version == last.version))
-    });
-    // Others' later writes about their own objects stand as well.
-    stage.rest();
+    stage.within(
+        SOON,
+        "G8",
+        "the owner's last write reaches every node, although an earlier write is dated 2080",
+        |w| {
+            others
+                .iter()
+                .all(|n| w.nodes[*n].disk.service(service).ok().flatten().is_some_and(|s| s.version == last.version))
+        },
+    );
+    // The other nodes' later writes to their own objects survive too.
+    stage.converge();
     for n in &others {
         let same = services(&stage.world, *n) == services(&stage.world, ahead);
-        stage.demand("G1", same, || format!("n{} and n{} see other services", n + 1, ahead + 1));
+        stage.require("G1", same, || format!("n{} and n{} list different services", n + 1, ahead + 1));
     }
     stage.world
 }
@@ -67,17 +72,18 @@ fn captures(world: &World, n: usize) -> Option<Ruleset> {
     world.nodes[n].applied.clone()
 }
 
-/// A lone node in grace: its clock goes back, then it boots in 1970, then it jumps ten years: nothing is gained, nobody
-/// locked out, and what it carries is untouched throughout.
-pub fn license_survives_rollback_1970_and_jump(casting: Casting) -> World {
-    let mut stage = Stage::founded(casting, 3, |o| o.license_lasts = 20 * DAY);
+/// An isolated node is in its license's grace period. Its clock is set back, then it boots in 1970, and then its clock
+/// jumps at least ten years ahead. The node must gain no license time, must not lock out its operator, and must keep
+/// carrying traffic.
+pub fn license_survives_rollback_1970_and_jump(config: RunConfig) -> World {
+    let mut stage = Stage::founded(config, 3, |o| o.license_lasts = 20 * DAY);
     let n = stage.rng.below(3) as usize;
     let others: Vec<usize> = (0..3).filter(|o| *o != n).collect();
     stage.serve(n, others[0]);
-    stage.rest();
+    stage.converge();
     let carried = captures(&stage.world, n);
-    stage.demand("L4", carried.as_ref().is_some_and(|r| !r.captures.is_empty()), || "nothing is captured".to_owned());
-    // Nobody tells it the time from here on.
+    stage.require("L4", carried.as_ref().is_some_and(|r| !r.captures.is_empty()), || "nothing is captured".to_owned());
+    // From here on, no peer can tell the node the time.
     others.iter().for_each(|o| stage.world.crash(*o));
     for _ in 0..22 {
         stage.world.leap(DAY - HOUR / 30);
@@ -85,16 +91,16 @@ pub fn license_survives_rollback_1970_and_jump(casting: Casting) -> World {
     }
     let untouched = |stage: &mut Stage, when: &str| {
         let same = captures(&stage.world, n) == carried;
-        stage.demand("L4", same, || format!("{when}: the data plane was touched"));
+        stage.require("L4", same, || format!("{when}: the ruleset has changed"));
     };
     let expect = |stage: &mut Stage, states: &[State], when: &str| {
         stage.world.run_for(TICKS);
         let now = state(&stage.world, n);
         let fits = now.is_some_and(|s| states.contains(&s));
-        stage.demand("L2", fits, || format!("{when}: the license is {now:?}, not {states:?}"));
+        stage.require("L2", fits, || format!("{when}: the license is {now:?}, not {states:?}"));
     };
     expect(&mut stage, &[State::GracePeriod], "two days after expiry");
-    untouched(&mut stage, "in grace");
+    untouched(&mut stage, "during the grace period");
 
     let back = 1 + stage.rng.below(30);
     stage.world.set_skew(n, -((back * DAY.as_secs() * 1000) as i64));
@@ -112,26 +118,28 @@ pub fn license_survives_rollback_1970_and_jump(casting: Casting) -> World {
     expect(&mut stage, &[State::ReadOnly], "after a jump ahead");
     untouched(&mut stage, "after a jump ahead");
     let doubted = suspect(&stage.world, n);
-    stage.demand("L3", doubted, || "a jump of years is believed at once".to_owned());
+    stage.require("L3", doubted, || "a clock jump of years is trusted immediately".to_owned());
 
     stage.world.set_skew(n, 0);
-    expect(&mut stage, &[State::GracePeriod], "after the clock was set right");
+    expect(&mut stage, &[State::GracePeriod], "after the clock was corrected");
     let believed = !suspect(&stage.world, n);
-    stage.demand("L3", believed, || "a clock set right is still in doubt".to_owned());
+    stage.require("L3", believed, || "a corrected clock is still treated as suspect".to_owned());
 
     let renewed = stage.world.renew_license(n);
-    stage.demand("L3", renewed.is_ok(), || format!("no renewal after all that: {renewed:?}"));
-    // Twenty days are less than the thirty of the warning.
+    stage.require("L3", renewed.is_ok(), || {
+        format!("the license cannot be renewed after the clock changes: {renewed:?}")
+    });
+    // The new license lasts 20 days, which is within the 30-day warning period.
     expect(&mut stage, &[State::Warning], "after the renewal");
     untouched(&mut stage, "after the renewal");
     for o in others {
         stage.world.start(o);
         let renewed = stage.world.renew_license(o);
-        stage.demand("L3", renewed.is_ok(), || format!("n{} cannot renew: {renewed:?}", o + 1));
+        stage.require("L3", renewed.is_ok(), || format!("n{} cannot renew: {renewed:?}", o + 1));
     }
-    stage.rest();
+    stage.converge();
     let known = id(&stage.world, n);
     let kept = stage.world.nodes[n].disk.peer(known).ok().flatten().is_some();
-    stage.demand("L4", kept, || "the node lost itself".to_owned());
+    stage.require("L4", kept, || "the node has lost its own peer entry".to_owned());
     stage.world
 }

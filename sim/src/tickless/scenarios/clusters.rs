@@ -1,8 +1,8 @@
-//! Clusters that meet, grow and contain something odd: scenarios 22, 23 and 25.
+//! Scenarios in which clusters merge, grow quickly, or contain malformed records.
 
 use super::{
     super::{ledger::NoResult, workload::Work, world::World},
-    stage::{Casting, Stage, agree, all_trust, id, services, trusts},
+    stage::{RunConfig, Stage, agree, all_trust, id, services, trusts},
 };
 use arctic_cluster::membership::{Ledger, LedgerView, set_admission_mode};
 use arctic_core::{
@@ -17,14 +17,15 @@ fn cluster(world: &World, n: usize) -> Option<(ClusterId, BTreeSet<ClusterId>)> 
     world.nodes[n].disk.read(|s| s.facts.cluster.as_ref().map(|c| (c.cluster_id, c.aliases.iter().copied().collect())))
 }
 
-/// Seven and seven peers, each cluster with one that was removed and with services of the same names, meet in any order
-/// while some of them crash.
-pub fn merge_in_any_order_with_crashes(casting: Casting) -> World {
-    let mut stage = Stage::empty(casting, 16, |_| {});
+/// Two clusters of seven peers merge in a random order while some peers crash. Each cluster has removed a peer earlier,
+/// and both use the same service names.
+pub fn merge_in_any_order_with_crashes(config: RunConfig) -> World {
+    let mut stage = Stage::empty(config, 16, |_| {});
     let halves: [Vec<usize>; 2] = [(0..7).collect(), (7..14).collect()];
     let removed = [14, 15];
     (0..16).for_each(|n| drop(stage.world.bootstrap(n)));
-    // Those of the peers that are removed later count too: their clusters were met (cluster.md §3).
+    // The cluster ids of the peers that are removed later count too, because their clusters were merged
+    // (cluster.md §3).
     let ids: Vec<ClusterId> = (0..16).filter_map(|n| Some(cluster(&stage.world, n)?.0)).collect();
     for (half, gone) in halves.iter().zip(removed) {
         let mut guests = [&half[1..], &[gone]].concat();
@@ -35,7 +36,7 @@ pub fn merge_in_any_order_with_crashes(casting: Casting) -> World {
             stage.world.run_for(Duration::from_millis(300));
         }
     }
-    stage.rest();
+    stage.converge();
     for (half, gone) in halves.iter().zip(removed) {
         for name in 0..3 {
             let source = stage.one_of(half);
@@ -49,7 +50,7 @@ pub fn merge_in_any_order_with_crashes(casting: Casting) -> World {
         let reopened = stage.world.write(half[1], |tx, own| {
             Ok(set_admission_mode(tx, own.author, AdmissionMode::License, None, UnixTime::default())?)
         });
-        stage.demand("C2", reopened.is_ok(), || format!("n{} cannot set the admission mode", half[1] + 1));
+        stage.require("C2", reopened.is_ok(), || format!("n{} cannot set the admission mode", half[1] + 1));
         stage.world.settle(half[1]);
     }
     stage.world.run_for(Duration::from_secs(30));
@@ -72,7 +73,7 @@ pub fn merge_in_any_order_with_crashes(casting: Casting) -> World {
     }
     stage.world.nodes.iter_mut().for_each(|node| node.disk_fault = Default::default());
     stage.world.run_for(Duration::from_secs(10));
-    // Where every attempt met a crash, the operator tries again.
+    // If a crash has interrupted every attempt, the operator tries again.
     if !trusts(&stage.world, 0, 7) && !trusts(&stage.world, 7, 0) {
         stage.world.work_at(0, Work::Add { other: 7 });
     }
@@ -81,24 +82,25 @@ pub fn merge_in_any_order_with_crashes(casting: Casting) -> World {
     let smallest = ids.iter().copied().min();
     for n in &all {
         let Some((winner, aliases)) = cluster(&stage.world, *n) else { continue };
-        stage.demand("C2", Some(winner) == smallest, || {
-            format!("n{} is in {winner}, the smallest is {smallest:?}", n + 1)
+        stage.require("C2", Some(winner) == smallest, || {
+            format!("n{} has the cluster id {winner}, but the smallest is {smallest:?}", n + 1)
         });
-        stage.demand("C2", !aliases.contains(&winner), || format!("n{} has its own cluster as an alias", n + 1));
+        stage.require("C2", !aliases.contains(&winner), || format!("n{} has its own cluster as an alias", n + 1));
         let seen = services(&stage.world, *n);
-        stage.demand("C3", seen == known, || format!("n{} sees {} services of {}", n + 1, seen.len(), known.len()));
+        stage.require("C3", seen == known, || format!("n{} sees {} services of {}", n + 1, seen.len(), known.len()));
         for gone in removed {
             let back = trusts(&stage.world, *n, gone);
-            stage.demand("R1", !back, || format!("n{} trusts n{}, removed before the merge", n + 1, gone + 1));
+            stage.require("R1", !back, || format!("n{} trusts n{}, removed before the merge", n + 1, gone + 1));
         }
     }
-    stage.rest();
+    stage.converge();
     stage.world
 }
 
-/// A member's service that nobody can read or apply: everything else is applied, and gossip goes on.
-pub fn poison_record_is_contained(casting: Casting) -> World {
-    let mut stage = Stage::founded(casting, 4, |_| {});
+/// A member writes service records that cannot be parsed or applied. All other services must still be applied, and
+/// gossip must continue.
+pub fn poison_record_is_contained(config: RunConfig) -> World {
+    let mut stage = Stage::founded(config, 4, |_| {});
     let poisoner = stage.rng.below(4) as usize;
     let others: Vec<usize> = (0..4).filter(|n| *n != poisoner).collect();
     let Some(before) = stage.serve(others[0], others[1]) else { return stage.world };
@@ -124,45 +126,46 @@ pub fn poison_record_is_contained(casting: Casting) -> World {
             tx.put_own(own.author, kind::SERVICE, &id, &body)?;
             Ok(())
         });
-        stage.demand("K1", written.is_ok(), || format!("poison {n} was not written: {written:?}"));
+        stage.require("K1", written.is_ok(), || format!("malformed record {n} was not written: {written:?}"));
         stage.world.settle(poisoner);
         stage.world.run_for(Duration::from_secs(1));
     }
-    // Those who hold it start on it.
+    // A node must be able to start with the malformed records on its disk.
     let restarted = stage.one_of(&[0, 1, 2, 3]);
     stage.world.crash(restarted);
     stage.world.run_for(Duration::from_secs(1));
     stage.world.start(restarted);
-    stage.rest();
+    stage.converge();
     let Some(after) = stage.serve(others[0], others[2]) else { return stage.world };
     let Some(by_poisoner) = stage.serve(poisoner, others[0]) else { return stage.world };
-    stage.rest();
+    stage.converge();
     for n in 0..4 {
         let seen = services(&stage.world, n);
         let all = [before, after, by_poisoner].iter().all(|id| seen.contains(id));
-        stage.demand("K1", all, || format!("n{} lost good services to a bad record", n + 1));
+        stage.require("K1", all, || format!("n{} lost valid services because of a malformed record", n + 1));
     }
     for (n, own) in [(others[0], vec![before, after]), (poisoner, vec![by_poisoner])] {
         let captured: BTreeSet<ServiceId> =
             stage.world.nodes[n].applied.iter().flat_map(|r| r.captures.iter().map(|c| c.service)).collect();
         let all = own.iter().all(|id| captured.contains(id));
-        stage.demand("K1", all, || format!("n{} captures {captured:?}, not {own:?}", n + 1));
+        stage.require("K1", all, || format!("n{} captures {captured:?}, not {own:?}", n + 1));
     }
     let trusted = all_trust(&stage.world, &[0, 1, 2, 3]);
-    stage.demand("H1", trusted, || "a bad record cost trust".to_owned());
+    stage.require("H1", trusted, || "a malformed record ended the trust between peers".to_owned());
     let records = stage.world.nodes[others[0]].disk.records_of(kind::SERVICE).unwrap_or_default().len();
-    stage
-        .demand("G1", records >= 8, || format!("{records} service records: what nobody reads is relayed all the same"));
+    stage.require("G1", records >= 8, || {
+        format!("only {records} service records arrived, but unreadable records must be gossiped too")
+    });
     stage.world
 }
 
-/// A hundred bootstrap calls at one agent, one wins; then everyone joins one node at once while strangers flood its
-/// handshake.
-pub fn bootstrap_and_join_stampede(casting: Casting) -> World {
+/// Exactly one of 100 bootstrap requests to an agent must succeed. Then many nodes join that agent at once while
+/// unknown hosts flood it with handshakes.
+pub fn bootstrap_and_join_stampede(config: RunConfig) -> World {
     const GUESTS: usize = 24;
-    let mut stage = Stage::empty(casting, GUESTS + 1, |_| {});
+    let mut stage = Stage::empty(config, GUESTS + 1, |_| {});
     let won = (0..100).filter(|_| stage.world.bootstrap(0).is_ok()).count();
-    stage.demand("C2", won == 1, || format!("{won} of 100 bootstrap calls won"));
+    stage.require("C2", won == 1, || format!("{won} of 100 bootstrap requests succeeded"));
     (1..=GUESTS).for_each(|n| drop(stage.world.bootstrap(n)));
     let all: Vec<usize> = (0..=GUESTS).collect();
     (1..=GUESTS).for_each(|n| stage.world.work_at(n, Work::Add { other: 0 }));
@@ -182,8 +185,10 @@ pub fn bootstrap_and_join_stampede(casting: Casting) -> World {
         }
     }
     let joined = all_trust(&stage.world, &all);
-    stage.demand("H2", joined, || format!("{GUESTS} joins were not over within {bound:?} of a flood"));
-    stage.rest();
+    stage.require("H2", joined, || {
+        format!("{GUESTS} nodes did not finish joining within {bound:?} during a handshake flood")
+    });
+    stage.converge();
     super::stampede::thousand_join_one(&mut stage);
     stage.world
 }

@@ -1,13 +1,13 @@
-//! Scenario 7, `crafted_signature_has_one_verdict`: 208 keys and signatures from the edges of the curve, each shown to
-//! every place that verifies. All of them say the same, and it is what the strict rule says.
+//! The scenario `crafted_signature_has_one_verdict`. It gives 208 edge-case Ed25519 keys and signatures to every part
+//! of the product that verifies signatures. Each part must reach the verdict of strict verification.
 
 use super::{
     super::{
-        book::{Signed, domain, exchange, seal},
+        spec::{Signed, domain, exchange, seal},
         world::World,
     },
     edge_signatures::{Case, Torsion, cases},
-    stage::{Casting, Stage},
+    stage::{RunConfig, Stage},
 };
 use arctic_cluster::{
     handshake::{
@@ -37,7 +37,7 @@ use x25519_dalek::{PublicKey as DhPublic, StaticSecret};
 const NOW: UnixTime = UnixTime::from_secs(1_900_000_000);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// One verifier, and the identities that its messages need.
+/// The verifying agent, and the identities that are needed to build messages for it.
 struct Bench {
     torsion: Torsion,
     rng: Rng,
@@ -63,17 +63,18 @@ impl LicenseCheck for Genuine {
     }
 }
 
-/// Signatures are always real here, whatever the sweep is about.
-pub fn crafted_signature_has_one_verdict(casting: Casting) -> World {
-    let mut stage = Stage::empty(Casting { real_crypto: true, ..casting }, 0, |_| {});
-    match run(casting.seed) {
+/// Runs the scenario. It always uses real Ed25519 signatures, even in a sweep with stub signatures.
+pub fn crafted_signature_has_one_verdict(config: RunConfig) -> World {
+    let mut stage = Stage::empty(RunConfig { real_crypto: true, ..config }, 0, |_| {});
+    match run(config.seed) {
         Ok(verdicts) => stage.world.trace.line(stage.world.now, format_args!("{verdicts}")),
         Err(disagreement) => stage.world.violate("H3", disagreement),
     }
     stage.world
 }
 
-/// Runs the cases of `seed`; the first disagreement is an error that names case and place.
+/// Runs the cases of `seed` and returns their verdicts. The first wrong verdict gives an error that names the case and
+/// the verifier.
 fn run(seed: u64) -> Result<String, String> {
     let mut rng = Rng::from_seed(Sha256::digest(seed.to_be_bytes()).into());
     let (torsion, cases) = cases(&mut rng);
@@ -81,11 +82,14 @@ fn run(seed: u64) -> Result<String, String> {
     let mut verdicts = String::new();
     for case in &cases {
         if !case.key_is_canonical && PublicKey::from_bytes(case.key).is_ok() {
-            return Err(format!("a second encoding of a point is taken as a key: {}", case.name));
+            return Err(format!("a non-canonical point encoding is accepted as a key: {}", case.name));
         }
         for (place, accepts) in bench.verdicts(case) {
             if accepts != case.valid {
-                return Err(format!("{place} says {accepts}, the strict rule says {}: {}", case.valid, case.name));
+                return Err(format!(
+                    "the verdict for {place} is {accepts}, but strict verification gives {}: {}",
+                    case.valid, case.name
+                ));
             }
         }
         verdicts.push(if case.valid { '1' } else { '0' });
@@ -97,7 +101,7 @@ impl Bench {
     fn new(torsion: Torsion, mut rng: Rng) -> Self {
         let vendor = SigningKey::from_seed(rng.bytes());
         let terms = terms(&mut rng);
-        let document = LicenseDocument::issue(&vendor, terms).expect("the terms are in order");
+        let document = LicenseDocument::issue(&vendor, terms).expect("the terms are valid");
         let key = SigningKey::from_seed(rng.bytes());
         let peer_id = PeerId::mint(NOW, &mut rng);
         let record = Record::sign(&key, peer_id, kind::PEER, &peer_id.to_string(), 1, Value::Null);
@@ -119,7 +123,7 @@ impl Bench {
     }
 
     fn verdicts(&mut self, case: &Case) -> Vec<(&'static str, bool)> {
-        // A key that no place takes cannot be asked about anything else.
+        // A key that cannot be parsed cannot verify anything, so only the parsers are checked.
         let Ok(key) = PublicKey::from_bytes(case.key) else {
             let text = BASE64.encode(case.key);
             let parsed = text.parse::<PublicKey>().is_ok();
@@ -224,7 +228,7 @@ impl Bench {
         let message = [domain::LICENSE.as_bytes(), &[0], &bytes].concat();
         let signature = self.sign(case, Signed(message));
         document["signature"] = json!(signature);
-        let document = LicenseDocument::from_value(&document).expect("the form is in order");
+        let document = LicenseDocument::from_value(&document).expect("the document is well-formed");
         document.verify(&TrustRoots::from_keys([key])).is_ok()
     }
 
@@ -244,7 +248,8 @@ impl Bench {
         announcement.verify()
     }
 
-    /// A responder with the crafted key answers; the verdict is whether the initiator shows its license.
+    /// Responds to the product's initiator with the crafted key, and returns whether the initiator goes on to send its
+    /// license.
     fn as_initiator(&mut self, case: &Case, key: PublicKey) -> bool {
         let peer = self.id();
         let local = self.local.clone();
@@ -281,7 +286,8 @@ impl Bench {
         machine.poll_transmit().is_some_and(|call| matches!(call.request, Request::Finish(_)))
     }
 
-    /// An initiator with the crafted key makes step 2; the verdict is whether the responder goes on to call back.
+    /// Sends step 2 to the product's responder with the crafted key, and returns whether the responder goes on to the
+    /// callback.
     fn as_responder(&mut self, case: &Case, key: PublicKey) -> bool {
         let peer = self.id();
         let local = self.local.clone();

@@ -1,8 +1,8 @@
-//! Ed25519 keys and signatures at the edges of the curve, made from its mathematics: points of small and mixed order,
-//! encodings that are not canonical, scalars that are not reduced, single flipped bits, other domains.
+//! Constructs edge-case Ed25519 keys and signatures: points of small and mixed order, non-canonical encodings,
+//! unreduced scalars, single flipped bits, and wrong signature domains.
 //!
-//! The rule that all verdicts are held to (cluster.md §1): the key is a canonical encoding of a point not of small
-//! order, R likewise, S is below L, and `S·B = R + k·A` holds without the cofactor.
+//! The expected verdicts follow strict verification (cluster.md §1). The key and R must each be the canonical encoding
+//! of a point that is not of small order, S must be below L, and `S·B = R + k·A` must hold without the cofactor.
 
 use arctic_core::{model::Rng, wire::sign::Domain};
 use curve25519_dalek::{
@@ -13,30 +13,31 @@ use curve25519_dalek::{
 };
 use sha2::{Digest, Sha512};
 
-/// Cases of one seed.
+/// The number of cases per seed.
 pub const CASES: usize = 208;
 /// The group order, little-endian.
 const L: [u8; 32] = [
     0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde, 0x14, 0, 0, 0, 0, 0, 0,
     0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
 ];
-/// What a signer tries until a condition modulo 8 holds.
+/// The most nonces that a signer tries in order to satisfy a condition modulo 8.
 const GRIND_MAX: usize = 2000;
 
-/// How R and S come about for a key and a message.
+/// How the signature's R and S are computed for a key and a message.
 #[derive(Debug, Clone)]
 enum Forge {
-    /// R = rB + nT, S = r + ka; r is ground until the equation without cofactor holds, or until it does not.
+    /// R = rB + nT and S = r + ka, where n is `torsion`. Values of r are tried until the cofactorless equation holds or
+    /// fails, as `holds` requires.
     Ground { torsion: usize, holds: bool },
-    /// These bytes as R, S = ka.
+    /// R is these bytes, and S = ka.
     WithR([u8; 32]),
-    /// An honest signature to whose S a multiple of L is added.
+    /// A valid signature with this multiple of L added to S.
     RaisedS(u8),
-    /// An honest signature with one bit changed.
+    /// A valid signature with the bit at this position flipped.
     Flipped(usize),
-    /// An honest signature over the message in another domain, or over a changed message.
+    /// A valid signature over a different message, or over the same message in a different domain.
     OtherMessage(Edit),
-    /// These bytes, whatever the message.
+    /// The signature is these bytes, regardless of the message.
     Fixed([u8; 64]),
 }
 
@@ -48,14 +49,14 @@ enum Edit {
     Changed,
 }
 
-/// A key and how it signs.
+/// A test case: a key, and a method of signing with it.
 #[derive(Debug, Clone)]
 pub struct Case {
     pub name: String,
-    /// The public key as it is sent.
+    /// The public key in its wire encoding.
     pub key: [u8; 32],
     pub key_is_canonical: bool,
-    /// What every place must say.
+    /// The verdict that every verifier must reach.
     pub valid: bool,
     scalar: Scalar,
     torsion: usize,
@@ -69,7 +70,8 @@ pub struct Torsion {
 }
 
 impl Torsion {
-    /// L·P is the torsion part of a random P, up to a factor; one of two has order 8.
+    /// Finds a generator of the torsion subgroup. For a random point P, L·P is a multiple of P's torsion component, and
+    /// it has order 8 half of the time.
     pub fn find(rng: &mut Rng) -> Self {
         loop {
             let Some(point) = CompressedEdwardsY(rng.bytes()).decompress() else { continue };
@@ -85,7 +87,7 @@ impl Torsion {
         }
     }
 
-    /// All 14 encodings of small-order points: 8 canonical ones, and y or the sign of x written otherwise.
+    /// Returns all 14 encodings of small-order points: the 8 canonical ones, and 6 with a non-canonical y or sign of x.
     fn encodings(&self) -> Vec<[u8; 32]> {
         let canonical = self.multiples.iter().map(|point| point.compress().0);
         let p_and = |add: u8, sign: u8| {
@@ -109,7 +111,7 @@ impl Torsion {
     }
 }
 
-/// The cases of one seed.
+/// Generates the cases of one seed.
 pub fn cases(rng: &mut Rng) -> (Torsion, Vec<Case>) {
     let torsion = Torsion::find(rng);
     let mut all = Vec::new();
@@ -122,7 +124,7 @@ pub fn cases(rng: &mut Rng) -> (Torsion, Vec<Case>) {
         if all.len() == CASES {
             break;
         }
-        // Every bit of S's top byte, then spread over all 512.
+        // Flip each bit of the top byte of S first, and then bits spread over the whole 512-bit signature.
         let bit = if n < 8 { 504 + n } else { (n - 8) * 7 % 512 };
         all.push(honest.case(format!("signature bit {bit} flipped"), false, Forge::Flipped(bit)));
     }
@@ -181,7 +183,7 @@ fn small_order(torsion: &Torsion, rng: &mut Rng, all: &mut Vec<Case>) {
     }
 }
 
-/// Values of y below 19 have a second encoding, y + p.
+/// Adds cases with non-canonical points. A value of y below 19 has a second encoding, y + p.
 fn not_canonical(rng: &mut Rng, all: &mut Vec<Case>) {
     for y in 2..19u8 {
         let mut canonical = [0; 32];
@@ -233,7 +235,7 @@ fn joined(r: [u8; 32], s: [u8; 32]) -> [u8; 64] {
     bytes
 }
 
-/// Little-endian, without reduction.
+/// Adds `times` multiples of the group order L to the little-endian scalar `s`, without reducing the result.
 fn add_order(s: [u8; 32], times: u8) -> [u8; 32] {
     let (mut out, mut carry) = (s, 0u16);
     for (at, byte) in out.iter_mut().enumerate() {
@@ -245,7 +247,7 @@ fn add_order(s: [u8; 32], times: u8) -> [u8; 32] {
 }
 
 impl Case {
-    /// The signature of this case over `message`, which is what the place that verifies it will put together.
+    /// Returns this case's signature over `message`, which holds the bytes that the verifier will reconstruct.
     pub fn sign(&self, torsion: &Torsion, message: &[u8], rng: &mut Rng) -> [u8; 64] {
         match &self.forge {
             Forge::Ground { torsion: n, holds } => self.grind(torsion, *n, *holds, message, rng),
@@ -270,7 +272,7 @@ impl Case {
             let r = Scalar::from_bytes_mod_order_wide(&rng.bytes());
             let point = (B * r + torsion.multiples[n]).compress().0;
             let k = challenge(&point, &self.key, message);
-            // What is left on the right side besides rB + kaB.
+            // This is the multiple of T that remains on the right side of the equation, in addition to rB + kaB.
             let rest = n + usize::from(k.to_bytes()[0] % 8) * self.torsion;
             if rest.is_multiple_of(8) == holds {
                 return joined(point, (r + k * self.scalar).to_bytes());
@@ -300,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_208_cases_of_which_each_class_occurs() {
+    fn generates_208_cases_that_cover_every_class() {
         let (_, cases) = cases(&mut Rng::from_seed([1; 32]));
         assert_eq!(cases.len(), CASES);
         assert_eq!(cases.iter().filter(|c| c.valid).count(), 8 + 7 * 2);
@@ -308,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn an_independent_verifier_agrees_with_the_cofactor_and_without() {
+    fn mixed_order_cases_match_an_independent_verifier_with_and_without_cofactor() {
         let mut rng = Rng::from_seed([2; 32]);
         let (torsion, cases) = cases(&mut rng);
         for case in cases.iter().filter(|c| c.name.contains("mixed order")) {

@@ -1,5 +1,5 @@
-//! Scenarios of simulation.md §8 that harness A proves, by those names. Each builds what it needs and breaks what it
-//! must; a violated invariant, or [`World::violate`], is its failure.
+//! The named scenarios of harness A (simulation.md §8). Each builds its own cluster and injects its own faults. A
+//! scenario fails if an invariant is violated or if it calls [`World::violate`].
 
 mod acts;
 mod clocks;
@@ -19,20 +19,21 @@ use super::{
     trace::Detail,
     world::{Options, World},
 };
-use stage::Casting;
+use stage::RunConfig;
 use std::panic::catch_unwind;
 
-/// A named story with a seed.
+/// A named script that takes a seed.
 #[derive(Clone, Copy)]
 pub struct Scenario {
     pub name: &'static str,
-    /// Seeds of one sweep.
+    /// The highest seed with which the search for a planted bug runs this scenario.
     pub seeds: u64,
     pub run: fn(seed: u64, real_crypto: bool, detail: Detail) -> World,
 }
 
 impl Scenario {
-    /// Runs it. One that panics leaves an empty world that says so: the panic itself has told where.
+    /// Runs the scenario. After a panic it returns an empty world that holds the panic as its failure. The panic
+    /// handler has already printed the location.
     pub fn play(&self, seed: u64, real_crypto: bool, detail: Detail) -> World {
         catch_unwind(|| (self.run)(seed, real_crypto, detail)).unwrap_or_else(|panic| {
             let mut world = World::new(Options { detail, ..Options::new(seed, 0) });
@@ -43,11 +44,11 @@ impl Scenario {
 }
 
 macro_rules! scenarios {
-    ($($(#[$when:meta])* $room:ident :: $name:ident),* $(,)?) => {
+    ($($(#[$when:meta])* $module:ident :: $name:ident),* $(,)?) => {
         pub const SCENARIOS: &[Scenario] = &[$($(#[$when])* Scenario {
             name: stringify!($name),
             seeds: 100,
-            run: |seed, real_crypto, detail| $room::$name(Casting { seed, real_crypto, detail }),
+            run: |seed, real_crypto, detail| $module::$name(RunConfig { seed, real_crypto, detail }),
         }),*];
     };
 }

@@ -1,4 +1,4 @@
-//! Networks that do not carry everything: scenarios 3 to 6.
+//! Scenarios with partitions, a degraded peer, and state that is too large for one message.
 
 use super::{
     super::{
@@ -10,7 +10,7 @@ use super::{
         workload::Work,
         world::{Options, World},
     },
-    stage::{Casting, DAY, HOUR, Stage, agree, services},
+    stage::{DAY, HOUR, RunConfig, Stage, agree, services},
 };
 use arctic_cluster::membership::Ledger;
 use arctic_core::{
@@ -19,14 +19,15 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// N2 of simulation.md §7.
+/// The time that a cluster has to converge after a partition ends (N2 in simulation.md §7).
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
-/// Bytes of a node in a second, both ways, in a small cluster that has little to say.
+/// The traffic budget per node of a small idle cluster, in bytes per second for both directions together.
 const QUIET_BYTES_PER_S: u64 = 16 * 1024;
 
-/// Two halves, apart for a minute to 29 days, each with work and a newcomer of its own.
-pub fn split_heals_without_seed_list(casting: Casting) -> World {
-    let mut stage = Stage::founded_with_guests(casting, 6, 2, |_| {});
+/// A cluster is partitioned for between one minute and 29 days. Each side makes changes and admits a new peer, and the
+/// sides must converge afterwards.
+pub fn split_heals_without_seed_list(config: RunConfig) -> World {
+    let mut stage = Stage::founded_with_guests(config, 6, 2, |_| {});
     stage.busy(&[0, 1, 2, 3, 4, 5], 8, Duration::from_secs(5));
     let size = 1 + stage.rng.below(3) as usize;
     let apart = [Duration::from_secs(60), HOUR, DAY, 7 * DAY, 29 * DAY][stage.rng.below(5) as usize];
@@ -37,8 +38,8 @@ pub fn split_heals_without_seed_list(casting: Casting) -> World {
     stage.busy(&one, 6, Duration::from_secs(20));
     stage.busy(&other, 6, Duration::from_secs(20));
     let days = (apart.as_secs() / DAY.as_secs()) as u32;
-    // After nine days what was said of the members before the split has run out, and twenty days later what was said
-    // of the newcomers.
+    // In the longest partition, the vouchers from before it have expired after nine days, and the vouchers for the new
+    // peers expire twenty days later.
     stage.days_pass(days / 3);
     for (newcomer, member) in [(6, 0), (7, 5)] {
         drop(stage.world.bootstrap(newcomer));
@@ -52,18 +53,18 @@ pub fn split_heals_without_seed_list(casting: Casting) -> World {
     stage.busy(&one, 2, Duration::from_secs(10));
     stage.busy(&other, 2, Duration::from_secs(10));
     stage.world.heal();
-    stage.world.come_to_rest(HEALED_WITHIN);
+    stage.world.converge(HEALED_WITHIN);
     stage.world
 }
 
-/// One of 100 is slow and loses most of what it sends and gets: nobody blames anybody else.
-pub fn one_sick_peer_cannot_fail_the_fleet(casting: Casting) -> World {
+/// One of 100 peers is slow and loses most of its messages. No healthy peer may be reported as unhealthy.
+pub fn one_sick_peer_cannot_fail_the_fleet(config: RunConfig) -> World {
     const FLEET: usize = 100;
-    let Casting { seed, real_crypto, detail } = casting;
+    let RunConfig { seed, real_crypto, detail } = config;
     let options = Options { real_crypto, detail, reconciles: false, ..Options::new(seed, FLEET) };
     let mut stage = Stage { world: grown(FLEET, options), rng: Rng::from_seed([seed as u8; 32]) };
     stage.world.run_for(Duration::from_secs(60));
-    // A mask names the first 64.
+    // A node mask can hold only the first 64 nodes.
     let sick = stage.rng.below(64) as usize;
     stage.world.nodes[sick].slow_factor = 100;
     let until = Mono::from_ms(u64::MAX / 4);
@@ -75,10 +76,10 @@ pub fn one_sick_peer_cannot_fail_the_fleet(casting: Casting) -> World {
     for _ in 0..24 {
         stage.world.run_for(Duration::from_secs(5));
         if let Some((by, blamed)) = blamed(&stage.world, sick) {
-            stage.demand("N5", false, || format!("n{} takes the healthy n{} for unhealthy", by + 1, blamed + 1));
+            stage.require("N5", false, || format!("n{} reports the healthy n{} as unhealthy", by + 1, blamed + 1));
         }
     }
-    // What a healthy peer writes reaches all healthy ones meanwhile.
+    // Meanwhile, a healthy peer's write must reach all other healthy peers.
     let writer = (sick + 1) % FLEET;
     let Some(service) = stage.serve(writer, (sick + 2) % FLEET) else { return stage.world };
     stage.within(Duration::from_secs(60), "N1", "a change reaches all healthy peers", |w| {
@@ -99,38 +100,39 @@ fn blamed(world: &World, sick: usize) -> Option<(usize, usize)> {
     })
 }
 
-/// Two halves see each other through one node only, and one link works one way only: all is told, at bounded cost.
-pub fn asymmetric_and_bridge_partition_stays_live(casting: Casting) -> World {
+/// Two halves of a cluster reach each other only via one node, and one link works in only one direction. Every change
+/// must still spread, with bounded traffic.
+pub fn asymmetric_and_bridge_partition_stays_live(config: RunConfig) -> World {
     let nodes = 7;
-    let mut stage = Stage::founded(casting, nodes, |o| o.encoding = Encoding::Bytes);
+    let mut stage = Stage::founded(config, nodes, |o| o.encoding = Encoding::Bytes);
     let bridge = stage.rng.below(nodes as u64) as usize;
     let others: Vec<usize> = (0..nodes).filter(|n| *n != bridge).collect();
     let (one, other) = others.split_at(3);
     let mask = |of: &[usize]| Nodes::Mask(of.iter().fold(0, |m, n| m | 1 << n));
     stage.world.partition(mask(one), mask(other));
-    // Within a half one cannot be called by another.
-    stage.world.wall(Nodes::one(one[0]), Nodes::one(one[1]));
+    // Within one half, one node cannot send to another.
+    stage.world.block(Nodes::one(one[0]), Nodes::one(one[1]));
     stage.world.run_for(HOUR / 12);
     let all: Vec<usize> = (0..nodes).collect();
     for round in 0..4 {
         stage.busy(one, 3, Duration::from_secs(5));
         stage.busy(other, 3, Duration::from_secs(5));
-        let what = format!("both halves agree through the bridge n{}, round {round}", bridge + 1);
+        let what = format!("both halves agree via the bridge n{}, round {round}", bridge + 1);
         stage.within(Duration::from_secs(120), "G1", &what, |w| agree(w, &all));
     }
     let (bytes, start) = (stage.world.network.carried_bytes, stage.world.now);
     stage.world.run_for(HOUR / 6);
     let per_node = (stage.world.network.carried_bytes - bytes) / ((stage.world.now - start).as_secs() * nodes as u64);
-    stage.demand("G6", per_node <= QUIET_BYTES_PER_S, || format!("{per_node} B/s a node while nothing happens"));
+    stage.require("G6", per_node <= QUIET_BYTES_PER_S, || format!("an idle cluster sends {per_node} B/s per node"));
     stage.world.heal();
-    stage.rest();
+    stage.converge();
     stage.world
 }
 
-/// More than fits into a message, and records that fit into none: the latter are refused at their source, the former
-/// arrive in parts, and whatever comes behind them arrives too.
-pub fn oversize_state_never_wedges_the_queue(casting: Casting) -> World {
-    let mut stage = Stage::founded(casting, 4, |o| o.encoding = Encoding::Bytes);
+/// A node writes more state than fits into one message, and records that exceed the size limit. The oversize records
+/// must be rejected at their source. The rest must arrive in several messages, and must not block later writes.
+pub fn oversize_state_never_wedges_the_queue(config: RunConfig) -> World {
+    let mut stage = Stage::founded(config, 4, |o| o.encoding = Encoding::Bytes);
     let writer = stage.rng.below(4) as usize;
     stage.world.work_at(writer, Work::Oversize);
     for n in 0..20 {
@@ -140,7 +142,7 @@ pub fn oversize_state_never_wedges_the_queue(casting: Casting) -> World {
             tx.put_own(own.author, "status", &id, &body)?;
             Ok(())
         });
-        stage.demand("G7", written.is_ok(), || format!("a record below the limit was not written: {written:?}"));
+        stage.require("G7", written.is_ok(), || format!("a record below the limit was not written: {written:?}"));
         if stage.rng.below(3) == 0 {
             stage.world.settle(writer);
         }
@@ -148,9 +150,9 @@ pub fn oversize_state_never_wedges_the_queue(casting: Casting) -> World {
     stage.world.settle(writer);
     stage.world.work_at(writer, Work::Oversize);
     let Some(behind) = stage.serve(writer, (writer + 1) % 4) else { return stage.world };
-    stage.within(Duration::from_secs(60), "G7", "what was written behind the large records arrives", |w| {
+    stage.within(Duration::from_secs(60), "G7", "a write that follows the large records arrives", |w| {
         (0..4).all(|n| services(w, n).contains(&behind))
     });
-    stage.rest();
+    stage.converge();
     stage.world
 }

@@ -1,4 +1,4 @@
-//! What scenarios have in common: a founded cluster, waiting, and looking at nodes.
+//! Helpers that the scenarios share, for creating a cluster, waiting for conditions, and inspecting nodes.
 
 use super::super::{
     invariants::CONVERGENCE_BOUND,
@@ -17,55 +17,60 @@ use std::{collections::BTreeSet, time::Duration};
 pub const HOUR: Duration = Duration::from_secs(3600);
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// How a scenario is run.
+/// The seed, signature scheme and trace detail with which a scenario runs.
 #[derive(Debug, Clone, Copy)]
-pub struct Casting {
+pub struct RunConfig {
     pub seed: u64,
     pub real_crypto: bool,
     pub detail: Detail,
 }
 
-/// A world with the randomness of its story.
+/// A simulated world, and the random number generator for the scenario's own choices.
 pub struct Stage {
     pub world: World,
     pub rng: Rng,
 }
 
 impl Stage {
-    /// Nodes without a cluster.
-    pub fn empty(casting: Casting, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
-        let Casting { seed, real_crypto, detail } = casting;
+    /// Creates nodes that are not bootstrapped yet.
+    pub fn empty(config: RunConfig, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
+        let RunConfig { seed, real_crypto, detail } = config;
         let mut options = Options { real_crypto, detail, ..Options::new(seed, nodes) };
         tune(&mut options);
         Self { world: World::new(options), rng: Rng::from_seed(derive(seed, "story", 0)) }
     }
 
-    /// Nodes that were made one cluster by their operators, at rest.
-    pub fn founded(casting: Casting, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
-        Self::founded_with_guests(casting, nodes, 0, tune)
+    /// Creates nodes, joins them into one cluster with operator requests, and waits until the cluster has converged.
+    pub fn founded(config: RunConfig, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
+        Self::founded_with_guests(config, nodes, 0, tune)
     }
 
-    /// The same beside some nodes, the last ones, that belong to no cluster yet.
-    pub fn founded_with_guests(casting: Casting, nodes: usize, guests: usize, tune: impl FnOnce(&mut Options)) -> Self {
-        let mut stage = Self::empty(casting, nodes + guests, tune);
+    /// Creates a cluster as `founded` does, followed by `guests` additional nodes that are not bootstrapped.
+    pub fn founded_with_guests(
+        config: RunConfig,
+        nodes: usize,
+        guests: usize,
+        tune: impl FnOnce(&mut Options),
+    ) -> Self {
+        let mut stage = Self::empty(config, nodes + guests, tune);
         let work = found_cluster(&mut stage.rng, nodes);
         stage.world.plan_work(work);
         stage.world.run_for(Duration::from_millis(2000 + 300 * nodes as u64));
-        stage.rest();
+        stage.converge();
         stage
     }
 
-    pub fn rest(&mut self) {
-        self.world.come_to_rest(CONVERGENCE_BOUND);
+    pub fn converge(&mut self) {
+        self.world.converge(CONVERGENCE_BOUND);
     }
 
-    pub fn demand(&mut self, invariant: &'static str, holds: bool, what: impl FnOnce() -> String) {
+    pub fn require(&mut self, invariant: &'static str, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
             self.world.violate(invariant, what());
         }
     }
 
-    /// Waits until it holds, and demands that it does in time.
+    /// Runs until `holds` is true, and reports a violation if that takes longer than `bound`. Returns the time taken.
     pub fn within(
         &mut self,
         bound: Duration,
@@ -78,11 +83,11 @@ impl Stage {
             self.world.run_for(Duration::from_millis(500));
         }
         let held = holds(&self.world);
-        self.demand(invariant, held, || format!("not within {bound:?}: {what}"));
+        self.require(invariant, held, || format!("this did not happen within {bound:?}: {what}"));
         self.world.now - start
     }
 
-    /// Random work of random operators among `nodes`, spread over `span`.
+    /// Sends `count` random operator requests to random members of `nodes`, spread evenly over `span`.
     pub fn busy(&mut self, nodes: &[usize], count: u64, span: Duration) {
         for _ in 0..count {
             let node = self.one_of(nodes);
@@ -101,13 +106,13 @@ impl Stage {
         nodes[self.rng.below(nodes.len() as u64) as usize]
     }
 
-    /// A service of `source` with a route.
+    /// Creates a service with one route from node `source` to node `target`.
     pub fn serve(&mut self, source: usize, target: usize) -> Option<ServiceId> {
         let before = services(&self.world, source);
         let name = self.rng.below(1000);
         self.world.work_at(source, Work::Create { target, name });
         let made = services(&self.world, source).difference(&before).next().copied();
-        self.demand("D1", made.is_some(), || format!("n{} could not create a service", source + 1));
+        self.require("D1", made.is_some(), || format!("n{} could not create a service", source + 1));
         made
     }
 
@@ -116,18 +121,18 @@ impl Stage {
             arctic_cluster::membership::Ledger::delete_own(tx, own.author, record_kind, id).map(drop)?;
             Ok(())
         });
-        self.demand("D1", deleted.is_ok(), || format!("n{} could not delete {id}", n + 1));
+        self.require("D1", deleted.is_ok(), || format!("n{} could not delete {id}", n + 1));
         self.world.witness_ack(n);
         self.world.settle(n);
     }
 
     pub fn remove(&mut self, at: usize, whom: usize) {
         let removed = self.world.remove_peer(at, whom);
-        self.demand("R4", removed.is_ok(), || format!("n{} could not remove n{}", at + 1, whom + 1));
+        self.require("R4", removed.is_ok(), || format!("n{} could not remove n{}", at + 1, whom + 1));
         self.world.settle(at);
     }
 
-    /// Days in which nothing is seen but a minute each: hosts sleep in between.
+    /// Advances time by whole days. Only one minute of each day is simulated, and the hosts are suspended for the rest.
     pub fn days_pass(&mut self, days: u32) {
         for _ in 0..days {
             self.world.leap(DAY - Duration::from_secs(60));
@@ -148,12 +153,12 @@ pub fn all_trust(world: &World, nodes: &[usize]) -> bool {
     nodes.iter().all(|a| nodes.iter().all(|b| a == b || trusts(world, *a, *b)))
 }
 
-/// Services that a node's operator sees.
+/// Returns the ids of the services that node `n` lists.
 pub fn services(world: &World, n: usize) -> BTreeSet<ServiceId> {
     world.nodes[n].disk.services().unwrap_or_default().into_iter().map(|s| s.id).collect()
 }
 
-/// Live records of `owner` that the node's disk holds, revocations apart.
+/// Returns the keys of the live records of `owner` that node `n` stores, except revocations.
 pub fn held_of(world: &World, n: usize, owner: PeerId) -> Vec<RecordKey> {
     world.nodes[n].disk.read(|s| {
         let live = s.records.iter().filter(|(key, held)| key.owner == owner && !held.record.deleted);
@@ -161,7 +166,7 @@ pub fn held_of(world: &World, n: usize, owner: PeerId) -> Vec<RecordKey> {
     })
 }
 
-/// Whether these nodes hold the same records.
+/// Returns whether these nodes store the same records.
 pub fn agree(world: &World, nodes: &[usize]) -> bool {
     let digests = |n: &usize| world.nodes[*n].member().map(|m| m.gossip.digests());
     let first = nodes.first().and_then(digests);

@@ -1,5 +1,5 @@
-//! A thousand agents join one, while strangers flood its handshake: the two machines of the handshake, without a world
-//! around them, because a thousand members would go on to join each other.
+//! A thousand agents join one agent while unknown hosts flood it with handshakes. Only the two handshake state machines
+//! run, without a `World`, because a thousand real members would go on to join each other.
 
 use super::stage::Stage;
 use arctic_cluster::{
@@ -26,12 +26,12 @@ use std::{
 
 const GUESTS: usize = 1000;
 const BOUND: Duration = Duration::from_secs(60);
-/// Between two first steps of strangers.
+/// The interval between two handshake attempts of the flood.
 const FLOOD_INTERVAL: Duration = Duration::from_millis(5);
 const STRANGERS: u64 = 5000;
 const LATENCY_MAX_MS: u64 = 40;
-/// After a failure the operator tries again within so long.
-const PATIENCE_MAX_MS: u64 = 8000;
+/// The longest time that an operator waits before retrying a failed join.
+const RETRY_DELAY_MAX_MS: u64 = 8000;
 const WALL: UnixTime = UnixTime::from_secs(1_900_000_000);
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +56,7 @@ struct Host {
     responder: Responder,
 }
 
-/// All join within the bound, and the responder holds no more sessions than it may.
+/// Checks that all agents join within `BOUND`, and that the responder never exceeds its session limit.
 pub fn thousand_join_one(stage: &mut Stage) {
     let license = stage.world.license(0, WALL, Duration::from_secs(365 * 24 * 3600));
     let roots = stage.world.roots.clone();
@@ -108,7 +108,9 @@ pub fn thousand_join_one(stage: &mut Stage) {
                         joined += 1;
                         continue;
                     }
-                    Some(Event::Failed(_)) => (now + Duration::from_millis(rng.below(PATIENCE_MAX_MS)), Due::Begin(n)),
+                    Some(Event::Failed(_)) => {
+                        (now + Duration::from_millis(rng.below(RETRY_DELAY_MAX_MS)), Due::Begin(n))
+                    }
                     None => (soon(rng), Due::Send(n)),
                 };
                 queue.push(Reverse(next));
@@ -116,14 +118,14 @@ pub fn thousand_join_one(stage: &mut Stage) {
         }
         most = most.max(host.responder.open_sessions());
     }
-    stage.demand("H2", most <= SESSIONS_MAX, || format!("{most} sessions were open at once"));
-    stage.demand("H2", joined == GUESTS, || format!("{joined} of {GUESTS} joined by {now:?}"));
+    stage.require("H2", most <= SESSIONS_MAX, || format!("{most} sessions were open at once"));
+    stage.require("H2", joined == GUESTS, || format!("{joined} of {GUESTS} joined by {now:?}"));
     let line = format!("{joined} joined within {} ms, at most {most} sessions", (now - Mono::default()).as_millis());
     stage.world.trace.line(stage.world.now, format_args!("{line}"));
 }
 
 impl Host {
-    /// One call of a guest, and the call back within it.
+    /// Serves one handshake request of a joining agent, including the callback.
     fn serve(
         &mut self,
         guest: &Guest,
@@ -161,7 +163,7 @@ impl Host {
     }
 }
 
-/// First steps of someone who never makes a second.
+/// Sends handshake step 1 from an unknown host that never sends step 2.
 fn flood(host: &mut Host, roots: &TrustRoots, now: Mono, rng: &mut Rng) {
     let init = Init {
         protocol: PROTOCOL,

@@ -1,4 +1,4 @@
-//! Frames and messages of a DHCP server, given to the client in each of its states.
+//! Fuzzes the DHCP client, in each of its states, with frames and messages from a server.
 
 use crate::{Target, rng, steps};
 use arctic_core::{
@@ -10,13 +10,13 @@ use std::{net::Ipv4Addr, ops::Range};
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is an Ethernet frame.
+/// The step's body is an Ethernet frame.
 const FRAME: u8 = 0;
-/// The same, but the IP checksum is corrected.
+/// The step's body is an Ethernet frame, whose IP checksum is corrected before delivery.
 const CHECKSUMMED_FRAME: u8 = 1;
-/// The body is a DHCP message. It gets the client's current transaction id and a valid frame.
+/// The step's body is a DHCP message. It gets the client's current transaction id and is wrapped in a valid frame.
 const MESSAGE: u8 = 2;
-/// Time passes until the client's next timer.
+/// This step advances the time to the client's next timer.
 const TIMEOUT: u8 = 3;
 const WAKE: u8 = 4;
 const CONFLICT: u8 = 5;

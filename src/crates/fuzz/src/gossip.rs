@@ -1,4 +1,4 @@
-//! Signed records and the gossip messages that carry them, given to the gossip state machine of a cluster member.
+//! Fuzzes a cluster member's gossip state machine with signed records and the messages that carry them.
 
 mod seeds;
 
@@ -22,13 +22,13 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds: seeds::all };
 
-/// The body is the JSON of a record. It gets the signature of its owner, and a trusted peer pushes it.
+/// The step's body is the JSON of a record. The record is signed with its owner's key, and a trusted peer pushes it.
 const RECORD: u8 = 0;
-/// The body is one byte that chooses the exchange, and then the JSON of a request of a trusted peer.
+/// The step's body is one byte that selects the gossip operation, followed by the JSON of a trusted peer's request.
 const REQUEST: u8 = 1;
-/// The same for the reply of that peer.
+/// The step's body is one byte that selects the gossip operation, followed by the JSON of a trusted peer's reply.
 const REPLY: u8 = 2;
-/// The body is a time in 8 bits, in seconds.
+/// The step's body is an 8-bit number of seconds to wait.
 const WAIT: u8 = 3;
 const OPERATIONS: u8 = 4;
 
@@ -40,7 +40,7 @@ const STRANGER: u8 = 3;
 const START: UnixTime = UnixTime::from_secs(1_800_000_000);
 
 static KEYS: LazyLock<[SigningKey; 4]> = LazyLock::new(|| [LOCAL, REMOTE, THIRD, STRANGER].map(key));
-/// The records that the member starts with. There are too many for one leaf of the Merkle trie.
+/// The records that the member starts with. They are too many to fit into one leaf of the Merkle trie.
 static STORED: LazyLock<Vec<Arc<Record>>> =
     LazyLock::new(|| (0..17).map(|n| Arc::new(record(THIRD, kind::STATUS, &n.to_string(), json!(n)))).collect());
 
@@ -60,7 +60,7 @@ struct Member {
 }
 
 impl Member {
-    /// A member that has just sent a heartbeat to each of its peers.
+    /// Creates a member that has just sent a heartbeat to each of its peers.
     fn new(host: u8, records: Vec<Arc<Record>>) -> Self {
         let public_key = |host: u8| KEYS[usize::from(host)].public();
         let facts = Facts {
@@ -134,12 +134,12 @@ impl Member {
     }
 }
 
-/// Every message that a member accepts or sends must be one that another member can read.
+/// Checks that a message that a member accepts or sends can be decoded by another member.
 fn check_encoding<Reconcile: Content, Push: Content>(message: &Exchange<Reconcile, Push>) {
     Exchange::<Reconcile, Push>::decode(message.op(), &message.encode()).expect("the message can be decoded again");
 }
 
-/// If the body is valid for its kind, it must not change when it is written and read again.
+/// Checks that a record body that is valid for its kind survives encoding and decoding unchanged.
 fn check_body(record: &Record) {
     macro_rules! round_trip {
         ($($body:ty),*) => {{$(
@@ -163,13 +163,13 @@ fn check_body(record: &Record) {
     }
 }
 
-/// The key that must sign a record. All unknown peers have the key of the stranger.
+/// Returns the key that must sign a record. All unknown peers share the key of `STRANGER`.
 fn signer(record: &Record) -> &'static SigningKey {
     let peer: PeerId = record.deleted_by().unwrap_or(record.key.owner);
     &KEYS[usize::from((LOCAL..STRANGER).find(|host| peer_id(*host) == peer).unwrap_or(STRANGER))]
 }
 
-/// The record with valid signatures. A record that cannot be signed is returned as it is.
+/// Returns the record with valid signatures, or unchanged if it cannot be signed.
 fn signed(mut record: Record) -> Record {
     let signer = signer(&record);
     if let (Ok(voucher), true) = (record.body_as::<Voucher>(), record.body.is_object()) {

@@ -1,4 +1,4 @@
-//! The text of an invitation, and the request and the answer that redeem it.
+//! Fuzzes the text of an invitation, and the request and response that redeem it.
 
 use crate::{Target, key, rng, steps};
 use arctic_cluster::handshake::{Asking, Invitations, Inviter, Reason, fuzzing};
@@ -16,17 +16,17 @@ use sha2::{Digest, Sha256};
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is text that a user has pasted.
+/// The step's body is text that a user has pasted.
 const TEXT: u8 = 0;
-/// The body is the binary content of an invitation. It gets a valid checksum.
+/// The step's body is the binary content of an invitation, to which a valid checksum is added.
 const CONTENT: u8 = 1;
-/// The body is the JSON of a request.
+/// The step's body is the JSON of a request to redeem an invitation.
 const REQUEST: u8 = 2;
-/// The same, but the request gets a valid MAC and signature.
+/// The step's body is the JSON of a request, which gets a valid MAC and signature.
 const AUTHENTIC_REQUEST: u8 = 3;
-/// The body is the JSON of an answer. It gets the member's signature.
+/// The step's body is the JSON of a response, which gets the inviting member's signature.
 const SIGNED_ANSWER: u8 = 4;
-/// The body is the plaintext of the encrypted part of an answer.
+/// The step's body is the plaintext of the encrypted part of a response.
 const LICENSE: u8 = 5;
 const OPERATIONS: u8 = 6;
 
@@ -75,7 +75,7 @@ fn signed_answer(mut answer: Redeemed) -> bool {
     let asking = asking(&invitation);
     let signed = transcript(&asking.ask, invitation.cluster_id, &answer.ephemeral, &answer.sealed);
     answer.signature = signed.sign(&key(MEMBER));
-    // The only ciphertext that the fuzzer knows is that of the seed.
+    // The only valid ciphertext that the fuzzer knows is the one in its starting input.
     asking.license_in(&answer).inspect(|received| assert_eq!(*received, license())).is_some()
 }
 
@@ -83,7 +83,7 @@ fn transfer(license: &Value) -> bool {
     let (mut member, invitation) = Member::inviting();
     let asking = asking(&invitation);
     let Ok(answer) = member.answer(&asking.ask, license) else { return false };
-    let received = asking.license_in(&answer).expect("the new host can open the answer of its member");
+    let received = asking.license_in(&answer).expect("the new host can decrypt the inviting member's response");
     // A floating-point number may lose its last digit, but no license can contain one.
     assert!(received == *license || canonical::digest(license).is_err());
     true

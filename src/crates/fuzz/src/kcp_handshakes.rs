@@ -1,4 +1,4 @@
-//! Handshake messages and packet headers, given to a `kcp` endpoint that both accepts and opens sessions.
+//! Fuzzes a `kcp` endpoint that both accepts and opens sessions, with handshake messages and packet headers.
 
 use crate::{Target, key, peer_id, rng, steps};
 use arctic_core::model::Mono;
@@ -17,19 +17,20 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is a datagram.
+/// The step's body is a datagram.
 const RAW: u8 = 0;
-/// The same, but a valid MAC is appended.
+/// The step's body is a datagram, to which a valid MAC is appended.
 const WITH_MAC: u8 = 1;
-/// The body is the sender's index in 32 bits, and then the encrypted payload of an authentic initiation.
+/// The step's body is a 32-bit sender index, followed by the payload to encrypt in an authentic initiation.
 const INITIATION: u8 = 2;
-/// The body is the sender's index in 32 bits, and the flags of an authentic response to the endpoint's last initiation.
+/// The step's body is a 32-bit sender index, followed by the flags of an authentic response to the endpoint's last
+/// initiation.
 const RESPONSE: u8 = 3;
-/// The body is a packet number in 64 bits, and then the payload of an authentic packet.
+/// The step's body is a 64-bit packet number, followed by the payload of an authentic packet.
 const PACKET: u8 = 4;
-/// The endpoint opens a session.
+/// This step makes the endpoint open a session.
 const CONNECT: u8 = 5;
-/// The body is a time in 8 bits, in seconds.
+/// The step's body is an 8-bit number of seconds to wait.
 const WAIT: u8 = 6;
 const OPERATIONS: u8 = 7;
 
@@ -39,7 +40,7 @@ const REMOTE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192,
 const INITIATION_TYPE: u8 = 1;
 const RESPONSE_TYPE: u8 = 2;
 const MAC_BYTES: usize = 16;
-/// A session id, and the flags of a current release.
+/// A valid initiation payload: a session id, followed by the flags that the current release sends.
 const VALID_PAYLOAD: &[u8] = b"0123456789abcdef\x16";
 
 /// Returns the number of established sessions.
@@ -69,7 +70,7 @@ fn run(input: &[u8]) -> usize {
             None => _ = link.transmit(),
         }
     }
-    // This costs a key exchange, so it is checked only after a rejection that has cost one too.
+    // This check costs a key exchange, so it runs only after a rejection that also cost one.
     if link.has_failed_handshake {
         let initiation = link.peer.initiation(1, VALID_PAYLOAD).unwrap();
         let outcome = link.endpoint.handle_datagram(link.now, REMOTE_ADDRESS, None, &initiation);
@@ -111,11 +112,11 @@ impl Link {
             }
             // An authentic packet completes the handshake even if its frames are invalid.
             Err(Reject::Violation(_)) => {}
-            Err(_) => assert_eq!(answered_bytes, 0, "a rejected datagram is answered"),
+            Err(_) => assert_eq!(answered_bytes, 0, "the endpoint responds to a rejected datagram"),
         }
     }
 
-    /// Passes all that the endpoint sends to the peer, and returns its size in bytes.
+    /// Passes everything that the endpoint sends to the peer, and returns the total size in bytes.
     fn transmit(&mut self) -> usize {
         let (mut datagram, mut bytes) = (vec![], 0);
         while self.endpoint.poll_transmit(self.now, &mut datagram).is_some() {

@@ -1,6 +1,6 @@
-//! The decrypted payloads of `kcp` packets, given to a session that an application uses at the same time.
+//! Fuzzes a `kcp` session with decrypted packet payloads while an application uses the session.
 //!
-//! Headers and encryption are left to `kcp_handshakes`, so that an input here does not pay for a key exchange.
+//! The `kcp_handshakes` target covers headers and encryption, so that an input here does not pay for a key exchange.
 
 use crate::{Target, steps};
 use arctic_core::model::Mono;
@@ -17,14 +17,14 @@ use std::time::Duration;
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is a packet number in 64 bits, and then the frames.
+/// The step's body is a 64-bit packet number, followed by the frames.
 const PACKET: u8 = 0;
-/// The body is a time in 16 bits, in milliseconds.
+/// The step's body is a 16-bit number of milliseconds to wait.
 const WAIT: u8 = 1;
 const OPEN: u8 = 2;
-/// The body is a stream id in 8 bits, and a number of bytes in 16 bits.
+/// The step's body is an 8-bit stream id, followed by a 16-bit number of bytes to write.
 const WRITE: u8 = 3;
-/// The body of these three is a stream id in 8 bits.
+/// The body of a `READ`, `FINISH` or `DETACH` step is an 8-bit stream id.
 const READ: u8 = 4;
 const FINISH: u8 = 5;
 const DETACH: u8 = 6;
@@ -55,7 +55,7 @@ impl Host {
         Self { role, session, now, accepted: 0 }
     }
 
-    /// Returns the packets that the session sends afterwards, each as the body of a `PACKET` step.
+    /// Runs one step, and returns the packets that the session then sends, each encoded as the body of a `PACKET` step.
     fn step(&mut self, operation: u8, mut body: &[u8]) -> Vec<Vec<u8>> {
         let stream = |body: &mut &[u8]| u64::from(u8::from_be_bytes(steps::take(body)));
         let amount = |body: &mut &[u8]| u16::from_be_bytes(steps::take(body));

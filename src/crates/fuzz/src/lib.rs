@@ -1,7 +1,7 @@
 //! Fuzz targets for the parsers that Arctic implements itself. README.md explains how to run and extend them.
 //!
-//! Each target is an ordinary function, so the tests of this crate need neither libFuzzer nor a C++ compiler. The programs in
-//! `bin/` pass the functions to libFuzzer.
+//! Each target is an ordinary function, so the tests of this crate need neither libFuzzer nor a C++ compiler. The
+//! programs in `bin/` pass the functions to libFuzzer.
 
 #![forbid(unsafe_code)]
 
@@ -22,15 +22,16 @@ use arctic_core::model::{PeerId, Rng, SigningKey};
 use std::{env, fs, path::Path};
 
 pub struct Target {
-    /// Runs one input, and panics if the product violates a property. It returns how often the input got through all checks
-    /// of the code under test, which lets the smoke test prove that the seeds do.
+    /// Runs one input, and panics if the product violates a property. Returns how often the input passed all validation
+    /// in the code under test, so that the smoke test can verify that the starting inputs do.
     pub run: fn(&[u8]) -> usize,
     /// Generates valid inputs, from which the fuzzer starts.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
 impl Target {
-    /// Writes the seeds into the directory that `ARCTIC_FUZZ_CORPUS` names. The variable is not needed to repeat one input.
+    /// Writes the starting inputs into the directory that `ARCTIC_FUZZ_CORPUS` names. Does nothing if the variable is
+    /// unset, as it is when a single input is repeated.
     pub fn write_seeds(&self) {
         let Some(corpus) = env::var_os("ARCTIC_FUZZ_CORPUS") else { return };
         for (number, seed) in (self.seeds)().iter().enumerate() {
@@ -40,7 +41,7 @@ impl Target {
     }
 }
 
-/// The identity key of the test host with this number.
+/// Returns the identity key of the test host with this number.
 fn key(host: u8) -> SigningKey {
     SigningKey::from_seed([host; 32])
 }

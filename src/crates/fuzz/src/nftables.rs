@@ -1,4 +1,5 @@
-//! Netlink replies of nftables: errors, notifications, the fingerprint of Arctic's tables, and the check of the host's firewall.
+//! Fuzzes the code that reads netlink replies from nftables: errors, notifications, the fingerprint of Arctic's tables,
+//! and the check of the host's firewall.
 //!
 //! The input is one netlink datagram.
 
@@ -60,7 +61,8 @@ fn sample_packets() -> Taken {
     Taken { packets: vec![captured, forwarded] }
 }
 
-/// Each seed is a table of the host's firewall with one more chain, which rejects everything.
+/// Returns the starting inputs. Each is a table of the host's firewall with an additional chain that rejects
+/// everything.
 fn seeds() -> Vec<Vec<u8>> {
     let input_chain = |name: &str, rules| {
         let base = Some(Base { kind: ChainKind::Filter, hook: Hook::Input, priority: 0 });
@@ -72,7 +74,7 @@ fn seeds() -> Vec<Vec<u8>> {
     };
     let mut seeds = BTreeSet::new();
 
-    // Arctic's own rules, one at a time because the evaluation of a chain stops at its first verdict.
+    // Add Arctic's own rules one at a time, because the evaluation of a chain stops at its first verdict.
     let ruleset = sample_rulesets().into_iter().find(|ruleset| ruleset.tunnel.is_some()).unwrap();
     for own in ruleset.tables() {
         for rule in own.chains.iter().flat_map(|chain| &chain.rules) {
@@ -83,7 +85,7 @@ fn seeds() -> Vec<Vec<u8>> {
         seeds.insert([table(vec![], vec![]), encode(&Table { name: "other", ..own })].concat());
     }
 
-    // Expressions that only other programs write.
+    // Add expressions that only other programs write.
     let empty = table(vec![], vec![]);
     let matches =
         [("tcp", 0), ("udp", 0), ("multiport", 1), ("conntrack", 3), ("state", 0), ("mark", 1), ("addrtype", 1)];
@@ -107,7 +109,7 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds.into_iter().collect()
 }
 
-/// A rule with one expression. The numbers are those of `linux/netfilter/nf_tables.h`.
+/// Encodes a rule with one expression. The attribute numbers come from `linux/netfilter/nf_tables.h`.
 fn rule(chain: &str, expression: &str, data: impl FnOnce(&mut Writer)) -> Vec<u8> {
     const NEWRULE: u16 = (10 << 8) | 6;
     const FAMILY_INET: u8 = 1;
@@ -126,7 +128,7 @@ fn rule(chain: &str, expression: &str, data: impl FnOnce(&mut Writer)) -> Vec<u8
     w.bytes
 }
 
-/// An error with the kernel's explanation.
+/// Encodes a netlink error that includes an explanation from the kernel.
 fn refusal() -> Vec<u8> {
     const NLMSG_ERROR: u16 = 2;
     const CAPPED_WITH_ATTRIBUTES: u16 = 0x300;

@@ -8,7 +8,7 @@ fn smoke_test(target: &Target) {
     let seeds = (target.seeds)();
     assert!(!seeds.is_empty());
     for (number, seed) in seeds.iter().enumerate() {
-        assert!((target.run)(seed) > 0, "seed {number} does not get through the checks of the code under test");
+        assert!((target.run)(seed) > 0, "seed {number} does not pass the validation in the code under test");
     }
     assert_eq!((target.run)(&[]), 0);
     let mut rng = rng(1);

@@ -1,26 +1,26 @@
-//! The TLS 1.3 record layer after a real handshake. The client sends, and the server receives.
+//! Fuzzes the TLS 1.3 record layer after a real handshake. The client sends, and the server receives.
 
 use crate::{Target, key, steps};
 use arctic_dataplane::fuzzing::{End, connect};
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is application data, which is sent as the product sends it.
+/// The step's body is application data, which is sent as the product would send it.
 const DATA: u8 = 0;
-/// The body is a count of filler bytes in 16 bits, and then the rest of the plaintext of one record: the content, the content
-/// type and the padding. The record is encrypted with the right key.
+/// The step's body is a 16-bit count of filler bytes, followed by the rest of one record's plaintext: the content, the
+/// content type and the padding. The record is encrypted with the correct key.
 const RECORD: u8 = 1;
-/// The body goes to the server as it is.
+/// The step's body is delivered to the server unchanged.
 const RAW: u8 = 2;
 const KEY_UPDATE: u8 = 3;
-/// The body is the size, in 16 bits, of the pieces in which the following bytes arrive.
+/// The step's body is a 16-bit size. All later bytes are delivered in pieces of that size.
 const PIECE_SIZE: u8 = 4;
 const OPERATIONS: u8 = 5;
 
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const APPLICATION_DATA: u8 = 23;
-/// A little more than a record may hold.
+/// The limit on filler bytes, which is slightly more than a TLS record may hold.
 const FILLER_MAX_BYTES: usize = 17_000;
 const BUFFER_BYTES: usize = 32 << 10;
 
@@ -56,7 +56,7 @@ fn run(input: &[u8]) -> usize {
     assert!(sent.starts_with(&server.data), "the server has received data that the client did not send");
     assert!(!is_honest || server.data == sent, "the server has lost data of an honest client");
 
-    // The other direction still works, also if the client has asked for a new key.
+    // The other direction must still work, even if the client has requested a key update.
     let mut client = Receiver::new(client);
     client.receive(&server.end.seal(b"reply"));
     assert_eq!(client.data, b"reply");

@@ -1,4 +1,5 @@
-//! The tunnel's forward error correction: decrypted parity messages and loss reports, mixed with real traffic that loses packets.
+//! Fuzzes the IP tunnel's forward error correction with decrypted parity messages and loss reports, mixed with real
+//! traffic that loses packets.
 
 use crate::{Target, steps};
 use arctic_core::model::Mono;
@@ -10,24 +11,24 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is the end of a packet that the sender sends and the receiver gets.
+/// The step's body is the tail of a packet that the sender sends and the receiver gets.
 const DELIVER: u8 = 0;
-/// The same, but the packet is lost.
+/// The step's body is the tail of a packet that the sender sends and that is lost.
 const LOSE: u8 = 1;
-/// The body is an offset in 64 bits from the sender's next counter, and then any message for the receiver.
+/// The step's body is a 64-bit offset from the sender's next counter, followed by any message for the receiver.
 const MESSAGE: u8 = 2;
-/// The body is any message for the sender, which expects loss reports.
+/// The step's body is any message for the sender, which expects loss reports.
 const REPORT: u8 = 3;
-/// The body is a time in 8 bits, in milliseconds.
+/// The step's body is an 8-bit number of milliseconds to wait.
 const WAIT: u8 = 4;
-/// A handshake starts the next WireGuard session.
+/// This step starts the next WireGuard session, as a handshake would.
 const REKEY: u8 = 5;
 const OPERATIONS: u8 = 6;
 
-/// WireGuard rejects higher counters before they get here.
+/// The highest counter that reaches the error correction, because WireGuard rejects higher ones.
 const COUNTER_MAX: u64 = u64::MAX - (1 << 13) - 1;
 const IPV4_FIRST_BYTE: u8 = 0x45;
-/// A packet of the test starts like an IPv4 packet and continues with its serial number.
+/// The length of the label that identifies a test packet: the first byte of an IPv4 header, and a serial number.
 const LABEL_BYTES: usize = 9;
 
 /// Returns the number of recovered packets.
@@ -62,10 +63,10 @@ struct Link {
     receiver: RepairEnd,
     now: Mono,
     session: u32,
-    /// The counter of the next message to the receiver, and of the next one to the sender.
+    /// The counter of the next message to the receiver. `report_counter` is the counter for the other direction.
     counter: u64,
     report_counter: u64,
-    /// Stands for WireGuard's replay protection.
+    /// The sessions and counters that were received, which replace WireGuard's replay protection here.
     seen: BTreeSet<(u32, u64)>,
     packets: u64,
     /// The packets that were lost and have not been recovered, by their labels.
@@ -76,7 +77,7 @@ struct Link {
 }
 
 impl Link {
-    /// A link that has lost packets until the receiver reported it, so that the sender sends parity.
+    /// Creates a link that has lost packets until the receiver reported the loss, so that the sender now sends parity.
     fn lossy() -> Self {
         let mut link = Self { now: Mono::from_ms(1000), is_honest: true, ..Self::default() };
         loop {

@@ -1,4 +1,4 @@
-//! The four WireGuard messages, given to the sessions of the IP tunnel.
+//! Fuzzes the sessions of the IP tunnel with the four WireGuard message types.
 
 use crate::{Target, key, peer_id, rng, steps};
 use arctic_core::{
@@ -16,23 +16,25 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The body is a datagram.
+/// The step's body is a datagram.
 const RAW: u8 = 0;
-/// The same, but valid MACs are appended.
+/// The step's body is a datagram, to which valid MACs are appended.
 const WITH_MACS: u8 = 1;
-/// The body is the sender's index in 32 bits and the timestamp of an authentic initiation. Further bytes replace its second MAC.
+/// The step's body is the 32-bit sender index and the timestamp of an authentic initiation. Any further bytes replace
+/// the second MAC.
 const INITIATION: u8 = 2;
-/// The same for an authentic response to the tunnel's last initiation, which has no timestamp.
+/// The step's body is the 32-bit sender index of an authentic response to the tunnel's last initiation. Any further
+/// bytes replace the second MAC.
 const RESPONSE: u8 = 3;
-/// An authentic cookie reply to the tunnel's last initiation.
+/// This step sends an authentic cookie reply to the tunnel's last initiation.
 const COOKIE: u8 = 4;
-/// The body is a counter in 64 bits, and then the payload of an authentic data message.
+/// The step's body is a 64-bit counter, followed by the payload of an authentic data message.
 const DATA: u8 = 5;
-/// So many handshake messages arrive that the tunnel asks for cookies.
+/// This step sends so many handshake messages that the tunnel starts to require cookies.
 const FLOOD: u8 = 6;
-/// The body is a packet that the tunnel sends.
+/// The step's body is a packet for the tunnel to send.
 const SEND: u8 = 7;
-/// The body is a time in 8 bits, in seconds.
+/// The step's body is an 8-bit number of seconds to wait.
 const WAIT: u8 = 8;
 const OPERATIONS: u8 = 9;
 
@@ -74,7 +76,7 @@ impl Link {
         Self { tunnel, peer, now, out, last_initiation: vec![], delivered: 0 }
     }
 
-    /// Returns nothing if the peer cannot build the message in its current state.
+    /// Runs one step. Returns `None` if the peer cannot build the message in its current state.
     fn step(&mut self, operation: u8, mut body: &[u8]) -> Option<()> {
         let index = |body: &mut &[u8]| u32::from_be_bytes(steps::take(body));
         match operation {
@@ -125,7 +127,7 @@ impl Link {
         self.receive(&datagram);
     }
 
-    /// Returns the packet that comes out of the tunnel, if there is one.
+    /// Gives a datagram to the tunnel, and returns the decrypted packet if there is one.
     fn receive(&mut self, datagram: &[u8]) -> Option<Vec<u8>> {
         let mut datagram = datagram.to_vec();
         let packet = match self.tunnel.receive(Way::to(REMOTE_ADDRESS), &mut datagram, self.now, &mut self.out) {
@@ -136,7 +138,7 @@ impl Link {
             }
             Received::Handled => None,
             Received::Refused => {
-                assert_eq!(self.out.datagrams().count(), 0, "a refused datagram is answered");
+                assert_eq!(self.out.datagrams().count(), 0, "the tunnel responds to a rejected datagram");
                 None
             }
         };
@@ -144,7 +146,7 @@ impl Link {
         packet
     }
 
-    /// Passes all that the tunnel has sent to the peer.
+    /// Passes everything that the tunnel has sent to the peer.
     fn transmit(&mut self) {
         for (_, datagram) in self.out.datagrams() {
             match datagram[0] {

@@ -1,38 +1,40 @@
-//! Scenario 20, `tunnel_replay_and_roaming`: three peers with production's tunnel, and a thief who has every datagram
-//! that was ever on the way. Hosts move, NATs forget, processes restart, keys are renewed as time goes by; 100,000
-//! datagrams are played again in each run, in any order, to anyone, from anywhere. No packet comes out twice.
+//! The scenario `tunnel_replay_and_roaming`. Three peers run the production IP tunnel, and an attacker records every
+//! datagram. Hosts change their address, NAT mappings change, processes restart, and keys are renewed.
+//!
+//! In each run the attacker replays 100,000 datagrams, in any order, to any peer and from any address. No packet may be
+//! delivered twice.
 
 mod packet;
 mod peer;
 mod witness;
 
-use super::{super::world::World, stage::Casting, stage::Stage};
+use super::{super::world::World, stage::RunConfig, stage::Stage};
 use arctic_core::model::Mono;
 use arctic_transport::{Way, iptun::Outbox};
-use packet::{ASKED, client, server};
+use packet::{REQUEST_PORTS, client, server};
 use peer::{EXIT, PEERS, PORT, Peer, Taken, home, peer_id};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
-use witness::{Came, Kind, Sent, Witness};
+use witness::{Arrival, Kind, Sent, Witness};
 
-/// Datagrams played again in a run.
+/// The number of datagrams that are replayed in a run.
 const REPLAYED: usize = 100_000;
-/// Of them, while everything else goes on; the rest comes when all is over.
+/// The number of datagrams that are replayed while faults are active. The rest follow when the faults stop.
 const REPLAYED_MEANWHILE: usize = 70_000;
 const STORM: usize = 1400;
-/// Production's.
+/// The tunnel's timer interval, as in production.
 const TICK: Duration = Duration::from_millis(250);
-/// Nothing is lost or late from here on; the thief begins his last.
+/// The time from which no datagram is lost or delayed. The attacker's last burst starts then.
 const CALM: Mono = Mono::from_ms(440_000);
 const END: Mono = Mono::from_ms(520_000);
-/// A peer that knows no more of a session than the other begins one after 15 s, and once more after 5 s; an address that
-/// was true before comes first.
+/// The time that the tunnel has to recover. A peer whose session the other side has lost starts a handshake after 15 s
+/// and retries after 5 s, and it tries an outdated address first.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
-const THIEF: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 66));
-/// Questions of one burst that goes beyond every window.
+const ATTACKER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 66));
+/// The number of requests in a burst that exceeds every replay window.
 const FLOOD: u64 = 3000;
 
 /// A datagram that was sent.
@@ -50,15 +52,15 @@ enum Event {
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// Clients of a peer ask so many questions.
+    /// The clients of this peer send this many requests.
     Ask(usize, u64),
-    /// A peer sends what its own gate would not let through.
+    /// This peer sends a packet that its own gate would reject.
     Intrude(usize),
     Storm(usize),
     Move(usize),
     Rebind(usize),
-    /// Others learn where a peer is.
-    Tell(usize),
+    /// The other peers learn the new address of this peer.
+    Announce(usize),
     Stop(usize),
     Start(usize),
 }
@@ -74,20 +76,20 @@ struct Wire {
     loss_percent: u64,
     repeat_percent: u64,
     late_percent: u64,
-    /// What everyone is told of each peer.
+    /// The addresses of each peer, as the other peers know them.
     addresses: Vec<Vec<IpAddr>>,
     moved: u8,
     numbers: u64,
-    /// Numbers that no gate may let through.
+    /// The numbers of the packets that every gate must reject.
     forbidden: BTreeSet<u64>,
     delivered: BTreeSet<u64>,
-    /// By peer: when its clients last had an answer.
+    /// The time at which each peer's clients last received a response.
     answered: BTreeMap<usize, Mono>,
     replayed: usize,
 }
 
-pub fn tunnel_replay_and_roaming(casting: Casting) -> World {
-    let mut wire = Wire::new(casting);
+pub fn tunnel_replay_and_roaming(config: RunConfig) -> World {
+    let mut wire = Wire::new(config);
     wire.plan();
     wire.play(END);
     wire.conclude();
@@ -95,9 +97,9 @@ pub fn tunnel_replay_and_roaming(casting: Casting) -> World {
 }
 
 impl Wire {
-    fn new(casting: Casting) -> Self {
-        let stage = Stage::empty(casting, 0, |_| {});
-        let seed = casting.seed;
+    fn new(config: RunConfig) -> Self {
+        let stage = Stage::empty(config, 0, |_| {});
+        let seed = config.seed;
         let mut wire = Self {
             stage,
             seed,
@@ -212,14 +214,14 @@ impl Wire {
                 self.witness.owner.insert(host, n);
                 self.line(format_args!("n{} moves to {host}", n + 1));
                 let later = now + Duration::from_millis(1000 + self.stage.rng.below(39_000));
-                self.at(later, Event::Tell(n));
+                self.at(later, Event::Announce(n));
             }
             Event::Rebind(n) => {
                 self.peers[n].nat_port = 20_000 + self.stage.rng.below(20_000) as u16;
                 let port = self.peers[n].nat_port;
                 self.line(format_args!("n{} is seen at port {port}", n + 1));
             }
-            Event::Tell(n) => {
+            Event::Announce(n) => {
                 let host = self.peers[n].host;
                 self.addresses[n] = vec![host, home(n)];
                 let (id, addresses) = (peer_id(self.seed, n), self.addresses[n].clone());
@@ -227,8 +229,8 @@ impl Wire {
                 for other in (0..PEERS).filter(|other| *other != n) {
                     let mut asked = Outbox::default();
                     self.peers[other].learn(id, addresses.clone(), now, &mut asked);
-                    self.witness.told.insert((other, n), addresses.clone());
-                    self.witness.news.insert((other, n));
+                    self.witness.announced.insert((other, n), addresses.clone());
+                    self.witness.pending_moves.insert((other, n));
                     if self.peers[other].up {
                         self.send(other, asked, None);
                     }
@@ -244,7 +246,7 @@ impl Wire {
                 self.line(format_args!("n{} starts", n + 1));
                 self.witness.restarted(n);
                 for other in (0..PEERS).filter(|other| *other != n) {
-                    self.witness.told.insert((n, other), self.addresses[other].clone());
+                    self.witness.announced.insert((n, other), self.addresses[other].clone());
                 }
                 self.peers[n].start(self.seed, &self.addresses, now, &mut out);
                 self.send(n, out, None);
@@ -252,7 +254,8 @@ impl Wire {
         }
     }
 
-    /// Puts what a peer sends on its way. `answers`: whose datagram it is the answer to.
+    /// Sends the datagrams in the outbox of peer `n`. `answers` is the source address of the datagram that caused them,
+    /// if any.
     fn send(&mut self, n: usize, out: Outbox, answers: Option<SocketAddr>) {
         for (way, datagram) in out.datagrams() {
             let way = match way.local {
@@ -279,7 +282,8 @@ impl Wire {
         self.stage.world.now < CALM && self.stage.rng.below(100) < percent
     }
 
-    /// A datagram comes to an address; `change`: a byte of it, and which of its bits are turned.
+    /// Delivers a recorded datagram to the address `to`. `change` gives the offset of a byte and the bits to flip in
+    /// it.
     fn arrive(&mut self, record: usize, from: SocketAddr, to: SocketAddr, change: Option<(usize, u8)>) {
         let open = |peer: &Peer| peer.up && peer.host == to.ip() && [peer.nat_port, PORT].contains(&to.port());
         let Some(n) = self.peers.iter().position(open) else { return };
@@ -292,10 +296,10 @@ impl Wire {
         let mut out = Outbox::default();
         let taken = self.peers[n].receive(way, &mut datagram, now, &mut out);
         let was_refused = matches!(taken, Taken::Refused);
-        // What a changed datagram says of itself, it says of another.
+        // The kind is read from the original datagram, because an altered header describes a different one.
         let kind = Kind::of(&self.records[record].datagram);
         let is_changed = change.is_some();
-        let came = Came { at: n, from, record, sender, kind, bytes: datagram.len(), is_changed, was_refused };
+        let arrival = Arrival { at: n, from, record, sender, kind, bytes: datagram.len(), is_changed, was_refused };
         let sent: Vec<_> = out
             .datagrams()
             .map(|(way, datagram)| Sent { to: way.remote, kind: Kind::of(datagram), bytes: datagram.len() })
@@ -303,12 +307,12 @@ impl Wire {
         let word = kind.word();
         let verdict = if was_refused { "refused" } else { "taken" };
         self.line(format_args!("n{} {word} #{record} of n{} from {from}: {verdict}", n + 1, sender + 1));
-        let verdict = self.witness.came(came, &sent);
+        let verdict = self.witness.arrival(arrival, &sent);
         self.judge(verdict);
         self.send(n, out, Some(from));
         if let Taken::Packet(peer, packet, verdict) = taken {
             let foreign = peer != peer_id(self.seed, sender);
-            self.stage.demand("T3", !foreign, || format!("n{} took a packet for another peer's", n + 1));
+            self.stage.require("T3", !foreign, || format!("n{} attributed a packet to the wrong peer", n + 1));
             self.deliver(n, &packet, verdict.is_ok_and(|passed| passed.peer == peer));
         }
         for (peer, packet, verdict) in self.peers[n].take_repaired(now) {
@@ -316,19 +320,20 @@ impl Wire {
         }
     }
 
-    /// What the kernel of a peer is given, or would be.
+    /// Checks a packet that peer `n` has decrypted. `passes` says whether the gate hands the packet to the kernel.
     fn deliver(&mut self, n: usize, packet: &[u8], passes: bool) {
         let Some((number, source, dest, ports)) = packet::read(packet) else {
-            return self.stage.demand("T3", false, || format!("n{} opened something that nobody sent", n + 1));
+            return self.stage.require("T3", false, || format!("n{} decrypted a packet that nobody sent", n + 1));
         };
         let forbidden = self.forbidden.contains(&number);
-        self.stage.demand("T3", !(passes && forbidden), || format!("n{} let packet {number} through", n + 1));
+        self.stage
+            .require("T3", !(passes && forbidden), || format!("n{} accepted the forbidden packet {number}", n + 1));
         if !passes {
             let covered = n == EXIT && !forbidden;
-            return self.stage.demand("K8", !covered, || format!("n{} refused packet {number}", n + 1));
+            return self.stage.require("K8", !covered, || format!("n{} rejected the valid packet {number}", n + 1));
         }
         let is_first = self.delivered.insert(number);
-        self.stage.demand("T1", is_first, || format!("n{} delivers packet {number} a second time", n + 1));
+        self.stage.require("T1", is_first, || format!("n{} delivers packet {number} a second time", n + 1));
         if n != EXIT {
             self.answered.insert(n, self.stage.world.now);
             return;
@@ -337,7 +342,7 @@ impl Wire {
         let mut answer = packet::packet(dest, source, (ports.1, ports.0), self.numbers, 8);
         let mut out = Outbox::default();
         let sent = self.peers[n].send(&mut answer, self.stage.world.now, &mut out);
-        self.stage.demand("K8", sent.is_some(), || format!("the answer to packet {number} finds no way back"));
+        self.stage.require("K8", sent.is_some(), || format!("the response to packet {number} cannot be sent back"));
         self.send(n, out, None);
     }
 
@@ -350,15 +355,15 @@ impl Wire {
             self.numbers += 1;
             let (v6, host) = (self.stage.rng.below(2) == 0, 2 + self.stage.rng.below(50) as u8);
             let size = if count == FLOOD { 8 } else { self.stage.rng.below(1300) as usize };
-            let mut packet = packet::packet(client(n, v6, host), server(v6), ASKED, self.numbers, size);
+            let mut packet = packet::packet(client(n, v6, host), server(v6), REQUEST_PORTS, self.numbers, size);
             let sent = self.peers[n].send(&mut packet, now, &mut out);
             let rightly = sent == Some(peer_id(self.seed, EXIT));
-            self.stage.demand("K8", rightly, || format!("n{} sends a client's packet to {sent:?}", n + 1));
+            self.stage.require("K8", rightly, || format!("n{} sends a client's packet to {sent:?}", n + 1));
         }
         self.send(n, out, None);
     }
 
-    /// Addresses of no service, or of somebody else's, from a peer that is trusted.
+    /// Makes the trusted peer `n` send a packet whose addresses match no service, or only another peer's service.
     fn intrude(&mut self, n: usize) {
         if !self.peers[n].up {
             return;
@@ -373,14 +378,14 @@ impl Wire {
             2 => (client((n + 2) % PEERS, false, 2), server(false)),
             _ => (server(true), client(other, true, 2)),
         };
-        // The other source's clients are none of the exit's either.
+        // The target peer must also reject packets that claim to come from the other source peer's clients.
         let packet = packet::packet(source, dest, (4000, 4001), self.numbers, 8);
         let mut out = Outbox::default();
         self.peers[n].force(peer_id(self.seed, other), &packet, self.stage.world.now, &mut out);
         self.send(n, out, None);
     }
 
-    /// The thief plays datagrams again that he has.
+    /// Makes the attacker replay `count` recorded datagrams.
     fn storm(&mut self, count: usize) {
         let (order, held) = (self.stage.rng.below(4), self.records.len());
         if held == 0 {
@@ -405,10 +410,10 @@ impl Wire {
     fn play_again(&mut self, record: usize) {
         let Record { sender, from, to, ref datagram } = self.records[record];
         let receiver = self.witness.owner.get(&to.ip()).copied();
-        // Whoever brings a datagram first brings it, wherever its sender is: from his own address the thief shows only
-        // what its receiver has met. An initiation moves nobody.
+        // The first copy of a datagram to arrive is valid from any address. The attacker therefore uses its own address
+        // only for datagrams that were already received, and for initiations, which never change a peer's address.
         let is_met = self.witness.taken.contains(&record) || Kind::of(datagram) == Kind::Initiation;
-        let own = SocketAddr::new(THIEF, 1024 + self.stage.rng.below(60_000) as u16);
+        let own = SocketAddr::new(ATTACKER, 1024 + self.stage.rng.below(60_000) as u16);
         let from = match self.stage.rng.below(4) {
             0 | 1 if is_met => own,
             2 => self.peers[sender].address(),
@@ -439,12 +444,12 @@ impl Wire {
             let last = self.answered.get(&n).copied().unwrap_or_default();
             let lives = last + Duration::from_secs(5) > END;
             let after = CALM + RECOVERED_WITHIN;
-            self.stage.demand("T3", lives && last > after, || {
-                format!("clients of n{} had their last answer at {:?}", n + 1, last.since_start())
+            self.stage.require("T3", lives && last > after, || {
+                format!("the clients of n{} received their last response at {:?}", n + 1, last.since_start())
             });
         }
-        let told = replayed == REPLAYED && handshakes > 8 && moves > 0 && delivered > 1000;
-        self.stage.demand("story", told || self.stage.world.failure.is_some(), || {
+        let is_complete = replayed == REPLAYED && handshakes > 8 && moves > 0 && delivered > 1000;
+        self.stage.require("story", is_complete || self.stage.world.failure.is_some(), || {
             format!("{replayed} replayed, {handshakes} handshakes, {moves} moves, {delivered} packets")
         });
     }

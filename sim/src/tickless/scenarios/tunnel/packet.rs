@@ -1,4 +1,4 @@
-//! Packets of clients and servers, each with a number that occurs once.
+//! The UDP packets of the simulated clients and servers. Each packet carries a unique number.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
 const UDP_HEADER_BYTES: usize = 8;
 
-/// A datagram of `size` bytes of payload, at least 8, that begins with the number; without checksums of its own.
+/// Builds a UDP packet without checksums. Its payload has `size` bytes, but at least 8, and starts with `number`.
 pub fn packet(source: IpAddr, dest: IpAddr, ports: (u16, u16), number: u64, size: usize) -> Vec<u8> {
     let size = size.max(8);
     let udp = [ports.0, ports.1, (UDP_HEADER_BYTES + size) as u16, 0].map(u16::to_be_bytes).concat();
@@ -38,7 +38,7 @@ pub fn packet(source: IpAddr, dest: IpAddr, ports: (u16, u16), number: u64, size
     packet
 }
 
-/// The number of a packet, with its source, destination and ports.
+/// Returns a packet's number, source address, destination address and ports.
 pub fn read(packet: &[u8]) -> Option<(u64, IpAddr, IpAddr, (u16, u16))> {
     let v4 = packet.first()? >> 4 == 4;
     let ip = |at: usize| -> Option<IpAddr> {
@@ -54,7 +54,7 @@ pub fn read(packet: &[u8]) -> Option<(u64, IpAddr, IpAddr, (u16, u16))> {
     Some((u64::from_be_bytes(number.try_into().ok()?), source, dest, (port(udp)?, port(udp + 2)?)))
 }
 
-/// The address of a client of a peer; of a server behind the exit.
+/// Returns the address of a client behind the given source peer.
 pub fn client(peer: usize, v6: bool, host: u8) -> IpAddr {
     let net = 1 + peer as u8;
     if v6 {
@@ -68,5 +68,5 @@ pub fn server(v6: bool) -> IpAddr {
     if v6 { IpAddr::from([0xfd09, 0, 0, 0, 0, 0, 0, 2]) } else { [10, 9, 0, 2].into() }
 }
 
-/// Ports of a question; an answer has them the other way round.
-pub const ASKED: (u16, u16) = (5000, PORT);
+/// The source and destination ports of a request. A response has them swapped.
+pub const REQUEST_PORTS: (u16, u16) = (5000, PORT);

@@ -1,4 +1,4 @@
-//! One peer of the tunnel: production's `Gate` and `Sessions`, driven as `dataplane::iptun` drives them.
+//! One peer of the IP tunnel. It drives the production `Gate` and `Sessions` as `dataplane::iptun` does.
 
 use super::super::super::world::derive;
 use arctic_core::{
@@ -18,13 +18,14 @@ use std::{
 };
 
 pub const PEERS: usize = 3;
-/// Peers 0 and 2 have a service each to this one.
+/// The index of the target peer. Peers 0 and 2 each have one service to it.
 pub const EXIT: usize = 1;
 pub const PORT: u16 = 51840;
-/// Networks of clients and servers; a client's of peer 0 are `10.1`, `fd01`, of peer 2 `10.3`, `fd03`.
+/// The networks of the servers. The clients of peer 0 are in `10.1` and `fd01`, and those of peer 2 in `10.3` and
+/// `fd03`.
 const SERVERS: [&str; 2] = ["10.9.0.0/16", "fd09::/16"];
 
-/// The wall clock of all hosts.
+/// Returns the wall-clock time, which is the same on all hosts.
 fn wall(now: Mono) -> UnixTime {
     UnixTime::from_secs(1_800_000_000).plus(now.since_start())
 }
@@ -37,21 +38,21 @@ pub struct Peer {
     gate: Gate,
     sessions: Sessions,
     pub up: bool,
-    /// Of the host; the ports that others see may be those of a NAT before it.
+    /// The host's address. Other peers see the port `nat_port`, which a NAT in front of the host may have assigned.
     pub host: IpAddr,
     pub nat_port: u16,
 }
 
-/// What a peer made of a datagram.
+/// The result of giving a datagram to a peer.
 pub enum Taken {
     Handled,
     Refused,
-    /// An authentic packet of this peer, and what the gate said.
+    /// An authentic packet, with the peer that sent it and the gate's verdict.
     Packet(PeerId, Vec<u8>, Result<Passed, Stop>),
 }
 
 impl Peer {
-    /// Made of no more than a seed and a number.
+    /// Creates a peer whose identity depends only on the seed and its index.
     pub fn new(seed: u64, index: usize) -> Self {
         let mut rng = Rng::from_seed(derive(seed, "tunnel", index as u64));
         let (id, key) = (peer_id(seed, index), key(seed, index));
@@ -61,12 +62,12 @@ impl Peer {
         Self { index, id, key, rng, gate, sessions, up: false, host, nat_port: PORT }
     }
 
-    /// As others see it.
+    /// Returns the peer's address and port as the other peers see them.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.host, self.nat_port)
     }
 
-    /// A process that knows nothing but its keys and what the store says.
+    /// Starts a new process, which knows only its keys and the contents of its store.
     pub fn start(&mut self, seed: u64, known: &[Vec<IpAddr>], now: Mono, out: &mut Outbox) {
         let snapshot = snapshot(seed, self.index);
         self.sessions = Sessions::new(&self.key, INNER_MTU, self.rng.fork(), now, wall(now));
@@ -91,13 +92,13 @@ impl Peer {
         self.sessions.repair(now, out);
     }
 
-    /// A packet that the kernel of this host gives to the device; to whom it went.
+    /// Sends a packet that the host's kernel has written to the TUN device. Returns the peer that it was sent to.
     pub fn send(&mut self, packet: &mut [u8], now: Mono, out: &mut Outbox) -> Option<PeerId> {
         let passed = self.gate.take_from_device(packet, now).ok()?;
         self.sessions.send(passed.peer, &packet[..passed.len], now, out).then_some(passed.peer)
     }
 
-    /// A packet that a peer sends although its own gate would not let it.
+    /// Sends a packet without passing it through this peer's own gate.
     pub fn force(&mut self, to: PeerId, packet: &[u8], now: Mono, out: &mut Outbox) {
         self.sessions.send(to, packet, now, out);
     }
@@ -113,7 +114,7 @@ impl Peer {
         }
     }
 
-    /// Lost packets that came back, and what the gate said.
+    /// Returns the lost packets that were recovered from parity, each with its sender and the gate's verdict.
     pub fn take_repaired(&mut self, now: Mono) -> Vec<(PeerId, Vec<u8>, Result<Passed, Stop>)> {
         let repaired = self.sessions.take_repaired().into_iter();
         let judged = repaired.map(|(peer, mut packet)| {
@@ -123,7 +124,8 @@ impl Peer {
         judged.collect()
     }
 
-    /// The kernel does not send from an address that the host no longer has.
+    /// Reports that the kernel cannot send from an address that the host no longer has. Returns the path to use
+    /// instead.
     pub fn cannot_send(&mut self, way: Way) -> Way {
         self.sessions.leave(way)
     }
@@ -137,7 +139,7 @@ fn key(seed: u64, index: usize) -> SigningKey {
     SigningKey::from_seed(derive(seed, "tunnel key", index as u64))
 }
 
-/// Where a peer is at first.
+/// Returns the initial address of a peer.
 pub fn home(index: usize) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, 1 + index as u8).into()
 }
@@ -157,7 +159,7 @@ fn clients(index: usize) -> [String; 2] {
     [format!("10.{}.0.0/16", 1 + index), format!("fd{:02}::/16", 1 + index)]
 }
 
-/// What the store of a peer makes of two services, one of peer 0 and one of peer 2.
+/// Returns the forwarding snapshot of the peer `local` for two services, one from peer 0 and one from peer 2.
 fn snapshot(seed: u64, local: usize) -> Forwarding {
     let now = UnixTime::from_ms(1);
     let (mut services, mut own) = (BTreeMap::new(), Vec::new());

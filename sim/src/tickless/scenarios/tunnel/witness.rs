@@ -1,5 +1,5 @@
-//! What must hold of sealed datagrams (simulation.md T1-T4), seen from outside: by what was sent, what came, and what
-//! was made of it.
+//! Checks the tunnel's invariants, T1-T4 in simulation.md §4. It observes only which datagrams were sent, which
+//! arrived, and whether they were accepted.
 
 use super::peer::{PEERS, PORT};
 use std::{
@@ -7,16 +7,16 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// Counters behind the highest one that are told apart at least (T1).
+/// The minimum size of the replay window, in counters below the highest one received (T1).
 const WINDOW_MIN: u64 = 2048;
 
-/// What a datagram says of itself.
+/// The type of a datagram, according to its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Initiation,
     Response,
     Cookie,
-    /// The number of the receiver's session, and the counter.
+    /// A data message, with the receiver's session index and the counter.
     Data(u32, u64),
     Other,
 }
@@ -43,7 +43,7 @@ impl Kind {
         datagram.get(at..at + 32)?.try_into().ok()
     }
 
-    /// The word of a trace.
+    /// Returns the name of the type in the trace.
     pub fn word(self) -> &'static str {
         match self {
             Self::Initiation => "initiation",
@@ -55,18 +55,18 @@ impl Kind {
     }
 }
 
-/// A datagram that came, and what the peer made of it.
+/// A datagram that arrived at a peer, and whether the peer rejected it.
 #[derive(Debug, Clone, Copy)]
-pub struct Came {
+pub struct Arrival {
     pub at: usize,
     pub from: SocketAddr,
-    /// Which of all datagrams that were ever sent.
+    /// The datagram's index in the list of all datagrams that were sent.
     pub record: usize,
-    /// Who sent it first.
+    /// The peer that originally sent the datagram.
     pub sender: usize,
     pub kind: Kind,
     pub bytes: usize,
-    /// Whether it is not as it was sent.
+    /// Whether the datagram was altered in transit.
     pub is_changed: bool,
     pub was_refused: bool,
 }
@@ -80,11 +80,11 @@ pub struct Sent {
 
 type Broken = Result<(), (&'static str, String)>;
 
-fn demand(invariant: &'static str, holds: bool, what: impl FnOnce() -> String) -> Broken {
+fn require(invariant: &'static str, holds: bool, what: impl FnOnce() -> String) -> Broken {
     if holds { Ok(()) } else { Err((invariant, what())) }
 }
 
-/// Where a peer believes another one to be.
+/// The address at which one peer believes another peer to be.
 #[derive(Debug, Clone, Copy, Default)]
 struct Belief {
     heard: Option<SocketAddr>,
@@ -93,25 +93,26 @@ struct Belief {
 
 #[derive(Debug, Default)]
 pub struct Witness {
-    /// Whose address it is, or was.
+    /// The peer that has, or once had, each address.
     pub owner: BTreeMap<IpAddr, usize>,
-    /// Addresses at which a peer was told that another one is.
-    pub told: BTreeMap<(usize, usize), Vec<IpAddr>>,
-    /// Who was told so since it last asked.
-    pub news: BTreeSet<(usize, usize)>,
+    /// The addresses that each peer was given for each other peer.
+    pub announced: BTreeMap<(usize, usize), Vec<IpAddr>>,
+    /// The pairs of peers in which the first was given a new address for the second, and has not yet sent an initiation
+    /// to it.
+    pub pending_moves: BTreeSet<(usize, usize)>,
     beliefs: BTreeMap<(usize, usize), Belief>,
-    /// Counters that were used, by sender, its life, and the number of the receiver's session.
+    /// The counters that were used, each with the sender, the sender's restart count, and the receiver's session index.
     sealed: BTreeSet<(usize, u32, u32, u64)>,
-    /// Of handshakes. A key that has a new one in it is new.
+    /// The ephemeral keys of all handshakes. A session key is new if it is derived from a new ephemeral key.
     ephemerals: BTreeSet<[u8; 32]>,
     opened: BTreeSet<(usize, u32, u64)>,
     highest: BTreeMap<(usize, u32), u64>,
-    /// Counters that were refused although nobody had shown them before.
+    /// For each session, a counter that was rejected although it had not been received before.
     missed: BTreeMap<(usize, u32), u64>,
-    /// Handshake messages that were taken, by receiver and its life.
-    shaken: BTreeSet<(usize, u32, usize)>,
+    /// The handshake messages that were accepted, each with the receiver and the receiver's restart count.
+    accepted_handshakes: BTreeSet<(usize, u32, usize)>,
     lives: [u32; PEERS],
-    /// Datagrams that were taken.
+    /// The indices of the datagrams that were accepted.
     pub taken: BTreeSet<usize>,
     pub handshakes: u64,
     pub refused: u64,
@@ -119,86 +120,101 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// A peer lost all that it knew.
+    /// Notes that a peer has restarted and lost its sessions.
     pub fn restarted(&mut self, at: usize) {
         self.lives[at] += 1;
         self.beliefs.retain(|(who, _), _| *who != at);
     }
 
-    /// A datagram came, and `out` is all that the peer sent because of it.
-    pub fn came(&mut self, came: Came, out: &[Sent]) -> Broken {
-        let Came { at, from, kind, .. } = came;
+    /// Checks a datagram that has arrived. `out` holds everything that the peer sent in response.
+    pub fn arrival(&mut self, arrival: Arrival, out: &[Sent]) -> Broken {
+        let Arrival { at, from, kind, .. } = arrival;
         let talks = out.iter().any(|sent| matches!(sent.kind, Kind::Data(..)));
-        let is_taken = !came.was_refused
+        let is_taken = !arrival.was_refused
             && match kind {
                 Kind::Data(..) => true,
                 Kind::Response => talks,
                 _ => false,
             };
-        if came.was_refused {
+        if arrival.was_refused {
             self.refused += 1;
-            demand("T3", out.is_empty(), || format!("n{} answered a {kind:?} that it refused: {out:?}", at + 1))?;
+            require("T3", out.is_empty(), || format!("n{} responded to a {kind:?} that it rejected: {out:?}", at + 1))?;
         }
         if is_taken {
-            demand("T3", !came.is_changed, || format!("n{} took a {kind:?} that was changed on the way", at + 1))?;
-            self.taken.insert(came.record);
-            let belief = self.beliefs.entry((at, came.sender)).or_default();
+            require("T3", !arrival.is_changed, || {
+                format!("n{} accepted a {kind:?} that was altered in transit", at + 1)
+            })?;
+            self.taken.insert(arrival.record);
+            let belief = self.beliefs.entry((at, arrival.sender)).or_default();
             self.moves += u64::from(belief.heard.is_some_and(|before| before != from));
             *belief = Belief { heard: Some(from), unanswered: 0 };
         } else {
             let answered: usize = out.iter().map(|sent| sent.bytes).sum();
-            let is_small = answered <= came.bytes && out.iter().all(|sent| sent.to == from);
-            demand("T4", is_small, || format!("n{} answers {} bytes of a stranger by {out:?}", at + 1, came.bytes))?;
+            let is_small = answered <= arrival.bytes && out.iter().all(|sent| sent.to == from);
+            require("T4", is_small, || {
+                format!("n{} responds to {} unauthenticated bytes with {out:?}", at + 1, arrival.bytes)
+            })?;
         }
         match kind {
-            Kind::Data(number, counter) => self.data_came(&came, number, counter)?,
-            Kind::Initiation if out.iter().any(|sent| sent.kind == Kind::Response) => self.shook(&came)?,
-            Kind::Response if is_taken => self.shook(&came)?,
+            Kind::Data(number, counter) => self.data_arrived(&arrival, number, counter)?,
+            Kind::Initiation if out.iter().any(|sent| sent.kind == Kind::Response) => {
+                self.handshake_accepted(&arrival)?
+            }
+            Kind::Response if is_taken => self.handshake_accepted(&arrival)?,
             _ => {}
         }
         Ok(())
     }
 
-    fn data_came(&mut self, came: &Came, number: u32, counter: u64) -> Broken {
-        let session = (came.at, number);
-        if !came.was_refused {
-            let is_new = self.opened.insert((came.at, number, counter));
-            demand("T1", is_new, || format!("n{} took counter {counter} of a key twice", came.at + 1))?;
+    fn data_arrived(&mut self, arrival: &Arrival, number: u32, counter: u64) -> Broken {
+        let session = (arrival.at, number);
+        if !arrival.was_refused {
+            let is_new = self.opened.insert((arrival.at, number, counter));
+            require("T1", is_new, || format!("n{} accepted counter {counter} twice under one key", arrival.at + 1))?;
             if let Some(missed) = self.missed.get(&session) {
-                return Err(("T1", format!("n{} refused counter {missed} of a key that it knows", came.at + 1)));
+                return Err((
+                    "T1",
+                    format!("n{} rejected the fresh counter {missed} under a key that it still uses", arrival.at + 1),
+                ));
             }
             let highest = self.highest.entry(session).or_default();
             *highest = counter.max(*highest);
-        } else if !came.is_changed
-            && !self.opened.contains(&(came.at, number, counter))
+        } else if !arrival.is_changed
+            && !self.opened.contains(&(arrival.at, number, counter))
             && self.highest.get(&session).is_some_and(|highest| counter + WINDOW_MIN > *highest)
         {
-            // Right if the key is gone, that is if nothing is taken under it any more.
+            // The rejection is correct only if the key has expired, in which case nothing more may be accepted under
+            // it.
             self.missed.insert(session, counter);
         }
         Ok(())
     }
 
-    fn shook(&mut self, came: &Came) -> Broken {
+    fn handshake_accepted(&mut self, arrival: &Arrival) -> Broken {
         self.handshakes += 1;
-        let is_new = self.shaken.insert((came.at, self.lives[came.at], came.record));
-        demand("T1", is_new, || format!("n{} took one {:?} twice", came.at + 1, came.kind))
+        let is_new = self.accepted_handshakes.insert((arrival.at, self.lives[arrival.at], arrival.record));
+        require("T1", is_new, || format!("n{} accepted the same {:?} twice", arrival.at + 1, arrival.kind))
     }
 
-    /// A peer sent a datagram. `answers`: to whom it answers.
+    /// Checks a datagram that a peer has sent. `answers` is the source address of the datagram that caused it, if any.
     pub fn sent(&mut self, from: usize, sent: Sent, datagram: &[u8], answers: Option<SocketAddr>) -> Broken {
         let to = sent.to;
         if let Some(ephemeral) = sent.kind.ephemeral(datagram) {
             let is_new = self.ephemerals.insert(ephemeral);
-            demand("T2", is_new, || format!("n{} made an ephemeral key that was there before", from + 1))?;
+            require("T2", is_new, || format!("n{} reused an ephemeral key", from + 1))?;
         }
         if matches!(sent.kind, Kind::Response | Kind::Cookie) {
-            return demand("T4", answers == Some(to), || format!("n{} answers {answers:?} at {to}", from + 1));
+            return require("T4", answers == Some(to), || {
+                format!("n{} responds to a datagram from {answers:?} by sending to {to}", from + 1)
+            });
         }
         let Some(other) = self.owner.get(&to.ip()).copied().filter(|other| *other != from) else {
             return Err(("T3", format!("n{} sends a {:?} to {to}, where no peer ever was", from + 1, sent.kind)));
         };
-        let told = self.told.get(&(from, other)).is_some_and(|told| told.contains(&to.ip()) && to.port() == PORT);
+        let announced = self
+            .announced
+            .get(&(from, other))
+            .is_some_and(|announced| announced.contains(&to.ip()) && to.port() == PORT);
         let belief = self.beliefs.entry((from, other)).or_default();
         if sent.kind == Kind::Initiation {
             if belief.unanswered > 0 {
@@ -207,13 +223,14 @@ impl Witness {
             belief.unanswered += 1;
         }
         let heard = belief.heard;
-        // One that has moved is asked once at its new address; packets follow its answer.
-        let is_news = heard != Some(to) && sent.kind == Kind::Initiation && self.news.remove(&(from, other));
-        demand("T3", heard == Some(to) || told && (heard.is_none() || is_news), || {
-            format!("n{} sends a {:?} to {to}, and heard n{} last at {heard:?}", from + 1, sent.kind, other + 1)
+        // A peer that has moved gets one initiation at its new address. Packets follow only after it has responded.
+        let is_move_probe =
+            heard != Some(to) && sent.kind == Kind::Initiation && self.pending_moves.remove(&(from, other));
+        require("T3", heard == Some(to) || announced && (heard.is_none() || is_move_probe), || {
+            format!("n{} sends a {:?} to {to}, but last received from n{} at {heard:?}", from + 1, sent.kind, other + 1)
         })?;
         let Kind::Data(number, counter) = sent.kind else { return Ok(()) };
         let is_new = self.sealed.insert((from, self.lives[from], number, counter));
-        demand("T2", is_new, || format!("n{} sealed counter {counter} of a key twice", from + 1))
+        require("T2", is_new, || format!("n{} encrypted with counter {counter} twice under one key", from + 1))
     }
 }

@@ -1,4 +1,4 @@
-//! Valid records of each kind, and a recorded exchange between two members.
+//! The starting inputs of the gossip target: valid records of each kind, and a recorded exchange between two members.
 
 use super::{KEYS, LOCAL, Member, RECORD, REMOTE, REPLY, REQUEST, START, STORED, STRANGER, THIRD, WAIT, record};
 use crate::{peer_id, steps};
@@ -23,7 +23,7 @@ pub fn all() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Short sequences of records that belong together.
+/// Returns short sequences of related records.
 fn records() -> Vec<Vec<Record>> {
     let key = |host: u8| &KEYS[usize::from(host)];
     let (cluster_id, client_id) = (ClusterId::from_bytes([1; 16]), ClientId::from_bytes([2; 16]));
@@ -113,7 +113,8 @@ fn records() -> Vec<Vec<Record>> {
     ]
 }
 
-/// All that a member receives while it compares its records with a peer that has other ones, and gets a push from that peer.
+/// Records everything that a member receives while it reconciles with a peer that has different records, and then gets
+/// a push from that peer.
 fn exchange() -> Vec<u8> {
     let only_remote = |id| record(REMOTE, kind::STATUS, id, json!(true));
     let mut local = Member::new(LOCAL, STORED.clone());

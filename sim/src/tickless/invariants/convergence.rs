@@ -1,4 +1,4 @@
-//! At quiescence: everything that is connected agrees.
+//! Checks that all connected nodes agree once the faults have ended.
 
 use super::super::world::World;
 use arctic_cluster::{
@@ -18,41 +18,44 @@ use std::{
     time::Duration,
 };
 
-/// simulation.md S10: six heartbeat rounds and twice the silence limit.
+/// The time that a cluster has to converge: six heartbeat rounds plus twice the silence limit (S10 in
+/// simulation.md §7).
 pub const CONVERGENCE_BOUND: Duration =
     Duration::from_secs(6 * HEARTBEAT_INTERVAL.as_secs() + 2 * SILENCE_LIMIT.as_secs());
 
-/// Messages of two nodes at rest in three rounds: five heartbeats each way with their answers, twice over.
+/// The most messages that two idle nodes may exchange in three heartbeat rounds. It allows for five heartbeats in each
+/// direction, with their responses.
 const MESSAGES_A_PAIR_MAX: u64 = 20;
 
-/// A change reaches everybody within 2 s (N1); one push may have to be sent again.
+/// The time allowed for a change to spread. It reaches every node within 2 s (N1), but one push may need a retry.
 const CHANGE_TRAVELS: Duration = Duration::from_secs(5);
 
-/// An invariant with what is wrong, if anything is.
+/// The id of a violated invariant and a description, or `None` if there is no violation.
 type Wrong = Option<(&'static str, String)>;
 
 impl World {
-    /// The nodes outside of which a permanent fault may stay: those that are looked at.
+    /// Returns the nodes that must converge: all except clones and permanently cut-off nodes.
     pub fn core(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].is_clone_of.is_none() && !self.outside.contains(n)).collect()
     }
 
-    /// The first Q invariant that does not hold now.
-    pub fn unquiet(&self) -> Wrong {
+    /// Returns the first convergence invariant (marked Q in simulation.md §4) that does not hold now.
+    pub fn find_divergence(&self) -> Wrong {
         let core = self.core();
         for a in &core {
             if self.nodes[*a].member().is_none() && self.nodes[*a].disk.read(|s| s.facts.cluster.is_some()) {
-                return Some(("D1", format!("n{} has a cluster and does not run", a + 1)));
+                return Some(("D1", format!("n{} belongs to a cluster but is not running", a + 1)));
             }
         }
-        self.unquiet_among(&core, &BTreeSet::new())
+        self.find_divergence_among(&core, &BTreeSet::new())
     }
 
-    /// The same among some nodes, as far as it is not about the records of some owners.
-    fn unquiet_among(&self, core: &[usize], beside: &BTreeSet<PeerId>) -> Wrong {
+    /// Returns the first convergence invariant that does not hold among the nodes in `core`. Differences in the records
+    /// of the `ignored` owners do not count.
+    fn find_divergence_among(&self, core: &[usize], ignored: &BTreeSet<PeerId>) -> Wrong {
         let pairs = core.iter().flat_map(|a| core.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b);
         for (a, b) in pairs.filter(|(a, b)| self.trusts(*a, *b)) {
-            if let Some(wrong) = self.disagreement(a, b, beside) {
+            if let Some(wrong) = self.disagreement(a, b, ignored) {
                 return Some(wrong);
             }
         }
@@ -70,27 +73,29 @@ impl World {
         self.nodes[a].member().is_some() && self.nodes[a].disk.trusted_key(self.nodes[b].id()).is_some()
     }
 
-    /// What is wrong between `a` and `b`, whom `a` trusts, `beside` the records of some owners.
-    fn disagreement(&self, a: usize, b: usize, beside: &BTreeSet<PeerId>) -> Wrong {
+    /// Returns the first disagreement between node `a` and node `b`, which `a` trusts. Differences in the records of
+    /// the `ignored` owners do not count.
+    fn disagreement(&self, a: usize, b: usize, ignored: &BTreeSet<PeerId>) -> Wrong {
         let (one, other) = (self.nodes[a].member()?, &self.nodes[b]);
-        // Known and reported: a removed peer may go on alone and come to trust someone who will not keep to it.
-        let is_apart = |n: usize| self.was_led_ahead(n) || self.is_removed(n);
+        // This is a known limit: a removed peer may continue alone and come to trust a peer that does not stay with it.
+        let is_apart = |n: usize| self.adopted_future_time(n) || self.is_removed(n);
         if is_apart(a) || is_apart(b) {
             return None;
         }
         let names = format!("n{} and n{}", a + 1, b + 1);
         let Some(theirs) = other.member() else {
             if self.witness.left.contains(&b) {
-                // It said good-bye while nobody could hear it: an operator has to delete it.
+                // Node `b` left while no peer could hear its announcement, so an operator has to delete it.
                 return None;
             }
             return Some(("R3", format!("n{} trusts n{}, which belongs to no cluster", a + 1, b + 1)));
         };
         if !self.trusts(b, a) && self.knows_only_a_copy(a, b) {
-            // What it trusts is switched off for ever, and cannot tell it that the other one removed it.
+            // Node `a` knows only a clone of `b`. The clone is permanently off, so it cannot report that `b` removed
+            // `a`.
             return None;
         }
-        if (!self.trusts(b, a) && self.has_filled_up(b)) || self.needs_approval(a, b) {
+        if (!self.trusts(b, a) && self.is_at_node_limit(b)) || self.needs_approval(a, b) {
             return None;
         }
         if !self.trusts(b, a) {
@@ -98,57 +103,61 @@ impl World {
         }
         let view = one.gossip.peer_view(other.id());
         if view.as_ref().is_none_or(|v| v.status != PeerStatus::Healthy) {
-            return Some(("G1", format!("n{} is not healthy for n{}", b + 1, a + 1)));
+            return Some(("G1", format!("n{} is not healthy in the view of n{}", b + 1, a + 1)));
         }
-        // A node that a fault never leaves, that left unheard, or whose license ran out by the clocks of others, may be trusted by one of them from before, and out of reach
-        // for the other: no handshake, so nothing of what that node owns is held there (cluster.md §4).
+        // Some nodes stay silent: they are permanently cut off, left unnoticed, or have a license that expired because
+        // of their peers' clocks. One of `a` and `b` may still trust such a node while the other can never complete a
+        // handshake with it, and so stores none of its records (cluster.md §4).
         let is_silent = |c: &usize| {
             let has_left = self.witness.left.contains(c) && self.nodes[*c].member().is_none();
-            has_left || self.outside.contains(c) || self.was_led_ahead(*c)
+            has_left || self.outside.contains(c) || self.adopted_future_time(*c)
         };
         let apart = |c: &usize| self.trusts(a, *c) != self.trusts(b, *c);
         let id = |c: usize| self.nodes[c].id();
-        let mut beside = beside.clone();
-        beside.extend((0..self.nodes.len()).filter(|c| is_silent(c) && apart(c)).map(id));
-        if !beside.is_empty() {
-            // Nor does its word about others reach both, their removal included.
+        let mut ignored = ignored.clone();
+        ignored.extend((0..self.nodes.len()).filter(|c| is_silent(c) && apart(c)).map(id));
+        if !ignored.is_empty() {
+            // For the same reason, a silent node's vouchers and revocations about other peers may reach only one of the
+            // two.
             let standing = |n: usize, c: usize| self.nodes[n].disk.revocations().map(|r| r.standing(id(c), None)).ok();
             let differs = |c: &usize| apart(c) || standing(a, *c) != standing(b, *c);
-            beside.extend((0..self.nodes.len()).filter(differs).map(id));
+            ignored.extend((0..self.nodes.len()).filter(differs).map(id));
         }
         let (ours, digests) = (one.gossip.digests(), theirs.gossip.digests());
-        let differ = |registry: &Registry| match beside.is_empty() {
+        let differ = |registry: &Registry| match ignored.is_empty() {
             true => ours.get(*registry) != digests.get(*registry),
-            false => self.heads(a, *registry, &beside) != self.heads(b, *registry, &beside),
+            false => self.heads(a, *registry, &ignored) != self.heads(b, *registry, &ignored),
         };
         if let Some(registry) = Registry::ALL.into_iter().find(differ) {
             return Some(("G1", format!("{names} differ in {}", registry.text())));
         }
         let cluster = |n: usize| self.nodes[n].disk.read(|s| s.facts.cluster.as_ref().map(|c| c.cluster_id));
         if cluster(a) != cluster(b) {
-            return Some(("C2", format!("{names} are in clusters of different ids")));
+            return Some(("C2", format!("{names} have different cluster ids")));
         }
         if let Some(what) = self.smaller_hash(a, b) {
             return Some(("G5", what));
         }
         if one.license_clock.is_suspect() {
-            return Some(("L3", format!("n{} still doubts its clock", a + 1)));
+            return Some(("L3", format!("n{} still treats its clock as suspect", a + 1)));
         }
         self.removed_peer_in_use(a)
     }
 
-    /// A node that trusts as many as its license allows, and so not those whom another one took that had lost its database.
-    pub(super) fn has_filled_up(&self, n: usize) -> bool {
+    /// Returns whether node `n` is at its license's node limit in a run where a database was lost. Such a node cannot
+    /// trust the additional peers that the wiped node has admitted.
+    pub(super) fn is_at_node_limit(&self, n: usize) -> bool {
         !self.witness.wiped.is_empty() && self.nodes[n].disk.trusted_keys().len() >= self.options.max_nodes as usize
     }
 
-    /// Node `b` lost the disk on which it trusted `a`, and its admission mode now leaves `a` to an operator.
+    /// Returns whether node `b` lost the disk on which it trusted `a`, and now needs an operator's approval to admit
+    /// `a`.
     pub(super) fn needs_approval(&self, a: usize, b: usize) -> bool {
         let requires_it = || admission_mode(&self.nodes[b].disk).is_ok_and(|mode| mode == AdmissionMode::Approval);
         self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
     }
 
-    /// Whether all that `a` has been told of `b` is where copies of it ran.
+    /// Returns whether every endpoint that node `a` knows for node `b` belongs to a clone of `b`.
     fn knows_only_a_copy(&self, a: usize, b: usize) -> bool {
         let row = self.nodes[a].disk.peer(self.nodes[b].id()).ok().flatten();
         let endpoints = row.map(|row| row.all_endpoints()).unwrap_or_default();
@@ -156,29 +165,30 @@ impl World {
         is_copied && !endpoints.iter().any(|endpoint| self.network.leads_to(endpoint) == Some(b))
     }
 
-    /// What the disk of a node holds of a registry, some owners apart.
-    fn heads(&self, n: usize, registry: Registry, beside: &BTreeSet<PeerId>) -> BTreeMap<RecordKey, RecordHead> {
+    /// Returns the heads of the records that node `n` stores in a registry, except those of the `ignored` owners.
+    fn heads(&self, n: usize, registry: Registry, ignored: &BTreeSet<PeerId>) -> BTreeMap<RecordKey, RecordHead> {
         self.nodes[n].disk.read(|s| {
-            let held = s.records.iter().filter(|(key, _)| !beside.contains(&key.owner));
+            let held = s.records.iter().filter(|(key, _)| !ignored.contains(&key.owner));
             let of_registry = held.filter(|(key, _)| Registry::of(&key.kind) == registry);
             of_registry.map(|(key, held)| (key.clone(), held.head)).collect()
         })
     }
 
-    /// A node that knows that it was removed.
+    /// Returns whether node `n` knows that it was removed from the cluster.
     pub(super) fn is_removed(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         let own = (node.id(), node.author.key.public());
         node.disk.revoked_identities().is_ok_and(|removed| removed.contains(&own))
     }
 
-    /// Most of its peers had jumped ahead and a node believed them: until a renewal its license has run out.
-    pub(super) fn was_led_ahead(&self, n: usize) -> bool {
+    /// Returns whether node `n` adopted a future time from the majority of its peers. Its license then stays expired
+    /// until it is renewed.
+    pub(super) fn adopted_future_time(&self, n: usize) -> bool {
         let truth = self.nodes[n].clock.unix(self.now).plus(Duration::from_secs(2 * 24 * 3600));
         self.nodes[n].member().is_some_and(|m| m.license_clock.mark() > truth)
     }
 
-    /// R3: no session, mark or rule of a removed peer.
+    /// Checks R3: node `n` has no session, fwmark or rule for a removed peer.
     fn removed_peer_in_use(&self, n: usize) -> Wrong {
         let node = &self.nodes[n];
         let member = node.member()?;
@@ -186,10 +196,13 @@ impl World {
         let revocations = node.disk.revocations().ok()?;
         for (peer, key) in removed.iter().filter(|(peer, _)| *peer != node.id()) {
             if member.gossip.peer_view(*peer).is_some() {
-                return Some(("R3", format!("n{} still talks with {}", n + 1, self.peer_name(*peer))));
+                return Some((
+                    "R3",
+                    format!("n{} still gossips with the removed peer {}", n + 1, self.peer_name(*peer)),
+                ));
             }
             if revocations.standing(*peer, Some(key)) != RevocationStatus::Revoked {
-                // What a peer that left by itself had stays listed.
+                // The services of a peer that left voluntarily stay listed.
                 continue;
             }
             let services = node.disk.services().ok()?;
@@ -202,13 +215,14 @@ impl World {
         None
     }
 
-    /// Everyone whom a trusted peer trusts is trusted, where nothing stands against it.
+    /// Checks that trust is transitive: a node trusts the peers of its peers, unless a removal, the license or the
+    /// admission mode prevents it.
     fn strangers(&self, core: &[usize]) -> Wrong {
         let open = |n: usize| {
             let permits = self.nodes[n].member().is_some_and(|m| m.entitlement.state < State::ReadOnly);
             permits && !self.is_removed(n)
         };
-        for a in core.iter().copied().filter(|n| open(*n) && !self.has_filled_up(*n)) {
+        for a in core.iter().copied().filter(|n| open(*n) && !self.is_at_node_limit(*n)) {
             let removed: BTreeSet<PeerId> =
                 self.nodes[a].disk.revoked_identities().ok()?.into_iter().map(|(peer, _)| peer).collect();
             let trusted = |b: &usize| *b != a && open(*b) && self.trusts(a, *b) && !self.knows_only_a_copy(a, *b);
@@ -217,7 +231,8 @@ impl World {
                     *c != a && self.trusts(b, *c) && !self.trusts(a, *c) && !removed.contains(&self.nodes[*c].id())
                 });
                 if let Some(c) = unknown.filter(|c| open(*c) && !self.needs_approval(b, *c)) {
-                    let what = format!("n{} trusts n{}, who trusts n{}, whom n{} does not", a + 1, b + 1, c + 1, a + 1);
+                    let what =
+                        format!("n{} trusts n{}, which trusts n{}, but n{} does not", a + 1, b + 1, c + 1, a + 1);
                     return Some(("H1", what));
                 }
             }
@@ -225,71 +240,75 @@ impl World {
         None
     }
 
-    /// Lets the world come to rest: within the bound all Q invariants hold, and they go on holding.
-    pub fn come_to_rest(&mut self, bound: Duration) {
+    /// Runs until the cluster has converged. All convergence invariants must hold within `bound`, and keep holding.
+    pub fn converge(&mut self, bound: Duration) {
         let start = self.now;
-        self.rest_by(start, start + bound);
-        // After a lost database handshakes are renewed in pauses, and a copy with an older start counter is believed after
-        // as much silence. The others do not wait for that.
+        self.converge_by(start, start + bound);
+        // A wiped node needs extra time because handshakes are retried with backoff. A clone with an older start
+        // counter is accepted only after an equally long silence. All other nodes must converge within the normal
+        // bound.
         let delayed: BTreeSet<usize> = self.witness.wiped.iter().chain(self.witness.clones.values()).copied().collect();
         let bound = if delayed.is_empty() { bound } else { bound + RENEWAL_PAUSE_MAX };
-        if !delayed.is_empty() && self.failure.is_none() && self.unquiet().is_some() {
+        if !delayed.is_empty() && self.failure.is_none() && self.find_divergence().is_some() {
             let prompt: Vec<usize> = self.core().into_iter().filter(|n| !delayed.contains(n)).collect();
             let owners = delayed.iter().map(|n| self.nodes[*n].id()).collect();
-            if let Some((invariant, what)) = self.unquiet_among(&prompt, &owners) {
-                self.violate(invariant, format!("{what}, though neither has lost anything"));
+            if let Some((invariant, what)) = self.find_divergence_among(&prompt, &owners) {
+                self.violate(invariant, format!("{what}, although neither node has lost data"));
             }
-            self.rest_by(start, start + bound);
+            self.converge_by(start, start + bound);
         }
-        self.demand_quiet(format!("{bound:?} after faults stopped"));
+        self.require_convergence(format!("{bound:?} after faults stopped"));
         if let Some(n) = self.core().get(self.options.seed as usize % self.options.nodes.max(1)) {
             self.check_merge_order(*n);
         }
     }
 
-    /// Until all holds for three rounds, which have to begin before `end`.
-    fn rest_by(&mut self, start: Mono, end: Mono) {
+    /// Runs until the convergence invariants have held for three heartbeat rounds. Those rounds must begin before
+    /// `end`.
+    fn converge_by(&mut self, start: Mono, end: Mono) {
         loop {
-            self.wait_for_quiet(end);
-            self.rested_after = Some(self.now - start);
-            if self.failure.is_some() || self.unquiet().is_some() {
+            self.wait_for_convergence(end);
+            self.converged_after = Some(self.now - start);
+            if self.failure.is_some() || self.find_divergence().is_some() {
                 return;
             }
             let carried = self.network.carried;
             self.run_for(3 * HEARTBEAT_INTERVAL);
             let carried = self.network.carried - carried;
-            // What a node wrote of its own accord a moment ago is on its way.
-            if self.unquiet().is_some() {
+            // A record that a node has just written on its own initiative may still be in flight.
+            if self.find_divergence().is_some() {
                 self.run_for(CHANGE_TRAVELS);
             }
-            if self.unquiet().is_none() {
+            if self.find_divergence().is_none() {
                 return self.check_chatter(carried);
             }
         }
     }
 
-    /// Looked at between events, but not between all of them.
-    fn wait_for_quiet(&mut self, end: Mono) {
-        while self.failure.is_none() && self.unquiet().is_some() && self.now < end {
+    /// Runs until the convergence invariants hold or `end` is reached, and checks them every 500 ms.
+    fn wait_for_convergence(&mut self, end: Mono) {
+        while self.failure.is_none() && self.find_divergence().is_some() && self.now < end {
             self.run_for(Duration::from_millis(500));
         }
     }
 
-    /// G6: at rest there are heartbeats, and little else.
+    /// Checks G6: an idle cluster sends little more than heartbeats.
     fn check_chatter(&mut self, messages: u64) {
         let nodes = self.nodes.len() as u64;
         let budget = MESSAGES_A_PAIR_MAX * nodes * nodes + 200;
         if messages > budget {
             self.violate(
                 "G6",
-                format!("{messages} messages of {nodes} nodes in three rounds at rest, budget {budget}"),
+                format!(
+                    "{messages} messages were sent by {nodes} idle nodes in three rounds, but the budget is {budget}"
+                ),
             );
         }
     }
 
-    fn demand_quiet(&mut self, when: String) {
+    fn require_convergence(&mut self, when: String) {
         if self.failure.is_none()
-            && let Some((invariant, what)) = self.unquiet()
+            && let Some((invariant, what)) = self.find_divergence()
         {
             self.violate(invariant, format!("{what}, {when}"));
         }

@@ -1,4 +1,4 @@
-//! Brings the planned faults over a cluster, each at its time, and ends them.
+//! Starts and ends the planned faults in a cluster, each at its time.
 
 use super::{
     faults::{Fault, Planned},
@@ -17,13 +17,13 @@ use std::{
     time::Duration,
 };
 
-/// A host that lost data is down this long.
+/// How long a host stays down after its database was wiped.
 const DATA_LOSS_DOWN: Duration = Duration::from_secs(2);
 const DATABASE: &str = "arctic.db";
 const LOG: &str = "arctic.db-wal";
 const LOG_INDEX: &str = "arctic.db-shm";
 
-/// What one direction of a link does.
+/// The state of one direction of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LinkState {
     Open,
@@ -31,18 +31,18 @@ enum LinkState {
     Held,
 }
 
-pub(super) struct Storm {
-    /// In order of time; from the back.
+pub(super) struct FaultInjector {
+    /// The faults that have not started yet. The next one is at the end.
     waiting: Vec<Planned>,
     active: Vec<Active>,
     begun: Duration,
     hosts: Vec<String>,
-    /// Other than open.
+    /// The state of each link direction. A missing entry means that the direction is open.
     flows: BTreeMap<(String, String), LinkState>,
     down: BTreeSet<String>,
     memory: Rc<RefCell<Memory>>,
-    /// Nobody counts on a copy that this host has.
-    leaver: Option<String>,
+    /// The host that leaves the cluster. Its copies of records do not count as surviving a data loss.
+    leaving_host: Option<String>,
     max_latency: Duration,
     fired: BTreeMap<&'static str, u64>,
     now: Duration,
@@ -51,22 +51,22 @@ pub(super) struct Storm {
 struct Active {
     planned: Planned,
     until: Duration,
-    /// A copy of the data directory, by file.
+    /// A copy of the host's database files, by file name.
     copy: BTreeMap<&'static str, Vec<u8>>,
-    /// How often a name server had been wrong before.
+    /// The number of wrong DNS responses that the host had received before this fault started.
     misled: u64,
-    /// Since when the write is on its way that a crash waited for.
-    met_at: Option<Duration>,
-    /// It has had an effect and is counted, or it had nothing to change and never will.
+    /// When the write started during which the host is to crash.
+    write_started_at: Option<Duration>,
+    /// Whether counting is finished, because the fault has had an effect or can never have one.
     is_settled: bool,
 }
 
-impl Storm {
+impl FaultInjector {
     pub fn new(
         cluster: &Cluster,
         faults: &[Planned],
         memory: Rc<RefCell<Memory>>,
-        leaver: Option<String>,
+        leaving_host: Option<String>,
         max_latency: Duration,
     ) -> Self {
         Self {
@@ -77,25 +77,25 @@ impl Storm {
             flows: BTreeMap::new(),
             down: BTreeSet::new(),
             memory,
-            leaver,
+            leaving_host,
             max_latency,
             fired: BTreeMap::new(),
             now: cluster.elapsed(),
         }
     }
 
-    /// Before each step.
-    pub fn blow(&mut self, cluster: &mut Cluster) {
+    /// Starts and ends the faults that are due. Call it before each step of the simulation.
+    pub fn step(&mut self, cluster: &mut Cluster) {
         let now = cluster.elapsed();
         self.now = now;
         while let Some(planned) = self.waiting.pop_if(|p| self.begun + p.at <= now) {
             self.begin(cluster, planned, now);
         }
-        self.meet_a_write(cluster, now);
+        self.crash_during_writes(cluster, now);
         if self.active.iter().any(|a| matches!(a.planned.fault, Fault::Swizzle(_))) {
             self.set_flows(cluster);
         }
-        self.count_what_shows(cluster);
+        self.count_effective_faults(cluster);
         let (ended, active) = std::mem::take(&mut self.active).into_iter().partition(|a| a.until <= now);
         self.active = active;
         for fault in ended {
@@ -103,8 +103,8 @@ impl Storm {
         }
     }
 
-    /// From now on nothing fails any more; how often each knob turned.
-    pub fn calm(mut self, cluster: &mut Cluster) -> BTreeMap<&'static str, u64> {
+    /// Ends all faults, and returns how often each kind fired.
+    pub fn stop_faults(mut self, cluster: &mut Cluster) -> BTreeMap<&'static str, u64> {
         for fault in std::mem::take(&mut self.active) {
             self.end(cluster, fault);
         }
@@ -116,14 +116,14 @@ impl Storm {
             host.names.set(None);
             host.streams.clear();
             for fault in host.kernel.take_faults() {
-                self.fired.entry(kernel_knob(name, fault)).and_modify(|n| *n = n.saturating_sub(1));
+                self.fired.entry(kernel_fault_name(name, fault)).and_modify(|n| *n = n.saturating_sub(1));
             }
-            for (knob, times) in host.streams.fired() {
-                *self.fired.entry(knob).or_default() += times;
+            for (fault_name, times) in host.streams.fired() {
+                *self.fired.entry(fault_name).or_default() += times;
             }
         }
-        for (knob, times) in &self.memory.borrow().turned {
-            *self.fired.entry(*knob).or_default() += times;
+        for (fault_name, times) in &self.memory.borrow().fired {
+            *self.fired.entry(*fault_name).or_default() += times;
         }
         self.fired
     }
@@ -131,7 +131,8 @@ impl Storm {
     fn begin(&mut self, cluster: &mut Cluster, planned: Planned, now: Duration) {
         crate::record(format_args!("fault {planned}"));
         let until = now + planned.lasts;
-        let mut active = Active { until, planned, copy: BTreeMap::new(), misled: 0, met_at: None, is_settled: false };
+        let mut active =
+            Active { until, planned, copy: BTreeMap::new(), misled: 0, write_started_at: None, is_settled: false };
         match &active.planned.fault {
             Fault::Crash(host) => {
                 if !self.crash(cluster, host) {
@@ -164,7 +165,7 @@ impl Storm {
             Fault::ForeignEdit(host) => active.is_settled = !changes(cluster.kernel(host), FakeKernel::foreign_edit),
             Fault::ForeignFlush(host) => active.is_settled = !changes(cluster.kernel(host), FakeKernel::foreign_flush),
             Fault::ForeignPolicyFlush(host) => {
-                // Policy is never without tables.
+                // A host without nftables tables has no policy rules to flush.
                 active.is_settled = cluster.kernel(host).tables().is_none();
                 cluster.kernel(host).foreign_policy_flush();
             }
@@ -181,18 +182,18 @@ impl Storm {
         self.set_flows(cluster);
     }
 
-    /// A fault counts once it troubles hosts that run.
-    fn count_what_shows(&mut self, cluster: &Cluster) {
+    /// Counts each active fault once, as soon as it affects a running host.
+    fn count_effective_faults(&mut self, cluster: &Cluster) {
         for at in 0..self.active.len() {
             let active = &self.active[at];
-            if !active.is_settled && self.shows(cluster, active) {
+            if !active.is_settled && self.has_effect(cluster, active) {
                 *self.fired.entry(active.planned.fault.name()).or_default() += 1;
                 self.active[at].is_settled = true;
             }
         }
     }
 
-    fn shows(&self, cluster: &Cluster, active: &Active) -> bool {
+    fn has_effect(&self, cluster: &Cluster, active: &Active) -> bool {
         let is_up = |host: &String| !self.down.contains(host);
         match &active.planned.fault {
             Fault::Bridge { over, one, other } => is_up(over) && one.iter().any(is_up) && other.iter().any(is_up),
@@ -212,11 +213,11 @@ impl Storm {
             Fault::Slow { one, other, .. } => is_up(one) && is_up(other) && self.wanted(one, other) == LinkState::Open,
             Fault::Isolate(host) => is_up(host) && self.hosts.iter().any(|other| other != host && is_up(other)),
             Fault::Clock { host, .. } => is_up(host),
-            // A crash that met a host that was down already has not become active; what a kernel was told to do and never
-            // did is taken back in the end.
+            // A crash of a host that was already down never becomes active. A kernel fault that never fired is
+            // subtracted again when the faults stop.
             Fault::Crash(_) | Fault::Wipe(_) | Fault::Kernel { .. } => true,
             Fault::ForeignEdit(_) | Fault::ForeignFlush(_) | Fault::ForeignPolicyFlush(_) => true,
-            // These count where they show.
+            // These faults are counted in the code where they take effect.
             Fault::CrashInWrite { .. } | Fault::OldCopy(_) | Fault::Streams { .. } | Fault::Errand { .. } => false,
         }
     }
@@ -244,16 +245,16 @@ impl Storm {
         self.set_flows(cluster);
     }
 
-    /// Crashes that waited for a write to be on its way.
-    fn meet_a_write(&mut self, cluster: &mut Cluster, now: Duration) {
+    /// Triggers the crashes that were waiting for a write to be in flight.
+    fn crash_during_writes(&mut self, cluster: &mut Cluster, now: Duration) {
         let called = self.memory.borrow().in_flight.clone();
         let mut due = Vec::new();
         for active in &mut self.active {
             let Fault::CrashInWrite { host, after } = &active.planned.fault else { continue };
-            if active.met_at.is_none() && called.as_ref() == Some(host) {
-                active.met_at = Some(now);
+            if active.write_started_at.is_none() && called.as_ref() == Some(host) {
+                active.write_started_at = Some(now);
             }
-            if active.met_at.is_some_and(|met_at| now >= met_at + *after) {
+            if active.write_started_at.is_some_and(|write_started_at| now >= write_started_at + *after) {
                 due.push(host.clone());
             }
         }
@@ -306,8 +307,8 @@ impl Storm {
         [LinkState::Cut, LinkState::Held].into_iter().find(|f| flows.contains(f)).unwrap_or(LinkState::Open)
     }
 
-    /// One after the other in the first half of the time; free again in the second half, the first one last but for the
-    /// last one.
+    /// Returns whether a swizzle fault clogs `host` now. Hosts are clogged in `order` during the first half of the
+    /// fault. They are released during the second half, starting with the second host and ending with the first.
     fn is_swizzled(&self, active: &Active, order: &[String], host: &str) -> bool {
         let Some(at) = order.iter().position(|h| h == host) else { return false };
         let (count, step) = (order.len() as u32, active.planned.lasts / (2 * order.len() as u32));
@@ -320,9 +321,10 @@ impl Storm {
         let hosts = self.hosts.clone();
         for (i, one) in hosts.iter().enumerate() {
             for other in &hosts[i + 1..] {
-                let ways = [(one.clone(), other.clone()), (other.clone(), one.clone())];
-                let is = ways.clone().map(|way| self.flows.get(&way).copied().unwrap_or(LinkState::Open));
-                let wanted = ways.clone().map(|(from, to)| self.wanted(&from, &to));
+                let directions = [(one.clone(), other.clone()), (other.clone(), one.clone())];
+                let is =
+                    directions.clone().map(|direction| self.flows.get(&direction).copied().unwrap_or(LinkState::Open));
+                let wanted = directions.clone().map(|(from, to)| self.wanted(&from, &to));
                 if is == wanted {
                     continue;
                 }
@@ -333,7 +335,7 @@ impl Storm {
                 if wanted.contains(&LinkState::Held) {
                     cluster.hold(one, other);
                 }
-                for ((from, to), flow) in ways.iter().zip(wanted) {
+                for ((from, to), flow) in directions.iter().zip(wanted) {
                     if flow == LinkState::Cut {
                         cluster.partition_oneway(from, to);
                     }
@@ -343,9 +345,10 @@ impl Storm {
         }
     }
 
-    /// What `host` wrote and no other host has may be lost with its database; `kept` is what it still has.
+    /// Marks the records that only `host` has as possibly lost with its database. `kept` holds the records that the
+    /// host still has afterwards.
     fn forget_what_nobody_else_has(&mut self, cluster: &Cluster, host: &str, kept: &[Record]) {
-        let others = self.hosts.iter().filter(|h| *h != host && Some(*h) != self.leaver.as_ref());
+        let others = self.hosts.iter().filter(|h| *h != host && Some(*h) != self.leaving_host.as_ref());
         let held: Vec<Record> = others.flat_map(|other| records_of(cluster.host(other).data_dir())).collect();
         self.memory.borrow_mut().losses += 1;
         let elsewhere = |r: &Record| held.iter().chain(kept).any(|h| h.key == r.key && h.version >= r.version);
@@ -355,15 +358,15 @@ impl Storm {
     }
 }
 
-/// Whether someone's hand on a kernel found anything to change.
-fn changes(kernel: &FakeKernel, hand: impl FnOnce(&FakeKernel)) -> bool {
+/// Applies another program's edit to the kernel, and returns whether the edit changed anything.
+fn changes(kernel: &FakeKernel, edit: impl FnOnce(&FakeKernel)) -> bool {
     let state = || (kernel.tables(), kernel.alive());
     let before = state();
-    hand(kernel);
+    edit(kernel);
     state() != before
 }
 
-fn kernel_knob(host: &str, fault: KernelFault) -> &'static str {
+fn kernel_fault_name(host: &str, fault: KernelFault) -> &'static str {
     Fault::Kernel { host: host.to_owned(), fault }.name()
 }
 
@@ -382,7 +385,7 @@ fn records_in(copy: &BTreeMap<&'static str, Vec<u8>>) -> Vec<Record> {
     records_of(dir.path())
 }
 
-/// The database with its log; the log's index is made anew.
+/// Reads the database and its write-ahead log. The log's index is left out, because SQLite rebuilds it.
 fn copy_of(data_dir: &Path) -> BTreeMap<&'static str, Vec<u8>> {
     let read = |name: &'static str| Some((name, fs::read(data_dir.join(name)).ok()?));
     [DATABASE, LOG].into_iter().filter_map(read).collect()

@@ -1,4 +1,4 @@
-//! What must hold once nothing fails any more (simulation.md §4).
+//! The invariants that must hold in harness B once all faults have ended (simulation.md §4).
 
 use super::{
     memory::{Memory, Presence},
@@ -15,9 +15,10 @@ use std::{
     time::Duration,
 };
 
-/// 6 heartbeat rounds of at most 12 s, and twice 30 s (S10).
+/// The time that a cluster has to converge: 6 heartbeat rounds of at most 12 s, plus twice the silence limit of 30 s
+/// (S10).
 pub const CONVERGENCE_BOUND: Duration = Duration::from_secs(6 * 12 + 2 * 30);
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Inspection {
     pub op: Operator,
@@ -25,21 +26,21 @@ pub(super) struct Inspection {
     pub peer_ids: BTreeMap<String, String>,
     pub memory: Rc<RefCell<Memory>>,
     pub license: Value,
-    /// What it lists after its loss says nothing of what its owner wrote before.
-    pub loser: String,
+    /// The host that may have lost its database. Its service list is therefore no evidence of what was written earlier.
+    pub data_loss_host: String,
 }
 
-/// What the hosts say at one moment.
+/// The state that the hosts report at one moment.
 struct Seen {
     status: BTreeMap<String, Value>,
-    /// Hosts that took a token of a credential that is deleted.
-    credulous: BTreeSet<String>,
+    /// The hosts that accepted a token of a deleted credential.
+    accept_dead_tokens: BTreeSet<String>,
     peers: BTreeMap<String, Vec<Value>>,
-    /// By host and name, each with its routes.
+    /// The services with their routes, by host and service name.
     services: BTreeMap<String, BTreeMap<String, Value>>,
 }
 
-/// Invariants that do not hold, and what the hosts say of themselves.
+/// The violated invariants, and a status line for each host.
 pub(super) struct Failing {
     pub violated: Vec<String>,
     pub node_lines: Vec<String>,
@@ -61,13 +62,14 @@ impl Seen {
 }
 
 impl Inspection {
-    /// Looks until all invariants hold; what is still violated after the bound.
+    /// Polls the hosts until all invariants hold, and returns how long that took. The error lists the invariants that
+    /// are still violated after `CONVERGENCE_BOUND`.
     pub async fn run(self) -> Result<Duration, Failing> {
         self.bootstrap_the_wiped().await;
         let started = turmoil::elapsed();
         let mut asked = BTreeSet::new();
         loop {
-            let seen = self.look().await;
+            let seen = self.observe().await;
             let violated = self.violated(&seen);
             let waited = turmoil::elapsed() - started;
             if violated.is_empty() {
@@ -77,7 +79,7 @@ impl Inspection {
                 return Err(Failing { violated, node_lines: seen.lines() });
             }
             self.ask_for_the_unreachable(&seen, &mut asked).await;
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -85,12 +87,13 @@ impl Inspection {
         let waiting = std::mem::take(&mut self.memory.borrow_mut().to_bootstrap);
         for host in waiting {
             while !self.op.try_bootstrap(&host, &self.license).await {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Handshakes that failed for good wait for an operator (cluster.md §4).
+    /// Adds each unreachable member again, because a handshake that has failed permanently waits for an operator
+    /// (cluster.md §4).
     async fn ask_for_the_unreachable(&self, seen: &Seen, asked: &mut BTreeSet<(String, String)>) {
         for (host, peers) in &seen.peers {
             for (other, id) in &self.peer_ids {
@@ -107,15 +110,15 @@ impl Inspection {
         self.memory.borrow().is_member(host) == Some(true)
     }
 
-    /// Those that the operator knows to be members.
+    /// Returns the hosts that the operator knows to be members.
     fn members(&self) -> Vec<String> {
         self.peer_ids.keys().filter(|h| self.member(h)).cloned().collect()
     }
 
-    async fn look(&self) -> Seen {
+    async fn observe(&self) -> Seen {
         let mut seen = Seen {
             status: BTreeMap::new(),
-            credulous: BTreeSet::new(),
+            accept_dead_tokens: BTreeSet::new(),
             peers: BTreeMap::new(),
             services: BTreeMap::new(),
         };
@@ -126,11 +129,11 @@ impl Inspection {
             let dead = self.memory.borrow().dead_tokens.clone();
             for token in dead {
                 if self.op.get_with(host, "/v1/services", &token).await.status == 200 {
-                    seen.credulous.insert(host.clone());
+                    seen.accept_dead_tokens.insert(host.clone());
                 }
             }
             let services = services_at(&self.op, host).await;
-            if let Some(services) = services.as_ref().filter(|_| *host != self.loser) {
+            if let Some(services) = services.as_ref().filter(|_| *host != self.data_loss_host) {
                 self.memory.borrow_mut().seen_at(host, services);
             }
             seen.services.insert(host.clone(), services.unwrap_or_default());
@@ -149,7 +152,8 @@ impl Inspection {
         wrong
     }
 
-    /// G1, C2, L1.
+    /// Checks that the members have equal registries (G1), one cluster id (C2) and a valid license (L1), that the lock
+    /// is free, and that deleted credentials are rejected (R1).
     fn check_registries(&self, seen: &Seen, wrong: &mut Vec<String>) {
         let members = self.members();
         let Some(first) = members.first() else { return };
@@ -163,7 +167,7 @@ impl Inspection {
                 }
             }
             if status["converged"] != true {
-                wrong.push(format!("G1 {host} says that it has not converged"));
+                wrong.push(format!("G1 {host} reports that it has not converged"));
             }
             if status["cluster_id"] != of_first["cluster_id"] || status["cluster_id"].is_null() {
                 let [one, other] = [&of_first["cluster_id"], &status["cluster_id"]];
@@ -172,8 +176,8 @@ impl Inspection {
             if !status["lock"].is_null() {
                 wrong.push(format!("lock {host}: {}", status["lock"]));
             }
-            if seen.credulous.contains(host) {
-                wrong.push(format!("R1 {host} takes the token of a credential that was deleted"));
+            if seen.accept_dead_tokens.contains(host) {
+                wrong.push(format!("R1 {host} accepts the token of a deleted credential"));
             }
             if status["license_state"] != "valid" {
                 wrong.push(format!("L1 {host}: {}", status["license_state"]));
@@ -181,7 +185,8 @@ impl Inspection {
         }
     }
 
-    /// Members know each other; who was removed is gone, and knows it.
+    /// Checks that the members see each other as healthy, that none lists a removed peer, and that a removed peer
+    /// trusts no other peer.
     fn check_peers(&self, seen: &Seen, wrong: &mut Vec<String>) {
         let members = self.members();
         for host in &members {
@@ -190,15 +195,17 @@ impl Inspection {
                 let status = entry.map(|p| p["status"].as_str().unwrap_or_default().to_owned());
                 match (self.memory.borrow().is_member(other), status) {
                     (Some(true), Some(status)) if status == "healthy" => {}
-                    (Some(true), status) => wrong.push(format!("G1 {host} holds member {other} for {status:?}")),
+                    (Some(true), status) => {
+                        wrong.push(format!("G1 {host} lists member {other} with status {status:?}"))
+                    }
                     (Some(false), Some(status)) => wrong.push(format!("R4 {host} lists removed {other} as {status}")),
                     (Some(false) | None, _) => {}
                 }
             }
         }
         for host in self.peer_ids.keys().filter(|h| self.memory.borrow().is_member(h) == Some(false)) {
-            // Who is listed without trust is no member (cluster.md §4): one that had not heard of the removal yet may have
-            // called, was taken in, and has refused since.
+            // A peer that is listed but not trusted is not a member (cluster.md §4). Such an entry can come from a peer
+            // that connected before it learned of the removal, and has rejected this host since.
             let is_trusted = |p: &&Value| p["status"] == "healthy" || p["status"] == "unhealthy";
             let trusted = seen.peers[host].iter().filter(is_trusted).count();
             if trusted > 1 {
@@ -207,13 +214,14 @@ impl Inspection {
         }
     }
 
-    /// D1, R1: what was acknowledged is there, what was deleted is not, and nothing comes from nowhere.
+    /// Checks that acknowledged services and routes exist (D1), that deleted ones do not (R1), and that nothing exists
+    /// that was never written (D2).
     fn check_services(&self, host: &str, services: &BTreeMap<String, Value>, wrong: &mut Vec<String>) {
         let memory = self.memory.borrow();
         for (name, expected) in &memory.services {
             let found = services.get(name);
             if expected.presence.denies(found.is_some()) {
-                let (rule, is) = if found.is_some() { ("R1", "is back") } else { ("D1", "is lost") };
+                let (rule, is) = if found.is_some() { ("R1", "has reappeared") } else { ("D1", "is lost") };
                 wrong.push(format!("{rule} {host}: service {name} of {} {is}", expected.source));
             }
             let Some(found) = found else { continue };
@@ -221,7 +229,10 @@ impl Inspection {
             for (dest, route) in &expected.routes {
                 if route.presence.denies(dests.contains(dest.as_str())) {
                     let rule = if route.presence == Presence::Must { "D1" } else { "R1" };
-                    wrong.push(format!("{rule} {host}: route {dest} of {name} ought to be {:?}", route.presence));
+                    wrong.push(format!(
+                        "{rule} {host}: route {dest} of {name} contradicts its expected presence, {:?}",
+                        route.presence
+                    ));
                 }
             }
             if let Some(dest) = dests.iter().find(|dest| !expected.routes.contains_key(**dest)) {
@@ -233,7 +244,7 @@ impl Inspection {
         }
     }
 
-    /// K1: a host captures the destinations of the services that begin at it, and nothing else.
+    /// Checks K1: each host captures exactly the destinations of the services whose source peer it is.
     fn check_kernels(&self, seen: &Seen, wrong: &mut Vec<String>) {
         let memory = self.memory.borrow();
         let every: BTreeSet<&String> = memory.services.values().flat_map(|s| s.routes.keys()).collect();
@@ -255,7 +266,7 @@ impl Inspection {
     }
 }
 
-/// What a host lists, by name, each with its routes; `None` if it did not answer every question.
+/// Returns the services that a host lists, by name and with their routes, or `None` if any request failed.
 pub(super) async fn services_at(op: &Operator, host: &str) -> Option<BTreeMap<String, Value>> {
     let mut services = BTreeMap::new();
     let list = op.get(host, "/v1/services").await;

@@ -1,5 +1,5 @@
-//! What cluster.md §1, §4, §5 and api.md §2 say of signatures and seals, put together once more from their words: the product
-//! and whoever attacks it are judged by it.
+//! An independent implementation of the signatures and encryption in cluster.md §1, §4 and §5 and in api.md §2, written
+//! from those documents. The simulator uses it to check the product and to build hostile messages.
 
 use super::message::Auth;
 use arctic_core::{
@@ -17,7 +17,7 @@ use hkdf::Hkdf;
 use sha2::{Digest, Sha256};
 use x25519_dalek::{PublicKey as DhPublic, StaticSecret};
 
-/// Domains of signatures.
+/// The domain separation strings of signatures.
 pub mod domain {
     pub const RESPONDER: &str = "arctic/handshake/resp/v1";
     pub const INITIATOR: &str = "arctic/handshake/init/v1";
@@ -28,7 +28,7 @@ pub mod domain {
     pub const DEACTIVATE: &str = "arctic/deactivate/v1";
 }
 
-/// The form that every signature covers: `domain || 0 || lp(f1) || lp(f2) …`.
+/// The bytes that a signature covers: `domain || 0 || lp(f1) || lp(f2) …`, where `lp` adds a length prefix.
 pub struct Signed(pub Vec<u8>);
 
 impl Signed {
@@ -46,7 +46,7 @@ impl Signed {
     }
 }
 
-/// What one side of a handshake signs, with its own license id.
+/// Returns the bytes that one side of a handshake signs. `license` is the license id of that side.
 pub fn exchange(domain: &str, license: LicenseId, init: &Init, response: &InitResponse) -> Signed {
     Signed::new(domain)
         .field(init.challenge.0)
@@ -72,7 +72,7 @@ pub fn voucher(voucher: &Voucher) -> Signed {
         .integer(voucher.expires_at.as_ms())
 }
 
-/// `body_hash`: SHA-256 of the canonical body.
+/// Returns the bytes that a record's owner signs. `body_hash` is the SHA-256 hash of the canonical body.
 pub fn record(key: &RecordKey, version: u64, deleted: bool, body_hash: &[u8; 32]) -> Signed {
     Signed::new(domain::RECORD)
         .field(&key.kind)
@@ -83,7 +83,7 @@ pub fn record(key: &RecordKey, version: u64, deleted: bool, body_hash: &[u8; 32]
         .field(body_hash)
 }
 
-/// A POST that a peer signs for itself.
+/// Returns the bytes that a peer signs for a POST request on its own behalf.
 pub fn request(auth: &Auth, target: PeerId, path: &str, body: &[u8]) -> Signed {
     Signed::new(domain::REQUEST)
         .field("POST")
@@ -95,7 +95,7 @@ pub fn request(auth: &Auth, target: PeerId, path: &str, body: &[u8]) -> Signed {
         .field(target.to_string())
 }
 
-/// Step 2 sealed as cluster.md §4 says it.
+/// Encrypts the initiator's part of handshake step 2, as cluster.md §4 specifies.
 pub fn seal(
     secret: &StaticSecret,
     init: &Init,
