@@ -1,4 +1,4 @@
-//! Where peers are: the addresses of their endpoints, for every transport.
+//! Resolves the endpoints of peers to IP addresses, for every transport.
 
 use arctic_core::{
     model::{Endpoint, PeerId},
@@ -13,16 +13,17 @@ use std::{
 };
 use tokio::{task::JoinSet, time::sleep};
 
-/// An address of a peer that has not answered lets the next one try as well (RFC 8305). More than a round trip.
+/// If one address of a peer has not responded within this time, the next address is tried in parallel (RFC 8305). It is
+/// longer than an RTT.
 pub(crate) const HEAD_START: Duration = Duration::from_secs(1);
-/// Addresses tried for one connection to a peer.
+/// The maximum number of addresses tried for one connection to a peer.
 const MAX_DIAL_ADDRESSES: usize = 16;
 
-/// An address of an endpoint, with its port of the API.
+/// An endpoint's IP address and API port.
 pub(crate) type Found = (IpAddr, u16);
 
-/// The addresses of endpoints, in order. A name that does not resolve is an address that does not answer: the others are
-/// tried before a silent name server has answered. What it says later is known the next time.
+/// Resolves endpoints to addresses, in order. Names that do not resolve are skipped, and a slow name server does not
+/// hold up the other addresses. A late DNS response is used the next time.
 pub(crate) async fn resolve(endpoints: &[Endpoint]) -> Vec<Found> {
     resolve_with(endpoints, |endpoint| async move { look_up(endpoint.host()).await.unwrap_or_default() }).await
 }
@@ -51,7 +52,7 @@ where
     found.into_iter().map(|(_, found)| found).collect()
 }
 
-/// The same for many peers, each as soon as it is there.
+/// Resolves the endpoints of many peers concurrently, and yields each peer as soon as it is resolved.
 pub(crate) fn resolve_each<'a>(
     paths: impl IntoIterator<Item = (&'a PeerId, &'a PeerPath)>,
 ) -> JoinSet<(PeerId, PeerPath, Vec<Found>)> {
@@ -65,7 +66,7 @@ pub(crate) fn resolve_each<'a>(
     paths.into_iter().map(resolved).collect()
 }
 
-/// Each address once, as many as are tried.
+/// Removes duplicate addresses, and keeps at most `MAX_DIAL_ADDRESSES`.
 pub(crate) fn distinct(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
     addresses.filter(|addr| seen.insert(*addr)).take(MAX_DIAL_ADDRESSES).collect()
@@ -84,19 +85,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_never_resolves_holds_up_no_other_endpoint() {
+    async fn a_name_that_never_resolves_does_not_block_other_endpoints() {
         let look_up = |endpoint: Endpoint| async move {
             match endpoint.host().parse() {
                 Ok(ip) => vec![ip],
                 Err(_) => pending().await,
             }
         };
-        let found = soon("it resolves", resolve_with(&[SILENT, "192.0.2.1"].map(endpoint), look_up)).await;
+        let found = soon("the endpoints resolve", resolve_with(&[SILENT, "192.0.2.1"].map(endpoint), look_up)).await;
         assert_eq!(found, [([192, 0, 2, 1].into(), 8080)]);
     }
 
     #[tokio::test]
-    async fn a_peer_with_an_address_comes_before_one_whose_name_server_is_silent() {
+    async fn a_peer_with_an_ip_address_does_not_wait_for_another_peers_dns() {
         let key = SigningKey::from_seed([1; 32]);
         let peers = [(1, SILENT), (2, "192.0.2.1")].map(|(id, host)| {
             let (public_key, x25519_key) = (key.public(), key.x25519_public());

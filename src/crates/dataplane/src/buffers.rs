@@ -1,14 +1,15 @@
-//! Where the bytes of flows are on their way through: in space of the thread, and in memory of their flow only while they
-//! cannot go on.
+//! Buffers for flow data. Data passes through thread-local scratch space, and a flow allocates its own memory only
+//! while a write is blocked.
 
 use std::{cell::RefCell, thread::LocalKey};
 
-/// What one read takes from a socket.
+/// The maximum size of one read from a socket.
 pub(crate) const READ_BYTES: usize = 128 << 10;
-/// With room for a record of TLS that an earlier read began, or for what sealing adds.
+/// The size of a scratch buffer: one read, plus a TLS record left over from an earlier read or the overhead of
+/// encryption.
 const SCRATCH_BYTES: usize = READ_BYTES + (20 << 10);
 const PAGE_BYTES: usize = 4096;
-/// The receive buffer that a flow's sockets have without anything from the memory budget.
+/// The receive buffer size that a flow's sockets have without using the memory budget.
 pub(crate) const WINDOW_MIN_BYTES: usize = 64 << 10;
 
 thread_local! {
@@ -16,18 +17,18 @@ thread_local! {
     static SEALED: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES + PAGE_BYTES]);
 }
 
-/// Space for bytes as clients and servers have them, within one poll.
+/// Runs `work` with the thread's scratch buffer for plaintext. The contents are valid only within one poll.
 pub(crate) fn with_plain<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     with(&PLAIN, work)
 }
 
-/// The same for records of TLS.
+/// Runs `work` with the thread's scratch buffer for encrypted TLS records.
 pub(crate) fn with_sealed<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     with(&SEALED, work)
 }
 
-/// It begins with a page. On AMD's Zen 3 and 4 the kernel takes up to thirty times as long for a copy that begins 1 to 31 bytes
-/// further into its page than the original.
+/// Runs `work` with a page-aligned scratch buffer. On AMD Zen 3 and 4, a kernel copy takes up to thirty times as long
+/// if its destination starts 1 to 31 bytes further into a page than its source.
 fn with<T>(space: &'static LocalKey<RefCell<Vec<u8>>>, work: impl FnOnce(&mut [u8]) -> T) -> T {
     space.with_borrow_mut(|space| {
         let page = space.as_ptr().align_offset(PAGE_BYTES);
@@ -35,7 +36,7 @@ fn with<T>(space: &'static LocalKey<RefCell<Vec<u8>>>, work: impl FnOnce(&mut [u
     })
 }
 
-/// Bytes that a socket has not taken yet.
+/// Bytes that a socket has not accepted yet.
 #[derive(Default)]
 pub(crate) struct Buffered {
     bytes: Vec<u8>,
@@ -58,7 +59,7 @@ impl Buffered {
     pub fn advance(&mut self, n: usize) {
         self.from += n;
         if self.rest().is_empty() {
-            // Gives the memory back: an idle stream holds none.
+            // Free the buffer, so that an idle stream holds no memory.
             *self = Self::default();
         }
     }

@@ -13,13 +13,13 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Whether `dest` is a port of the agent itself, at any address of this host.
+    /// Returns whether `dest` is one of the agent's own ports on any address of this host.
     pub fn forbids(&self, dest: SocketAddr) -> bool {
         self.own_ports.contains(&dest.port()) && is_local(dest.ip())
     }
 }
 
-/// Whether `ip` is an address of this host.
+/// Returns whether `ip` is an address of this host.
 pub(crate) fn is_local(ip: IpAddr) -> bool {
     match sockets::local_addresses() {
         Ok(local) => local.contains(&ip.to_canonical()),
@@ -30,7 +30,7 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Whether the processor has instructions for AES.
+/// Returns whether the CPU has AES instructions.
 pub(crate) fn has_aes() -> bool {
     #[cfg(target_arch = "x86_64")]
     return std::arch::is_x86_feature_detected!("aes");

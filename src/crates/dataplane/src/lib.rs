@@ -1,27 +1,29 @@
-//! The engine that carries packets and flows. It reads [`Forwarding`](arctic_core::routing::Forwarding) snapshots and nothing
-//! of the store.
+//! The data plane engine, which forwards packets and flows. It reads [`Forwarding`](arctic_core::routing::Forwarding)
+//! snapshots and never the store.
 //!
 //! Each module imports only from the rows below its own.
 //!
 //! | Module | Job | Main types |
 //! |---|---|---|
-//! | `engine` | Starts and connects the parts, and takes them through a reload or a stop. | [`Engine`], [`LinuxEngines`] |
-//! | `proxy` | Carries captured TCP connections from the source to the exit (dataplane.md §1-2). | `SynAckGate`, `Source`, `Exit`, `Copier` |
+//! | `engine` | Starts and connects the parts, and takes them through a reload or a shutdown. | [`Engine`], [`LinuxEngines`] |
+//! | `proxy` | Forwards captured TCP connections from the source peer to the target peer (dataplane.md §1-2). | `SynAckGate`, `Source`, `Exit`, `Copier` |
 //! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober`, [`Called`] |
 //! | `tcp`, `kcp` | The two transports for streams (dataplane.md §2). | `Pools`, `Tuning`, `Kcp` |
-//! | `tunnel` | Carries what is not TCP (dataplane.md §3). | `Tunnel` |
+//! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
 //! | `shaper` | Enforces bandwidth limits on streams and packets (dataplane.md §9). | `Shaper` |
-//! | `stats` | Counts what is carried and refused. | [`Counters`] |
+//! | `stats` | Counts forwarded traffic and refusals. | [`Counters`] |
 //! | `stream` | The byte stream that both transports implement. | `Carrier` |
 //! | `lifecycle` | Publishes the engine's phase and tracks its tasks. | `Phase`, `Lifecycle` |
 //! | `addresses`, `buffers`, `host`, `permits`, `snapshots`, `timing` | Small tools that several parts share. | |
 //!
-//! A captured connection passes `proxy::synack`, `proxy::intercept`, `proxy::source` and `proxy::hedge`. It crosses to the
-//! target over `tcp` or `kcp`, where `proxy::exit` dials the destination. `proxy::copy` then moves its bytes on both gateways.
+//! A captured connection passes through `proxy::synack`, `proxy::intercept`, `proxy::source` and `proxy::hedge`. It
+//! crosses to the target peer over `tcp` or `kcp`, where `proxy::exit` connects to the destination. `proxy::copy` then
+//! moves its bytes on both peers.
 //!
-//! Every socket resets when dropped, unless its stream ended in order: whatever goes wrong, no cut stream looks complete.
+//! Every socket is reset when it is dropped, unless its stream ended cleanly. So no failure can make a truncated stream
+//! look complete.
 //!
-//! Code that exists only for released agents is in the modules named `compat`.
+//! Code that exists only for agents of earlier releases is in the modules named `compat`.
 
 #![forbid(unsafe_code)]
 

@@ -17,7 +17,7 @@ use tokio_util::{future::FutureExt, sync::CancellationToken, task::TaskTracker};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Running(Duty),
-    /// An orderly stop delivers what senders have finished.
+    /// A clean shutdown is delivering the data of senders that have finished.
     Stopping {
         duty: Duty,
         accepts_flows: bool,
@@ -30,9 +30,9 @@ pub(crate) enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Duty {
     Serving,
-    /// The engine leaves its ports to a successor. Open flows and connections go on.
+    /// The engine has released its ports to a successor. Open flows and connections continue.
     Retired,
-    /// The successor serves, so peers open their new streams there.
+    /// The successor is serving, so peers open their new streams there.
     Draining,
     /// The kcp sessions are closed. Only flows over TCP remain.
     DrainingTcp,
@@ -62,12 +62,13 @@ impl Phase {
         !matches!(self, Self::Running(_))
     }
 
-    /// Whether captured connections are no longer accepted.
+    /// Returns whether the engine has stopped accepting captured connections.
     pub fn refuses_clients(self) -> bool {
         self.is_retired() || matches!(self, Self::Stopping { accepts_flows: false, .. })
     }
 
-    /// Whether the streams of peers are refused. An engine that has only retired still serves those that reach it.
+    /// Returns whether new streams from peers are refused. During a reload, the old engine still serves the streams
+    /// that reach it.
     pub fn refuses_streams(self) -> bool {
         self.is_stopping() && self.refuses_clients()
     }
@@ -90,15 +91,15 @@ impl Lifecycle {
         *self.phase.borrow()
     }
 
-    /// Ready once the phase meets the condition, which must hold for all later phases too.
+    /// Waits until the phase meets the condition, which must also hold for all later phases.
     pub async fn reached(&self, condition: fn(Phase) -> bool) {
         let mut phase = self.phase.clone();
-        // A busy task must notice the change even if it uses up tokio's cooperative budget in every poll. An error means
-        // that the control is gone, and it has published `Stopped` before.
+        // A busy task must notice the change even if it uses up tokio's cooperative budget in every poll. An error
+        // means that the `Control` was dropped, which first publishes `Stopped`.
         let _ = unconstrained(phase.wait_for(|phase| condition(*phase))).await;
     }
 
-    /// Runs `work` until the phase meets the condition. Returns `None` if it did so before the work was done.
+    /// Runs `work` until the phase meets the condition. Returns `None` if that happens before `work` finishes.
     pub async fn run_until<T>(&self, condition: fn(Phase) -> bool, work: impl Future<Output = T>) -> Option<T> {
         if condition(self.phase()) {
             return None;
@@ -111,12 +112,12 @@ impl Lifecycle {
         .await
     }
 
-    /// Spawns a task that listens or prepares. It must end by itself when the engine retires.
+    /// Spawns a listener or maintenance task. The task must end by itself once the phase is `Retired` or later.
     pub fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(task);
     }
 
-    /// Spawns a service that accepts clients. It must end by itself when the engine refuses them.
+    /// Spawns a task that accepts clients. The task must end by itself when the engine starts refusing clients.
     pub fn spawn_acceptor(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(self.acceptors.track_future(task));
     }
@@ -141,7 +142,7 @@ pub(crate) struct Control {
 impl Control {
     pub fn new() -> Self {
         let (sender, phase) = watch::channel(Phase::Running(Duty::Serving));
-        // A closed tracker still takes tasks, and its `wait` is ready whenever it has none.
+        // A closed tracker still accepts tasks, and its `wait` completes whenever it has none.
         let [services, acceptors, flows, sessions] = [(); 4].map(|()| {
             let tracker = TaskTracker::new();
             tracker.close();
@@ -155,7 +156,7 @@ impl Control {
         &self.lifecycle
     }
 
-    /// Moves on to this duty, unless the engine is beyond it.
+    /// Advances to the given reload stage, unless the engine is already past it.
     pub fn hand_over(&self, next: Duty) {
         self.change(|phase| match phase {
             Phase::Running(duty) => Phase::Running(duty.max(next)),
@@ -164,7 +165,7 @@ impl Control {
         });
     }
 
-    /// Begins an orderly stop. Returns false if a stop has begun before.
+    /// Begins a clean shutdown. Returns false if a shutdown has already begun.
     pub fn begin_stop(&self) -> bool {
         self.change(|phase| match phase {
             Phase::Running(duty) => Phase::Stopping { duty, accepts_flows: true },
@@ -172,7 +173,7 @@ impl Control {
         })
     }
 
-    /// Refuses new flows for the rest of an orderly stop, and waits until every accept loop has ended.
+    /// Refuses new flows for the rest of a clean shutdown, and waits until every accept loop has ended.
     pub async fn stop_accepting(&self) {
         self.change(|phase| match phase {
             Phase::Stopped => Phase::Stopped,
@@ -202,7 +203,7 @@ impl Control {
         !self.lifecycle.flows.is_empty()
     }
 
-    /// Returns whether the phase has changed.
+    /// Applies a phase transition, and returns whether the phase has changed.
     fn change(&self, next: impl FnOnce(Phase) -> Phase) -> bool {
         self.phase.send_if_modified(|phase| {
             let next = next(*phase);
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_orderly_stop_accepts_flows_until_its_second_step() {
+    async fn a_clean_shutdown_accepts_flows_until_its_second_step() {
         let control = Control::new();
         assert!(control.begin_stop());
         assert_eq!(refusals(&control), (false, false));
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_engine_serves_streams_until_it_stops_and_never_takes_a_duty_back() {
+    fn a_draining_engine_serves_streams_until_shutdown_and_never_goes_back() {
         let control = Control::new();
         control.hand_over(Duty::Draining);
         control.hand_over(Duty::Retired);
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_that_never_waits_ends_with_its_phase() {
+    async fn busy_work_is_cancelled_when_the_phase_changes() {
         let control = Control::new();
         let busy = async {
             control.hand_over(Duty::Retired);

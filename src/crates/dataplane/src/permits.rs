@@ -6,9 +6,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Counts under a key, each with a limit; a permit is given back when dropped.
+/// A counting semaphore with a limit for each key and a total limit. Dropping a permit returns it.
 pub(crate) struct Permits<K: Ord + Copy> {
-    /// All, and those of each key.
+    /// The number of permits taken, in total and for each key.
     taken: Mutex<(usize, BTreeMap<K, usize>)>,
     limit_each: usize,
     limit_all: usize,
@@ -60,15 +60,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permits_are_bounded_for_each_and_for_all_and_given_back() {
+    fn permits_are_limited_per_key_and_in_total_and_are_returned_on_drop() {
         let permits = Permits::new(2, 3);
         let held: Vec<_> = [1, 1, 2].into_iter().filter_map(|key| permits.take(key)).collect();
         assert_eq!(held.len(), 3);
-        assert!(permits.take(2).is_none(), "all are taken");
+        assert!(permits.take(2).is_none(), "the total limit is reached");
         drop(held);
         let _two = [permits.take(1), permits.take(1)].map(Option::unwrap);
         assert!(permits.holds(&1) && !permits.holds(&2));
-        assert!(permits.take(1).is_none(), "its own are taken");
+        assert!(permits.take(1).is_none(), "the key's limit is reached");
         assert!(permits.take(2).is_some());
         assert_eq!(permits.taken.lock().unwrap().1.len(), 1, "keys without permits are forgotten");
     }

@@ -12,21 +12,22 @@ use std::{
 /// Reads the current RTT between the two peers, as long as the carrier exists.
 pub(crate) type RoundTrip = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
 
-/// What a read of a carrier gave.
+/// The result of reading from a [`Carrier`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Received {
     Bytes,
-    /// The peer has ended its direction in order.
+    /// The peer has cleanly ended its direction of the stream.
     Closed,
 }
 
-/// One stream to another engine, driven by polls from one task. Dropped before its end, it is reset.
+/// One stream to another peer over either transport, polled from a single task. The stream is reset if it is dropped
+/// before it has ended.
 pub(crate) trait Carrier: Send + 'static {
     fn transport(&self) -> Transport;
-    /// Takes at most `wanted` bytes from the path, and writes what they bring to `out`, which is that of [`with_plain`]. How
-    /// many bytes that is: none once the peer has ended its direction in order.
+    /// Reads at most `wanted` bytes from the network and writes their plaintext to `out`, which must be the buffer from
+    /// [`with_plain`]. Returns the number of bytes written, or 0 once the peer has cleanly ended its direction.
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>>;
-    /// The same for who keeps what has arrived.
+    /// Receives the next bytes and appends them to `arrived`.
     fn poll_append(&mut self, cx: &mut Context<'_>, arrived: &mut Vec<u8>) -> Poll<io::Result<Received>> {
         with_plain(|plain| {
             let bytes = ready!(self.poll_receive(cx, READ_BYTES, plain))?;
@@ -34,47 +35,49 @@ pub(crate) trait Carrier: Send + 'static {
             Poll::Ready(Ok(if bytes == 0 { Received::Closed } else { Received::Bytes }))
         })
     }
-    /// Takes some of `data`; what does not leave at once leaves later.
+    /// Accepts part or all of `data`. Bytes that cannot be sent immediately are buffered.
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>>;
-    /// Ready when more would be taken.
+    /// Returns `Ready` when the carrier can accept more data.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-    /// Ends the own direction in order, behind everything sent.
+    /// Cleanly ends the sending direction after all data sent so far.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-    /// The same after that of the peer, all of which was handed on: the last word may go along.
+    /// Like `poll_close`, for when the peer's direction has ended and all of its data was passed on. The stream's final
+    /// frame can then share the packet.
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_close(cx)
     }
-    /// Ends the own direction as cut, behind everything sent.
+    /// Aborts the sending direction after all data sent so far.
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-    /// Whether the other end has all that was sent, the end included.
+    /// Returns whether the peer has acknowledged all sent data, including the end of the stream.
     fn is_delivered(&self) -> bool {
         self.undelivered_bytes() == 0
     }
-    /// Bytes that were sent and that the other end has not acknowledged.
+    /// Returns the number of sent bytes that the peer has not acknowledged.
     fn undelivered_bytes(&self) -> usize;
     /// Limits the bytes that wait to be sent for the first time.
     fn set_unsent_max(&mut self, bytes: usize);
-    /// The size of the receive buffer, or `None` for a carrier that sizes its own window.
+    /// Returns the size of the receive buffer in bytes, or `None` for a carrier that sizes its own window.
     fn window(&self) -> Option<usize> {
         None
     }
     fn set_window(&mut self, _bytes: usize) {}
-    /// The stream is idle: a carrier that sizes its own receive window returns that memory to the budget.
+    /// Marks the stream as idle. A carrier that sizes its own receive window returns that memory to the budget.
     fn release_window(&mut self) {}
-    /// Reads and forgets until the peer ends or resets.
+    /// Reads and discards data until the peer ends or resets the stream.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()>;
-    /// Ready once the stream is known to be lost, also while nobody reads or writes.
+    /// Completes once the stream is known to have failed, even while nothing reads or writes.
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static
     where
         Self: Sized;
-    /// Ready once the peer has cut the stream behind the end of its own direction, of which no read tells.
+    /// Returns `Ready` once the peer has aborted the stream after cleanly ending its own direction. Reads cannot report
+    /// that.
     fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
-    /// Reads the round trip to the other engine, also while the stream is in use.
+    /// Returns a function that reads the current RTT to the peer, even while the stream is in use.
     fn round_trip(&self) -> RoundTrip;
-    /// What arrives is read at this rate and no faster (bytes a second, 0 = any): the other end need not send further
-    /// ahead than that takes.
+    /// Announces that data will be read at no more than this rate (0 means unlimited), so that the receive window can
+    /// be kept small.
     fn expect_reads_at(&mut self, bytes_per_s: u64);
 }
 

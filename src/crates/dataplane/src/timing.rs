@@ -1,37 +1,41 @@
-//! The timeouts that tests change, either to make one expire or to rule out that it does.
+//! The engine's timeouts that tests override, either to make one expire or to prevent it from expiring.
 
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
     pub handshake: Duration,
-    /// From the first byte of a stream header to its last.
+    /// The time allowed from the first byte of a stream header to its last.
     pub header: Duration,
-    /// One address of a peer.
+    /// The timeout for connecting to one address of a peer.
     pub peer_connect: Duration,
-    /// The exit's wait for the record that a stream rests on, which may be a gossip push behind its first flow.
+    /// How long the target peer waits for a stream's service or route to arrive by gossip, which may lag behind the
+    /// first flow.
     pub gossip_lag: Duration,
-    /// The exit's dial of the destination.
+    /// The timeout for the target peer's connection to the destination.
     pub exit_connect: Duration,
-    /// The source's wait for the exit's reply: its dial and the link.
+    /// How long the source peer waits for the target peer's reply. This covers the connection to the destination and
+    /// the path's delay.
     pub reply: Duration,
-    /// A ready connection is renewed at this age by its client, and given up by its server a good deal later.
+    /// The source peer renews an idle pooled connection at age `warm`. The target peer closes it at age `unused`, which
+    /// is much later.
     pub warm: Duration,
     pub unused: Duration,
-    /// How long a refusal, or the cut of a stream that holds no data, may take to reach the other gateway.
+    /// How long a refusal, or the abort of a stream that holds no data, may take to reach the other peer.
     pub drain: Duration,
-    /// How long an orderly stop delivers data. The unit's `TimeoutStopSec` is 20 s, and the rest of the stop needs time too.
+    /// How long a clean shutdown keeps delivering data. The systemd unit's `TimeoutStopSec` is 20 s, and the rest of
+    /// the shutdown needs time too.
     pub stop: Duration,
-    /// A stream is also sent over another carrier if nothing is acknowledged for this long, plus some RTTs.
+    /// A stream is also sent over another connection if nothing is acknowledged for this long, plus a few RTTs.
     pub silence: Duration,
-    /// How long the source still waits for the exit's reply after the client has gone.
+    /// How long the source peer still waits for the target peer's reply after the client has disconnected.
     pub after_client: Duration,
-    /// The other gateway answers a cut within this time, plus some RTTs, or the carrier is reset.
+    /// The other peer must confirm an aborted stream within this time, plus a few RTTs, or the connection is reset.
     pub cut_reply: Duration,
-    /// An agent that replaces another one listens within this time, even if it checks its database first. A port that
-    /// refuses connections for longer belongs to an agent that has stopped.
+    /// A restarting agent listens again within this time, even if it checks its database first. A port that refuses
+    /// connections for longer belongs to an agent that has stopped.
     pub replacement: Duration,
-    /// How long a new engine waits for a retired process to list its kcp sessions.
+    /// How long a new engine waits for a draining process to list its kcp sessions.
     pub greeting: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! A stream between two engines that ends at the API of the exit's agent and not at a server: calls by the ways that
-//! services take.
+//! A stream that ends at the target peer's API instead of a server. It lets API calls use the same transports as
+//! services.
 
 use crate::{
     permits::Permit,
@@ -19,32 +19,32 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Either end of such a stream. Dropped before its end, it is reset.
+/// Either end of an API call over a service transport. The stream is reset if it is dropped before it has ended.
 pub struct Called {
     carrier: Box<dyn Carrier>,
-    /// The connection under the carrier, if that is TCP.
+    /// The underlying connection, if the transport is TCP.
     tcp: Option<Arc<TcpStream>>,
     arrived: Vec<u8>,
     taken: usize,
-    /// A session that no service needs lasts as long as this.
+    /// Keeps the kcp session open during the call, even if no service needs it.
     _needed: Option<Permit<PeerId>>,
 }
 
 impl Called {
-    /// `arrived`: what has been read already.
+    /// Wraps a carrier. `arrived` holds the bytes that were already read from it.
     pub(crate) fn new(
         mut carrier: impl Carrier,
         tcp: Option<Arc<TcpStream>>,
         arrived: Vec<u8>,
         needed: Option<Permit<PeerId>>,
     ) -> Self {
-        // Calls are few and their reader is the agent itself, so they are outside the memory budget of flows.
+        // Calls are rare and their reader is the agent itself, so they do not count against the memory budget of flows.
         carrier.set_window(WAN_BUFFER_BYTES);
         carrier.set_unsent_max(WAN_UNSENT_BYTES as usize);
         Self { carrier: Box::new(carrier), tcp, arrived, taken: 0, _needed: needed }
     }
 
-    /// The socket that the kernel has for it alone, to ask about; none of kcp.
+    /// Returns a duplicate of the call's TCP socket for reading statistics, or `None` over kcp.
     pub fn socket(&self) -> Option<OwnedFd> {
         self.tcp.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
@@ -53,7 +53,7 @@ impl Called {
 impl AsyncRead for Called {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { carrier, arrived, taken, .. } = &mut *self;
-        // What was written and has not left yet.
+        // Flush any data that was written but not yet sent.
         if let Poll::Ready(Err(e)) = carrier.poll_flush(cx) {
             return Poll::Ready(Err(e));
         }

@@ -7,7 +7,7 @@ use crate::{
     snapshots::Snapshots,
     stream::{self, Carrier, Received},
     tcp::{Pools, TlsStream},
-    tunnel::TunnelQuestion,
+    tunnel::TunnelProbe,
 };
 use arctic_core::{
     model::{PeerId, Transport},
@@ -28,7 +28,7 @@ pub(crate) struct Prober {
     pub forwarding: Snapshots,
     pub pools: Arc<Pools>,
     pub kcp: Arc<Kcp>,
-    pub tunnel: mpsc::Sender<TunnelQuestion>,
+    pub tunnel: mpsc::Sender<TunnelProbe>,
     /// How long a kcp session or the IP tunnel may take to reach a peer.
     pub connect_timeout: Duration,
 }
@@ -64,7 +64,7 @@ impl Prober {
     async fn connect_tcp(&self, peer: PeerId, path: &PeerPath) -> Result<TlsStream, EchoError> {
         let target = self
             .pools
-            .passing(peer, path)
+            .for_probe(peer, path)
             .ok_or_else(|| EchoError::Silent("cannot create a TLS configuration for the peer".to_owned()))?;
         target.dial_for_flow().await.map_err(|e| EchoError::Silent(e.to_string()))
     }
@@ -116,7 +116,7 @@ async fn lead_to_api<S: Carrier>(
     Ok(Box::new(Called::new(carrier, tcp, arrived, session)))
 }
 
-/// Measures how long the exit takes to reply to a probe. The reply is that it does not dial the probe's destination.
+/// Measures how long the peer takes to reply to a probe. The expected reply is a refusal of the probe's destination.
 async fn exchange<S: Carrier>(carrier: &mut S, header: &[u8]) -> Result<Duration, EchoError> {
     let asked_at = Instant::now();
     let (reply, _) = ask(carrier, header).await?;
@@ -127,7 +127,7 @@ async fn exchange<S: Carrier>(carrier: &mut S, header: &[u8]) -> Result<Duration
     }
 }
 
-/// The reply of the exit, and what came behind it.
+/// Sends a stream header, and returns the peer's reply and any bytes that followed it.
 async fn ask<S: Carrier>(carrier: &mut S, header: &[u8]) -> Result<(StreamReply, Vec<u8>), EchoError> {
     let answer = async {
         stream::send(carrier, header).await?;

@@ -1,7 +1,7 @@
 //! Probes of peers and calls to their API, over the same transports that services use.
 //!
-//! `echo` sends them, `call` is the stream of such a call, and `measurement` prepares a connection for `arctic perf`. `compat`
-//! recognises peers that do not support them.
+//! `echo` sends probes and opens calls, `call` is the stream of a call, and `measurement` prepares a connection for
+//! `arctic perf`. `compat` recognises peers that support neither probes nor calls.
 
 mod call;
 mod compat;

@@ -1,4 +1,4 @@
-//! The engine as the agent sees it, through the traits of [`arctic_host::env`].
+//! Implements the agent's [`arctic_host::env`] traits for the engine.
 
 use super::Engine;
 use crate::{diagnostics::measurement, proxy::synack};
@@ -13,16 +13,16 @@ use arctic_linux::{datagram::Datagrams, net::EngineStream, sockets};
 use std::{io, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
-/// What keeps an engine that starts now from holding answers to clients, if anything does.
+/// Checks whether a new engine could hold back SYN-ACKs, and returns a finding if it could not.
 pub fn examine_answers(own_mark: u32) -> Option<Finding> {
     let findings = Findings::default();
     drop(synack::listen(own_mark, &findings));
     findings.all().pop()
 }
 
-/// The engines of a real host.
+/// Starts data plane engines on a real Linux host.
 pub struct LinuxEngines {
-    /// Streams that came to the port of the API; for whichever engine runs.
+    /// The stream connections that peers made to the API port. Whichever engine is running accepts them.
     streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>,
 }
 
@@ -52,7 +52,7 @@ impl Engines for LinuxEngines {
     ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
         Box::pin(async move {
             let engine = Engine::start(setup, forwarding).await.map_err(io::Error::other)?;
-            engine.control.lifecycle().spawn_service(engine.exit.clone().serve_beside_the_api(self.streams.clone()));
+            engine.control.lifecycle().spawn_service(engine.exit.clone().serve_api_port(self.streams.clone()));
             Ok(Box::new(engine) as Box<dyn RunningEngines>)
         })
     }

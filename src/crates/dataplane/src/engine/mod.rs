@@ -1,4 +1,4 @@
-//! Starts the parts of an engine, connects them, and takes them through a reload or a stop.
+//! Starts the parts of an engine, connects them, and takes them through a reload or a shutdown.
 
 pub(crate) mod linux;
 mod queries;
@@ -14,7 +14,7 @@ use crate::{
     stats::Counters,
     tcp::{Pools, Tuning, tls::Identity},
     timing::Timing,
-    tunnel::{self, MAX_TUNNEL_QUESTIONS, Tunnel, TunnelQuestion},
+    tunnel::{self, MAX_TUNNEL_PROBES, Tunnel, TunnelProbe},
 };
 use arctic_core::{
     model::{Finding, Findings, PeerId, Rng},
@@ -37,7 +37,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Peers go to the sessions of the next process within this time, or this one ends theirs.
+/// During a reload, peers have this long to move to the new process before the old process closes their kcp sessions.
 const LEAVE_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Listens, and follows the snapshots from the present one on. Needs CAP_NET_ADMIN for the transparent listeners.
+    /// Opens the listeners and starts following the forwarding snapshots. The transparent listeners need CAP_NET_ADMIN.
     pub async fn start(
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
@@ -81,12 +81,14 @@ impl Engine {
         let timing = Timing::default();
         let retired = kcp::greet((config.retired)(), timing.greeting).await;
         let engine = Self::start_with(config, forwarding, timing, Some(intercept), retired)?;
-        // Whoever captures from now on does so for TCP and for the tunnel at once. It runs or says why not.
+        // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic
+        // together.
         let _ = engine.tunnel.clone().changed().await;
         Ok(engine)
     }
 
-    /// The same without intercept listeners and so without privileges: flows come by [`Engine::carry_captured`].
+    /// Starts an engine without TProxy listeners, which needs no privileges. Flows are passed in with
+    /// [`Engine::carry_captured`].
     pub async fn start_unprivileged(
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
@@ -126,24 +128,24 @@ impl Engine {
 
         let control = Control::new();
         let lifecycle = control.lifecycle();
-        let (tunnel_questions, questions) = mpsc::channel(MAX_TUNNEL_QUESTIONS);
+        let (tunnel_probes, probes) = mpsc::channel(MAX_TUNNEL_PROBES);
         let Parts { source, exit, prober } =
-            assemble(&config, &host, &forwarding, timing, &control, repeater, tunnel_questions)?;
+            assemble(&config, &host, &forwarding, timing, &control, repeater, tunnel_probes)?;
         let (counters, kcp) = (&source.counters, &source.kcp);
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone()));
         let rng = Rng::from_seed(seed()?);
 
-        retired.into_iter().for_each(|process| kcp.hand_on(process));
-        // Before the tunnel binds it.
-        let beside_tunnel = ports.map(|_| sockets::wan_datagrams_beside_tunnel(tunnel_port, config.own_mark));
-        let beside_tunnel = beside_tunnel.and_then(|bound| {
+        retired.into_iter().for_each(|process| kcp.forward(process));
+        // kcp must bind the shared port before the IP tunnel does.
+        let on_tunnel_port = ports.map(|_| sockets::wan_datagrams_beside_tunnel(tunnel_port, config.own_mark));
+        let on_tunnel_port = on_tunnel_port.and_then(|bound| {
             bound
                 .inspect_err(|e| tracing::warn!("cannot share the IP tunnel's port {tunnel_port}, so kcp is reachable only on port {kcp_port}: {e}"))
                 .ok()
         });
         let accepting = exit.clone();
         let accept = move |stream, peer| accepting.accept_kcp(stream, peer);
-        kcp.start(datagrams, beside_tunnel, forwarding.clone(), counters.clone(), accept).map_err(listen)?;
+        kcp.start(datagrams, on_tunnel_port, forwarding.clone(), counters.clone(), accept).map_err(listen)?;
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_service(maintain(source.clone()));
         let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
@@ -152,7 +154,7 @@ impl Engine {
             lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
         }
         let (state, tunnel) = watch::channel(TunnelState::Off);
-        // Without privileges there is no TUN device either.
+        // An unprivileged engine has no TUN device either.
         if let Some(intercept) = intercept {
             let (shaper, detours) = (source.shaper.clone(), config.detours);
             let tunnel = Tunnel { host, forwarding, counters: counters.clone(), shaper, detours };
@@ -163,7 +165,7 @@ impl Engine {
                 rng,
                 tunnel_port,
                 state,
-                questions,
+                probes,
             ));
             intercept.accept(&gate, counters, lifecycle);
         }
@@ -181,20 +183,20 @@ impl Engine {
         })
     }
 
-    /// Where the firewall is to send captured connections.
+    /// Returns the ports to which the firewall must redirect captured connections.
     ///
     /// # Panics
-    /// If the engine was started without intercept listeners.
+    /// Panics if the engine was started without TProxy listeners.
     pub fn intercept_ports(&self) -> InterceptPorts {
         self.intercept.expect("an engine started with intercept listeners")
     }
 
-    /// The TCP port on which other engines are served.
+    /// Returns the TCP port on which the engine accepts streams from peers.
     pub fn stream_port(&self) -> u16 {
         self.stream_port
     }
 
-    /// The UDP port of the kcp transport.
+    /// Returns the UDP port of the kcp transport.
     pub fn kcp_port(&self) -> u16 {
         self.kcp_port
     }
@@ -203,31 +205,31 @@ impl Engine {
         &self.source.counters
     }
 
-    /// Carries a connection as if it had been captured on its way from `source` to `dest`. Returns at once.
+    /// Forwards a connection in a new task, as if it had been captured between `source` and `dest`.
     pub fn carry_captured(&self, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
         match sockets::tune_edge(&client) {
             Ok(()) => self.gate.admit(client, source, dest),
-            // The connection is gone already: nothing to refuse.
+            // The connection has already closed, so there is nothing to refuse.
             Err(e) => {
                 tracing::debug!("the connection from {source} to {dest} closed before it could be forwarded: {e}")
             }
         }
     }
 
-    /// Whether as many connections to a target stand ready as are to.
+    /// Returns whether the connection pool for a target peer is full.
     pub fn is_warm(&self, target: PeerId) -> bool {
         self.source.pools.existing(target).is_some_and(|target| target.missing() == 0)
     }
 
-    /// Leaves all ports to the next engine and takes nothing new. What is carried goes on.
+    /// Releases all ports to the next engine and accepts nothing new. Existing flows continue.
     pub async fn retire(&self) {
         self.control.hand_over(Duty::Retired);
         self.source.shaper.forget();
         self.control.services_ended().await;
     }
 
-    /// Has peers open new streams with the next engine, which serves, and waits until nothing is carried any more. Unless
-    /// that one has `reached` this, what goes by kcp ends.
+    /// Directs peers to the new engine for new streams, and waits until all flows have ended. `reached` tells whether
+    /// the new engine has connected to this one. If it has not, kcp flows are ended.
     pub async fn finished(&self, reached: bool) {
         let (control, kcp) = (&self.control, &self.source.kcp);
         control.hand_over(Duty::Draining);
@@ -245,7 +247,7 @@ impl Engine {
         control.flows_ended().await;
     }
 
-    /// Ready once nothing is carried, and peers have gone to the next engine or had the time to.
+    /// Waits until no flows are left, and peers have moved to the new engine or have had time to.
     async fn emptied(&self) {
         loop {
             self.control.flows_ended().await;
@@ -256,12 +258,14 @@ impl Engine {
         }
     }
 
-    /// Delivers what senders have finished, for a limited time, and logs what is left. No new flows are accepted afterwards.
+    /// Delivers the data of finished senders for a limited time, and logs what remains undelivered. No new flows are
+    /// accepted afterwards.
     pub async fn finish_deliveries(&self) {
         self.source.copier.deliveries.finish(&self.control, self.source.timing.stop).await;
     }
 
-    /// Delivers what senders have finished, resets all other flows, closes the listeners, and waits until nothing is left.
+    /// Delivers the data of finished senders, resets all other flows, closes the listeners, and waits for all tasks to
+    /// end.
     pub async fn shutdown(self) {
         self.finish_deliveries().await;
         self.control.stop();
@@ -280,7 +284,7 @@ struct Parts {
     prober: Arc<Prober>,
 }
 
-/// Creates the parts of the engine, each with the parts below it that it uses. No task runs yet.
+/// Creates the parts of the engine and connects them, without starting any task.
 fn assemble(
     config: &EngineSetup,
     host: &Arc<Host>,
@@ -288,7 +292,7 @@ fn assemble(
     timing: Timing,
     control: &Control,
     repeater: Option<Repeater>,
-    tunnel: mpsc::Sender<TunnelQuestion>,
+    tunnel: mpsc::Sender<TunnelProbe>,
 ) -> Result<Parts, EngineError> {
     let (local, lifecycle, snapshots) = (host.id, || control.lifecycle().clone(), || forwarding.clone());
     let budget = Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?);
@@ -343,7 +347,8 @@ fn seed() -> Result<[u8; 32], EngineError> {
     system_seed().map_err(|e| EngineError::Randomness(e.to_string()))
 }
 
-/// Until the engine retires, keeps the state for peers and services in line with the snapshots, and samples the rates.
+/// Applies each snapshot to the state for peers and services, and samples the traffic rates, until a reload or
+/// shutdown.
 async fn maintain(source: Arc<Source>) {
     let Source { forwarding, lifecycle, counters, shaper, pools, tuning, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {
@@ -366,7 +371,7 @@ fn report_congestion(listener: &TcpListener, findings: &Findings) {
     }
 }
 
-/// Where connections between engines send by another congestion control.
+/// Returns a finding if connections between peers use a congestion control algorithm other than BBR.
 fn without_bbr(name: &str) -> Option<Finding> {
     let cause = format!(
         "the kernel has no BBR, so the `tcp` transport uses {name} congestion control, which is slow on lossy paths"
@@ -385,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_without_bbr_is_named() {
+    fn reports_a_kernel_without_bbr() {
         assert_eq!(without_bbr("bbr"), None);
         let found = without_bbr("cubic").expect("a finding");
         assert!(found.cause.contains("`tcp` transport uses cubic") && found.fix.contains("tcp_bbr"), "{found:?}");

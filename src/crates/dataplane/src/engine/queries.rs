@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// It does not keep the engine alive, and answers with nothing once that is gone.
+/// A query handle that does not keep the engine alive. Queries return empty results once the engine has stopped.
 pub(super) struct Queries {
     pub source: Weak<Source>,
     pub prober: Weak<Prober>,
@@ -87,7 +87,7 @@ impl Questions for Queries {
     }
 }
 
-/// Who did not open a connection.
+/// Returns which party caused a connection to fail: `server`, `target`, `path` or `agent`.
 fn refuser(refusal: Refusal) -> &'static str {
     match refusal {
         Refusal::Exit(StreamRefusal::ConnectionRefused | StreamRefusal::ConnectionTimedOut) => "server",

@@ -1,9 +1,9 @@
 //! The task that moves datagrams between the sockets and the endpoint, and runs the endpoint's timers.
 
 use super::{
-    coalescing::{Coalescing, GATHER_FOR},
+    coalescing::{COALESCE_DELAY, Coalescing},
     shared::Shared,
-    socket::{BUNDLE_MAX, Socket, switch_tag},
+    socket::{BATCH_MAX, Socket, switch_tag},
     stream::KcpStream,
 };
 use crate::{
@@ -19,29 +19,30 @@ use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
 
 /// The most datagrams that are sent before the socket is read again.
-const SENT_IN_A_ROW: usize = 4 * BUNDLE_MAX;
-/// Batches taken from the socket in a row.
+const SENT_IN_A_ROW: usize = 4 * BATCH_MAX;
+/// The most batches that are read from the socket before the driver sends again.
 const RECEIVED_IN_A_ROW: usize = 4;
 
 pub(super) struct Driver<A> {
     pub shared: Arc<Shared>,
     pub socket: Socket,
     pub counters: Arc<Counters>,
-    /// Takes each stream that a peer opens.
+    /// The callback for each stream that a peer opens.
     pub accept: A,
 }
 
-struct Turn {
-    /// Datagrams.
+struct Iteration {
+    /// The number of datagrams received.
     received: u32,
-    /// To receive or to send, at once.
+    /// Whether more datagrams can be received or sent immediately.
     has_more: bool,
-    /// When to come back at the latest.
+    /// When the endpoint's next timer expires.
     due: Option<Mono>,
 }
 
 impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
-    /// Moves datagrams until the engine retires. The sessions then go on, on a port that the next process can bind too.
+    /// Moves datagrams until a reload or shutdown begins. The sessions then drain on a port that the new process can
+    /// also bind.
     pub async fn run(mut self, lifecycle: Lifecycle) {
         self.move_until(&lifecycle, Phase::is_retired).await;
         self.socket.ports.truncate(1);
@@ -50,7 +51,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
                 "cannot share the kcp port, so the new agent process cannot use it until this process exits: {e}"
             );
         }
-        self.shared.run_as_driver(|state| state.endpoint.retire(&state.ways()));
+        self.shared.run_as_driver(|state| state.endpoint.retire(&state.relay_addresses()));
         lifecycle.spawn_session(self.drain(lifecycle.clone()));
     }
 
@@ -66,18 +67,18 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
     async fn move_until(&mut self, lifecycle: &Lifecycle, is_over: fn(Phase) -> bool) {
         let (mut coalescing, mut over) = (Coalescing::default(), pin!(lifecycle.reached(is_over)));
         while !is_over(lifecycle.phase()) {
-            let Turn { received, has_more, due } = self.turn().await;
+            let Iteration { received, has_more, due } = self.iterate().await;
             let Self { shared, socket, .. } = self;
             let now = shared.now();
-            let gathers = coalescing.fetched(now, received, || shared.lock().endpoint.shortest_round_trip());
-            let next_look = (!socket.watch(!gathers)).then_some(now + GATHER_FOR);
+            let coalesces = coalescing.fetched(now, received, || shared.lock().endpoint.shortest_round_trip());
+            let next_poll = (!socket.watch(!coalesces)).then_some(now + COALESCE_DELAY);
             if has_more {
-                // Those who read and write the streams have their turn; a timer would wait for the next tick.
+                // Let the tasks of the streams run. A timer would wait for the next tick instead.
                 yield_now().await;
                 continue;
             }
             let timer = async {
-                match due.into_iter().chain(next_look).min() {
+                match due.into_iter().chain(next_poll).min() {
                     Some(at) => sleep_until(shared.start + at.since_start()).await,
                     None => std::future::pending().await,
                 }
@@ -92,8 +93,8 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         }
     }
 
-    /// Takes what arrived, does what is due, sends what there is.
-    async fn turn(&mut self) -> Turn {
+    /// Runs one iteration: receives datagrams, handles timers and sends datagrams.
+    async fn iterate(&mut self) -> Iteration {
         let (mut received, mut batches) = (0, 0);
         while batches < RECEIVED_IN_A_ROW
             && let Some(datagrams) = self.receive()
@@ -110,22 +111,22 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         }
         self.accept_streams();
         let mut state = self.shared.lock();
-        state.next_turn = state.endpoint.poll_timeout();
-        Turn { received, has_more: batches == RECEIVED_IN_A_ROW || sent >= SENT_IN_A_ROW, due: state.next_turn }
+        state.next_wakeup = state.endpoint.poll_timeout();
+        Iteration { received, has_more: batches == RECEIVED_IN_A_ROW || sent >= SENT_IN_A_ROW, due: state.next_wakeup }
     }
 
-    /// One batch: how many datagrams that were.
+    /// Receives one batch and returns the number of datagrams in it, or `None` if nothing is waiting.
     fn receive(&mut self) -> Option<u32> {
         let Self { shared, socket, counters, .. } = self;
         let port = socket.receive()?;
-        let is_beside_tunnel = port != socket.ports[0].port();
+        let is_tunnel_port = port != socket.ports[0].port();
         let now = shared.now();
         let (mut datagrams, mut rejected) = (0, vec![]);
         shared.run_as_driver(|state| {
             for (Way { remote, local }, datagram) in socket.buffers.datagrams() {
                 datagrams += 1;
                 let local = local.map(|ip| SocketAddr::new(ip, port));
-                if is_beside_tunnel {
+                if is_tunnel_port {
                     switch_tag(datagram);
                 }
                 if let Err(reject) = state.endpoint.handle_datagram(now, remote, local, datagram) {
@@ -135,7 +136,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
                     rejected.push((remote, reject));
                 }
             }
-            state.others.hand_on();
+            state.others.forward();
         });
         for (from, reject) in rejected {
             match reject {
@@ -156,7 +157,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         };
         for (handle, id, peer) in opened {
             let stream = KcpStream::new(self.shared.clone(), handle, id);
-            // Without a peer the session is over already, and dropping the stream is all there is to do.
+            // If there is no peer, the session has already ended and the stream is simply dropped.
             if let Some(peer) = peer {
                 (self.accept)(stream, peer);
             }

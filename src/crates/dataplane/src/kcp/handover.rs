@@ -1,6 +1,6 @@
-//! Between two processes of this host, of which one has retired (operations.md §5). The next one has the ports: what
-//! arrives there for a session of the retired one goes to it. That sends by its own socket, but has leave from the next
-//! one what answers to a port that it has not any more.
+//! Passes kcp datagrams between the old and the new process during a reload (operations.md §5). The new process owns
+//! the ports, and forwards datagrams for the old process's sessions. The old process sends from its own socket. When a
+//! reply must come from a port that it no longer owns, the new process sends the reply for it.
 
 use super::{
     processes::{Message, encode_served, read},
@@ -17,21 +17,22 @@ use tokio::{
     time::timeout,
 };
 
-/// Batches of datagrams that wait for another process, and datagrams that wait to leave; more get lost as on the way.
+/// The capacity of the queues between processes, in inbound batches or outbound datagrams. Any excess is dropped, like
+/// packet loss.
 const WAITING_MAX: usize = 1024;
-/// The engines of the next process begin within this time after it serves.
+/// The new process starts its engine within this time after it begins serving.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Time for the one after it, or for another try.
+/// After the new process disconnects, the old process waits this long for a reconnect or for another successor.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
-/// A retired process that goes on with its sessions.
+/// An older process that is still draining its kcp sessions.
 pub(crate) struct Retired {
     stream: BoxStream,
     served: BTreeSet<SessionId>,
 }
 
-/// Asks retired processes what they serve: before the first datagram arrives.
+/// Asks the draining processes which sessions they serve. Call this before the first datagram is received.
 pub(crate) async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Retired> {
     let mut found = vec![];
     for mut stream in streams {
@@ -44,8 +45,8 @@ pub(crate) async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Retir
 }
 
 impl Kcp {
-    /// Hands on what arrives for the sessions of a retired process, as long as it is there.
-    pub fn hand_on(&self, Retired { stream, served }: Retired) {
+    /// Forwards the datagrams of a draining process's sessions to that process, for as long as it runs.
+    pub fn forward(&self, Retired { stream, served }: Retired) {
         let (process, waiting) = mpsc::channel(WAITING_MAX);
         let shared = self.shared.clone();
         let number = shared.run(|state| {
@@ -73,13 +74,13 @@ impl Kcp {
         });
     }
 
-    /// Takes what arrives at the next process for the sessions here.
+    /// Accepts the datagrams that the new process forwards for this process's sessions.
     pub fn take_from_next(&self, stream: BoxStream) {
         if !self.lifecycle.phase().is_retired() {
             return;
         }
         let (process, waiting) = mpsc::channel(WAITING_MAX);
-        let (shared, tells) = (self.shared.clone(), process.clone());
+        let (shared, sender) = (self.shared.clone(), process.clone());
         let number = shared.run(|state| {
             let number = state.others.number();
             state.others.next.insert(number, process);
@@ -101,7 +102,7 @@ impl Kcp {
             tokio::select! {
                 biased;
                 () = lifecycle.reached(Phase::has_closed_sessions) => {}
-                () = tell_served(&shared, tells) => {}
+                () = publish_served(&shared, sender) => {}
                 _ = carry(stream, waiting, take) => {}
             }
             shared.run(|state| state.others.next.remove(&number));
@@ -109,13 +110,13 @@ impl Kcp {
         });
     }
 
-    /// Whether the next process has begun to hand on, which this waits for.
+    /// Waits for the new process to connect for forwarding, and returns whether it did so in time.
     pub async fn is_followed(&self) -> bool {
         let next = self.shared.until(|state| state.others.next.keys().next().copied());
         timeout(BEGINS_WITHIN, next).await.is_ok()
     }
 
-    /// Ready once no other process hands on any more.
+    /// Waits until no newer process forwards datagrams to this process any more.
     pub async fn abandoned(&self) {
         loop {
             self.shared.until(|state| state.others.next.is_empty().then_some(())).await;
@@ -126,35 +127,36 @@ impl Kcp {
         }
     }
 
-    /// Has peers open their next streams with the next process.
+    /// Tells peers to open new streams on the new process.
     pub fn leave(&self) {
         self.shared.run(|state| state.endpoint.leave());
     }
 
-    /// Ready once they have ended their sessions here.
+    /// Waits until all peers have closed their sessions with this process.
     pub async fn left(&self) {
         self.shared.until(|state| state.endpoint.served().is_empty().then_some(())).await;
     }
 
-    /// Connections that would end if the engine retired.
+    /// Returns the number of flows that a reload would end.
     pub fn ending(&self) -> usize {
-        self.shared.run(|state| state.endpoint.ending(&state.ways()))
+        self.shared.run(|state| state.endpoint.ending(&state.relay_addresses()))
     }
 }
 
-/// Says what is served here, and again whenever that changes.
-async fn tell_served(shared: &Shared, process: mpsc::Sender<Vec<u8>>) {
-    let mut told = None;
+/// Sends the list of this process's inbound sessions to the new process, and again whenever it changes.
+async fn publish_served(shared: &Shared, process: mpsc::Sender<Vec<u8>>) {
+    let mut published = None;
     loop {
-        let now = shared.until(|state| Some(state.endpoint.served()).filter(|now| told.as_ref() != Some(now))).await;
+        let now =
+            shared.until(|state| Some(state.endpoint.served()).filter(|now| published.as_ref() != Some(now))).await;
         if process.send(encode_served(&now)).await.is_err() {
             return;
         }
-        told = Some(now);
+        published = Some(now);
     }
 }
 
-/// Carries messages both ways until either end is gone.
+/// Exchanges messages with another process until either end closes.
 async fn carry(
     stream: BoxStream,
     mut waiting: mpsc::Receiver<Vec<u8>>,

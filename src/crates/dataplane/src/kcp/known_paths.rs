@@ -1,4 +1,5 @@
-//! What paths carried, kept in a file, so that the first flows after a restart begin near the rate of their path (RFC 9959).
+//! Saves the bandwidth estimates of paths in a file, so that the first flows after a restart begin near their path's
+//! rate (RFC 9959).
 
 use arctic_core::model::X25519Public;
 use arctic_transport::{
@@ -15,7 +16,8 @@ struct KnownPath {
     carried: Carried,
 }
 
-/// None where the file is missing or damaged: they are learned again.
+/// Loads the saved bandwidth estimates. Returns none if the file is missing or damaged, and the paths are then measured
+/// again.
 pub(super) fn load(file: &Path) -> KnownPaths {
     let read = fs::read(file).and_then(|text| Ok(serde_json::from_slice::<Vec<KnownPath>>(&text)?));
     let known = read.unwrap_or_else(|e| {
@@ -47,7 +49,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_path_is_known_after_a_restart_and_a_damaged_file_is_none() {
+    fn estimates_survive_a_restart_and_a_damaged_file_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("paths.json");
         assert_eq!(load(&file), KnownPaths::new());

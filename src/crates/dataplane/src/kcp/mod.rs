@@ -1,9 +1,9 @@
 //! Drives the `kcp` transport of [`arctic_transport::kcp`] on a UDP socket (dataplane.md §2).
 //!
-//! `sessions` decides with which peers there are sessions, and `stream` is one stream as a task holds it. `driver` moves
-//! datagrams between the `socket` and the endpoint in `shared`, and `coalescing` decides when arriving datagrams wake it.
-//! `handover` keeps the sessions of a retired process running beside those of its successor, with the messages of `processes`.
-//! `known_paths` keeps the measured rates of paths over a restart.
+//! `sessions` decides which peers have sessions, and `stream` is a task's handle to one stream. `driver` moves
+//! datagrams between the `socket` and the endpoint in `shared`, and `coalescing` decides when arriving datagrams wake
+//! the driver. `handover` keeps the old process's sessions running during a reload, using the messages in `processes`.
+//! `known_paths` saves the bandwidth estimates of paths across restarts.
 
 mod coalescing;
 mod driver;

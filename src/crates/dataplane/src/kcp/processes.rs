@@ -16,17 +16,17 @@ const SERVED: u8 = 1;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// Sessions that the retired process serves.
+    /// The sessions that the draining process serves.
     Served(BTreeSet<SessionId>),
-    /// To the retired process: arrived. From it: to be sent.
+    /// A received datagram if sent to the draining process, or a datagram to transmit if sent by the draining process.
     Datagram(NetworkPath, Vec<u8>),
 }
 
-/// Other processes of this host, by their numbers.
+/// The queues to the other agent processes on this host, by a local sequence number.
 #[derive(Default)]
 pub(super) struct Others {
     pub retired: BTreeMap<u64, mpsc::Sender<Vec<u8>>>,
-    /// The last one has the ports.
+    /// The queues to newer processes. The newest process owns the ports.
     pub next: BTreeMap<u64, mpsc::Sender<Vec<u8>>>,
     known: u64,
     handed: Vec<u8>,
@@ -34,22 +34,22 @@ pub(super) struct Others {
 }
 
 impl Others {
-    /// Keeps a datagram that may be for a retired process.
+    /// Buffers a datagram that may belong to a draining process.
     pub fn keep(&mut self, path: NetworkPath, datagram: &[u8]) {
         if !self.retired.is_empty() {
             put_datagram(&mut self.handed, path, datagram);
         }
     }
 
-    /// Hands on what was kept.
-    pub fn hand_on(&mut self) {
+    /// Forwards the buffered datagrams to every draining process.
+    pub fn forward(&mut self) {
         if !self.handed.is_empty() {
             let handed = std::mem::take(&mut self.handed);
             self.retired.values().for_each(|process| drop(process.try_send(handed.clone())));
         }
     }
 
-    /// Has a datagram leave from the next process.
+    /// Asks the newest process to transmit a datagram.
     pub fn send(&self, path: NetworkPath, datagram: &[u8]) {
         let mut message = vec![];
         put_datagram(&mut message, path, datagram);
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_come_back_as_they_were() {
+    async fn messages_round_trip() {
         let (v4, v6): (SocketAddr, SocketAddr) =
             ("192.0.2.1:61000".parse().unwrap(), "[2001:db8::1]:51840".parse().unwrap());
         let mut bytes = vec![];

@@ -31,20 +31,20 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// Names of endpoints are looked up again so often.
+/// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
-/// What is learned meanwhile is lost with an agent that is killed.
-const REMEMBER_INTERVAL: Duration = Duration::from_secs(300);
+/// How often bandwidth estimates are saved. If the agent is killed, newer estimates are lost.
+const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What the kcp session with a peer knows of the path.
+/// The health of the UDP path to a peer, as measured by its kcp session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UdpPath {
     pub round_trip: Duration,
-    /// How long an answer is awaited.
+    /// How long the session has been waiting for a response from the peer.
     pub unanswered: Duration,
 }
 
-/// The kcp side of an engine.
+/// The engine's kcp transport.
 pub(crate) struct Kcp {
     pub(super) shared: Arc<Shared>,
     pub(super) lifecycle: Lifecycle,
@@ -56,7 +56,7 @@ pub(crate) struct Kcp {
 }
 
 impl Kcp {
-    /// `seed` has to be from a good source: keys come of it.
+    /// Creates the transport. `seed` must be cryptographically secure, because keys are derived from it.
     pub fn new(setup: &EngineSetup, seed: [u8; 32], budget: Arc<Budget>, lifecycle: Lifecycle) -> Self {
         let known = setup.known_paths.as_deref().map(known_paths::load).unwrap_or_default();
         let endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), Rng::from_seed(seed), known, budget);
@@ -70,20 +70,21 @@ impl Kcp {
         }
     }
 
-    /// Starts the tasks, on the transport's own socket and on one that shares the port of the IP tunnel. `accept` takes each
-    /// stream that a peer opens.
+    /// Starts the transport's tasks on its own socket and on the socket that shares the IP tunnel's port. `accept` is
+    /// called for each stream that a peer opens.
     pub fn start(
         self: &Arc<Self>,
         own: UdpSocket,
-        beside_tunnel: Option<UdpSocket>,
+        on_tunnel_port: Option<UdpSocket>,
         forwarding: Snapshots,
         counters: Arc<Counters>,
         accept: impl Fn(KcpStream, PeerId) + Send + Sync + 'static,
     ) -> io::Result<()> {
-        let driver = Driver { shared: self.shared.clone(), socket: Socket::new(own, beside_tunnel)?, counters, accept };
+        let driver =
+            Driver { shared: self.shared.clone(), socket: Socket::new(own, on_tunnel_port)?, counters, accept };
         self.lifecycle.spawn_service(driver.run(self.lifecycle.clone()));
         self.lifecycle.spawn_session(self.clone().follow(forwarding));
-        self.lifecycle.spawn_service(self.clone().remember());
+        self.lifecycle.spawn_service(self.clone().save_estimates());
         Ok(())
     }
 
@@ -92,7 +93,7 @@ impl Kcp {
         self.called.take(peer)
     }
 
-    /// How the session with the peer does, if one stands.
+    /// Returns the health of the path to a peer, if a session is established.
     pub fn health(&self, key: &StaticKey) -> Option<UdpPath> {
         let (state, now) = (self.shared.lock(), self.shared.now());
         let connection = state.endpoint.connection(key)?;
@@ -100,20 +101,20 @@ impl Kcp {
         Some(UdpPath { round_trip, unanswered: connection.unanswered(now) })
     }
 
-    /// How long the peer has owed an answer; zero where it is not asked.
+    /// Returns how long the session has been waiting for a response from the peer, or zero if no response is expected.
     pub fn unanswered(&self, key: &StaticKey) -> Duration {
         let (state, now) = (self.shared.lock(), self.shared.now());
         state.endpoint.connection(key).map_or(Duration::ZERO, |connection| connection.unanswered(now))
     }
 
-    /// Where the peer with this key is, and how large datagrams on the way there are, if a session to it stands.
+    /// Returns the peer's address and the path MTU in bytes, if a session with the peer is established.
     pub fn path(&self, key: &StaticKey) -> Option<(SocketAddr, u32)> {
         let state = self.shared.lock();
         let Secured { session, path, .. } = state.endpoint.connection(key)?.secured()?;
         Some((path.remote, u32::try_from(session.datagram_max()).ok()?))
     }
 
-    /// Begins a session to a peer that may be no target; it ends soon unless a service needs it.
+    /// Starts a session with any peer, even one that is not a target. The session ends soon unless a service needs it.
     pub async fn connect(&self, peer: PeerId, path: &PeerPath) {
         if self.path(&path.x25519_key.0).is_none() {
             let found = addresses::resolve(&path.endpoints).await;
@@ -121,7 +122,7 @@ impl Kcp {
         }
     }
 
-    /// A new stream to the peer, over the session that stands; waits for it until `limit`.
+    /// Opens a stream to a peer, and waits at most `limit` for the session to be established.
     pub async fn open(&self, key: StaticKey, limit: Duration) -> Result<KcpStream, (Refusal, &'static str)> {
         let opened = self.shared.until(|state| {
             let handle = state.endpoint.handle(&key).filter(|handle| state.endpoint.is_established(*handle))?;
@@ -133,7 +134,8 @@ impl Kcp {
         Ok(KcpStream::new(self.shared.clone(), handle, stream.ok_or((Refusal::Busy, full))?))
     }
 
-    /// Keeps trust and sessions to what the snapshots name. Sessions of peers not trusted any more end at once.
+    /// Updates the trusted peers and the sessions from each snapshot. Sessions with peers that are no longer trusted
+    /// end immediately.
     async fn follow(self: Arc<Self>, forwarding: Snapshots) {
         let trust = |snapshot: &Forwarding| {
             let trusted = snapshot.peers.iter().map(|(id, path)| (path.x25519_key.0, *id)).collect();
@@ -150,7 +152,7 @@ impl Kcp {
             }
         };
         snapshots::for_each(forwarding.clone(), self.lifecycle.reached(Phase::is_retired), keep).await;
-        // Sessions that outlive the retirement still need it.
+        // Draining sessions must still follow changes of trust.
         let keep = |snapshot: Arc<Forwarding>| {
             trust(&snapshot);
             ready(())
@@ -158,12 +160,12 @@ impl Kcp {
         snapshots::for_each(forwarding, self.lifecycle.reached(Phase::has_closed_sessions), keep).await;
     }
 
-    /// Keeps what the paths carry for the next start, now and then and in the end.
-    async fn remember(self: Arc<Self>) {
+    /// Saves the bandwidth estimates for the next start, periodically and at a reload or shutdown.
+    async fn save_estimates(self: Arc<Self>) {
         let Some(file) = self.known_paths.clone() else { return };
         let mut written = self.shared.lock().endpoint.known_paths();
         loop {
-            let is_over = self.lifecycle.run_until(Phase::is_retired, sleep(REMEMBER_INTERVAL)).await.is_none();
+            let is_over = self.lifecycle.run_until(Phase::is_retired, sleep(SAVE_INTERVAL)).await.is_none();
             let known = self.shared.lock().endpoint.known_paths();
             if known != written {
                 let (file, paths) = (file.clone(), known.clone());
@@ -179,8 +181,8 @@ impl Kcp {
         }
     }
 
-    /// Begins or keeps a session to each target of an active service with this transport, and to each source that cannot begin
-    /// one; also to who is called by it now. Ends those to others.
+    /// Keeps a session to each target peer of an active `kcp` or `auto` service, to each source peer that cannot start
+    /// one, and to each peer with a call in progress. Closes the sessions to all other peers.
     async fn connect_all(&self, snapshot: &Forwarding) {
         let others = snapshot.services.values().filter(|s| s.transport != Transport::Tcp).flat_map(|s| {
             if s.source == self.local {
@@ -193,29 +195,30 @@ impl Kcp {
         let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
         let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
         self.shared.run(|state| state.endpoint.keep(self.shared.now(), &wanted));
-        let (mut resolving, mut beside_tunnel) = (addresses::resolve_each(paths()), BTreeSet::new());
+        let (mut resolving, mut on_tunnel_port) = (addresses::resolve_each(paths()), BTreeSet::new());
         while let Some(resolved) = resolving.join_next().await {
             if let Ok((peer, path, found)) = resolved {
-                beside_tunnel.extend(self.connect_at(peer, &path, &found));
+                on_tunnel_port.extend(self.connect_at(peer, &path, &found));
             }
         }
-        self.shared.run(|state| state.beside_tunnel = beside_tunnel);
+        self.shared.run(|state| state.on_tunnel_port = on_tunnel_port);
     }
 
-    /// Begins a session to a peer, or tells that which stands where the peer is; the addresses beside the IP tunnel.
+    /// Starts a session with a peer, or updates the addresses of the existing session. Returns the peer's addresses on
+    /// the IP tunnel's port.
     fn connect_at(&self, peer: PeerId, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
         let led_by = self.detours.datagrams_to(peer, DatagramPort::Kcp);
         let at = |port| addresses::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));
-        let (addresses, mut beside_tunnel) = (at(path.data_ports.kcp), at(path.data_ports.iptun));
-        beside_tunnel.retain(|addr| !addresses.contains(addr));
+        let (addresses, mut on_tunnel_port) = (at(path.data_ports.kcp), at(path.data_ports.iptun));
+        on_tunnel_port.retain(|addr| !addresses.contains(addr));
         let now = self.shared.now();
         self.shared.run(|state| {
-            state.beside_tunnel.extend(&beside_tunnel);
+            state.on_tunnel_port.extend(&on_tunnel_port);
             state.detours.retain(|to, _| *to != peer);
             state.detours.extend(led_by.map(|at| (peer, at)));
-            let addresses = [led_by.as_slice(), &addresses, &beside_tunnel].concat();
+            let addresses = [led_by.as_slice(), &addresses, &on_tunnel_port].concat();
             state.endpoint.connect(now, path.x25519_key.0, &addresses)
         });
-        beside_tunnel
+        on_tunnel_port
     }
 }

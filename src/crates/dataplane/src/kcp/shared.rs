@@ -18,9 +18,9 @@ use tokio::{sync::Notify, time::Instant};
 
 pub(super) struct Shared {
     state: Mutex<State>,
-    /// There may be something to send.
+    /// Wakes the driver when there may be something to send.
     pub wake: Notify,
-    /// A session was established or lost, or another process came or went.
+    /// Signals that a session was established or lost, or that another process connected or disconnected.
     pub changed: Notify,
     pub start: Instant,
 }
@@ -28,17 +28,17 @@ pub(super) struct Shared {
 pub(super) struct State {
     pub endpoint: Endpoint,
     pub wakers: BTreeMap<(Handle, StreamId), Wakers>,
-    /// When the driver looks again by itself.
-    pub next_turn: Option<Mono>,
+    /// When the driver will next wake up without being notified.
+    pub next_wakeup: Option<Mono>,
     pub opened: Vec<(Handle, StreamId)>,
-    /// Addresses of peers at which the IP tunnel listens too.
-    pub beside_tunnel: BTreeSet<SocketAddr>,
-    /// Ports of this host that lead to peers by a relay.
+    /// The addresses of peers at which kcp shares the port with the IP tunnel.
+    pub on_tunnel_port: BTreeSet<SocketAddr>,
+    /// The local addresses that lead to peers via a relay.
     pub detours: BTreeMap<PeerId, SocketAddr>,
     pub others: Others,
 }
 
-/// Who waits for what of a stream.
+/// The tasks that are waiting to read a stream, to write to it, or for its failure.
 #[derive(Default)]
 pub(super) struct Wakers {
     pub reader: Option<Waker>,
@@ -51,9 +51,9 @@ impl Shared {
         let state = State {
             endpoint,
             wakers: BTreeMap::new(),
-            next_turn: None,
+            next_wakeup: None,
             opened: vec![],
-            beside_tunnel: BTreeSet::new(),
+            on_tunnel_port: BTreeSet::new(),
             detours: BTreeMap::new(),
             others: Others::default(),
         };
@@ -68,19 +68,20 @@ impl Shared {
         lock(&self.state)
     }
 
-    /// Works on the state, then wakes whom it concerns, and the driver.
+    /// Runs `work` on the locked state, then wakes the affected stream tasks and the driver.
     pub fn run<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let result = self.run_as_driver(work);
         self.wake.notify_one();
         result
     }
 
-    /// The same for one session; the driver sleeps on unless something is due there before it would wake.
+    /// Like [`Self::run`], but wakes the driver only if the given session now has work that is due before the driver's
+    /// next wakeup.
     pub fn run_for<T>(&self, handle: Handle, work: impl FnOnce(&mut State) -> T) -> T {
         let (result, is_due) = self.run_as_driver(|state| {
             let result = work(state);
             let due = state.endpoint.session(handle).and_then(|session| session.poll_timeout());
-            (result, due.is_some_and(|due| state.next_turn.is_none_or(|next| due < next)))
+            (result, due.is_some_and(|due| state.next_wakeup.is_none_or(|next| due < next)))
         });
         if is_due {
             self.wake.notify_one();
@@ -88,14 +89,15 @@ impl Shared {
         result
     }
 
-    /// What a look finds, once it finds something. Looks when a session or another process has come or gone.
-    pub async fn until<T>(&self, mut look: impl FnMut(&mut State) -> Option<T>) -> T {
+    /// Waits until `check` returns a value. It is called again whenever a session or another process appears or
+    /// disappears.
+    pub async fn until<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            // Registered before the look: no change in between is missed.
+            // Register before checking, so that no change in between is missed.
             changed.as_mut().enable();
-            if let Some(found) = look(&mut self.lock()) {
+            if let Some(found) = check(&mut self.lock()) {
                 return found;
             }
             changed.await;
@@ -116,8 +118,8 @@ impl Shared {
 }
 
 impl State {
-    /// Addresses that lead to peers only as long as the node is there.
-    pub fn ways(&self) -> BTreeSet<SocketAddr> {
+    /// Returns the relay addresses, which stop working when this process's control plane stops.
+    pub fn relay_addresses(&self) -> BTreeSet<SocketAddr> {
         self.detours.values().copied().collect()
     }
 

@@ -8,14 +8,13 @@ use arctic_transport::{
 };
 use std::{io, net::UdpSocket};
 
-/// The most datagrams that leave in one system call (GSO).
-pub(super) const BUNDLE_MAX: usize = 44;
+/// The most datagrams that are sent in one system call (GSO).
+pub(super) const BATCH_MAX: usize = 44;
 
-/// What goes to a port at which the IP tunnel listens too has this as its fourth byte, by which the kernel tells it from
-/// packets of WireGuard's protocol.
+/// The fourth byte of a kcp datagram on the IP tunnel's port. The kernel uses it to tell kcp from WireGuard packets.
 const TAG: u8 = 1;
 
-/// Sets it, or takes it away: what had none is then refused, as no datagram of this transport.
+/// Toggles the tag byte. A received datagram that had no tag becomes malformed and is rejected.
 pub(super) fn switch_tag(datagram: &mut [u8]) {
     if let Some(tag) = datagram.get_mut(3) {
         *tag ^= TAG;
@@ -23,7 +22,7 @@ pub(super) fn switch_tag(datagram: &mut [u8]) {
 }
 
 pub(super) struct Socket {
-    /// The own one first.
+    /// The sockets, with the transport's own port first.
     pub ports: Vec<Datagrams>,
     pub buffers: Buffers,
     out: Vec<u8>,
@@ -31,57 +30,58 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub fn new(own: UdpSocket, beside_tunnel: Option<UdpSocket>) -> io::Result<Self> {
+    pub fn new(own: UdpSocket, on_tunnel_port: Option<UdpSocket>) -> io::Result<Self> {
         Ok(Self {
-            ports: std::iter::once(own).chain(beside_tunnel).map(Datagrams::new).collect::<io::Result<_>>()?,
+            ports: std::iter::once(own).chain(on_tunnel_port).map(Datagrams::new).collect::<io::Result<_>>()?,
             buffers: Buffers::default(),
-            out: Vec::with_capacity(BUNDLE_MAX * MTU_BYTES),
-            parts: Vec::with_capacity(BUNDLE_MAX),
+            out: Vec::with_capacity(BATCH_MAX * MTU_BYTES),
+            parts: Vec::with_capacity(BATCH_MAX),
         })
     }
 
-    /// Whether arrivals wake the driver from now on; where the kernel refuses that, it has to look by the clock.
+    /// Sets whether arriving datagrams wake the driver, and returns whether they now do. If not, the driver must poll
+    /// on a timer.
     pub fn watch(&mut self, watches: bool) -> bool {
         self.ports.iter_mut().try_for_each(|port| port.watch(watches)).is_ok() && watches
     }
 
     pub async fn readable(&self) {
         let _ = match &self.ports[..] {
-            [own, beside_tunnel] => tokio::select! {
+            [own, on_tunnel_port] => tokio::select! {
                 biased;
                 ready = own.readable() => ready,
-                ready = beside_tunnel.readable() => ready,
+                ready = on_tunnel_port.readable() => ready,
             },
             ports => ports[0].readable().await,
         };
     }
 
-    /// At which port something was received; `None` if nothing is there.
+    /// Receives a batch and returns the local port on which it arrived, or `None` if nothing is waiting.
     pub fn receive(&mut self) -> Option<u16> {
         self.ports.iter().find_map(|port| match port.receive(&mut self.buffers) {
             Ok(()) => Some(port.port()),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => None,
             Err(e) => {
-                // News of an earlier datagram, for example that its port is closed.
+                // This is an error about an earlier datagram, such as ICMP port unreachable.
                 tracing::trace!("cannot receive kcp datagrams: {e}");
                 None
             }
         })
     }
 
-    /// By which datagrams leave for a path.
+    /// Returns the socket from which to send on a path.
     fn port(&self, path: &NetworkPath) -> &Datagrams {
         let known = path.local.and_then(|local| self.ports.iter().find(|port| port.port() == local.port()));
         known.unwrap_or(&self.ports[0])
     }
 
-    /// Takes the next datagrams from the machine; whether there are any.
+    /// Collects the next outgoing datagrams from the endpoint, and returns whether there are any.
     pub fn fill(&mut self, shared: &Shared) -> bool {
         self.out.clear();
         self.parts.clear();
         let now = shared.now();
         shared.run_as_driver(|state| {
-            while self.parts.len() < BUNDLE_MAX {
+            while self.parts.len() < BATCH_MAX {
                 let before = self.out.len();
                 if let Some((path, datagram)) = state.others.leaving.pop_front() {
                     self.out.extend_from_slice(&datagram);
@@ -89,7 +89,7 @@ impl Socket {
                     continue;
                 }
                 let Some(path) = state.endpoint.poll_transmit(now, &mut self.out) else { break };
-                if state.beside_tunnel.contains(&path.remote) {
+                if state.on_tunnel_port.contains(&path.remote) {
                     switch_tag(&mut self.out[before..]);
                 }
                 if path.local.is_some_and(|local| self.ports.iter().all(|port| port.port() != local.port())) {
@@ -103,18 +103,20 @@ impl Socket {
         !self.parts.is_empty()
     }
 
-    /// Sends them, datagrams of one size to one place in one call. What the kernel refuses is lost like on the way.
+    /// Sends the collected datagrams, with one system call for each run of the same size and path. Datagrams that the
+    /// kernel rejects count as packet loss.
     pub async fn flush(&self) {
         let (mut at, mut parts) = (0, self.parts.as_slice());
         while let Some(&(path, size)) = parts.first() {
-            let bundle = self.port(&path).train_max();
-            let mut count = parts.iter().take_while(|part| **part == (path, size)).count().min(bundle);
+            let batch = self.port(&path).train_max();
+            let mut count = parts.iter().take_while(|part| **part == (path, size)).count().min(batch);
             let mut bytes = count * size;
-            // The last of a bundle may be shorter. A probe goes alone: a bundle that the kernel refuses would be the last one.
+            // The last datagram of a batch may be shorter. An MTU probe is sent alone, because a rejected batch would
+            // disable GSO.
             if let Some(&(other, shorter)) = parts.get(count)
                 && other == path
                 && shorter < size
-                && (2..bundle).contains(&count)
+                && (2..batch).contains(&count)
             {
                 count += 1;
                 bytes += shorter;
@@ -128,7 +130,7 @@ impl Socket {
     async fn send(&self, path: NetworkPath, size: usize, contents: &[u8]) {
         let port = self.port(&path);
         let way = Way { remote: path.remote, local: path.local.map(|local| local.ip()) };
-        // In fragments a probe would cross a path that is too narrow. Short datagrams fit either way.
+        // A fragmented MTU probe would wrongly succeed on a path with a smaller MTU. Short datagrams fit regardless.
         if size > BASE_MTU_BYTES / 2
             && let Err(e) = port.allow_fragments(size <= COMMON_MTU_BYTES)
         {
@@ -136,13 +138,13 @@ impl Socket {
         }
         let mut sent = port.send(way, contents, size).await;
         if contents.len() > size && sent.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::AddrNotAvailable) {
-            // The device does not take bundles, or not of this size.
+            // The device does not support GSO, or not with this segment size.
             sent = Ok(());
             for datagram in contents.chunks(size) {
                 sent = sent.and(port.send(way, datagram, size).await);
             }
             if sent.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EMSGSIZE)) {
-                // It has become narrower, and takes bundles of the size that is found next.
+                // The path MTU has shrunk, so GSO will work again with the next datagram size.
                 port.try_trains_again();
             }
         }
@@ -159,16 +161,16 @@ mod tests {
     use std::net::SocketAddr;
 
     #[tokio::test]
-    async fn bundles_outlive_a_source_address() {
+    async fn an_unavailable_source_address_does_not_disable_gso() {
         let remote: SocketAddr = "[::1]:9".parse().unwrap();
         if !sockets::local_addresses().unwrap().contains(&remote.ip()) {
             return;
         }
         let socket = Socket::new(sockets::wan_datagrams(0, 0).unwrap(), None).unwrap();
-        let bundle = socket.ports[0].train_max();
-        assert!(bundle > 1);
+        let batch = socket.ports[0].train_max();
+        assert!(batch > 1);
         let local = Some("[2001:db8::77]:9".parse().unwrap());
         socket.send(NetworkPath { remote, local }, 100, &[7; 300]).await;
-        assert_eq!(socket.ports[0].train_max(), bundle);
+        assert_eq!(socket.ports[0].train_max(), batch);
     }
 }

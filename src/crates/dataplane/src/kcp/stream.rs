@@ -1,4 +1,4 @@
-//! A stream as one task holds it.
+//! A task's handle to one kcp stream.
 
 use super::shared::{Shared, Wakers};
 use crate::{
@@ -19,10 +19,10 @@ use std::{
     time::Duration,
 };
 
-/// Resets the stream when dropped, unless it has ended both ways.
+/// A kcp stream. Dropping it resets the stream, unless both directions have ended.
 pub(crate) struct KcpStream(View);
 
-/// Which stream; only looks.
+/// A reference to a stream that does not reset the stream when dropped.
 #[derive(Clone)]
 struct View {
     shared: Arc<Shared>,
@@ -37,12 +37,12 @@ impl KcpStream {
 }
 
 impl View {
-    /// What the session says, if it is still there.
-    fn look<T>(&self, work: impl FnOnce(&mut Session) -> T) -> Option<T> {
+    /// Runs `work` on the stream's session, if the session still exists.
+    fn with_session<T>(&self, work: impl FnOnce(&mut Session) -> T) -> Option<T> {
         self.shared.run_for(self.session, |state| state.endpoint.session(self.session).map(work))
     }
 
-    /// Works on the stream; blocked, the task is woken by the waker that `slot` names.
+    /// Runs a stream operation. If it is blocked, stores the task's waker in the field that `slot` selects.
     fn with(
         &self,
         cx: &mut Context<'_>,
@@ -63,7 +63,7 @@ impl View {
         });
         match progress {
             Progress::Blocked => Poll::Pending,
-            // The exit cannot have seen any of it: another session may carry it.
+            // The target peer acknowledged none of the stream, so it can be retried in another session.
             Progress::Reset { untouched: true } => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
             Progress::Reset { untouched: false } => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
             progress => Poll::Ready(Ok(progress)),
@@ -92,20 +92,22 @@ impl View {
 }
 
 impl KcpStream {
-    /// A check whether the exit has acknowledged any of the stream. It says yes if the session no longer knows.
+    /// Returns a function that tells whether the target peer has acknowledged any of the stream. The function returns
+    /// true if the session no longer knows.
     pub fn acknowledgement_check(&self) -> impl Fn() -> bool + Send + 'static {
         let view = self.0.clone();
-        move || view.look(|session| session.is_untouched(view.stream)) != Some(true)
+        move || view.with_session(|session| session.is_untouched(view.stream)) != Some(true)
     }
 
-    /// Whether the exit is known to have acknowledged any of the stream. It says no if the session is gone.
+    /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session
+    /// has ended.
     pub fn is_acknowledged(&self) -> bool {
-        self.0.look(|session| session.is_untouched(self.0.stream)) == Some(false)
+        self.0.with_session(|session| session.is_untouched(self.0.stream)) == Some(false)
     }
 
-    /// The smoothed RTT of the session, or zero if the session is gone.
+    /// Returns the session's smoothed RTT, or zero if the session has ended.
     pub fn smoothed_round_trip(&self) -> Duration {
-        self.0.look(|session| session.round_trip()).unwrap_or_default()
+        self.0.with_session(|session| session.round_trip()).unwrap_or_default()
     }
 }
 
@@ -135,19 +137,19 @@ impl Carrier for KcpStream {
     }
 
     fn is_delivered(&self) -> bool {
-        self.0.look(|session| session.is_delivered(self.0.stream)).unwrap_or(true)
+        self.0.with_session(|session| session.is_delivered(self.0.stream)).unwrap_or(true)
     }
 
     fn undelivered_bytes(&self) -> usize {
-        self.0.look(|session| session.undelivered_bytes(self.0.stream)).unwrap_or(0)
+        self.0.with_session(|session| session.undelivered_bytes(self.0.stream)).unwrap_or(0)
     }
 
     fn set_unsent_max(&mut self, bytes: usize) {
-        self.0.look(|session| session.set_unsent_max(self.0.stream, bytes));
+        self.0.with_session(|session| session.set_unsent_max(self.0.stream, bytes));
     }
 
     fn release_window(&mut self) {
-        self.0.look(|session| session.release_window(self.0.stream));
+        self.0.with_session(|session| session.release_window(self.0.stream));
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -160,20 +162,20 @@ impl Carrier for KcpStream {
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
         let view = self.0.clone();
         poll_fn(move |cx| {
-            let look = |session: &mut Session, _| match session.is_reset(view.stream) {
+            let check = |session: &mut Session, _| match session.is_reset(view.stream) {
                 true => Progress::Reset { untouched: false },
                 false => Progress::Blocked,
             };
-            view.with(cx, |w| &mut w.failure, look).map(|_| ())
+            view.with(cx, |w| &mut w.failure, check).map(|_| ())
         })
     }
 
     fn round_trip(&self) -> RoundTrip {
         let view = self.0.clone();
-        Box::new(move || view.look(|session| session.round_trip()))
+        Box::new(move || view.with_session(|session| session.round_trip()))
     }
 
-    /// The window of a stream grows only under a reader that empties it quickly.
+    /// Does nothing, because a kcp stream's window grows only when its reader is fast.
     fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
 }
 

@@ -28,7 +28,7 @@ use tokio::{
 #[derive(Default)]
 pub(super) struct Receipts {
     is_acknowledged: bool,
-    /// One for each carrier that holds the stream.
+    /// One acknowledgement check for each transport connection on which the stream was sent.
     checks: Vec<(Transport, Box<dyn Fn() -> bool + Send>)>,
 }
 
@@ -45,7 +45,8 @@ impl Receipts {
         self.checks.push((Transport::Tcp, Box::new(check)));
     }
 
-    /// Call this before a failed carrier is dropped, because it cannot be asked afterwards.
+    /// Records whether a failed connection had acknowledged anything. Call this before dropping the connection, because
+    /// it cannot be queried afterwards.
     fn handle_failure(&mut self, transport: Transport) {
         self.is_acknowledged();
         if transport == Transport::Kcp {
@@ -54,14 +55,14 @@ impl Receipts {
     }
 }
 
-/// What carries the flows of a service to its target.
+/// The transport that carries a service's flows to its target peer.
 pub(super) enum Via {
     Tcp(Arc<Target>),
-    /// The session with the peer of these keys.
+    /// The kcp session with the peer that has these keys.
     Kcp {
         public_key: PublicKey,
         x25519_key: X25519Public,
-        /// What carries the flow where UDP does not get through; only where the service leaves the choice.
+        /// The TCP pool to fall back to if UDP is blocked. It is set only for services with the `auto` transport.
         instead: Option<Arc<Target>>,
     },
 }
@@ -90,7 +91,7 @@ impl Via {
     }
 }
 
-/// The carrier of a stream. A TCP connection comes with the pool to which it returns.
+/// The transport connection that carries a stream. A TCP connection comes with the pool to which it returns.
 #[expect(clippy::large_enum_variant, reason = "a box would cost every TCP flow an allocation")]
 pub(super) enum Stream {
     Tcp(TlsStream, Arc<Target>),
@@ -98,23 +99,23 @@ pub(super) enum Stream {
 }
 
 impl Stream {
-    /// Ends a stream that has carried nothing.
+    /// Ends a stream that has carried no data, and returns its TCP connection to the pool.
     pub fn release(self, copier: &Arc<Copier>) {
         if let Self::Tcp(carrier, target) = self {
             copier.release(carrier, target);
         }
     }
 
-    /// Lets the peer acknowledge nothing for any length of time.
+    /// Removes the TCP user timeout, so that the connection survives any period without acknowledgements.
     fn lift_user_timeout(&self) {
         if let Self::Tcp(carrier, _) = self {
-            // It fails only on a connection that has failed, and the next read reports that.
+            // This fails only if the connection has failed, which the next read reports.
             let _ = sockets::set_user_timeout(carrier.tcp(), None);
         }
     }
 }
 
-/// The carriers of an attempt, by their [`Leg`].
+/// The transport connections of an attempt, indexed by [`Leg`].
 #[derive(Default)]
 struct Legs([Option<(Stream, Progress)>; 3]);
 
@@ -128,7 +129,7 @@ impl Legs {
     }
 }
 
-/// A stream on its way to the exit.
+/// One attempt to open a stream at a target peer.
 pub(super) struct Attempt<'a> {
     pub kcp: &'a Kcp,
     pub tuning: &'a Tuning,
@@ -137,7 +138,7 @@ pub(super) struct Attempt<'a> {
     pub timing: &'a Timing,
     pub peer: PeerId,
     pub via: &'a Via,
-    /// Absent while it has not been answered.
+    /// The client's connection, or `None` while its SYN-ACK is held back.
     pub client: Option<&'a TcpStream>,
     pub opening: &'a mut Opening,
     /// Present if the service has another target to which the stream could move.
@@ -173,9 +174,9 @@ impl Attempt<'_> {
                 Action::LiftUserTimeout(leg) => legs.get(leg).0.lift_user_timeout(),
                 Action::Close(leg) => drop(legs.take(leg)),
                 Action::Release(leg) => legs.take(leg).0.release(self.copier),
-                Action::DistrustPool => self.pool().distrust_ready(),
+                Action::DiscardIdle => self.pool().discard_idle(),
                 Action::Finish(Outcome::Opened(leg)) => {
-                    // From here the reader at the other end may pause as long as it likes.
+                    // From now on, the reader at the other end may pause indefinitely.
                     legs.get(leg).0.lift_user_timeout();
                     return Ok(legs.take(leg));
                 }
@@ -188,7 +189,7 @@ impl Attempt<'_> {
         self.via.pool().expect("only a plan with TCP uses the pool")
     }
 
-    /// Returns `None` if the carrier had to come from the pool, and the pool is empty.
+    /// Gets a transport connection. Returns `None` if `how` allows only a pooled connection and the pool is empty.
     async fn connect(&mut self, how: Connect) -> Result<Option<(Leg, Stream)>, NotOpened> {
         let unreachable = |e: DialError| refused(e.refusal(), e);
         let given = match how {
@@ -209,21 +210,21 @@ impl Attempt<'_> {
     }
 
     fn describe(&self, leg: Leg, stream: &Stream) -> Connected {
-        let (knows_tickets, round_trip) = match stream {
+        let (supports_tickets, round_trip) = match stream {
             Stream::Tcp(carrier, _) => {
                 let round_trip = sockets::shortest_round_trip(carrier.tcp()).ok().flatten();
-                (carrier.knows_tickets(), round_trip.unwrap_or_default())
+                (carrier.supports_tickets(), round_trip.unwrap_or_default())
             }
-            // Only a TLS handshake tells whether the exit knows tickets.
+            // Only a TLS handshake reveals whether the target peer supports tickets.
             Stream::Kcp(stream) => {
-                (self.via.pool().is_some_and(|pool| pool.knows_tickets()), stream.smoothed_round_trip())
+                (self.via.pool().is_some_and(|pool| pool.supports_tickets()), stream.smoothed_round_trip())
             }
         };
-        Connected { leg, knows_tickets, round_trip }
+        Connected { leg, supports_tickets, round_trip }
     }
 
     fn begin(&mut self, leg: Leg, stream: &Stream, with_ticket: bool) {
-        // A fresh connection was prepared before its handshake.
+        // A fresh connection was already tuned before its handshake.
         if let (Leg::Pooled, Stream::Tcp(carrier, _)) = (leg, stream) {
             self.tuning.prepare(self.peer, carrier.tcp());
         }
@@ -267,13 +268,13 @@ mod tests {
     use super::*;
     use crate::{
         stats::Refusal,
-        tests::{NEVER, Pair, Server, eventually, lasting_port, patient, read_all},
+        tests::{NEVER, Pair, Server, eventually, lasting_port, no_timeouts, read_all},
     };
     use std::time::Duration;
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
-    async fn what_a_client_has_sent_waits_for_a_target_that_cannot_be_connected() {
+    async fn client_data_waits_for_an_unreachable_target_peer() {
         let (mut pair, port) = (Pair::unpublished(), lasting_port());
         pair.b.start(port);
         let snapshot = pair.snapshot(|_| {});
@@ -289,21 +290,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_client_has_sent_outlasts_the_timeout_for_the_reply() {
+    async fn client_data_is_still_delivered_after_the_reply_timeout() {
         for transport in [Transport::Tcp, Transport::Kcp] {
             let mut pair = Pair::unpublished();
             pair.forwarded.transport = transport;
-            pair.a.start_timed(0, Timing { reply: Duration::from_millis(100), ..patient() });
-            pair.b.start_timed(0, Timing { gossip_lag: NEVER, ..patient() });
+            pair.a.start_timed(0, Timing { reply: Duration::from_millis(100), ..no_timeouts() });
+            pair.b.start_timed(0, Timing { gossip_lag: NEVER, ..no_timeouts() });
             pair.publish_a(|_| {});
-            // The exit does not reply until it knows the service.
+            // The target peer does not reply until it knows the service.
             pair.publish_b(|f| f.services.clear());
             let server = Server::new().await;
             let mut sender = pair.connect(server.dest()).await;
             sender.write_all(b"message").await.unwrap();
             drop(sender);
             let _silent = pair.connect("198.18.0.9:9".parse().unwrap()).await;
-            eventually("a client without data is given up", || pair.refused_a(Refusal::NoReply) > 0).await;
+            eventually("a client that sent no data times out", || pair.refused_a(Refusal::NoReply) > 0).await;
             pair.publish_b(|_| {});
             assert_eq!(read_all(&mut server.accept().await).await.unwrap(), b"message", "{transport:?}");
             assert_eq!(pair.refused_a(Refusal::NoReply), 1);

@@ -1,5 +1,5 @@
-//! What the proxy does with a carrier besides moving bytes. Only a TCP connection is reused and tuned, because a kcp
-//! session opens another stream at no cost and has its own congestion control.
+//! The operations that the proxy needs from a [`Carrier`] in addition to moving bytes. Only TCP connections are reused
+//! and tuned, because a kcp session opens new streams at no cost and has its own congestion control.
 
 use crate::{kcp::KcpStream, stream::Carrier, tcp::TlsStream};
 use std::task::{Context, Poll};
@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 pub(crate) trait ProxyCarrier: Carrier + Sized {
     fn as_tcp(&self) -> Option<&TlsStream>;
     fn as_tcp_mut(&mut self) -> Option<&mut TlsStream>;
-    /// Returns the carrier if another stream may follow on it.
+    /// Returns the connection if it can carry another stream.
     fn reuse(self) -> Option<Self>;
 
     /// See [`TlsStream::is_over`].
@@ -20,9 +20,9 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
         self.as_tcp_mut().map_or(Poll::Ready(()), |stream| stream.poll_done(cx))
     }
 
-    /// See [`TlsStream::let_go`].
-    fn let_go(&self) {
-        self.as_tcp().into_iter().for_each(TlsStream::let_go);
+    /// See [`TlsStream::disable_reset_on_drop`].
+    fn disable_reset_on_drop(&self) {
+        self.as_tcp().into_iter().for_each(TlsStream::disable_reset_on_drop);
     }
 }
 

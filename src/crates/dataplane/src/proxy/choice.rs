@@ -1,4 +1,4 @@
-//! By which transport the next flow goes of a service that leaves the choice to the agent (`auto`, dataplane.md §2).
+//! Chooses the transport for each new flow of an `auto` service (dataplane.md §2).
 
 use crate::{
     kcp::{Kcp, UdpPath},
@@ -7,13 +7,13 @@ use crate::{
 use arctic_core::{model::Transport, routing::ForwardedService};
 use std::time::Duration;
 
-/// On a shorter path TCP has repaired a loss before anybody notices.
+/// Below this RTT, `auto` uses TCP, because TCP then recovers from loss too quickly for users to notice.
 const NEAR: Duration = Duration::from_millis(8);
-/// Nothing comes back by UDP for so long, and for so many round trips.
+/// UDP counts as blocked once the peer has not responded for `SILENT` plus `SILENT_ROUND_TRIPS` RTTs.
 const SILENT: Duration = Duration::from_millis(500);
 const SILENT_ROUND_TRIPS: u32 = 3;
 
-/// The transport that new flows of a service use.
+/// Returns the transport that new flows of a service use.
 pub(super) fn transport_of(service: &ForwardedService, forwarding: &Snapshots, kcp: &Kcp) -> Transport {
     if service.transport != Transport::Auto {
         return service.transport;
@@ -22,7 +22,7 @@ pub(super) fn transport_of(service: &ForwardedService, forwarding: &Snapshots, k
     choose(key.and_then(|key| kcp.health(&key))).0
 }
 
-/// The transport, and why.
+/// Returns the transport for an `auto` service, and the reason to show to users.
 pub(crate) fn choose(udp: Option<UdpPath>) -> (Transport, String) {
     let Some(UdpPath { round_trip, unanswered }) = udp else {
         return (Transport::Tcp, "the target peer does not respond over UDP".to_owned());
@@ -42,13 +42,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn far_peers_are_reached_by_kcp_while_it_gets_through() {
+    fn high_rtt_peers_use_kcp_while_udp_works() {
         let ms = Duration::from_millis;
         let by = |round_trip, unanswered| choose(Some(UdpPath { round_trip, unanswered })).0;
         assert_eq!(choose(None).0, Transport::Tcp);
         assert_eq!(by(ms(1), ms(0)), Transport::Tcp);
         assert_eq!(by(ms(100), ms(0)), Transport::Kcp);
-        assert_eq!(by(ms(600), ms(1_300)), Transport::Kcp, "two round trips of a satellite are no silence");
+        assert_eq!(
+            by(ms(600), ms(1_300)),
+            Transport::Kcp,
+            "two satellite RTTs without a response must not count as blocked"
+        );
         assert_eq!(by(ms(100), ms(900)), Transport::Tcp);
     }
 }

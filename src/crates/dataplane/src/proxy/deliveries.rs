@@ -1,8 +1,8 @@
-//! An orderly stop: the engine first delivers what senders have finished (operations.md §5).
+//! Clean shutdown: before it stops, the engine delivers the data of senders that have finished (operations.md §5).
 //!
-//! Every flow holds a [`Delivery`] and reports through it whether the stop should wait. The engine waits in two steps. While
-//! the flows that were open at the stop deliver, it still accepts new connections, so that they neither fail nor take
-//! the plain route. Then it accepts no more, and waits for the flows that began in the meantime.
+//! Every flow holds a [`Delivery`] and reports through it whether the shutdown should wait. The engine waits in two
+//! steps. While the flows that were already open deliver their data, the engine still accepts new connections, so that
+//! they neither fail nor bypass Arctic. Then it stops accepting, and waits for the flows that began in the meantime.
 
 use crate::lifecycle::Control;
 use arctic_core::model::lock;
@@ -14,11 +14,11 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// How often the engine and its flows check their progress during a stop.
+/// How often the engine checks the progress of its flows during a shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// New connections are accepted for at most this many fifths of the time that a stop may take.
+/// New connections are accepted for at most this many fifths of the shutdown timeout.
 const ACCEPTING_FIFTHS: u32 = 4;
-/// Flows that the log names one by one.
+/// The maximum number of flows with undelivered data that are logged individually.
 const LOGGED_FLOWS_MAX: usize = 100;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(crate) struct Deliveries {
 #[derive(Default)]
 struct Flows {
     next_number: u64,
-    /// The flows for which a stop waits.
+    /// The flows for which a shutdown waits.
     awaited: BTreeMap<u64, Awaited>,
 }
 
@@ -37,11 +37,12 @@ struct Flows {
 struct Awaited {
     client: SocketAddr,
     destination: SocketAddr,
-    /// What the flow held at its last report.
+    /// The flow's undelivered bytes at its last report.
     bytes: usize,
 }
 
-/// Makes a stop wait for a flow until the flow reports that it has nothing to deliver, or drops this.
+/// A guard that makes a shutdown wait for a flow, until the flow reports that it has nothing to deliver or drops the
+/// guard.
 pub(crate) struct Delivery {
     deliveries: Arc<Deliveries>,
     number: u64,
@@ -57,8 +58,8 @@ impl Deliveries {
         Delivery { deliveries: self.clone(), number, ends: (client, destination) }
     }
 
-    /// Takes the engine through an orderly stop. It waits for the flows for at most `timeout`, and logs those that are not
-    /// done by then. Only the first call waits.
+    /// Shuts the engine down cleanly. Waits for the flows for at most `timeout`, and logs those that are unfinished by
+    /// then. Only the first call waits.
     pub async fn finish(&self, control: &Control, timeout: Duration) {
         if !control.begin_stop() {
             return;
@@ -98,7 +99,7 @@ impl Deliveries {
 }
 
 impl Delivery {
-    /// Reports how many bytes the flow still holds, or `None` if a stop need not wait for it.
+    /// Reports how many bytes the flow still holds, or `None` if a shutdown need not wait for the flow.
     pub fn report(&self, bytes: Option<usize>) {
         let (client, destination) = self.ends;
         let awaited = &mut lock(&self.deliveries.flows).awaited;
@@ -108,7 +109,7 @@ impl Delivery {
         };
     }
 
-    /// Tracks a second part of the same flow, which may end later than this one.
+    /// Returns a second guard for the same flow, which may outlive this guard.
     pub fn split(&self) -> Self {
         self.deliveries.track(self.ends.0, self.ends.1)
     }
@@ -130,7 +131,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn a_stop_waits_for_a_connection_that_was_accepted_at_the_last_moment() {
+    async fn a_shutdown_waits_for_a_connection_accepted_at_the_last_moment() {
         let (control, deliveries) = (Control::new(), Arc::new(Deliveries::default()));
         let (lifecycle, tracking) = (control.lifecycle().clone(), deliveries.clone());
         let (delivered, mut is_delivered) = oneshot::channel();
@@ -146,7 +147,7 @@ mod tests {
                 drop(delivery);
             });
         });
-        soon("the stop ends", deliveries.finish(&control, NEVER)).await;
+        soon("the shutdown finishes", deliveries.finish(&control, NEVER)).await;
         assert_eq!(is_delivered.try_recv(), Ok(()));
     }
 }

@@ -1,4 +1,5 @@
-//! Remembers which destinations accept connections, so that their clients can be answered before the exit has dialled.
+//! Remembers which destinations accept connections, so that clients can get their SYN-ACK before the target peer has
+//! connected.
 
 use arctic_core::{model::lock, routing::ForwardedService};
 use arctic_host::kernel::VOUCHED_FOR;
@@ -6,34 +7,36 @@ use arctic_transport::recent::Recent;
 use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
 use tokio::time::Instant;
 
-/// A client that has been answered comes within this time, or does not want the connection any more.
+/// A client that has received its SYN-ACK completes the handshake within this time, unless it has abandoned the
+/// connection.
 pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
-/// Destinations remembered because they answered, or did not.
+/// The maximum number of destinations that are remembered as reachable or unreachable.
 const MAX_EXCEPTIONS: usize = 32_768;
-/// A destination is in steady use once it has taken so many connections, each within `VOUCHED_FOR` of the one before.
+/// A destination is in steady use once it has accepted this many consecutive connections, each within `VOUCHED_FOR` of
+/// the previous one.
 const STEADY_FROM: u32 = 8;
 const MAX_STEADY: usize = 4096;
 
 pub(crate) struct Destinations {
-    /// Destinations of services, by mark, that differ from most of their family: by IPv4 those that did not answer, by
-    /// IPv6 those that did.
+    /// The destinations, by service mark, that differ from their address family's default: IPv4 destinations that did
+    /// not accept a connection, and IPv6 destinations that did.
     exceptions: Mutex<Recent<(u32, SocketAddr)>>,
-    /// When a client was first promised a destination from which none has come since. Many health checks go without
-    /// completing their connection, so that nobody would ever ask the exit.
-    promised: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
-    /// How many connections a destination has taken in a row, and when the last.
+    /// When each destination got its first early SYN-ACK that no completed connection has followed. Many health checks
+    /// never complete the handshake, so the target peer would otherwise never test the destination.
+    early_synacks: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
+    /// The number of consecutive connections that each destination has accepted, and the time of the last one.
     taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,
 }
 
 impl Default for Destinations {
     fn default() -> Self {
         let exceptions = Mutex::new(Recent::new(MAX_EXCEPTIONS));
-        Self { exceptions, promised: Mutex::default(), taken: Mutex::default() }
+        Self { exceptions, early_synacks: Mutex::default(), taken: Mutex::default() }
     }
 }
 
 impl Destinations {
-    /// What the exit said of a destination.
+    /// Records whether the target peer could connect to a destination.
     pub fn learn(&self, service: &ForwardedService, dest: SocketAddr, answers: bool, now: Instant) {
         let Some(mark) = service.mark else { return };
         let mut taken = lock(&self.taken);
@@ -52,25 +55,25 @@ impl Destinations {
         }
     }
 
-    /// A client that was answered has come.
-    pub fn came(&self, service: &ForwardedService, dest: SocketAddr) {
+    /// Records that a client has completed its TCP handshake for a destination.
+    pub fn client_connected(&self, service: &ForwardedService, dest: SocketAddr) {
         if let Some(mark) = service.mark {
-            lock(&self.promised).remove(&(mark, dest));
+            lock(&self.early_synacks).remove(&(mark, dest));
         }
     }
 
-    pub fn may_promise(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+    pub fn may_send_synack_early(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
         if lock(&self.exceptions).contains(&(mark, dest)) == dest.is_ipv4() {
             return false;
         }
-        let mut promised = lock(&self.promised);
-        if promised.len() >= MAX_EXCEPTIONS {
-            promised.clear();
+        let mut early_synacks = lock(&self.early_synacks);
+        if early_synacks.len() >= MAX_EXCEPTIONS {
+            early_synacks.clear();
         }
-        let since = *promised.entry((mark, dest)).or_insert(now);
+        let since = *early_synacks.entry((mark, dest)).or_insert(now);
         let may = now - since < CLIENT_WITHIN;
         if !may {
-            promised.remove(&(mark, dest));
+            early_synacks.remove(&(mark, dest));
         }
         may
     }
@@ -102,7 +105,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_destination_is_in_steady_use_from_the_eighth_connection_in_a_row_until_a_pause_or_a_refusal() {
+    fn steady_use_starts_at_eight_connections_and_ends_on_a_pause_or_refusal() {
         let (destinations, service, dest) = (Destinations::default(), service(), "192.0.2.1:80".parse().unwrap());
         let mut now = Instant::now();
         let mut is_steady_after = |times, every_ms, answers| {
@@ -122,11 +125,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_closed_port_is_promised_once_and_a_new_destination_by_ipv6_not_before_it_answers() {
+    fn early_synacks_stop_for_a_closed_port_and_need_a_success_on_ipv6() {
         let (destinations, service) = (Destinations::default(), service());
         let [v4, v6]: [SocketAddr; 2] = ["192.0.2.1:80", "[2001:db8::1]:80"].map(|dest| dest.parse().unwrap());
         let start = Instant::now();
-        let promises = |mark, now| [v4, v6].map(|dest| destinations.may_promise(mark, dest, now));
+        let promises = |mark, now| [v4, v6].map(|dest| destinations.may_send_synack_early(mark, dest, now));
         assert_eq!(promises(1, start), [true, false]);
         for answers in [false, true, false] {
             [v4, v6].into_iter().for_each(|dest| destinations.learn(&service, dest, answers, start));
@@ -135,9 +138,9 @@ pub(super) mod tests {
         }
         [v4, v6].into_iter().for_each(|dest| destinations.learn(&service, dest, true, start));
         let later = start + CLIENT_WITHIN;
-        assert_eq!(promises(1, later), [false; 2], "nobody has come");
-        assert_eq!(promises(1, later), [true; 2], "the exit was asked");
-        [v4, v6].into_iter().for_each(|dest| destinations.came(&service, dest));
+        assert_eq!(promises(1, later), [false; 2], "no client has completed a handshake");
+        assert_eq!(promises(1, later), [true; 2], "the target peer has tested the destination");
+        [v4, v6].into_iter().for_each(|dest| destinations.client_connected(&service, dest));
         assert_eq!(promises(1, later + CLIENT_WITHIN), [true; 2]);
     }
 }

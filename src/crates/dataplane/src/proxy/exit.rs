@@ -1,4 +1,5 @@
-//! The exit side: connections of other engines, their stream headers, the dial of the destination.
+//! The target peer's side of the proxy. It accepts connections from other peers, checks their stream headers, and
+//! connects to the destinations.
 
 use super::{
     carrier::ProxyCarrier,
@@ -42,24 +43,27 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// TLS handshakes in progress, and of them those of one address, so that one stranger cannot hold them all.
+/// The limits on concurrent TLS handshakes, in total and for each source address, so that one attacker cannot occupy
+/// them all.
 const MAX_HANDSHAKES: usize = 1024;
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 512;
-/// Connections of one peer that wait for a stream header: its pool, and flows whose header is a packet behind.
+/// The limit on one peer's connections that are waiting for a stream header. These are its pooled connections and flows
+/// whose header is still in flight.
 pub(crate) const MAX_IDLE_PER_PEER: usize = 256;
-/// Streams known to have come, so that one that is sent again is carried once. A connection that does not answer is given
-/// up after 15 s.
+/// The number of stream tickets remembered, so that a stream that is sent twice is opened only once. The source peer
+/// abandons an unresponsive connection after 15 s.
 const MAX_TICKETS: usize = 131_072;
-/// Pause of an accept loop without descriptors.
+/// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Own address and destination of connections to servers, but for those under the address of a client.
+/// The local and destination address of a connection to a server. Connections that use the client's address are not
+/// tracked.
 type Dialled = (SocketAddr, SocketAddr);
 
-/// What a connection to a server takes here.
+/// The permits that a connection to a server holds.
 type Taken = (Option<Permit<Dialled>>, OwnedSemaphorePermit);
 
-/// Serves the streams of peers: it checks each one, dials its destination and carries it.
+/// Serves the streams that peers open: checks each stream, connects to its destination and forwards its data.
 pub(crate) struct Exit {
     pub host: Arc<Host>,
     pub forwarding: Snapshots,
@@ -74,7 +78,7 @@ pub(crate) struct Exit {
     pub admission: Admission,
 }
 
-/// What the exit counts and remembers in order to admit connections and streams, whichever port they come to.
+/// The limits and history with which the target peer admits connections and streams on all of its ports.
 pub(crate) struct Admission {
     /// Connections in their TLS handshake.
     handshakes: Arc<Permits<IpAddr>>,
@@ -106,7 +110,7 @@ enum HeaderError {
 }
 
 impl Exit {
-    /// Serves a stream that a peer has opened in its kcp session. Returns at once.
+    /// Spawns a task to serve a stream that a peer has opened in its kcp session.
     pub fn accept_kcp(self: &Arc<Self>, stream: KcpStream, peer: PeerId) {
         let exit = self.clone();
         self.lifecycle.spawn_flow(async move { drop(exit.serve_stream(stream, peer, None).await) });
@@ -121,7 +125,7 @@ impl Exit {
         self.lifecycle.spawn_flow(self.clone().admit(permit, tcp, from));
     }
 
-    /// Accepts connections of other engines until the engine retires.
+    /// Accepts connections from other peers until a reload or shutdown closes the listeners.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         while let Some(accepted) = self.lifecycle.run_until(Phase::is_retired, listener.accept()).await {
             match accepted {
@@ -134,8 +138,8 @@ impl Exit {
         }
     }
 
-    /// The same for those that come to the port of the API.
-    pub async fn serve_beside_the_api(self: Arc<Self>, streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>) {
+    /// Accepts the stream connections that peers make to the API port, until a reload or shutdown closes the listeners.
+    pub async fn serve_api_port(self: Arc<Self>, streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>) {
         let taken = async {
             while let Some((tcp, from)) = streams.lock().await.recv().await {
                 self.enter(tcp, from);
@@ -165,12 +169,12 @@ impl Exit {
         }
     }
 
-    /// One stream after the other.
+    /// Serves consecutive streams on one TLS connection.
     async fn serve_streams(&self, carrier: TlsStream, peer: PeerId, idle: Permit<PeerId>) {
         let mut next = Some((carrier, idle));
         while let Some((carrier, idle)) = next {
             let Some(carrier) = self.serve_stream(carrier, peer, Some(idle)).await else { return };
-            let Some(idle) = self.admission.idle.take(peer) else { return carrier.let_go() };
+            let Some(idle) = self.admission.idle.take(peer) else { return carrier.disable_reset_on_drop() };
             next = Some((carrier, idle));
         }
     }
@@ -186,8 +190,8 @@ impl Exit {
         Ok((TlsStream::new(tcp, secured), *peer, key))
     }
 
-    /// Serves a stream of a peer that proved its key; it keeps its permit until the header is there. Gives the carrier back
-    /// where another stream may follow.
+    /// Serves one stream from an authenticated peer, and holds the `idle` permit until the header has arrived. Returns
+    /// the carrier if it can be reused.
     async fn serve_stream<S: ProxyCarrier>(
         &self,
         mut carrier: S,
@@ -199,8 +203,8 @@ impl Exit {
         match read {
             Ok(Some((header, early))) => self.open_and_copy(carrier, peer, header, early).await,
             Ok(None) => {
-                // Not used: renewed, or its client stopped.
-                carrier.let_go();
+                // The connection was never used: the source peer replaced it or shut down.
+                carrier.disable_reset_on_drop();
                 None
             }
             Err(e) => {
@@ -210,7 +214,8 @@ impl Exit {
         }
     }
 
-    /// The header and the client's bytes that came with it; `None` if the connection ended or grew old without a byte.
+    /// Reads a stream header, and returns it with the client's bytes that followed it. Returns `None` if the connection
+    /// closed or timed out before its first byte.
     async fn read_header<S: ProxyCarrier>(
         &self,
         carrier: &mut S,
@@ -240,7 +245,8 @@ impl Exit {
         timeout(self.timing.header, rest).await.unwrap_or(Err(HeaderError::TooSlow)).map(Some)
     }
 
-    /// Says no, and waits a little so that the answer is not lost to a reset by the client's bytes still arriving.
+    /// Sends a refusal and drains the stream briefly, so that client data still in flight does not cause a reset that
+    /// discards the refusal.
     async fn refuse<S: ProxyCarrier>(&self, mut carrier: S, refusal: StreamRefusal) -> Option<S> {
         let answer = async {
             send(&mut carrier, &encode_reply(Err(refusal))).await?;
@@ -279,9 +285,9 @@ impl Exit {
         let delivery = self.copier.deliveries.track(header.source, header.dest);
         let opened = tokio::select! {
             biased;
-            // What opening takes is free again while the flow is carried.
+            // Boxing frees this future's memory before the flow is forwarded.
             opened = Box::pin(self.open(peer, &header)) => opened,
-            // The source gave up while the destination was silent.
+            // The source peer gave up while the destination was not responding.
             () = carrier.failed() => return None,
         };
         let (server, _taken) = match opened {
@@ -297,7 +303,7 @@ impl Exit {
         let still_valid =
             |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == self.host.id);
         let lanes = header.limited.then(|| self.shaper.lanes(service));
-        let shape = lanes.map(|lanes| Shape { outward: lanes.turns_to_source(), inward: None });
+        let shape = lanes.map(|lanes| Shape { outward: lanes.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
         let start = Start { role, peer, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
         tokio::select! {
@@ -306,7 +312,7 @@ impl Exit {
                 tracing::debug!(%service, "reset a flow because its service was removed");
                 None
             }
-            // A connection that waits for its next stream does not hold this memory.
+            // Boxing keeps this memory out of idle connections that wait for their next stream.
             carrier = Box::pin(self.copier.carry( carrier, server, start)) => carrier,
         }
     }
@@ -346,18 +352,18 @@ impl Exit {
         if self.host.forbids(header.dest) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        // Captured by the source on its way to the server, it would be dialled again, and so on.
+        // The source peer captured this agent's own connection to the server. Connecting again would loop forever.
         if self.admission.dialled.holds(&(header.source, header.dest)) {
             return Err(StreamRefusal::Loop);
         }
-        // A header that asks for less than the service promises is no way around it either.
+        // The service's setting decides, so a header that omits the transparent flag cannot bypass this check.
         let transparent = forwarding.services.get(&header.service).is_some_and(|s| s.transparent);
         if transparent && is_local(header.source.ip()) {
             return Err(StreamRefusal::ForbiddenSource);
         }
         // Without the agent's mark, the connection is captured like any other that starts on this host.
         let mark = match forwarding.passes_on(peer, header.dest.ip()) {
-            // The engine would answer to the client's address, which is not on this host.
+            // The engine would reply to the client's address, which is not on this host.
             true if transparent => return Err(StreamRefusal::Unreachable),
             true => 0,
             false => self.host.own_mark,
@@ -366,7 +372,8 @@ impl Exit {
         Ok((server, (dialled, permit)))
     }
 
-    /// The snapshot that permits the stream; one that does not know its service or route yet is given time to.
+    /// Returns the snapshot that permits the stream. If the stream's service or route is not known yet, first waits
+    /// briefly for gossip to deliver it.
     async fn permitting(&self, peer: PeerId, header: &StreamHeader) -> Result<Arc<Forwarding>, StreamRefusal> {
         let check = |f: &Forwarding| {
             f.check_exit(peer, header.service, header.dest)?;
@@ -381,7 +388,7 @@ impl Exit {
         Ok(forwarding)
     }
 
-    /// `transparent`: the server is to see the client's address.
+    /// Connects to the destination. If `transparent` is set, the connection uses the client's address as its source.
     async fn dial(
         &self,
         client: SocketAddr,
@@ -394,7 +401,8 @@ impl Exit {
             let (server, permit) = if transparent {
                 (sockets::transparent_edge_socket(client, mark)?.connect(dest).await?, None)
             } else {
-                // Before there is an answer: a source that captures it asks here before it gives one.
+                // Register the connection before it completes, because a source peer that captures it opens a stream
+                // here before sending the SYN-ACK.
                 let begun = |own| self.admission.dialled.take((own, named));
                 sockets::connect_edge(client.port(), dest, mark, begun).await?
             };
@@ -414,7 +422,7 @@ impl Exit {
     }
 }
 
-/// What a source is counted by: an IPv4 address, an IPv6 /64.
+/// Returns the key under which a source address is rate-limited: the IPv4 address, or the IPv6 /64 prefix.
 fn prefix(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
@@ -427,7 +435,8 @@ fn dialled(dest: SocketAddr) -> SocketAddr {
     dest
 }
 
-/// Unit tests have servers on loopback only, which no exit dials: the benchmark networks stand for it (RFC 2544, 5180).
+/// Maps the benchmark networks (RFC 2544, RFC 5180) to loopback. Unit tests have servers only on loopback, to which a
+/// target peer refuses to connect.
 #[cfg(test)]
 fn dialled(dest: SocketAddr) -> SocketAddr {
     use std::net::{Ipv4Addr, Ipv6Addr};
@@ -451,7 +460,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_with_a_whole_ipv6_network_counts_once() {
+    fn addresses_in_one_ipv6_64_count_as_one_source() {
         let of = |ip: &str| prefix(ip.parse().unwrap());
         assert_eq!(of("2001:db8::1"), of("2001:db8::ffff:1"));
         assert_ne!(of("2001:db8::1"), of("2001:db8:0:1::1"));

@@ -1,4 +1,4 @@
-//! Where captured connections arrive.
+//! The TProxy listeners, which accept captured TCP connections.
 
 use super::{exit::ACCEPT_RETRY, synack::SynAckGate};
 use crate::{
@@ -25,7 +25,7 @@ struct Listener {
     addr: SocketAddr,
 }
 
-/// The transparent listeners, one a family.
+/// The transparent listeners, one for each address family.
 pub(crate) struct Intercept {
     v4: Listener,
     v6: Option<Listener>,
@@ -34,7 +34,7 @@ pub(crate) struct Intercept {
 impl Intercept {
     pub fn listen(mark: u32) -> Result<Self, ListenError> {
         let v4 = Listener::new((Ipv4Addr::LOCALHOST, 0).into(), mark)?;
-        // A transparent socket is bound even to an address that is not there, as while IPv6 is switched off.
+        // A transparent socket can bind to an address that does not exist, so this works even while IPv6 is disabled.
         match Listener::new((Ipv6Addr::LOCALHOST, 0).into(), mark) {
             Err(ListenError { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
                 tracing::info!("this kernel does not support IPv6, so only IPv4 traffic is captured");
@@ -48,7 +48,7 @@ impl Intercept {
         InterceptPorts { v4: self.v4.addr.port(), v6: self.v6.as_ref().map(|v6| v6.addr.port()) }
     }
 
-    /// Carries the connections that arrive, until the engine retires or stops.
+    /// Spawns the loops that accept captured connections until a reload or shutdown.
     pub fn accept(self, gate: &Arc<SynAckGate>, counters: &Arc<Counters>, lifecycle: &Lifecycle) {
         for listener in [Some(self.v4), self.v6].into_iter().flatten() {
             lifecycle.spawn_acceptor(accept(listener, gate.clone(), counters.clone(), lifecycle.clone()));
@@ -68,7 +68,8 @@ impl Listener {
 async fn accept(listener: Listener, gate: Arc<SynAckGate>, counters: Arc<Counters>, lifecycle: Lifecycle) {
     while let Some(accepted) = lifecycle.run_until(Phase::refuses_clients, listener.tcp.accept()).await {
         match accepted.and_then(|(client, source)| Ok((client.local_addr()?, client, source))) {
-            // Nothing for loopback is ever captured, so this one dialled the listener: carried, it would come back here.
+            // Loopback traffic is never captured, so this client connected to the listener directly. Forwarding the
+            // connection would create a loop.
             Ok((dest, _, source)) if dest == listener.addr || dest.ip().to_canonical().is_loopback() => {
                 counters.refuse(Refusal::NotCaptured, format_args!("{source} to {dest}"));
             }

@@ -1,12 +1,13 @@
 //! The transparent TCP proxy (dataplane.md §1-2).
 //!
-//! At the source, `synack` decides when a client learns that its captured connection is open, from what `destinations` and
-//! `reachability` know. `intercept` accepts the connection, and `source` finds its service and target. `choice` picks the
-//! transport of an `auto` service. `hedge` decides over which carriers the stream is tried, `attempt` does that, and `opening`
-//! holds the client's bytes meanwhile.
+//! On the source peer, `synack` decides when a client gets its SYN-ACK, based on what `destinations` and `reachability`
+//! know. `intercept` accepts the connection, and `source` finds its service and target peer. `choice` picks the
+//! transport of an `auto` service. `hedge` decides over which connections to try the stream, `attempt` carries out
+//! those decisions, and `opening` buffers the client's bytes in the meantime.
 //!
-//! At the other end, `exit` checks the stream and dials its destination. `copy` then moves the bytes on both gateways, and
-//! `deliveries` lets it finish before the engine stops. `carrier` adds to a stream what only a TCP connection can do.
+//! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
+//! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
+//! only TCP connections support.
 
 mod attempt;
 mod carrier;

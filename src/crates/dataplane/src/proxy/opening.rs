@@ -1,9 +1,10 @@
-//! A stream until its reply: header and the client's bytes go out without waiting, and all of them are kept.
+//! A stream that is waiting for the target peer's reply. The header and the client's bytes are sent immediately, and
+//! are buffered in case they must be sent again.
 
 use super::hedge::Reply;
 use crate::{
     buffers::{READ_BYTES, with_plain},
-    shaper::Turns,
+    shaper::SendQuota,
     stats::ServiceCounters,
     stream::{Carrier, Received},
 };
@@ -17,22 +18,22 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-/// Bytes of the client that are sent before the exit answers and kept in case the connection was dead. More than a
-/// fresh connection's window lets out in one round trip.
+/// The limit on client bytes that are sent before the target peer replies, and buffered in case the connection is dead.
+/// It exceeds what a fresh connection can send in one RTT.
 const HELD_MAX_BYTES: usize = 256 << 10;
 
-/// How far the stream has come on one carrier.
+/// The progress of an opening stream on one connection.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// How much of the header and the client's bytes the carrier has taken.
+    /// The number of bytes of the header and client data that the connection has accepted.
     pub sent: usize,
-    /// The reply, and behind it the server's first bytes.
+    /// The target peer's reply, followed by the server's first bytes.
     pub arrived: Vec<u8>,
 }
 
 pub(super) struct Opening {
     counters: Arc<ServiceCounters>,
-    pub turns: Turns,
+    pub quota: SendQuota,
     pub header: StreamHeader,
     pub header_bytes: usize,
     pub held: Vec<u8>,
@@ -42,12 +43,12 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    pub fn new(header: StreamHeader, turns: Turns, counters: Arc<ServiceCounters>) -> Self {
-        Self { counters, turns, header, header_bytes: 0, held: vec![], client_was_reset: false, client_ended: false }
+    pub fn new(header: StreamHeader, quota: SendQuota, counters: Arc<ServiceCounters>) -> Self {
+        Self { counters, quota, header, header_bytes: 0, held: vec![], client_was_reset: false, client_ended: false }
     }
 
-    /// Writes the header for a new carrier. Carriers that hold the stream at the same time all get a ticket, so the header
-    /// does not change under the earlier ones.
+    /// Writes the stream header for a new connection. All connections that hold the stream at the same time use a
+    /// ticket, so the header never changes for an earlier connection.
     pub fn begin(&mut self, with_ticket: bool) {
         let header = StreamHeader { ticket: self.header.ticket.filter(|_| with_ticket), ..self.header }.encode();
         let length = header.len();
@@ -55,14 +56,15 @@ impl Opening {
         self.header_bytes = length;
     }
 
-    /// Whether the client has sent data that it still expects to arrive. Its kernel counts that data as delivered.
+    /// Returns whether the client has sent data that it still expects to arrive. The client's kernel already considers
+    /// that data delivered.
     pub fn owes_delivery(&self, client: Option<&TcpStream>) -> bool {
         let Some(client) = client.filter(|_| !self.client_was_reset) else { return false };
         self.held.len() > self.header_bytes
             || SockRef::from(client).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|bytes| bytes > 0)
     }
 
-    /// Sends what the client has sent so far, and waits for the exit's reply.
+    /// Sends the client's data so far, and waits for the target peer's reply.
     pub fn poll<S: Carrier>(
         &mut self,
         cx: &mut Context<'_>,
@@ -82,7 +84,7 @@ impl Opening {
             Poll::Ready(Err(e)) => Poll::Ready(Err(e)),
             _ => carrier.poll_flush(cx),
         };
-        // A connection that takes no more bytes may still have brought the exit's refusal.
+        // Even if sending failed, the target peer's refusal may already have arrived.
         match (progress.poll_reply(cx, carrier), sent) {
             (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Reply::Broken(e)),
             (reply, _) => reply,
@@ -91,23 +93,23 @@ impl Opening {
 
     fn read_client(&mut self, cx: &mut Context<'_>, client: &TcpStream) -> io::Result<()> {
         while !self.client_ended && self.held.len() < HELD_MAX_BYTES {
-            let Poll::Ready(turn) = self.turns.poll_room(cx) else { return Ok(()) };
+            let Poll::Ready(granted) = self.quota.poll_quota(cx) else { return Ok(()) };
             match client.poll_read_ready(cx) {
                 Poll::Ready(ready) => ready?,
                 Poll::Pending => return Ok(()),
             }
             let read = with_plain(|plain| {
-                let room = turn.min(READ_BYTES).min(HELD_MAX_BYTES - self.held.len());
+                let room = granted.min(READ_BYTES).min(HELD_MAX_BYTES - self.held.len());
                 let read = client.try_read(&mut plain[..room]);
                 if let Ok(n) = read {
-                    self.turns.went(n);
+                    self.quota.consume(n);
                     self.held.extend_from_slice(&plain[..n]);
                     self.counters.meter.count(true, n as u64);
                 }
                 read
             });
             match read {
-                // The copy loop will meet the same end again and pass it on.
+                // The copy loop will read the same end of stream again and pass it on.
                 Ok(0) => self.client_ended = true,
                 Ok(_) => {}
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
@@ -119,7 +121,7 @@ impl Opening {
 }
 
 impl Progress {
-    /// Ready once the carrier has taken all of `held`.
+    /// Sends `held`, and returns `Ready` once the carrier has accepted all of it.
     fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S, held: &[u8]) -> Poll<io::Result<()>> {
         while self.sent < held.len() {
             self.sent += ready!(carrier.poll_send(cx, &held[self.sent..]))?;

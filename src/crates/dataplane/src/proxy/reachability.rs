@@ -1,8 +1,8 @@
-//! Keeps clients from being accepted for a target that is down.
+//! Keeps clients from being accepted for a target peer that is down.
 //!
-//! A target is in doubt while its path is down, and after a stream could not reach it. That is no proof, because the
-//! path is probed at the API port and the ports for data may still work. So a client's SYN starts a probe over the
-//! service's own transport. All clients share that probe, and no server sees it.
+//! A target peer is in doubt while its path is down, and after a stream has failed to reach it. Neither proves that it
+//! is down, because the path is probed at the API port and the data ports may still work. So a client's SYN starts a
+//! probe over the service's own transport. All clients share that probe, and no server sees it.
 
 use super::choice::transport_of;
 use crate::{diagnostics::Prober, kcp::Kcp, lifecycle::Lifecycle, snapshots::Snapshots};
@@ -21,12 +21,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A probe that gets no answer ends after this time, and the next SYN starts another one.
+/// A probe that gets no response ends after this time, and the next SYN starts another probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an answer to a probe counts. On a slow path this has to cover the client's next SYN.
-const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(5);
+/// How long a successful probe stays valid. On a slow path, this must cover the client's next SYN retransmission.
+const PROBE_VALID_FOR: Duration = Duration::from_secs(5);
 
-/// A target, and the transport that a service asks for.
+/// A target peer, and the transport that a service is configured to use.
 type Path = (PeerId, Transport);
 
 pub(crate) struct Reachability {
@@ -35,13 +35,13 @@ pub(crate) struct Reachability {
     prober: Arc<Prober>,
     kcp: Arc<Kcp>,
     lifecycle: Lifecycle,
-    /// A stream failed on these paths, and no probe has succeeded since.
+    /// The paths on which a stream has failed and no probe has succeeded since.
     failed: Mutex<BTreeSet<Path>>,
-    /// The last probe of each path, with the time of its answer. The channel closes when the probe ends.
+    /// The last probe of each path, with the time of its response. The channel closes when the probe ends.
     probes: Mutex<BTreeMap<Path, watch::Receiver<Option<Instant>>>>,
 }
 
-/// The outgoing service with this mark.
+/// Returns the outgoing service that has this mark.
 pub(super) fn service_with_mark(
     forwarding: &Forwarding,
     local: PeerId,
@@ -65,7 +65,7 @@ impl Reachability {
         lock(&self.probes).retain(|path, probe| *path != path_of(service) || probe.borrow().is_none());
     }
 
-    /// Whether the target of the service with this mark may be down.
+    /// Returns whether the target peer of the service with this mark may be down.
     pub fn is_in_doubt(&self, mark: u32) -> bool {
         let forwarding = self.forwarding.borrow();
         if forwarding.unreachable.is_empty() && lock(&self.failed).is_empty() {
@@ -76,7 +76,7 @@ impl Reachability {
         })
     }
 
-    /// Whether a stream can be expected to reach the target. It waits for a probe for at most `limit`.
+    /// Returns whether a stream can be expected to reach the target peer. Waits for a probe for at most `limit`.
     pub async fn confirm(self: &Arc<Self>, service: &ForwardedService, limit: Duration) -> bool {
         if !service.mark.is_some_and(|mark| self.is_in_doubt(mark)) {
             return true;
@@ -85,13 +85,13 @@ impl Reachability {
         timeout(limit, probe.wait_for(Option::is_some)).await.is_ok_and(|answered| answered.is_ok())
     }
 
-    /// The probe that is running or has just succeeded, or else a new one.
+    /// Returns the probe that is running or has just succeeded, or else starts a new probe.
     fn probe(self: &Arc<Self>, service: &ForwardedService) -> watch::Receiver<Option<Instant>> {
         let (path, transport) = (path_of(service), transport_of(service, &self.forwarding, &self.kcp));
         let mut probes = lock(&self.probes);
         probes.retain(|_, probe| {
             let is_running = probe.has_changed().is_ok();
-            is_running || probe.borrow().is_some_and(|answered_at| answered_at.elapsed() < ANSWER_COUNTS_FOR)
+            is_running || probe.borrow().is_some_and(|answered_at| answered_at.elapsed() < PROBE_VALID_FOR)
         });
         let start = || {
             let ((answered, probe), owned) = (watch::channel(None), self.clone());

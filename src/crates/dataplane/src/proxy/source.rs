@@ -1,4 +1,4 @@
-//! The source side of a flow: from the captured connection to the reply of the exit.
+//! The source peer's side of a flow, from the captured connection to the target peer's reply.
 
 use super::{
     attempt::{Attempt, Receipts, Stream, Via},
@@ -42,10 +42,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// The pause before a target that could not be connected is tried again.
+/// The pause before an unreachable target peer is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Opens a stream for each captured connection, and carries it.
+/// Opens a stream for each captured connection, and forwards its data.
 pub(crate) struct Source {
     pub local: PeerId,
     pub forwarding: Snapshots,
@@ -59,11 +59,12 @@ pub(crate) struct Source {
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
-    /// Each engine begins at a random number, so that its tickets differ from those of its predecessor.
+    /// The next stream ticket. Each engine starts at a random number, so that its tickets differ from those of the
+    /// previous process.
     pub next_ticket: AtomicU64,
 }
 
-/// A stream that the exit has opened.
+/// A stream that the target peer has accepted.
 pub(super) struct Opened {
     service: ServiceId,
     target: PeerId,
@@ -73,17 +74,18 @@ pub(super) struct Opened {
     progress: Progress,
 }
 
-/// What became of a stream for a client that has not been answered yet.
+/// The result of opening a stream for a client whose SYN-ACK is held back.
 pub(super) enum Ahead {
     Opened(Box<Opened>),
-    /// The client is to be refused.
+    /// The client's connection must be refused.
     Refused,
-    /// The target did not answer, so the client gets no answer either and sends its SYN again.
+    /// The target peer did not respond, so the client gets no response either and retransmits its SYN.
     Unanswered,
 }
 
 impl Source {
-    /// Carries a captured connection in a task of its own. An orderly stop waits for it as soon as this returns.
+    /// Spawns a task that forwards a captured connection. A clean shutdown waits for the connection as soon as this
+    /// returns.
     pub(super) fn spawn(
         self: &Arc<Self>,
         client: TcpStream,
@@ -95,12 +97,13 @@ impl Source {
         self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery));
     }
 
-    /// Ends a stream whose client does not come.
+    /// Ends a stream whose client never completed its TCP handshake.
     pub(super) fn release(&self, opened: Opened) {
         opened.stream.release(&self.copier);
     }
 
-    /// Carries one captured connection, which is tuned, to its end. The client is reset unless the stream ends in order.
+    /// Forwards one captured connection until it ends. The socket must already be tuned. The client is reset unless the
+    /// stream ends cleanly.
     async fn carry(
         self: Arc<Self>,
         client: TcpStream,
@@ -117,11 +120,11 @@ impl Source {
         let Some((service, known)) = service.and_then(|id| Some((id, forwarding.services.get(&id)?))) else {
             return self.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
         };
-        self.destinations.came(known, dest);
+        self.destinations.client_connected(known, dest);
         if !self.copier.has_memory(source, dest) {
             return;
         }
-        // It fails only if the connection has failed, and the first read reports that.
+        // This fails only if the connection has failed, which the first read reports.
         let _ = start_small(&client);
         let permit = self.copier.take_permit();
         let begun = async {
@@ -136,7 +139,7 @@ impl Source {
             })?;
             let opened = match opened {
                 Some(opened) => *opened,
-                // What opening takes is free again while the flow is carried.
+                // Boxing frees this future's memory before the flow is forwarded.
                 None => Box::pin(self.open(service, source, dest, Some(&client))).await?,
             };
             Ok((permit, opened))
@@ -146,7 +149,7 @@ impl Source {
             Err(not_opened) => return self.report(service, known, not_opened, (source, dest)),
         };
 
-        // Many snapshots may follow this one while the flow goes on.
+        // Do not keep an outdated snapshot in memory for the life of the flow.
         drop(forwarding);
         let flow = SourceFlow::new(&self, service, opened.target, opened.target_key);
         let carried = async {
@@ -177,9 +180,9 @@ impl Source {
         }
     }
 
-    /// Opens the stream of a client that has not been answered yet, for the service with this mark.
+    /// Opens a stream for a client whose SYN-ACK is held back, using the service with this mark.
     ///
-    /// If the target may be down, it first waits for a probe, for at most `probe_limit`.
+    /// If the target peer may be down, first waits for a probe for at most `probe_limit`.
     pub(super) async fn open_ahead(
         &self,
         mark: u32,
@@ -208,7 +211,7 @@ impl Source {
         }
     }
 
-    /// Opens the stream of a client that is not there, and ends it. Absent where no route takes it.
+    /// Tests a connection by opening and closing a stream without a real client. Returns `None` if no route matches.
     pub async fn try_out(&self, client: SocketAddr, dest: SocketAddr) -> Option<Result<(), (Refusal, String)>> {
         let service = self.forwarding.borrow().select(client.ip(), dest.ip(), None)?.service;
         match self.open(service, client, dest, None).await {
@@ -221,8 +224,9 @@ impl Source {
         }
     }
 
-    /// Opens a stream at the target that the service uses. If that target goes down before it has acknowledged any of the
-    /// stream, the stream moves on to the next target. If the client has already sent data, it waits for a target.
+    /// Opens a stream at the service's current target peer. If that peer goes down before it has acknowledged any of
+    /// the stream, the stream moves to the next target peer. If the client has already sent data, waits for a target
+    /// peer to become reachable.
     async fn open(
         &self,
         service: ServiceId,
@@ -233,8 +237,8 @@ impl Source {
         let started = Instant::now();
         let ticket = Some(self.next_ticket.fetch_add(1, Relaxed));
         let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket };
-        let turns = self.shaper.lanes(service).turns_to_target();
-        let mut opening = Opening::new(header, turns, self.counters.service(service));
+        let quota = self.shaper.lanes(service).quota_to_target();
+        let mut opening = Opening::new(header, quota, self.counters.service(service));
         let receipts = Mutex::new(Receipts::default());
         let mut previous = None;
         loop {
@@ -268,7 +272,7 @@ impl Source {
                 biased;
                 opened = flow.while_valid(attempt.run()) => opened,
                 () = flow.should_move(&receipts), if can_move => {
-                    // The abandoned carriers are gone, and their checks would now give wrong answers.
+                    // The abandoned connections are closed, so their checks would now give wrong results.
                     *lock(&receipts) = Receipts::default();
                     continue;
                 }
@@ -288,7 +292,7 @@ impl Source {
             };
             let may_pass = match &not_opened {
                 NotOpened::Refused { refusal: Refusal::TargetUnreachable, .. } => true,
-                // During an outage, the dials of waiting flows use up the limit on concurrent dials.
+                // During an outage, the connection attempts of waiting flows use up the limit on concurrent attempts.
                 NotOpened::Refused { refusal: Refusal::Busy, .. } => {
                     self.forwarding.borrow().unreachable.contains(&target)
                 }
@@ -301,13 +305,13 @@ impl Source {
         }
     }
 
-    /// Records what an attempt says about the path to the target and about the destination.
+    /// Records what an attempt has shown about the path to the target peer and about the destination.
     fn learn(&self, known: &ForwardedService, dest: SocketAddr, failure: Option<&NotOpened>) {
         let answers = match failure {
             None => true,
             Some(not_opened) if not_opened.blames_path() => return self.reachability.handle_failure(known),
             Some(NotOpened::ClientLeft { answers }) => *answers,
-            Some(NotOpened::Refused { refusal, .. }) if !refusal.is_passing() => false,
+            Some(NotOpened::Refused { refusal, .. }) if !refusal.is_transient() => false,
             Some(NotOpened::Refused { .. } | NotOpened::Cut) => return,
         };
         self.destinations.learn(known, dest, answers, Instant::now());
@@ -337,7 +341,7 @@ impl Source {
     }
 }
 
-/// The interface by which the client's packets enter, where it matters.
+/// Returns the input interface of a client's connection, if any route depends on the interface.
 fn entered_by(forwarding: &Forwarding, client: &TcpStream) -> Option<String> {
     if !forwarding.has_interfaces() {
         return None;
@@ -361,7 +365,7 @@ impl<'a> SourceFlow<'a> {
         Self { source, service, target, key, counters: source.counters.service(service) }
     }
 
-    /// Does the work unless service or target go.
+    /// Runs `work`, and cancels it if the flow's service or target peer is removed.
     async fn while_valid<T>(&self, work: impl Future<Output = Result<T, NotOpened>>) -> Result<T, NotOpened> {
         let (local, service, target, key) = (self.source.local, self.service, self.target, self.key);
         let still_valid = move |f: &Forwarding| {
@@ -378,7 +382,8 @@ impl<'a> SourceFlow<'a> {
         }
     }
 
-    /// Ready when the target is down and another one has taken over, unless this one already has part of the stream.
+    /// Completes when the flow's target peer is down and another has taken over. Never completes if the first peer has
+    /// already acknowledged part of the stream.
     async fn should_move(&self, receipts: &Mutex<Receipts>) {
         let is_replaced = |f: &Forwarding| {
             f.unreachable.contains(&self.target)
@@ -415,9 +420,9 @@ impl<'a> SourceFlow<'a> {
         let ends = FlowEnds { service, target, carrier: by, protocol: TCP, client: source, destination };
         let flow = self.source.counters.flows.open(ends, Some(self.counters.clone()), carrier.round_trip());
         flow.has_sent(opening.held.len() - opening.header_bytes);
-        let mut inward = self.source.shaper.lanes(self.service).turns_to_source();
-        // What came with the reply did not wait.
-        inward.went(progress.arrived.len());
+        let mut inward = self.source.shaper.lanes(self.service).quota_to_source();
+        // The data that arrived with the reply bypassed the bandwidth limit, so charge for it now.
+        inward.consume(progress.arrived.len());
         let mut unsent = opening.held;
         unsent.drain(..progress.sent);
         let start = Start {
@@ -427,7 +432,7 @@ impl<'a> SourceFlow<'a> {
             delivery,
             to_carrier: unsent,
             to_edge: progress.arrived,
-            shape: Some(Shape { outward: opening.turns, inward: Some(inward) }),
+            shape: Some(Shape { outward: opening.quota, inward: Some(inward) }),
             edge_was_reset: opening.client_was_reset,
         };
         self.source.copier.carry(carrier, client, start).await

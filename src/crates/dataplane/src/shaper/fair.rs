@@ -1,57 +1,58 @@
-//! Who may send next, and when: a token bucket, and behind it fair queueing by start time (Goyal, Vin, Cheng, "Start-time
-//! fair queueing", SIGCOMM 1996). Sans-IO.
+//! A token bucket with start-time fair queueing, which decides which flow may send next, and when (Goyal, Vin and
+//! Cheng, "Start-time fair queueing", SIGCOMM 1996). This module does no I/O.
 //!
-//! What a flow asks for starts, in virtual time, where its previous demand ended, or one turn ago if it asked for nothing
-//! meanwhile; the earliest start is served. So flows that ask without pause get equal shares, whatever the sizes of their
-//! demands, and a flow that asks seldom is served next.
+//! In virtual time, a flow's request starts where its previous request ended, or one quantum ago if the flow has been
+//! idle. The request with the earliest start is served first. So busy flows get equal shares whatever their request
+//! sizes, and a flow that rarely sends is served next.
 
 use arctic_core::model::Mono;
 use std::{collections::BTreeMap, time::Duration};
 
-/// Bytes that an idle bucket gathers (dataplane.md §9).
+/// The size of the token bucket: this much time at the configured rate, but at least `BURST_MIN_BYTES`
+/// (dataplane.md §9).
 const BURST: Duration = Duration::from_millis(50);
 const BURST_MIN_BYTES: u64 = 64 << 10;
-/// One turn of a flow.
-const TURN: Duration = Duration::from_millis(2);
-const TURN_MIN_BYTES: u64 = 1500;
-const TURN_MAX_BYTES: u64 = 64 << 10;
+/// The size of one grant to a flow: this much time at the configured rate, within the byte limits below.
+const QUANTUM: Duration = Duration::from_millis(2);
+const QUANTUM_MIN_BYTES: u64 = 1500;
+const QUANTUM_MAX_BYTES: u64 = 64 << 10;
 const NS_PER_S: u128 = 1_000_000_000;
-/// Flows that are remembered before those are forgotten that have nothing to wait for.
+/// Once this many flows are tracked, the idle flows are removed.
 const FLOWS_KEPT: usize = 4096;
 
-/// Names a flow among those of one lane.
+/// Identifies a flow within one lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlowId(pub u64);
 
-/// Names a demand that waits.
+/// Identifies a waiting request and orders it in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition {
     start: u64,
-    /// First come, first served where starts are equal.
+    /// The arrival order, which breaks ties between equal start times.
     number: u64,
 }
 
 struct Demand<T> {
     flow: FlowId,
     bytes: u64,
-    /// Counts among what waits, and may be dropped.
+    /// Whether this is a buffered packet, which counts towards the queue length and may be dropped.
     is_queued: bool,
     what: T,
 }
 
 #[derive(Default)]
 struct Account {
-    /// Virtual time at which its last demand ends.
+    /// The virtual time at which the flow's last request ends.
     end: u64,
     queued_bytes: u64,
 }
 
-pub struct Fair<T> {
+pub struct FairQueue<T> {
     bytes_per_s: u64,
-    /// Credit in bytes × ns/s, so that no time is lost by rounding; below zero after a charge.
+    /// The tokens in billionths of a byte, so that rounding loses nothing. It can be negative after a charge.
     credit: i128,
     filled_at: Mono,
-    /// The latest start of what was served.
+    /// The virtual time: the latest start time of any served request.
     time: u64,
     waiting: BTreeMap<QueuePosition, Demand<T>>,
     flows: BTreeMap<FlowId, Account>,
@@ -59,8 +60,8 @@ pub struct Fair<T> {
     number: u64,
 }
 
-impl<T> Fair<T> {
-    /// With a full bucket.
+impl<T> FairQueue<T> {
+    /// Creates a queue with a full token bucket.
     pub fn new(bytes_per_s: u64, now: Mono) -> Self {
         let mut fair = Self {
             bytes_per_s,
@@ -76,29 +77,29 @@ impl<T> Fair<T> {
         fair
     }
 
-    /// Another rate from now on; what has been gathered or owed stays, up to the new burst.
+    /// Changes the rate. Existing tokens or debt are kept, up to the new bucket size.
     pub fn set_rate(&mut self, bytes_per_s: u64, now: Mono) {
         self.fill(now);
         self.bytes_per_s = bytes_per_s;
         self.credit = self.credit.min(self.burst());
     }
 
-    /// Bytes that a flow should ask for at once: about 2 ms at the rate.
-    pub fn turn_bytes(&self) -> u64 {
-        per(self.bytes_per_s, TURN).clamp(TURN_MIN_BYTES, TURN_MAX_BYTES)
+    /// Returns the number of bytes that a flow should request at once, which is about 2 ms at the configured rate.
+    pub fn quantum_bytes(&self) -> u64 {
+        per(self.bytes_per_s, QUANTUM).clamp(QUANTUM_MIN_BYTES, QUANTUM_MAX_BYTES)
     }
 
-    /// Bytes that were queued and wait.
+    /// Returns the total size in bytes of the buffered packets.
     pub fn queued_bytes(&self) -> u64 {
         self.queued_bytes
     }
 
-    /// A demand that is kept until it is fulfilled or withdrawn. A flow has one at a time.
+    /// Queues a stream's request, which stays until it is served or withdrawn. A flow has one such request at a time.
     pub fn ask(&mut self, flow: FlowId, bytes: u64, what: T) -> QueuePosition {
         self.insert(Demand { flow, bytes, is_queued: false, what })
     }
 
-    /// A demand of many, which may be dropped.
+    /// Queues a packet. A flow may have many packets queued, and they may be dropped.
     pub fn queue(&mut self, flow: FlowId, bytes: u64, what: T) {
         self.insert(Demand { flow, bytes, is_queued: true, what });
     }
@@ -108,7 +109,7 @@ impl<T> Fair<T> {
             let time = self.time;
             self.flows.retain(|_, account| account.end > time || account.queued_bytes > 0);
         }
-        let earliest = self.time.saturating_sub(self.turn_bytes());
+        let earliest = self.time.saturating_sub(self.quantum_bytes());
         let account = self.flows.entry(demand.flow).or_default();
         let place = QueuePosition { start: account.end.max(earliest), number: self.number };
         account.end = place.start + demand.bytes;
@@ -121,7 +122,7 @@ impl<T> Fair<T> {
         place
     }
 
-    /// The next demand that is fulfilled now.
+    /// Removes and returns the next request, if tokens are available.
     pub fn serve(&mut self, now: Mono) -> Option<T> {
         self.fill(now);
         if self.credit <= 0 {
@@ -134,22 +135,22 @@ impl<T> Fair<T> {
         Some(demand.what)
     }
 
-    /// How long until the next demand can be fulfilled; none waits, none.
+    /// Returns the time until the next request can be served, or `None` if no request is waiting.
     pub fn wait(&self) -> Option<Duration> {
         self.waiting.first_key_value()?;
-        // More than nothing is needed.
+        // Serving needs a positive balance.
         let missing = (1 - self.credit).max(0) as u128;
         let ns = missing.div_ceil(u128::from(self.bytes_per_s.max(1)));
         Some(Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX)))
     }
 
-    /// A demand that is not kept up: its flow is gone.
+    /// Cancels the request of a flow that has ended.
     pub fn withdraw(&mut self, place: QueuePosition) -> Option<T> {
         self.remove(place).map(|demand| demand.what)
     }
 
-    /// Takes out the last of the flow that has queued most: what is dropped where too much waits.
-    pub fn drop_of_greediest(&mut self) -> Option<T> {
+    /// Drops and returns the newest packet of the flow that has the most bytes queued.
+    pub fn drop_from_longest_queue(&mut self) -> Option<T> {
         let greediest = *self.flows.iter().max_by_key(|(_, account)| account.queued_bytes)?.0;
         let place = *self.waiting.iter().rev().find(|(_, demand)| demand.is_queued && demand.flow == greediest)?.0;
         let demand = self.remove(place)?;
@@ -159,19 +160,19 @@ impl<T> Fair<T> {
         Some(demand.what)
     }
 
-    /// Bytes that went without asking; the flow, and then all, wait for them afterwards.
+    /// Charges for bytes that were sent without a request. The debt delays this flow and the shared bucket.
     pub fn charge(&mut self, flow: FlowId, bytes: u64) {
         let account = self.flows.entry(flow).or_default();
         account.end = account.end.max(self.time) + bytes;
         self.credit -= i128::from(bytes) * NS_PER_S as i128;
     }
 
-    /// Bytes that were asked for and did not go.
+    /// Refunds bytes that were granted but not sent.
     pub fn give_back(&mut self, bytes: u64) {
         self.credit = (self.credit + i128::from(bytes) * NS_PER_S as i128).min(self.burst());
     }
 
-    /// Everything that waits, in order: there is no limit any more.
+    /// Removes and returns all waiting requests in order. This is used when the limit is removed.
     pub fn drain(&mut self) -> Vec<T> {
         self.flows.clear();
         self.queued_bytes = 0;

@@ -1,6 +1,6 @@
-//! One direction of one service: flows ask for turns, packets wait for theirs.
+//! The rate limiter for one direction of one service. Streams request send quota from it, and packets queue in it.
 
-use super::fair::{Fair, FlowId, QueuePosition};
+use super::fair::{FairQueue, FlowId, QueuePosition};
 use arctic_core::model::{Mono, lock};
 use std::{
     sync::{
@@ -16,39 +16,40 @@ use tokio::{
 };
 use tokio_util::sync::DropGuard;
 
-/// Bytes a second of 1 Mbit/s.
+/// The number of bytes per second in 1 Mbit/s.
 pub(super) const EXACT: u64 = 125_000;
-/// The same with some to spare, for what the other end has shaped: nothing that waits here stays for long.
-pub(super) const SPARING: u64 = EXACT + EXACT / 200;
-/// Packets that wait in a lane: 100 ms at its rate, and room for some large ones.
+/// 1 Mbit/s plus 0.5 %, in bytes per second. It applies to traffic that the other peer has already shaped, so that no
+/// standing queue builds up here.
+pub(super) const WITH_HEADROOM: u64 = EXACT + EXACT / 200;
+/// A lane queues 100 ms of packets at its rate, but at least `WAITING_MIN_BYTES` so that several large packets fit.
 const WAITING_PER_S: u64 = 10;
 const WAITING_MIN_BYTES: u64 = 128 << 10;
 
-/// A packet that has waited for its turn goes on here.
+/// The callback that sends a queued packet once the limit allows it.
 type Release = Box<dyn FnOnce() + Send>;
 
-enum Turn {
-    Flow(Arc<Seat>, u64),
+enum Grant {
+    Flow(Arc<GrantSlot>, u64),
     Packet(Release),
 }
 
-impl Turn {
+impl Grant {
     fn give(self) {
         match self {
-            Self::Flow(seat, bytes) => seat.grant(bytes),
+            Self::Flow(slot, bytes) => slot.grant(bytes),
             Self::Packet(release) => release(),
         }
     }
 }
 
-/// Where a waiting flow hears that its turn has come.
+/// The slot through which a waiting stream receives its grant and is woken.
 #[derive(Default)]
-struct Seat {
+struct GrantSlot {
     granted: AtomicU64,
     waker: Mutex<Option<Waker>>,
 }
 
-impl Seat {
+impl GrantSlot {
     fn grant(&self, bytes: u64) {
         self.granted.store(bytes, Relaxed);
         if let Some(waker) = lock(&self.waker).take() {
@@ -62,9 +63,9 @@ type Clock = Box<dyn Fn() -> Mono + Send + Sync>;
 pub(crate) struct Lane {
     clock: Clock,
     bytes_per_mbit: u64,
-    /// 0 = no limit; read without the lock.
+    /// The rate limit, or 0 for no limit. It is read without the lock.
     bytes_per_s: AtomicU64,
-    fair: Mutex<Fair<Turn>>,
+    fair: Mutex<FairQueue<Grant>>,
     changed: Notify,
     next_flow: AtomicU64,
 }
@@ -82,9 +83,9 @@ impl Lane {
             clock,
             bytes_per_mbit,
             bytes_per_s: bytes_per_s.into(),
-            fair: Mutex::new(Fair::new(bytes_per_s, now)),
+            fair: Mutex::new(FairQueue::new(bytes_per_s, now)),
             changed: Notify::new(),
-            // The lower ones are those of packets.
+            // Flow IDs below 2^32 are reserved for the flows of the IP tunnel.
             next_flow: AtomicU64::new(1 << 32),
         })
     }
@@ -101,11 +102,11 @@ impl Lane {
         self.bytes_per_s.load(Relaxed) > 0
     }
 
-    /// Gives turns for ever.
+    /// Issues grants as tokens become available. Never returns.
     pub(super) async fn drive(self: Arc<Self>) {
         loop {
             let changed = self.changed.notified();
-            match self.give_turns() {
+            match self.issue_grants() {
                 None => changed.await,
                 Some(wait) => tokio::select! {
                     biased;
@@ -116,43 +117,43 @@ impl Lane {
         }
     }
 
-    /// Gives the turns that are due; how long until the next one, if any waits.
-    pub(super) fn give_turns(&self) -> Option<Duration> {
+    /// Issues the grants that are due. Returns the time until the next grant, if any request is waiting.
+    pub(super) fn issue_grants(&self) -> Option<Duration> {
         let now = self.now();
         let mut fair = self.fair();
-        let mut turns = vec![];
+        let mut grants = vec![];
         if self.is_limited() {
-            turns.extend(std::iter::from_fn(|| fair.serve(now)));
+            grants.extend(std::iter::from_fn(|| fair.serve(now)));
         } else {
-            turns = fair.drain();
+            grants = fair.drain();
         }
         let wait = fair.wait();
         drop(fair);
-        turns.into_iter().for_each(Turn::give);
+        grants.into_iter().for_each(Grant::give);
         wait
     }
 
-    /// What was asked for is given at once if it is due, else by the driver.
-    fn see_to_turns(&self) {
-        if self.give_turns().is_some() {
+    /// Issues the grants that are due now, and wakes the lane's task if requests remain.
+    fn schedule(&self) {
+        if self.issue_grants().is_some() {
             self.changed.notify_one();
         }
     }
 
-    /// Lets a packet go on when its turn comes; false if it is dropped because too much waits, or another one in its
-    /// place.
+    /// Queues a packet, and calls `release` when the limit allows it. Returns false if the queue was full, so that this
+    /// packet or another was dropped.
     pub fn pass(&self, flow: FlowId, bytes: usize, release: impl FnOnce() + Send + 'static) -> bool {
-        let room = (self.bytes_per_s.load(Relaxed) / WAITING_PER_S).max(WAITING_MIN_BYTES);
+        let limit = (self.bytes_per_s.load(Relaxed) / WAITING_PER_S).max(WAITING_MIN_BYTES);
         let mut fair = self.fair();
-        fair.queue(flow, bytes as u64, Turn::Packet(Box::new(release)));
-        let is_full = fair.queued_bytes() > room;
-        let dropped = if is_full { fair.drop_of_greediest() } else { None };
+        fair.queue(flow, bytes as u64, Grant::Packet(Box::new(release)));
+        let is_full = fair.queued_bytes() > limit;
+        let dropped = if is_full { fair.drop_from_longest_queue() } else { None };
         drop(fair);
-        self.see_to_turns();
+        self.schedule();
         dropped.is_none()
     }
 
-    fn fair(&self) -> MutexGuard<'_, Fair<Turn>> {
+    fn fair(&self) -> MutexGuard<'_, FairQueue<Grant>> {
         lock(&self.fair)
     }
 
@@ -161,78 +162,78 @@ impl Lane {
     }
 }
 
-/// A flow in a lane: how much of it may go now.
-pub(crate) struct Turns {
+/// A stream's send quota in a lane, which tells how many bytes the stream may send now.
+pub(crate) struct SendQuota {
     lane: Arc<Lane>,
     flow: FlowId,
-    /// Bytes that may go.
-    room: u64,
-    asked: Option<(QueuePosition, Arc<Seat>)>,
-    /// Somebody gives turns meanwhile.
+    /// The number of granted bytes that have not been sent yet.
+    quota: u64,
+    asked: Option<(QueuePosition, Arc<GrantSlot>)>,
+    /// Keeps the lane's task running while the stream exists.
     _driven: Option<Arc<DropGuard>>,
 }
 
-impl Turns {
+impl SendQuota {
     pub(super) fn new(lane: Arc<Lane>, driven: Option<Arc<DropGuard>>) -> Self {
         let flow = FlowId(lane.next_flow.fetch_add(1, Relaxed));
-        Self { lane, flow, room: 0, asked: None, _driven: driven }
+        Self { lane, flow, quota: 0, asked: None, _driven: driven }
     }
 
-    /// Bytes a second of all flows; 0 = no limit.
+    /// Returns the lane's limit for all flows together in bytes per second, or 0 for no limit.
     pub fn rate(&self) -> u64 {
         self.lane.bytes_per_s.load(Relaxed)
     }
 
-    /// Ready with how many bytes may go now: at least one.
-    pub fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
+    /// Waits for quota and returns how many bytes may be sent now, which is at least one.
+    pub fn poll_quota(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         if !self.lane.is_limited() {
             self.asked = None;
             return Poll::Ready(usize::MAX);
         }
-        if self.room > 0 {
-            return Poll::Ready(usize::try_from(self.room).unwrap_or(usize::MAX));
+        if self.quota > 0 {
+            return Poll::Ready(usize::try_from(self.quota).unwrap_or(usize::MAX));
         }
-        let (_, seat) = self.asked.get_or_insert_with(|| {
-            let seat = Arc::new(Seat::default());
+        let (_, slot) = self.asked.get_or_insert_with(|| {
+            let slot = Arc::new(GrantSlot::default());
             let mut fair = self.lane.fair();
-            let bytes = fair.turn_bytes();
-            (fair.ask(self.flow, bytes, Turn::Flow(seat.clone(), bytes)), seat)
+            let bytes = fair.quantum_bytes();
+            (fair.ask(self.flow, bytes, Grant::Flow(slot.clone(), bytes)), slot)
         });
-        // Before the look: a turn that comes between is not missed.
-        *lock(&seat.waker) = Some(cx.waker().clone());
-        let seat = seat.clone();
-        self.lane.see_to_turns();
-        match seat.granted.swap(0, Relaxed) {
+        // Store the waker before checking, so that a grant in between is not missed.
+        *lock(&slot.waker) = Some(cx.waker().clone());
+        let slot = slot.clone();
+        self.lane.schedule();
+        match slot.granted.swap(0, Relaxed) {
             0 => Poll::Pending,
             granted => {
                 self.asked = None;
-                self.room = granted;
+                self.quota = granted;
                 Poll::Ready(usize::try_from(granted).unwrap_or(usize::MAX))
             }
         }
     }
 
-    /// So many bytes went, with or without a turn.
-    pub fn went(&mut self, bytes: usize) {
+    /// Records that `bytes` were sent. Bytes beyond the quota are charged as debt.
+    pub fn consume(&mut self, bytes: usize) {
         if !self.lane.is_limited() {
             return;
         }
-        let owed = (bytes as u64).saturating_sub(self.room);
-        self.room = self.room.saturating_sub(bytes as u64);
+        let owed = (bytes as u64).saturating_sub(self.quota);
+        self.quota = self.quota.saturating_sub(bytes as u64);
         if owed > 0 {
             self.lane.fair().charge(self.flow, owed);
         }
     }
 }
 
-impl Drop for Turns {
+impl Drop for SendQuota {
     fn drop(&mut self) {
         let mut fair = self.lane.fair();
-        let granted = self.asked.take().map_or(0, |(place, seat)| {
+        let granted = self.asked.take().map_or(0, |(place, slot)| {
             drop(fair.withdraw(place));
-            seat.granted.swap(0, Relaxed)
+            slot.granted.swap(0, Relaxed)
         });
-        fair.give_back(self.room + granted);
+        fair.give_back(self.quota + granted);
         fair.forget(self.flow);
     }
 }

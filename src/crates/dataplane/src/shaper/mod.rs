@@ -1,6 +1,7 @@
-//! Bandwidth limits (dataplane.md §9): each direction of a service has a lane with a token bucket and fair queueing
-//! between its flows, whichever path they take. Both are kept at the source peer: what it sends waits there, and what it
-//! reads slowly the exit sends slowly. The exit does its part for streams and sends no faster in the first place.
+//! Bandwidth limits (dataplane.md §9). Each direction of a service has a lane: a token bucket with fair queueing
+//! between its flows, whichever transport they use. The source peer enforces both directions. It delays the data that
+//! it sends, and it reads slowly so that the target peer must send slowly. For streams, the target peer also limits its
+//! own send rate.
 
 mod fair;
 mod lane;
@@ -8,7 +9,7 @@ mod lane;
 mod tests;
 
 pub(crate) use fair::FlowId;
-pub(crate) use lane::{Lane, Turns};
+pub(crate) use lane::{Lane, SendQuota};
 
 use crate::{
     lifecycle::Lifecycle,
@@ -25,7 +26,7 @@ use std::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The lanes of one service. They give turns as long as a clone is there, or a flow that goes by them.
+/// The two lanes of one service. Their tasks run as long as a clone of this value or a flow that uses them exists.
 #[derive(Clone)]
 pub(crate) struct Lanes {
     pub to_target: Arc<Lane>,
@@ -34,17 +35,17 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    /// For a flow.
-    pub fn turns_to_target(&self) -> Turns {
-        Turns::new(self.to_target.clone(), Some(self.driven.clone()))
+    /// Creates the send quota of a new stream, in the direction of the target peer.
+    pub fn quota_to_target(&self) -> SendQuota {
+        SendQuota::new(self.to_target.clone(), Some(self.driven.clone()))
     }
 
-    pub fn turns_to_source(&self) -> Turns {
-        Turns::new(self.to_source.clone(), Some(self.driven.clone()))
+    pub fn quota_to_source(&self) -> SendQuota {
+        SendQuota::new(self.to_source.clone(), Some(self.driven.clone()))
     }
 }
 
-/// The lanes of all services that have carried something.
+/// The lanes of all services that have carried traffic.
 pub(crate) struct Shaper {
     local: PeerId,
     forwarding: Snapshots,
@@ -57,7 +58,7 @@ impl Shaper {
         Self { local, forwarding, lifecycle, lanes: Mutex::default() }
     }
 
-    /// The lanes of a service.
+    /// Returns the lanes of a service, and creates them if necessary.
     pub fn lanes(&self, service: ServiceId) -> Lanes {
         let mut all = self.all();
         if self.lifecycle.phase().is_retired() && !all.contains_key(&service) {
@@ -66,12 +67,12 @@ impl Shaper {
         all.entry(service).or_insert_with(|| self.open(service)).clone()
     }
 
-    /// Of an engine that retires: lanes stay as long as a flow goes by them.
+    /// Releases all lanes during a reload. A lane keeps running as long as a flow uses it.
     pub fn forget(&self) {
         self.all().clear();
     }
 
-    /// Lets go of services that are gone.
+    /// Releases the lanes of removed services.
     pub fn prune(&self, forwarding: &Forwarding) {
         self.all().retain(|id, _| forwarding.services.contains_key(id));
     }
@@ -81,7 +82,7 @@ impl Shaper {
         let forwarding = self.forwarding.borrow().clone();
         let limit_mbps = limit_of(&forwarding, service);
         let is_source = forwarding.services.get(&service).is_some_and(|s| s.source == self.local);
-        let backstop = if is_source { lane::SPARING } else { lane::EXACT };
+        let backstop = if is_source { lane::WITH_HEADROOM } else { lane::EXACT };
         let [to_target, to_source] = [lane::EXACT, backstop].map(|bytes_per_mbit| {
             let lane = Lane::new(limit_mbps, bytes_per_mbit);
             let (driven, ended) = (lane.clone(), ended.clone());
@@ -92,7 +93,7 @@ impl Shaper {
         });
         let (lanes, forwarding, over) =
             ([to_target.clone(), to_source.clone()], self.forwarding.clone(), ended.clone());
-        // Also of a retired engine: what it carries has the limit of each new snapshot.
+        // This also runs in a draining engine, so that its flows follow changes of the limit.
         self.lifecycle.spawn_flow(async move {
             let keep = |snapshot: Arc<Forwarding>| {
                 let limit = limit_of(&snapshot, service);

@@ -1,6 +1,6 @@
 use super::{
-    fair::{Fair, FlowId},
-    lane::{EXACT, Lane, Turns},
+    fair::{FairQueue, FlowId},
+    lane::{EXACT, Lane, SendQuota},
 };
 use crate::tests::{Pair, exchange, soon};
 use arctic_core::model::Mono;
@@ -21,10 +21,10 @@ use tokio::{
 
 const MBIT: u64 = 125_000;
 
-/// Flows that ask again as soon as they were served, for `span`; what each of them got.
+/// Runs flows that always have a request waiting for `span`, and returns the bytes that each flow was granted.
 fn serve_greedy(rate: u64, sizes: &[u64], span: Duration) -> Vec<u64> {
     let start = Mono::from_ms(1000);
-    let mut fair = Fair::new(rate, start);
+    let mut fair = FairQueue::new(rate, start);
     let mut got = vec![0; sizes.len()];
     for (flow, size) in sizes.iter().enumerate() {
         fair.ask(FlowId(flow as u64), *size, flow);
@@ -45,11 +45,11 @@ proptest! {
 
     // accepts: 002-53
     #[test]
-    fn the_long_run_rate_is_the_limit_and_shares_are_equal_whatever_the_sizes(
+    fn the_average_rate_is_the_limit_and_shares_are_equal_for_any_request_size(
         mbps in prop::sample::select(vec![1u64, 10, 100, 1000]),
         sizes in prop::collection::vec(100u64..=1500, 1..9),
     ) {
-        // More than 7 MB at any rate: thousands of turns.
+        // Each rate moves more than 7 MB, which takes thousands of grants.
         let span = Duration::from_secs(match mbps { 1 => 60, 1000 => 1, _ => 10 });
         let got = serve_greedy(mbps * MBIT, &sizes, span);
         let allowed = mbps * MBIT * span.as_secs();
@@ -58,23 +58,23 @@ proptest! {
         prop_assert!(sum as f64 >= 0.999 * allowed as f64 && sum <= allowed + burst + 1500, "{sum} of {allowed}");
         let fair = sum as f64 / sizes.len() as f64;
         for bytes in got {
-            prop_assert!((bytes as f64 - fair).abs() <= 0.01 * fair + 3000.0, "{bytes} beside {fair}");
+            prop_assert!((bytes as f64 - fair).abs() <= 0.01 * fair + 3000.0, "{bytes} bytes, but a fair share is {fair}");
         }
     }
 
     #[test]
-    fn no_history_gives_more_than_burst_and_rate(
+    fn no_sequence_of_requests_exceeds_the_burst_plus_the_rate(
         steps in prop::collection::vec((0u64..5, 1u64..3000, 0u64..500), 1..200),
     ) {
         let (rate, mut now) = (10 * MBIT, Mono::from_ms(5));
         let start = now;
-        let mut fair = Fair::new(rate, now);
+        let mut fair = FairQueue::new(rate, now);
         let mut gone = 0;
         for (flow, bytes, micros) in steps {
             match bytes % 7 {
                 0 => fair.queue(FlowId(flow), bytes, bytes),
                 1 => fair.charge(FlowId(flow), bytes),
-                2 => _ = fair.drop_of_greediest(),
+                2 => _ = fair.drop_from_longest_queue(),
                 _ => _ = fair.ask(FlowId(flow), bytes, bytes),
             }
             now = now + Duration::from_micros(micros);
@@ -83,7 +83,7 @@ proptest! {
             }
             prop_assert!(fair.wait().is_none_or(|wait| wait > Duration::ZERO));
             let allowed = (now - start).as_secs_f64() * rate as f64 + (64 << 10) as f64;
-            // The last one may go beyond.
+            // The last request may overshoot.
             prop_assert!(gone as f64 <= allowed + 3000.0, "{gone} of {allowed}");
         }
     }
@@ -93,7 +93,7 @@ proptest! {
 #[ignore = "a benchmark"]
 fn cost_of_limits() {
     let mut now = Mono::from_ms(1000);
-    let mut fair = Fair::new(1000 * MBIT, now);
+    let mut fair = FairQueue::new(1000 * MBIT, now);
     let mut flow = 0;
     print_cost("limit: a turn among 100 flows", || {
         fair.ask(FlowId(flow % 100), 1500, ());
@@ -104,9 +104,9 @@ fn cost_of_limits() {
 }
 
 #[test]
-fn turns_given_back_leave_no_more_than_a_burst() {
+fn refunds_do_not_overfill_the_bucket() {
     let now = Mono::from_ms(1000);
-    let mut fair = Fair::new(10 * MBIT, now);
+    let mut fair = FairQueue::new(10 * MBIT, now);
     (0..100).for_each(|_| fair.give_back(64 << 10));
     for flow in 0..200 {
         fair.ask(FlowId(flow), 1500, ());
@@ -116,12 +116,12 @@ fn turns_given_back_leave_no_more_than_a_burst() {
 }
 
 #[test]
-fn a_flow_that_asks_seldom_is_served_next() {
+fn a_flow_that_rarely_sends_is_served_next() {
     let (rate, start) = (10 * MBIT, Mono::from_ms(0));
-    let mut fair = Fair::new(rate, start);
-    let (bulk, turn) = (8, fair.turn_bytes());
+    let mut fair = FairQueue::new(rate, start);
+    let (bulk, quantum) = (8, fair.quantum_bytes());
     for flow in 0..bulk {
-        fair.ask(FlowId(flow), turn, flow);
+        fair.ask(FlowId(flow), quantum, flow);
     }
     let (mut now, mut waits, mut asked) = (start, vec![], None);
     while now - start < Duration::from_secs(10) {
@@ -129,7 +129,7 @@ fn a_flow_that_asks_seldom_is_served_next() {
             if flow == bulk {
                 waits.push(now - asked.take().unwrap());
             } else {
-                fair.ask(FlowId(flow), turn, flow);
+                fair.ask(FlowId(flow), quantum, flow);
             }
         }
         if (now - start).as_millis() / 20 > waits.len() as u128 && asked.is_none() {
@@ -144,16 +144,16 @@ fn a_flow_that_asks_seldom_is_served_next() {
 }
 
 #[test]
-fn what_is_queued_beyond_room_is_dropped_from_the_greediest() {
-    let mut fair = Fair::new(MBIT, Mono::from_ms(0));
+fn drops_packets_from_the_flow_with_the_longest_queue() {
+    let mut fair = FairQueue::new(MBIT, Mono::from_ms(0));
     (0..10).for_each(|n| fair.queue(FlowId(1), 1000, n));
     fair.queue(FlowId(2), 1000, 100);
     fair.ask(FlowId(3), 50_000, 200);
-    assert_eq!((fair.queued_bytes(), fair.drop_of_greediest()), (11_000, Some(9)));
-    assert_eq!((fair.queued_bytes(), fair.drop_of_greediest()), (10_000, Some(8)));
+    assert_eq!((fair.queued_bytes(), fair.drop_from_longest_queue()), (11_000, Some(9)));
+    assert_eq!((fair.queued_bytes(), fair.drop_from_longest_queue()), (10_000, Some(8)));
 }
 
-/// A lane under a clock that is moved by hand.
+/// A lane with a manually advanced clock.
 struct World {
     now_ms: Arc<AtomicU64>,
     lane: Arc<Lane>,
@@ -166,18 +166,19 @@ impl World {
         Self { now_ms, lane: Lane::with_clock(limit_mbps, EXACT, Box::new(move || Mono::from_ms(read.load(Relaxed)))) }
     }
 
-    /// What flows without a pause move until `ms`, each at most 64 KiB in a millisecond.
-    fn move_until(&self, ms: u64, flows: &mut [Turns]) -> Vec<u64> {
+    /// Runs busy flows until time `ms`, each sending at most 64 KiB per millisecond. Returns the bytes that each flow
+    /// sent.
+    fn move_until(&self, ms: u64, flows: &mut [SendQuota]) -> Vec<u64> {
         let mut gone = vec![0; flows.len()];
         while self.now_ms.load(Relaxed) < ms {
             self.now_ms.fetch_add(1, Relaxed);
             for (flow, gone) in flows.iter_mut().zip(&mut gone) {
                 let mut left = 64 << 10;
                 while left > 0
-                    && let Poll::Ready(room) = flow.poll_room(&mut Context::from_waker(Waker::noop()))
+                    && let Poll::Ready(room) = flow.poll_quota(&mut Context::from_waker(Waker::noop()))
                 {
                     let bytes = room.min(left);
-                    flow.went(bytes);
+                    flow.consume(bytes);
                     left -= bytes;
                     *gone += bytes as u64;
                 }
@@ -189,9 +190,9 @@ impl World {
 
 // accepts: 002-54
 #[test]
-fn flows_share_a_lane_and_a_change_of_the_limit_acts_on_them() {
+fn flows_share_a_lane_and_follow_changes_of_the_limit() {
     let world = World::new(8);
-    let mut flows: Vec<Turns> = (0..4).map(|_| Turns::new(world.lane.clone(), None)).collect();
+    let mut flows: Vec<SendQuota> = (0..4).map(|_| SendQuota::new(world.lane.clone(), None)).collect();
     let gone = world.move_until(10_000, &mut flows);
     assert!(gone.iter().all(|bytes| (2_475_000..=2_570_000).contains(bytes)), "{gone:?}");
     let sum: u64 = gone.iter().sum();
@@ -208,49 +209,50 @@ fn flows_share_a_lane_and_a_change_of_the_limit_acts_on_them() {
 }
 
 #[tokio::test]
-async fn a_changed_limit_acts_on_flows_of_engines_that_have_retired() {
+async fn a_changed_limit_applies_to_the_flows_of_a_draining_engine() {
     let mut pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
-    soon("the engine retires", pair.a.engine().retire()).await;
+    soon("the engine starts draining", pair.a.engine().retire()).await;
     pair.forwarded.limit_mbps = 8;
     pair.publish_a(|_| {});
     exchange(&mut client, &mut server).await;
     let started = Instant::now();
     let (bytes, mut arrived) = (vec![7; 1_000_000], vec![0; 1_000_000]);
     let (sent, read) =
-        soon("all arrives", async { tokio::join!(client.write_all(&bytes), server.read_exact(&mut arrived)) }).await;
+        soon("all data arrives", async { tokio::join!(client.write_all(&bytes), server.read_exact(&mut arrived)) })
+            .await;
     sent.and(read.map(drop)).unwrap();
-    // The bucket held 64 KiB of them.
+    // The first 64 KiB came from the full bucket.
     assert!(started.elapsed() > Duration::from_millis(900), "{:?}", started.elapsed());
     drop((client, server));
-    soon("nothing is left of it", pair.a.engine().finished(false)).await;
+    soon("the engine finishes draining", pair.a.engine().finished(false)).await;
 }
 
 #[test]
-fn bytes_that_go_without_a_turn_are_waited_for_afterwards_and_unused_turns_are_given_back() {
+fn unrequested_bytes_are_charged_later_and_unused_quota_is_refunded() {
     let world = World::new(8);
-    let mut greedy = Turns::new(world.lane.clone(), None);
-    greedy.went(1_000_000);
+    let mut greedy = SendQuota::new(world.lane.clone(), None);
+    greedy.consume(1_000_000);
     drop(greedy);
-    let mut flows = [Turns::new(world.lane.clone(), None)];
+    let mut flows = [SendQuota::new(world.lane.clone(), None)];
     // One second at 8 Mbit/s, less the 64 KiB that the bucket held.
     assert_eq!(world.move_until(930, &mut flows), [0]);
     assert!(world.move_until(940, &mut flows)[0] > 0);
     let [mut waits] = flows;
-    while waits.poll_room(&mut Context::from_waker(Waker::noop())).is_pending() {
+    while waits.poll_quota(&mut Context::from_waker(Waker::noop())).is_pending() {
         world.now_ms.fetch_add(1, Relaxed);
     }
     drop(waits);
-    let mut third = Turns::new(world.lane.clone(), None);
-    let room = third.poll_room(&mut Context::from_waker(Waker::noop()));
-    assert!(room.is_ready(), "the unused turn was given back");
+    let mut third = SendQuota::new(world.lane.clone(), None);
+    let room = third.poll_quota(&mut Context::from_waker(Waker::noop()));
+    assert!(room.is_ready(), "the unused quota was refunded");
 }
 
 #[test]
 fn a_stream_and_a_flood_of_packets_share_one_limit_equally() {
     let world = World::new(8);
-    let mut stream = [Turns::new(world.lane.clone(), None)];
+    let mut stream = [SendQuota::new(world.lane.clone(), None)];
     let (mut stream_bytes, packet_bytes) = (0, Arc::new(AtomicU64::new(0)));
     for ms in 1..=10_000 {
         // The packets alone would take twice the limit.
@@ -266,7 +268,7 @@ fn a_stream_and_a_flood_of_packets_share_one_limit_equally() {
 }
 
 #[test]
-fn packets_wait_their_turn_and_too_many_are_dropped() {
+fn packets_are_queued_and_the_excess_is_dropped() {
     let world = World::new(1);
     let (sender, mut arrived) = tokio::sync::mpsc::unbounded_channel();
     let mut dropped = 0;
@@ -275,12 +277,12 @@ fn packets_wait_their_turn_and_too_many_are_dropped() {
         dropped += usize::from(!world.lane.pass(FlowId(n % 3), 1250, move || _ = sender.send(n)));
     }
     let mut count = || std::iter::from_fn(|| arrived.try_recv().ok()).count();
-    // The burst goes at once, and as much waits as there is room for.
+    // The burst passes immediately, and the queue fills up to its limit.
     let at_once = count();
     assert!((52..=54).contains(&at_once), "{at_once}");
     for ms in 0..2000 {
         world.now_ms.store(ms, Relaxed);
-        world.lane.give_turns();
+        world.lane.issue_grants();
     }
     let later = count();
     assert_eq!(at_once + later + dropped, 1000);

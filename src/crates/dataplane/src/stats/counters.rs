@@ -1,8 +1,8 @@
-//! What the engine carried and what it refused, and why; read by metrics and status.
+//! Counts the engine's traffic and its refusals by reason, for metrics and status.
 
 use super::{
     flows::FlowTable,
-    meter::LOOK_INTERVAL,
+    meter::SAMPLE_INTERVAL,
     refusal::{Refusal, Refusals},
     service::ServiceCounters,
 };
@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Of the engine.
+/// The traffic and refusal counters of one engine.
 #[derive(Default)]
 pub struct Counters {
     services: Mutex<BTreeMap<ServiceId, Arc<ServiceCounters>>>,
@@ -32,17 +32,17 @@ impl Counters {
         self.lock().iter().map(|(id, counters)| (*id, counters.traffic())).collect()
     }
 
-    /// What was refused and belongs to no known service.
+    /// Returns the counts, by reason, of refusals that belong to no known service.
     pub fn refused(&self) -> BTreeMap<&'static str, u64> {
         self.other.counts(false)
     }
 
-    /// Call only with ids of known services: the map is bounded by them.
+    /// Returns a service's counters. Call this only for known services, which keeps the map bounded.
     pub(crate) fn service(&self, id: ServiceId) -> Arc<ServiceCounters> {
         self.lock().entry(id).or_default().clone()
     }
 
-    /// Forgets services that are gone and carry nothing.
+    /// Drops the counters of removed services that have no flows left.
     pub(crate) fn prune(&self, forwarding: &Forwarding) {
         self.lock().retain(|id, c| forwarding.services.contains_key(id) || Arc::strong_count(c) > 1);
     }
@@ -61,13 +61,13 @@ impl Counters {
 
     /// Samples the byte counters periodically, so that they can report rates. It never returns.
     pub(crate) async fn sample_rates(&self) {
-        let mut due = interval(LOOK_INTERVAL);
+        let mut due = interval(SAMPLE_INTERVAL);
         due.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             due.tick().await;
             let now = Instant::now();
-            self.lock().values().for_each(|service| service.meter.look(now));
-            self.flows.look(now);
+            self.lock().values().for_each(|service| service.meter.sample(now));
+            self.flows.sample(now);
         }
     }
 

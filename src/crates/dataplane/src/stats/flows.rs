@@ -1,4 +1,4 @@
-//! Who uses what: every flow that is open, and the last ones that ended or were refused.
+//! The flow table behind `arctic flows`: every open flow, and the most recent flows that ended or were refused.
 
 use super::{meter::Meter, service::ServiceCounters};
 use crate::stream::RoundTrip;
@@ -12,12 +12,13 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Kept of those that ended, and as many of those that were refused.
+/// The number of ended flows that are kept, and separately the number of refused flows.
 const PAST_MAX: usize = 1000;
-/// A flow whose task was given up, as its service, its target or its trust went.
+/// The end reason of a flow whose task was cancelled because its service or peer was removed, or the peer is no longer
+/// trusted.
 const CUT: &str = "reset because the service or peer was removed";
 
-/// How many there may be is up to those who open them.
+/// The table of flows. It does not limit the number of open flows, so its callers must.
 #[derive(Default)]
 pub(crate) struct FlowTable {
     clock: SystemClock,
@@ -26,7 +27,7 @@ pub(crate) struct FlowTable {
 
 #[derive(Default)]
 struct Listed {
-    /// Flows that began or ended so far.
+    /// The number of flow starts and ends so far.
     changes: u64,
     open: BTreeMap<u64, Arc<Entry>>,
     ended: VecDeque<Past>,
@@ -34,13 +35,13 @@ struct Listed {
 }
 
 struct Entry {
-    /// As it began.
+    /// The flow's description at the time it was opened.
     flow: Flow,
     meter: Meter,
     round_trip: RoundTrip,
 }
 
-/// With the number of its last change.
+/// A flow, with the sequence number of its last state change.
 #[derive(Clone)]
 struct Past(u64, Flow);
 
@@ -75,7 +76,7 @@ fn keep(past: &mut VecDeque<Past>, one: Past) {
     past.push_back(one);
 }
 
-/// Those that carry most at present, most first.
+/// Returns the `limit` flows with the highest current throughput, highest first.
 fn busiest<'a>(open: impl Iterator<Item = &'a Arc<Entry>>, limit: usize, now: Instant) -> Vec<Arc<Entry>> {
     let rate = |entry: &Entry| {
         let carried = entry.meter.read(now);
@@ -91,7 +92,8 @@ fn busiest<'a>(open: impl Iterator<Item = &'a Arc<Entry>>, limit: usize, now: In
 }
 
 impl FlowTable {
-    /// Lists a flow as open until what this gives is dropped. A connection counts for its service, too.
+    /// Lists a flow as open until the returned guard is dropped. If `connection_of` is set, the flow also counts as a
+    /// connection of that service.
     pub fn open(
         self: &Arc<Self>,
         ends: FlowEnds,
@@ -118,9 +120,9 @@ impl FlowTable {
         keep(&mut listed.refused, Past(flow.number, flow));
     }
 
-    /// For the rates.
-    pub fn look(&self, now: Instant) {
-        self.lock().open.values().for_each(|entry| entry.meter.look(now));
+    /// Samples the byte counters of all open flows, from which their rates are computed.
+    pub fn sample(&self, now: Instant) {
+        self.lock().open.values().for_each(|entry| entry.meter.sample(now));
     }
 
     pub fn read(&self, filter: &FlowFilter, now: Instant) -> Flows {
@@ -137,7 +139,7 @@ impl FlowTable {
         };
         let past = [(FlowState::Ended, &listed.ended), (FlowState::Refused, &listed.refused)];
         let past = past.into_iter().filter(|(state, _)| wants(*state));
-        // Of each as many as could be the newest of all.
+        // Take up to `limit` flows from each list, because either list could hold all of the newest flows.
         let newest = past
             .flat_map(move |(_, past)| past.iter().rev().filter(move |past| is_of(&past.1.ends)).take(filter.limit));
         let past: Vec<Past> = newest.cloned().collect();
@@ -155,7 +157,7 @@ impl FlowTable {
     }
 }
 
-/// A flow that is open until dropped.
+/// A guard that keeps a flow listed as open until it is dropped.
 pub(crate) struct OpenFlow {
     table: Arc<FlowTable>,
     entry: Arc<Entry>,
@@ -172,12 +174,12 @@ impl OpenFlow {
         }
     }
 
-    /// Bytes that its service has counted already.
+    /// Adds bytes that were sent before the flow was listed. The service's counters already include them.
     pub fn has_sent(&self, bytes: usize) {
         self.entry.meter.count(true, bytes as u64);
     }
 
-    /// What is told of its end.
+    /// Sets the end reason that is recorded when the flow is dropped.
     pub fn ends(&mut self, reason: &'static str) {
         self.reason = reason;
     }

@@ -1,4 +1,4 @@
-//! Bytes both ways, and how many a second lately.
+//! Byte counters for both directions of a flow or service, and their recent rates.
 
 use arctic_core::model::lock;
 use arctic_host::env::Carried;
@@ -11,21 +11,21 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// So often somebody looks. A rate is that of the time since the look before the last one.
-pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// What has just begun has no rate of less than this.
+/// How often the counters are sampled. A rate is averaged over the time since the second most recent sample.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Rates are averaged over at least this long, so that a new flow does not show a spike.
 const RATE_OVER_MIN: Duration = Duration::from_secs(1);
 
-/// Counting is one atomic addition; whoever looks does the rest.
+/// Counts bytes with a single atomic addition. Sampling and reading compute the rates.
 pub(crate) struct Meter {
     to_target: AtomicU64,
     to_source: AtomicU64,
-    /// The last two.
-    looks: Mutex<[Look; 2]>,
+    /// The two most recent samples, oldest first.
+    samples: Mutex<[Sample; 2]>,
 }
 
 #[derive(Clone, Copy)]
-struct Look {
+struct Sample {
     at: Instant,
     to_target: u64,
     to_source: u64,
@@ -39,23 +39,23 @@ impl Default for Meter {
 
 impl Meter {
     fn since(at: Instant) -> Self {
-        let begun = Look { at, to_target: 0, to_source: 0 };
-        Self { to_target: AtomicU64::new(0), to_source: AtomicU64::new(0), looks: Mutex::new([begun; 2]) }
+        let begun = Sample { at, to_target: 0, to_source: 0 };
+        Self { to_target: AtomicU64::new(0), to_source: AtomicU64::new(0), samples: Mutex::new([begun; 2]) }
     }
 
     pub fn count(&self, to_target: bool, bytes: u64) {
         if to_target { &self.to_target } else { &self.to_source }.fetch_add(bytes, Relaxed);
     }
 
-    pub fn look(&self, now: Instant) {
-        let look = self.now(now);
-        let mut looks = lock(&self.looks);
-        *looks = [looks[1], look];
+    pub fn sample(&self, now: Instant) {
+        let sample = self.now(now);
+        let mut samples = lock(&self.samples);
+        *samples = [samples[1], sample];
     }
 
     pub fn read(&self, now: Instant) -> Carried {
         let now = self.now(now);
-        let [since, _] = *lock(&self.looks);
+        let [since, _] = *lock(&self.samples);
         let seconds = (now.at - since.at).max(RATE_OVER_MIN).as_secs_f64();
         let bps = |bytes: u64, before: u64| (bytes.saturating_sub(before) as f64 * 8.0 / seconds) as u64;
         Carried {
@@ -66,8 +66,8 @@ impl Meter {
         }
     }
 
-    fn now(&self, at: Instant) -> Look {
-        Look { at, to_target: self.to_target.load(Relaxed), to_source: self.to_source.load(Relaxed) }
+    fn now(&self, at: Instant) -> Sample {
+        Sample { at, to_target: self.to_target.load(Relaxed), to_source: self.to_source.load(Relaxed) }
     }
 }
 
@@ -76,16 +76,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_that_of_the_last_seconds() {
+    fn a_rate_is_averaged_over_the_last_few_seconds() {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let meter = Meter::since(start);
         meter.count(true, 1000);
         let carried = meter.read(start);
-        assert_eq!((carried.bytes_to_target, carried.bps_to_target), (1000, 8000), "what came at once");
+        assert_eq!(
+            (carried.bytes_to_target, carried.bps_to_target),
+            (1000, 8000),
+            "an initial burst is averaged over one second"
+        );
         assert_eq!(meter.read(at(2)).bps_to_target, 4000);
-        meter.look(at(2));
-        meter.look(at(4));
+        meter.sample(at(2));
+        meter.sample(at(4));
         meter.count(false, 3000);
         let carried = meter.read(at(5));
         assert_eq!((carried.bps_to_target, carried.bps_to_source), (0, 8000));

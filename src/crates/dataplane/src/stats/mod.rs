@@ -1,7 +1,7 @@
-//! What the engine carries and refuses, for metrics, status and `arctic flows`.
+//! The engine's traffic and refusal statistics, for metrics, status and `arctic flows`.
 //!
-//! `counters` is the entry point. It holds the counters of each `service` and the table of `flows`. `meter` turns byte counts
-//! into rates, and `refusal` names and counts the reasons for refusals.
+//! `counters` is the entry point. It holds the counters of each `service` and the table of `flows`. `meter` turns byte
+//! counts into rates, and `refusal` names and counts the reasons for refusals.
 
 mod counters;
 mod flows;

@@ -7,42 +7,42 @@ use tokio::time::Instant;
 
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a captured flow, a connection of another engine, or a stream was refused.
+/// The reason why a captured flow, a peer's connection, a stream or a tunnel packet was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
-    /// The intercept listener was dialled directly.
+    /// A client connected to the TProxy listener directly instead of being captured.
     NotCaptured,
-    /// No route covers the captured flow any more.
+    /// No route matches the captured flow any more.
     NoRoute,
     /// The target is not a trusted peer.
     UnknownTarget,
-    /// The service asks for a transport that this engine does not have; it is not carried over another one.
+    /// The service's transport cannot carry the flow. The engine does not fall back to another transport.
     TransportUnavailable,
     /// This engine is at its limit of flows, handshakes or idle connections.
     Busy,
-    /// Every local port is taken for the other end.
+    /// No local port is free for another connection to the remote address.
     NoPort,
-    /// The target could not be connected, or proved another key.
+    /// The connection to the target peer failed, or the peer presented the wrong key.
     TargetUnreachable,
-    /// The connection to the target ended before the exit answered.
+    /// The connection to the target peer ended or timed out before the peer replied.
     NoReply,
-    /// A peer broke the protocol of streams.
+    /// A peer violated the stream protocol.
     Protocol,
-    /// A handshake of TLS or Noise failed: unknown key, or another protocol.
+    /// A TLS or Noise handshake failed because of an unknown key or the wrong protocol.
     Handshake,
-    /// The exit said no: counted at the source and at the exit.
+    /// The target peer refused the stream. Both the source peer and the target peer count this.
     Exit(StreamRefusal),
-    /// A packet of the IP tunnel.
+    /// The IP tunnel dropped a packet.
     Tunnel(TunnelRefusal),
 }
 
 impl Refusal {
-    /// Whether it says nothing of the next connection to the same destination.
-    pub(crate) fn is_passing(self) -> bool {
+    /// Returns whether the refusal is temporary, and so says nothing about the next connection to the same destination.
+    pub(crate) fn is_transient(self) -> bool {
         matches!(self, Self::Busy | Self::NoPort | Self::Exit(StreamRefusal::Busy))
     }
 
-    /// The word for metrics.
+    /// Returns the label value that identifies this reason in metrics.
     pub fn label(self) -> &'static str {
         self.words().0
     }
@@ -71,12 +71,12 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// How often each reason was counted, and when it was logged last: a flood writes one line of a reason a minute.
+/// The count and last log time of each refusal reason. Each reason is logged at most once a minute.
 #[derive(Default)]
 pub(super) struct Refusals(Mutex<BTreeMap<Refusal, (u64, Instant)>>);
 
 impl Refusals {
-    /// Counts one; whether it is to be logged.
+    /// Counts a refusal, and returns whether it should be logged.
     pub fn add(&self, refusal: Refusal, now: Instant) -> bool {
         let mut refusals = lock(&self.0);
         let (count, logged) = refusals.entry(refusal).or_insert((0, now));
@@ -88,7 +88,7 @@ impl Refusals {
         due
     }
 
-    /// By their words: those of packets of the IP tunnel, or the others.
+    /// Returns the counts by label: of IP tunnel drops if `of_tunnel` is set, and otherwise of all other refusals.
     pub fn counts(&self, of_tunnel: bool) -> BTreeMap<&'static str, u64> {
         let refusals = lock(&self.0);
         let wanted = refusals.iter().filter(|(refusal, _)| matches!(refusal, Refusal::Tunnel(_)) == of_tunnel);

@@ -5,7 +5,7 @@ use arctic_host::env::ServiceTraffic;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::time::Instant;
 
-/// Of one service, as seen by this peer as its source or its target. Bytes are payload.
+/// The counters of one service on this peer, which is its source or its target. Byte counts cover only the payload.
 #[derive(Default)]
 pub struct ServiceCounters {
     pub(crate) meter: Meter,

@@ -5,22 +5,23 @@
 
 use arctic_core::wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL};
 
-/// Each variant has the features of those before it.
+/// A variant of the stream protocol. Each variant has the features of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Protocol {
     /// A connection carries one stream. The peer does not use ALPN.
     Plain,
-    /// The exit recognises a stream that arrives twice by its ticket, and carries it once.
+    /// The target peer recognises a stream that arrives twice by its ticket, and opens it only once.
     Tickets,
-    /// Streams follow each other in frames. A stream that is cut ends the connection.
+    /// Consecutive streams share a connection by means of frames. An aborted stream ends the connection.
     Frames,
-    /// The current variant. Each side ends a stream with a last word, so the connection outlives a cut.
-    LastWords,
+    /// The current variant. Each side ends a stream with a final frame (`DONE` or `CUT`), so the connection survives an
+    /// aborted stream.
+    FinalFrames,
 }
 
 /// The ALPN names, in order of preference.
 const NAMES: [(&[u8], Protocol); 3] = [
-    (LAST_WORDS_PROTOCOL, Protocol::LastWords),
+    (LAST_WORDS_PROTOCOL, Protocol::FinalFrames),
     (STREAMS_PROTOCOL, Protocol::Frames),
     (TICKETS_PROTOCOL, Protocol::Tickets),
 ];
@@ -34,7 +35,7 @@ impl Protocol {
         NAMES.iter().find(|(name, _)| alpn == Some(name)).map_or(Self::Plain, |(_, protocol)| *protocol)
     }
 
-    pub fn knows_tickets(self) -> bool {
+    pub fn supports_tickets(self) -> bool {
         self >= Self::Tickets
     }
 
@@ -42,8 +43,8 @@ impl Protocol {
         self >= Self::Frames
     }
 
-    pub fn has_last_words(self) -> bool {
-        self >= Self::LastWords
+    pub fn has_final_frames(self) -> bool {
+        self >= Self::FinalFrames
     }
 }
 
@@ -52,10 +53,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_on_the_wire_select_the_features_of_their_variant() {
+    fn each_alpn_name_selects_the_features_of_its_variant() {
         let features = |alpn: Option<&str>| {
             let protocol = Protocol::negotiated(alpn.map(str::as_bytes));
-            [protocol.knows_tickets(), protocol.has_frames(), protocol.has_last_words()]
+            [protocol.supports_tickets(), protocol.has_frames(), protocol.has_final_frames()]
         };
         assert_eq!(Protocol::offered(), ["streams-2", "streams", "tickets"].map(str::as_bytes));
         assert_eq!(features(Some("streams-2")), [true, true, true]);

@@ -1,5 +1,5 @@
-//! On a path that loses packets, small segments of `tcp` leave twice (dataplane.md §2): a request or an answer that got lost
-//! costs its flow two round trips at least, for nothing follows that would show the loss.
+//! Sends small segments of the `tcp` transport twice on lossy paths (dataplane.md §2). A lost request or response
+//! otherwise costs its flow at least two RTTs, because no later segment reveals the loss.
 
 use super::pacing::PATH_MIN;
 use arctic_core::{
@@ -14,16 +14,18 @@ use std::{
 };
 use tokio::{net::TcpStream, time::Instant};
 
-/// A path loses packets if it has lost so many since the count began, and this part of all.
+/// A path counts as lossy if it has lost at least `LOST_MIN` segments, and at least one in `LOST_PART`, since the count
+/// began.
 const LOST_MIN: u64 = 2;
 const LOST_PART: u64 = 500;
-/// Who only reads sees it by what comes behind a gap: after a loss all segments of a round trip do. So many segments, of which
-/// half came so, are of a path that loses packets in every second round trip.
+/// A receiver detects loss from out-of-order segments, because one loss puts a whole RTT of segments out of order. A
+/// path counts as lossy if half of at least `READ_MIN` segments arrived out of order, which means a loss in every
+/// second RTT.
 const READ_MIN: u32 = 1000;
 const READ_EARLY_PART: u32 = 2;
-/// The count begins anew.
+/// The loss count restarts after this many sent segments.
 const COUNTED_MAX: u64 = 5000;
-/// Repeated segments hide what is lost: it shows again after this time.
+/// How long a path counts as lossy. Duplication hides losses, so it is switched off after this time to measure again.
 const LOSES_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
@@ -39,7 +41,7 @@ impl PathLoss {
         if shortest < PATH_MIN {
             return;
         }
-        // The kernel also sends again what is only acknowledged late.
+        // Do not count spurious retransmissions, whose originals were only acknowledged late.
         let lost = sent_again.saturating_sub(arrived_twice);
         (self.sent, self.lost) = (self.sent + u64::from(sent), self.lost + u64::from(lost));
         let loses = (self.lost >= LOST_MIN && self.lost * LOST_PART >= self.sent)
@@ -58,7 +60,7 @@ impl PathLoss {
 }
 
 pub(crate) struct Duplication {
-    /// Absent without privileges, and where the kernel cannot.
+    /// The kernel facility that duplicates segments, or `None` without privileges or kernel support.
     repeater: Option<Repeater>,
     paths: Mutex<BTreeMap<PeerId, PathLoss>>,
 }
@@ -68,7 +70,7 @@ impl Duplication {
         Self { repeater, paths: Mutex::default() }
     }
 
-    /// What is known of removed peers goes.
+    /// Drops the loss history of removed peers.
     pub fn prune(&self, forwarding: &Forwarding) {
         self.lock().retain(|peer, _| forwarding.peers.contains_key(peer));
     }
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_answers_late_is_no_path_that_loses() {
+    fn spurious_retransmissions_and_short_paths_do_not_count_as_lossy() {
         let loses = |segments: DataSegments| {
             let (start, mut path) = (Instant::now(), PathLoss::default());
             path.count(start, &DataSegments { sent: 100, sent_again: 10, ..segments });
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_loses_packets_for_a_while_after_it_has_lost_some() {
+    fn a_path_counts_as_lossy_for_a_while_after_several_losses() {
         let (start, mut path) = (Instant::now(), PathLoss::default());
         let sent = |sent, sent_again| DataSegments { sent, sent_again, ..far() };
         path.count(start, &sent(2000, 1));
@@ -121,21 +123,21 @@ mod tests {
         assert!(!path.loses(start), "3 of 4,000");
         path.count(start, &sent(1000, 0));
         path.count(start, &sent(60, 1));
-        assert!(!path.loses(start), "a single one may be chance");
+        assert!(!path.loses(start), "a single loss may be chance");
         path.count(start, &sent(60, 1));
         assert!(path.loses(start));
         assert!(path.loses(start + LOSES_FOR / 2) && !path.loses(start + LOSES_FOR));
     }
 
     #[test]
-    fn a_download_shows_the_loss_too() {
+    fn a_receiver_detects_loss_from_out_of_order_segments() {
         let loses = |received, received_early| {
             let (start, mut path) = (Instant::now(), PathLoss::default());
             path.count(start, &DataSegments { sent: 3, received, received_early, ..far() });
             path.loses(start)
         };
         assert!(loses(60_000, 55_000));
-        assert!(!loses(60_000, 1600), "one was lost");
-        assert!(!loses(40, 30), "too few to tell");
+        assert!(!loses(60_000, 1600), "only one segment was lost");
+        assert!(!loses(40, 30), "too few segments to tell");
     }
 }

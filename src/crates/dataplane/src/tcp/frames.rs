@@ -1,42 +1,42 @@
-//! Streams that follow each other on one connection (dataplane.md §2): what a side sends of a stream is split into frames,
-//! each behind its length (two bytes, big-endian), and ends with an empty one. Its last word of a stream is a length that no
-//! frame has.
+//! The framing that lets consecutive streams share one connection (dataplane.md §2). A stream's data is split into
+//! frames, each preceded by a two-byte big-endian length, and ends with an empty frame. Each side then finishes the
+//! stream with a *final frame*: a reserved length, `DONE` or `CUT`.
 
 use super::tls::CONTENT_MAX_BYTES;
 
 pub(crate) const HEAD_BYTES: usize = 2;
-/// As many full records of TLS as a head can tell.
+/// The largest frame: the most full TLS records whose total size fits in the length field.
 pub(crate) const FRAME_MAX_BYTES: usize = 3 * CONTENT_MAX_BYTES;
 pub(crate) const END: [u8; HEAD_BYTES] = [0; HEAD_BYTES];
-/// Behind the end: all that came was handed on.
+/// The final frame that follows `END` and confirms that all received data was passed on.
 pub(crate) const DONE: [u8; HEAD_BYTES] = [0xff, 0xfe];
-/// In place of the end or behind it: the stream was cut.
+/// The final frame of an aborted stream. It replaces or follows `END`.
 pub(crate) const CUT: [u8; HEAD_BYTES] = [0xff, 0xff];
 
-/// What arrives, split into streams.
+/// Parses received bytes into frames and streams.
 #[derive(Default)]
 pub(crate) struct Frames {
-    /// Whether the peer says a last word. Where it does not, a stream is over with its end.
-    has_last_words: bool,
-    /// The first byte of a length whose second one has not come.
+    /// Whether the peer sends final frames. If it does not, a stream is finished at its `END` frame.
+    has_final_frames: bool,
+    /// The first byte of a length field whose second byte has not arrived yet.
     half_length: Option<u8>,
-    /// Bytes of the present frame that have not come.
+    /// The number of bytes of the current frame that have not arrived yet.
     left: usize,
     ended: bool,
-    had_last_word: bool,
-    /// The last word of the stream before has still to come.
+    saw_final_frame: bool,
+    /// Whether the previous stream's final frame has not arrived yet.
     is_owed: bool,
-    /// What came behind the present stream belongs to the next one.
+    /// Bytes that arrived after the current stream and belong to the next stream.
     ahead: Vec<u8>,
 }
 
 impl Frames {
-    pub fn new(has_last_words: bool) -> Self {
-        Self { has_last_words, ..Self::default() }
+    pub fn new(has_final_frames: bool) -> Self {
+        Self { has_final_frames, ..Self::default() }
     }
 
-    pub fn has_last_words(&self) -> bool {
-        self.has_last_words
+    pub fn has_final_frames(&self) -> bool {
+        self.has_final_frames
     }
 
     pub fn head(bytes: usize) -> [u8; HEAD_BYTES] {
@@ -44,28 +44,28 @@ impl Frames {
         (bytes as u16).to_be_bytes()
     }
 
-    /// Whether the peer has ended its direction in order.
+    /// Returns whether the peer has cleanly ended its direction of the stream.
     pub fn is_ended(&self) -> bool {
         self.ended
     }
 
-    /// Whether nothing more of the present stream comes.
+    /// Returns whether the peer will send nothing more for the current stream.
     pub fn is_over(&self) -> bool {
-        if self.has_last_words { self.had_last_word } else { self.ended }
+        if self.has_final_frames { self.saw_final_frame } else { self.ended }
     }
 
-    /// Whether something of the next stream is there already.
+    /// Returns whether bytes of the next stream have already arrived.
     pub fn is_ahead(&self) -> bool {
         !self.ahead.is_empty()
     }
 
-    /// From here on what arrives is the next stream's.
+    /// Starts parsing the next stream.
     pub fn next_stream(&mut self) {
-        self.is_owed = self.has_last_words && !self.had_last_word;
-        (self.ended, self.had_last_word) = (false, false);
+        self.is_owed = self.has_final_frames && !self.saw_final_frame;
+        (self.ended, self.saw_final_frame) = (false, false);
     }
 
-    /// Writes what came of the present stream before its time to `out`; how many bytes that is.
+    /// Writes the current stream's data that arrived early to `out`, and returns the number of bytes.
     pub fn take_ahead(&mut self, out: &mut [u8]) -> usize {
         if self.is_over() {
             return 0;
@@ -75,7 +75,8 @@ impl Frames {
         self.strip(&mut out[..ahead.len()])
     }
 
-    /// Leaves the bytes of the present stream at the beginning of what has arrived; how many they are.
+    /// Removes the framing in place, so that the current stream's data is at the start of `arrived`. Returns the length
+    /// of that data.
     pub fn strip(&mut self, arrived: &mut [u8]) -> usize {
         let (mut at, mut kept) = (0, 0);
         while !self.is_over() && at < arrived.len() {
@@ -92,7 +93,7 @@ impl Frames {
                 Some(high) => match [high, arrived[at]] {
                     END => self.ended = true,
                     DONE | CUT if self.is_owed => self.is_owed = false,
-                    DONE | CUT if self.has_last_words => self.had_last_word = true,
+                    DONE | CUT if self.has_final_frames => self.saw_final_frame = true,
                     length => self.left = u16::from_be_bytes(length).into(),
                 },
             }
@@ -112,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn streams_come_apart_however_their_bytes_arrive(
+        fn streams_are_separated_correctly_however_the_bytes_are_split(
             streams in vec((vec(vec(any::<u8>(), 1..50), 0..6), 0..ENDINGS.len()), 1..5),
             pieces in vec(1..40usize, 1..20),
             hurries: bool,

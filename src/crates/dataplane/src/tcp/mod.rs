@@ -1,8 +1,9 @@
-//! The `tcp` transport: TLS connections between engines (dataplane.md §2).
+//! The `tcp` transport: TLS connections between peers (dataplane.md §2).
 //!
-//! `tls` authenticates the peers and encrypts their bytes. `stream` carries one stream after the other on a connection, and
-//! `frames` marks where each one ends. `pool` keeps connections ready for each target. `tuning` adjusts a connection to its
-//! path, with `pacing` for bulk flows and `duplication` for small segments. `compat` lists the older variants of the protocol.
+//! `tls` authenticates the peers and encrypts their bytes. `stream` carries consecutive streams on a connection, and
+//! `frames` marks where each stream ends. `pool` keeps connections ready for each target peer. `tuning` adjusts a
+//! connection to its path, with `pacing` for bulk flows and `duplication` for small segments. `compat` lists the older
+//! variants of the protocol.
 
 mod compat;
 mod duplication;

@@ -1,5 +1,5 @@
-//! Connections to targets: handshaken ones stand ready for each, so that a flow's header and first bytes leave in one
-//! flight. A flow that ends in order gives its connection back, with the window that it has grown.
+//! A pool of established TLS connections for each target peer, so that a flow's header and first bytes can be sent
+//! without a handshake. A flow that ends cleanly returns its connection, which keeps its grown congestion window.
 
 use super::{stream::TlsStream, tls, tuning::Tuning};
 use crate::{
@@ -37,31 +37,34 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Connections ready per target (dataplane.md §2).
+/// The minimum number of idle connections for each target peer (dataplane.md §2).
 const WARM_MIN: usize = 2;
-/// Once flows come, one for each so much of the round trip, if that is more: each keeps its connection for two of them, and
-/// 40 a second are to find one.
-const WARM_FOR: Duration = Duration::from_micros(12_500);
-const WARM_FOR_MAX: usize = 16;
-/// And so many for each flow that came within the time of a dial: who comes in a rush cannot wait for that.
-const WARM_FOR_ARRIVAL: usize = 6;
+/// Once flows arrive, the pool keeps one idle connection per 12.5 ms of RTT, if that exceeds `WARM_MIN`. A flow holds
+/// its connection for two RTTs, so this serves 40 new flows per second.
+const RTT_PER_WARM: Duration = Duration::from_micros(12_500);
+const WARM_BY_RTT_MAX: usize = 16;
+/// The pool also keeps this many idle connections for each flow that arrived within the last connection setup time (two
+/// RTTs), so that a burst of flows need not wait.
+const WARM_PER_ARRIVAL: usize = 6;
 const WARM_MAX: usize = 96;
-/// The same with those that flows gave back. Their number and that of flows whose header is a packet behind stay below
-/// the exit's limit on idle connections.
+/// The limit on idle connections, including those that flows have returned. Together with flows whose header is in
+/// flight, this stays below the target peer's limit on idle connections.
 const READY_MAX: usize = 192;
-/// Flows of one target that dial a connection of their own at the same time.
+/// The limit on concurrent connection attempts by the flows to one target peer.
 const MAX_DIALS_PER_TARGET: u32 = 448;
-/// Of them so many have their turn, and one for each so much of the round trip.
+/// Connection attempts are throttled to `DIALS_MIN` at a time, plus one for each `DIAL_EVERY` of the RTT.
 const DIALS_MIN: u32 = 16;
 const DIAL_EVERY: Duration = Duration::from_micros(50);
-/// A turn is awaited so long.
-const TURN_WITHIN: Duration = Duration::from_millis(250);
-/// A death sooner than this counts as a failed dial: in TLS 1.3 a client learns of its refusal only after its handshake.
+/// A throttled connection attempt waits at most this long, and then proceeds anyway.
+const DIAL_SLOT_TIMEOUT: Duration = Duration::from_millis(250);
+/// An unused connection that closes sooner than this counts as a failed attempt. In TLS 1.3, a client learns that its
+/// key was rejected only after its handshake has finished.
 const WARM_PROVEN: Duration = Duration::from_secs(10);
-/// Unacknowledged bytes before the exit's reply; it reads at once, so silence means a dead path.
+/// The TCP user timeout until the target peer replies. That peer reads immediately, so unacknowledged data means a dead
+/// path.
 const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often the port of an agent that may be being replaced is dialled again.
-const REPLACED_LOOK: Duration = Duration::from_millis(25);
+/// How often a refused connection is retried while the target peer may be reloading.
+const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
@@ -89,11 +92,11 @@ impl DialError {
     }
 }
 
-/// A peer that flows go to, under one key.
+/// The connection pool for one target peer with one public key.
 pub(crate) struct Target {
     pub peer: PeerId,
     pub public_key: PublicKey,
-    /// Where it is; dials in progress follow it.
+    /// The peer's endpoints. Connection attempts in progress restart when they change.
     path: watch::Sender<PeerPath>,
     tls: Arc<ClientConfig>,
     mark: u32,
@@ -101,30 +104,30 @@ pub(crate) struct Target {
     ready: Mutex<Ready>,
     taken: Notify,
     alarm: Arc<Alarm>,
-    /// One became ready, for the flow that has waited longest.
+    /// Wakes the flow that has waited longest when a connection becomes available.
     arrived: Notify,
-    /// Its exit carries a stream with a ticket once, as its connections have told.
-    knows_tickets: AtomicBool,
-    /// A flow's own dial succeeded: no reason to wait any longer.
+    /// Whether the target peer detects duplicate streams by their tickets, according to the last TLS handshake.
+    supports_tickets: AtomicBool,
+    /// Set when a flow's own connection attempt succeeds, which ends the pool's backoff.
     answered: AtomicBool,
-    /// Where it answered last, and since when nobody listens there.
+    /// The address that last worked, and since when it has been refusing connections, if it has.
     last_good: Mutex<Option<(SocketAddr, Option<Instant>)>>,
     detours: Arc<dyn Detours>,
     tuning: Arc<Tuning>,
     lifecycle: Lifecycle,
     dials: Semaphore,
-    turns: Semaphore,
+    dial_slots: Semaphore,
 }
 
 struct Ready {
-    /// The oldest first.
+    /// The idle connections, oldest first.
     streams: VecDeque<Idle>,
     wanted: usize,
-    /// Flows that came since then.
+    /// The number of flows that have arrived since the given time.
     arrivals: (usize, Instant),
-    /// Of the connection that was dialled last.
+    /// The RTT of the most recently opened connection.
     round_trip: Option<Duration>,
-    /// Nothing is kept any more.
+    /// Whether the pool has been closed, so that returned connections are dropped.
     ended: bool,
 }
 
@@ -133,12 +136,12 @@ impl Ready {
         Self { streams: VecDeque::new(), wanted: WARM_MIN, arrivals: (0, now), round_trip: None, ended: false }
     }
 
-    /// The pool grows before it is empty.
+    /// Records a new flow and raises the pool's target size, so that the pool grows before it runs empty.
     fn on_arrival(&mut self, now: Instant) {
         let round_trip = self.round_trip.unwrap_or_default();
         let (flows, since) = self.arrivals;
         self.arrivals = if now - since < 2 * round_trip { (flows + 1, since) } else { (0, now) };
-        self.wanted = self.wanted.max(warm_over(round_trip)).max(self.arrivals.0 * WARM_FOR_ARRIVAL).min(WARM_MAX);
+        self.wanted = self.wanted.max(warm_over(round_trip)).max(self.arrivals.0 * WARM_PER_ARRIVAL).min(WARM_MAX);
     }
 }
 
@@ -148,14 +151,15 @@ struct Idle {
 }
 
 impl Idle {
-    /// In steps of eight times as much, lest a few bytes outweigh what was in use last.
+    /// Ranks the connection by the largest stream that it has carried. Each rank is a factor of eight, so that small
+    /// differences do not outweigh recent use.
     fn proven(&self) -> u32 {
         self.stream.most_carried().max(1).ilog2() / 3
     }
 }
 
-/// Rings when something comes by a connection that stands ready: its end, or the exit's last word of the stream before. Only
-/// then are all looked at.
+/// A waker that fires when an idle connection receives data: either its close, or the final frame of its previous
+/// stream. Only then are the idle connections checked.
 struct Alarm(Notify);
 
 impl Wake for Alarm {
@@ -166,12 +170,12 @@ impl Wake for Alarm {
 
 /// A connection for a flow.
 pub(crate) enum Given {
-    /// It stood ready or comes of another flow: it may have died unseen.
+    /// A connection that was idle or was returned by another flow. It may have failed silently.
     Ready(TlsStream),
     Dialled(TlsStream),
 }
 
-/// The pools of all targets, and what they need to dial.
+/// The connection pools of all target peers, and what they need to open connections.
 pub(crate) struct Pools {
     host: Arc<Host>,
     identity: tls::Identity,
@@ -213,16 +217,16 @@ impl Pools {
         }
     }
 
-    /// The target of this path; begun now if it is new, begun anew if its key changed.
+    /// Returns the pool for a peer. Creates a new pool if there is none or if the peer's key has changed.
     pub fn target(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
         let mut targets = lock(&self.targets);
         if let Some((target, _)) = targets.get(&peer)
             && target.public_key == path.public_key
         {
             if target.path.send_if_modified(|known| std::mem::replace(known, path.clone()) != *path) {
-                // Whatever is nearest is found anew: the own port for streams, or that of the API.
+                // The endpoints have changed, so find the best address again: either the stream port or the API port.
                 *lock(&target.last_good) = None;
-                target.distrust_ready();
+                target.discard_idle();
             }
             return Some(target.clone());
         }
@@ -243,8 +247,9 @@ impl Pools {
         Some(target)
     }
 
-    /// For a question to a peer that may be no target: nothing stands ready for one that is none.
-    pub fn passing(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
+    /// Returns a pool for probing any peer. If the peer is not a target, the pool is temporary and keeps no idle
+    /// connections.
+    pub fn for_probe(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
         self.existing(peer).or_else(|| Target::new(self, peer, path).ok().map(Arc::new))
     }
 
@@ -253,7 +258,7 @@ impl Pools {
     }
 }
 
-/// Differs between pairs of peers, which is all that spreading retries needs.
+/// Returns a random generator whose seed differs for each pair of peers, which is enough to spread out retries.
 fn jitter(own: PublicKey, other: PublicKey) -> Rng {
     let mut seed = *own.as_bytes();
     seed.iter_mut().zip(other.as_bytes()).for_each(|(a, b)| *a ^= b.rotate_left(1));
@@ -273,27 +278,28 @@ impl Target {
             taken: Notify::new(),
             alarm: Arc::new(Alarm(Notify::new())),
             arrived: Notify::new(),
-            knows_tickets: AtomicBool::new(false),
+            supports_tickets: AtomicBool::new(false),
             answered: AtomicBool::new(false),
             last_good: Mutex::default(),
             detours: pools.detours.clone(),
             tuning: pools.tuning.clone(),
             lifecycle: pools.lifecycle.clone(),
             dials: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
-            turns: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
+            dial_slots: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
         })
     }
 
-    /// Where it answered last.
+    /// Returns the address at which the peer last accepted a connection.
     pub fn last_good(&self) -> Option<SocketAddr> {
         lock(&self.last_good).map(|(addr, _)| addr)
     }
 
-    pub fn knows_tickets(&self) -> bool {
-        self.knows_tickets.load(Relaxed)
+    pub fn supports_tickets(&self) -> bool {
+        self.supports_tickets.load(Relaxed)
     }
 
-    /// The connection that has proven most, and of several the one that was in use last, as the likeliest to be alive.
+    /// Takes the idle connection that has carried the largest stream. Among equals, takes the most recently used, which
+    /// is the most likely to be alive.
     pub fn take(&self) -> Option<TlsStream> {
         let mut ready = lock(&self.ready);
         ready.on_arrival(Instant::now());
@@ -303,12 +309,13 @@ impl Target {
             self.taken.notify_one();
         }
         drop(ready);
-        // While it stood ready a drop was no reset, for the last bytes of its stream might still have been on their way.
+        // Reset-on-drop was off while the connection was idle, because its last stream's bytes might still have been in
+        // flight.
         taken.inspect(|stream| drop(sockets::set_reset_on_drop(stream.tcp(), true)))
     }
 
-    /// A connection that stands ready; with none the pool becomes larger, and the flow takes what comes first: one that
-    /// another flow gives back, or its own dial, which is the next flow's then.
+    /// Returns an idle connection. If there is none, grows the pool, starts a new connection, and returns either that
+    /// or a connection that another flow returns first. An unused new connection joins the pool.
     pub async fn give(self: &Arc<Self>) -> Result<Given, DialError> {
         if let Some(ready) = self.take() {
             return Ok(Given::Ready(ready));
@@ -322,7 +329,7 @@ impl Target {
         self.lifecycle.spawn_flow(async move {
             let may_dial = tokio::select! {
                 biased;
-                // The flow has found another one.
+                // The flow has found another connection.
                 () = give.closed() => return,
                 may_dial = target.may_dial() => may_dial,
             };
@@ -338,7 +345,7 @@ impl Target {
             loop {
                 let arrived = self.arrived.notified();
                 tokio::pin!(arrived);
-                // Registered before the look: of those that come at once none is missed.
+                // Register before checking the pool, so that no simultaneously returned connection is missed.
                 arrived.as_mut().enable();
                 if let Some(ready) = self.take() {
                     return ready;
@@ -353,43 +360,44 @@ impl Target {
         }
     }
 
-    /// Takes a connection back whose stream has ended in order.
+    /// Returns a connection to the pool after its stream has ended cleanly.
     pub fn give_back(&self, mut stream: TlsStream) {
         stream.expect_reads_at(0);
-        // Without it a later flow waits longer for a dead connection.
+        // If this fails, a later flow only takes longer to notice a dead connection.
         let _ = sockets::set_user_timeout(stream.tcp(), Some(UNANSWERED_TIMEOUT));
         self.add(stream);
     }
 
-    /// One of those that stood ready did not answer: the others were as idle, and are made anew.
-    pub fn distrust_ready(&self) {
+    /// Replaces all idle connections. Call this when one of them did not respond, because the others have been idle for
+    /// as long.
+    pub fn discard_idle(&self) {
         lock(&self.ready).streams.clear();
         self.taken.notify_one();
     }
 
-    /// A connection for a flow that found none ready.
+    /// Opens a new connection for a flow, bypassing the idle connections.
     pub async fn dial_for_flow(self: &Arc<Self>) -> Result<TlsStream, DialError> {
         let _permit = self.may_dial().await?;
         self.dial_now().await
     }
 
-    /// Waits until fewer flows dial at the same time than may.
+    /// Waits until the limits on concurrent connection attempts allow another attempt.
     async fn may_dial(&self) -> Result<[Option<SemaphorePermit<'_>>; 2], DialError> {
         let permit = timeout(self.timing.peer_connect, self.dials.acquire()).await;
         let permit = permit.ok().and_then(Result::ok).ok_or(DialError::Busy)?;
-        Ok([Some(permit), self.turn().await])
+        Ok([Some(permit), self.dial_slot().await])
     }
 
-    /// To a near target a handshake costs the processors more time than the path. Those of a crowd take turns, lest they
-    /// leave none for the flows that have a connection; not for long, for the target may be silent.
-    async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+    /// Throttles connection attempts. At a low RTT, handshakes are limited by the CPU, and a burst of them would starve
+    /// established flows. The wait is short, because the target peer may be unresponsive.
+    async fn dial_slot(&self) -> Option<SemaphorePermit<'_>> {
         if self.detours.serves(self.peer) {
-            // What is near is the host on the way.
+            // The measured RTT would be that of the intermediate host, not of the target peer.
             return None;
         }
         let at_once = dials_at_once(lock(&self.ready).round_trip?);
-        let turn = self.turns.acquire_many(MAX_DIALS_PER_TARGET / at_once);
-        timeout(TURN_WITHIN, turn).await.ok()?.ok()
+        let dial_slot = self.dial_slots.acquire_many(MAX_DIALS_PER_TARGET / at_once);
+        timeout(DIAL_SLOT_TIMEOUT, dial_slot).await.ok()?.ok()
     }
 
     async fn dial_now(self: &Arc<Self>) -> Result<TlsStream, DialError> {
@@ -411,14 +419,15 @@ impl Target {
         }
     }
 
-    /// By a connection that the peer keeps open, or through another one.
+    /// Connects via a reverse connection or a relay.
     async fn dial_around(&self) -> Option<TlsStream> {
         let connected = within(2 * self.timing.peer_connect, self.detours.connect(self.peer)).await;
         let tcp = connected.and_then(net::tcp_of).ok()?;
         self.secure(tcp.peer_addr().ok()?, tcp).await.ok()
     }
 
-    /// By whichever address answers first, in TLS too: something else may listen there.
+    /// Connects to whichever address completes the TLS handshake first. A TCP handshake is not enough, because another
+    /// program may listen at an address.
     async fn dial_addresses(self: &Arc<Self>) -> Result<TlsStream, DialError> {
         let mut path = self.path.subscribe();
         loop {
@@ -444,7 +453,7 @@ impl Target {
             match within(self.timing.peer_connect, sockets::connect_wan(addr, self.mark)).await {
                 Ok(tcp) => return self.secure(addr, tcp).await,
                 Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && self.may_be_replaced(addr) => {
-                    sleep(REPLACED_LOOK).await;
+                    sleep(RESTART_RETRY_INTERVAL).await;
                 }
                 Err(source) if ports::are_exhausted(&source) => return Err(DialError::NoPort { addr }),
                 Err(source) => return Err(DialError::Connect { addr, source }),
@@ -452,15 +461,16 @@ impl Target {
         }
     }
 
-    /// While another agent takes the place of the one that answered here last, nobody listens for a moment.
+    /// Returns whether a refused connection may be due to a reload or restart, during which the last working address
+    /// briefly has no listener.
     fn may_be_replaced(&self, addr: SocketAddr) -> bool {
         let mut last_good = lock(&self.last_good);
         let Some((_, refuses_since)) = last_good.as_mut().filter(|(good, _)| *good == addr) else { return false };
         refuses_since.get_or_insert_with(Instant::now).elapsed() < self.timing.replacement
     }
 
-    /// The address that worked last, then those of the endpoints in order: at the port for streams, and at that of the API,
-    /// which takes them too.
+    /// Returns the addresses to try: the last one that worked, then each endpoint at the stream port, then each
+    /// endpoint at the API port, which also accepts streams.
     async fn addresses(&self) -> Vec<SocketAddr> {
         let PeerPath { endpoints, data_ports, .. } = &self.path.borrow().clone();
         let found = resolve(endpoints).await;
@@ -476,17 +486,17 @@ impl Target {
         };
         let secured = within(self.timing.handshake, handshake).await;
         let secured = secured.map_err(|source| DialError::Handshake { addr, source })?;
-        // From here a drop is a reset unless the stream ends in order.
+        // From now on, dropping the socket resets it, unless the stream ends cleanly.
         sockets::set_reset_on_drop(&tcp, true).map_err(|source| DialError::Connect { addr, source })?;
         let stream = TlsStream::new(tcp, secured);
-        self.knows_tickets.store(stream.knows_tickets(), Relaxed);
+        self.supports_tickets.store(stream.supports_tickets(), Relaxed);
         if let Ok(Some(round_trip)) = sockets::shortest_round_trip(stream.tcp()) {
             lock(&self.ready).round_trip = Some(round_trip);
         }
         Ok(stream)
     }
 
-    /// How many more are to stand ready.
+    /// Returns how many more idle connections the pool should have.
     pub fn missing(&self) -> usize {
         let ready = lock(&self.ready);
         ready.wanted.saturating_sub(ready.streams.len())
@@ -495,7 +505,7 @@ impl Target {
     fn add(&self, mut stream: TlsStream) {
         let mut ready = lock(&self.ready);
         if ready.ended || ready.streams.len() >= READY_MAX {
-            return stream.let_go();
+            return stream.disable_reset_on_drop();
         }
         let waker = Waker::from(self.alarm.clone());
         if stream.poll_ended(&mut Context::from_waker(&waker)).is_ready() {
@@ -503,30 +513,31 @@ impl Target {
         }
         ready.streams.push_back(Idle { stream, since: Instant::now() });
         if ready.streams.len() == 1 {
-            // When it is due for renewal is to be known.
+            // Wake the pool's task, so that it schedules this connection's renewal.
             self.taken.notify_one();
         }
         drop(ready);
         self.arrived.notify_one();
     }
 
-    /// When the oldest is due for renewal.
+    /// Returns when the oldest idle connection is due for renewal.
     fn renewal(&self) -> Option<Instant> {
         lock(&self.ready).streams.front().map(|idle| idle.since + self.timing.warm)
     }
 
-    /// Lets those go that nobody wanted for long; the pool becomes smaller by as many.
+    /// Closes the connections that have been idle for too long, and lowers the pool's target size by as many.
     fn drop_old(&self, now: Instant) {
         let mut ready = lock(&self.ready);
         while ready.streams.front().is_some_and(|idle| idle.since + self.timing.warm <= now) {
             if let Some(idle) = ready.streams.pop_front() {
-                idle.stream.let_go();
+                idle.stream.disable_reset_on_drop();
             }
             ready.wanted = (ready.wanted - 1).max(WARM_MIN);
         }
     }
 
-    /// Drops those that have died. Whether one of them was too young for that, if there are any.
+    /// Drops the idle connections that have closed. Returns `None` if there were none, and otherwise whether any closed
+    /// unused within `WARM_PROVEN`.
     fn drop_dead(&self) -> Option<bool> {
         let now = Instant::now();
         let waker = Waker::from(self.alarm.clone());
@@ -543,22 +554,22 @@ impl Target {
     }
 }
 
-/// What stands ready for a target that is in use and as far as this.
+/// Returns the number of idle connections to keep for an active target peer at this RTT.
 fn warm_over(round_trip: Duration) -> usize {
-    ((round_trip.as_nanos() / WARM_FOR.as_nanos()) as usize).clamp(WARM_MIN, WARM_FOR_MAX)
+    ((round_trip.as_nanos() / RTT_PER_WARM.as_nanos()) as usize).clamp(WARM_MIN, WARM_BY_RTT_MAX)
 }
 
-/// Those that keep the processors of both ends at work.
+/// Returns the number of concurrent connection attempts that keeps the CPUs of both ends busy at this RTT.
 fn dials_at_once(round_trip: Duration) -> u32 {
-    let on_their_way = round_trip.as_micros() / DIAL_EVERY.as_micros();
-    DIALS_MIN.saturating_add(u32::try_from(on_their_way).unwrap_or(u32::MAX)).min(MAX_DIALS_PER_TARGET)
+    let in_flight = round_trip.as_micros() / DIAL_EVERY.as_micros();
+    DIALS_MIN.saturating_add(u32::try_from(in_flight).unwrap_or(u32::MAX)).min(MAX_DIALS_PER_TARGET)
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Waits between attempts that fail: doubled each time, spread by half.
+/// Exponential backoff between failed connection attempts, with 50 % jitter.
 struct Backoff {
     wait: Duration,
     until: Option<Instant>,
@@ -575,7 +586,7 @@ impl Backoff {
         self.until = Some(now + self.wait / 2 + Duration::from_millis(spread));
         self.wait = (self.wait * 2).min(BACKOFF_MAX);
     }
-    /// For what says nothing of the target.
+    /// Pauses briefly without increasing the backoff, after a local failure that says nothing about the target peer.
     fn pause(&mut self, now: Instant) {
         self.until = Some(now + BACKOFF_MIN);
     }
@@ -585,20 +596,20 @@ impl Backoff {
     }
 }
 
-/// Fills the pool until told to stop.
+/// Keeps the pool filled until `stop` is cancelled or the engine starts draining.
 async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
     let mut dials = JoinSet::new();
     let mut backoff = Backoff { wait: BACKOFF_MIN, until: None, failed: None, rng };
     let mut down = false;
     let mut retired = pin!(target.lifecycle.reached(Phase::is_retired));
     loop {
-        // After a failure one attempt at a time asks whether the target is back.
+        // After a failure, make one attempt at a time until the target peer is back.
         let waiting = backoff.until.is_some_and(|until| until > Instant::now());
         let room = if backoff.until.is_some() { 1 } else { target.missing() };
         while !waiting && dials.len() < room.min(target.missing()) {
             let target = target.clone();
             dials.spawn(async move {
-                let _turn = target.turn().await;
+                let _slot = target.dial_slot().await;
                 target.dial().await
             });
         }

@@ -15,7 +15,7 @@ pub(crate) struct Tuning {
 }
 
 impl Tuning {
-    /// Without a `repeater`, no segments are duplicated.
+    /// Creates the tuning state. Without a `repeater`, no segments are duplicated.
     pub fn new(repeater: Option<Repeater>) -> Self {
         Self { pacing: Pacing::default(), duplication: Duplication::new(repeater) }
     }

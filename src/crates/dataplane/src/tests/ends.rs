@@ -1,4 +1,4 @@
-//! Bytes, half-closes, resets, ends.
+//! Tests of data transfer, half-closes, resets and connection reuse.
 
 use super::*;
 use crate::{stream::Carrier, tcp::TlsStream};
@@ -9,7 +9,8 @@ pub(super) fn pattern(length: usize, salt: u8) -> Vec<u8> {
     (0..length).map(|i| (i.wrapping_mul(31) >> 3) as u8 ^ (i >> 11) as u8 ^ salt).collect()
 }
 
-/// Sends `up` and `down` at the same time in pieces, both ends half-closing when done; gives what each end read.
+/// Sends `up` and `down` concurrently in pieces, and half-closes each direction when it is done. Returns the bytes that
+/// the server and the client read.
 pub(super) async fn both_ways(
     client: TcpStream,
     server: TcpStream,
@@ -72,20 +73,20 @@ async fn bytes_are_counted_at_both_ends() {
 }
 
 #[tokio::test]
-async fn a_flow_with_a_limit_goes_on_when_its_engines_retire() {
+async fn a_rate_limited_flow_continues_while_its_engines_drain() {
     let mut pair = Pair::unpublished();
     pair.forwarded.limit_mbps = 80;
     pair.publish_a(|_| {});
     pair.publish_b(|_| {});
     let (client, server) = pair.flow().await;
     for peer in [&pair.a, &pair.b] {
-        soon("the engine retires", peer.engine().retire()).await;
+        soon("the engine starts draining", peer.engine().retire()).await;
     }
     let bytes = pattern(3_000_000, 1);
     let [at_server, at_client] = both_ways(client, server, &bytes, &bytes, 10_000).await;
     assert!(at_server == bytes && at_client == bytes);
     for peer in [&pair.a, &pair.b] {
-        soon("nothing is left of it", peer.engine().finished(false)).await;
+        soon("the engine finishes draining", peer.engine().finished(false)).await;
     }
 }
 
@@ -98,7 +99,7 @@ async fn ipv6_flows_are_carried_too() {
 }
 
 #[tokio::test]
-async fn a_server_that_speaks_first_is_heard() {
+async fn a_server_can_send_first() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     server.write_all(b"hello").await.unwrap();
@@ -107,9 +108,9 @@ async fn a_server_that_speaks_first_is_heard() {
     assert_eq!(&five, b"hello");
 }
 
-// A half-close of either side leaves the other direction open for as long as it wants.
+// A half-close by either side leaves the other direction open indefinitely.
 #[tokio::test]
-async fn half_close_is_kept_both_ways() {
+async fn half_close_works_in_both_directions() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     client.write_all(b"request").await.unwrap();
@@ -135,7 +136,7 @@ async fn half_close_is_kept_both_ways() {
 }
 
 #[tokio::test]
-async fn a_reset_of_the_server_resets_the_client() {
+async fn a_reset_by_the_server_resets_the_client() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -145,7 +146,7 @@ async fn a_reset_of_the_server_resets_the_client() {
 }
 
 #[tokio::test]
-async fn a_reset_of_the_client_resets_the_server() {
+async fn a_reset_by_the_client_resets_the_server() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -161,17 +162,17 @@ async fn bytes_sent_before_a_reset_arrive_before_it() {
     exchange(&mut client, &mut server).await;
     server.write_all(b"refused, and here is why").await.unwrap();
     let mut why = [0; 24];
-    // Closing with the client's bytes unread makes the kernel send a reset behind the answer.
+    // Closing with the client's bytes unread makes the kernel send a reset after the response.
     client.write_all(b"unread").await.unwrap();
     assert_eq!(server.peek(&mut [0]).await.unwrap(), 1);
     drop(server);
-    soon("the answer arrives", client.read_exact(&mut why)).await.unwrap();
+    soon("the response arrives", client.read_exact(&mut why)).await.unwrap();
     assert_eq!(&why, b"refused, and here is why");
     assert_reset(&mut client).await;
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_up_behind_its_last_words_stops_a_client_that_still_sends() {
+async fn a_server_that_closes_after_responding_resets_a_client_that_keeps_sending() {
     for transport in [Transport::Tcp, Transport::Kcp] {
         let pair = Pair::over(transport);
         let (mut client, mut server) = pair.flow().await;
@@ -189,7 +190,7 @@ async fn a_server_that_hangs_up_behind_its_last_words_stops_a_client_that_still_
     }
 }
 
-/// Writes until no buffer on the way takes any more. Returns how much was written.
+/// Writes until every buffer along the path is full. Returns the number of bytes written.
 async fn fill(sender: &TcpStream) -> usize {
     let mut written = 0;
     let filled = async {
@@ -197,7 +198,7 @@ async fn fill(sender: &TcpStream) -> usize {
             written += sender.try_write(&[0; 65_536]).unwrap_or(0);
         }
     };
-    soon("the way is full", filled).await;
+    soon("the buffers are full", filled).await;
     written
 }
 
@@ -220,7 +221,7 @@ async fn a_reset_behind_full_buffers_arrives_after_every_acknowledged_byte() {
 }
 
 #[tokio::test]
-async fn a_gateway_whose_memory_budget_is_spent_refuses_new_flows_and_keeps_the_open_ones() {
+async fn an_exhausted_memory_budget_refuses_new_flows_and_keeps_open_ones() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     for peer in [&pair.a, &pair.b] {
@@ -236,33 +237,33 @@ async fn a_gateway_whose_memory_budget_is_spent_refuses_new_flows_and_keeps_the_
 }
 
 #[tokio::test]
-async fn a_ready_connection_serves_a_flow_without_a_handshake() {
+async fn a_pooled_connection_serves_a_flow_without_a_handshake() {
     let pair = Pair::new();
     let _taken = pair.flow().await;
-    // The place that it left is filled again.
+    // Wait for the pool to replace the connection.
     pair.warmed().await;
-    soon("nobody is admitted any more", pair.b.engine().retire()).await;
+    soon("the target peer stops accepting connections", pair.b.engine().retire()).await;
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
 }
 
 #[tokio::test]
-async fn flows_follow_each_other_on_the_connections_that_are_there() {
+async fn consecutive_flows_reuse_existing_connections() {
     let pair = Pair::new();
     pair.warmed().await;
-    soon("nobody is admitted any more", pair.b.engine().retire()).await;
+    soon("the target peer stops accepting connections", pair.b.engine().retire()).await;
     for n in 0..50 {
         let (client, server) = pair.flow().await;
         let (up, down) = (pattern(n * 997, 1), pattern(n * 4_999, 2));
         assert!(both_ways(client, server, &up, &down, 3_000).await == [up, down], "flow {n}");
-        // With its connection.
+        // Wait for the flow's connection to return to the pool.
         pair.warmed().await;
     }
 }
 
-/// A port that is closed, or a client that does not wait, costs no window.
+/// A closed port or a client that disconnects early must not waste a connection's grown window.
 #[tokio::test]
-async fn a_flow_that_comes_to_nothing_leaves_its_connection_to_the_next() {
+async fn a_failed_flow_returns_its_connection_to_the_pool() {
     let pair = Pair::new();
     let (client, server) = pair.flow().await;
     let bytes = pattern(3_000_000, 1);
@@ -284,10 +285,10 @@ async fn a_flow_that_comes_to_nothing_leaves_its_connection_to_the_next() {
     await_proven(&pair, bytes.len()).await;
 }
 
-/// Until a connection that has carried so much stands ready.
+/// Waits until the pool has a connection that has carried a stream of at least `bytes`.
 async fn await_proven(pair: &Pair, bytes: usize) {
     let target = pair.pool();
-    eventually("a connection that has carried much is ready", || {
+    eventually("the used connection is back in the pool", || {
         let Some(ready) = target.take() else { return false };
         let has_carried = ready.most_carried() >= bytes as u64;
         target.give_back(ready);
@@ -296,9 +297,9 @@ async fn await_proven(pair: &Pair, bytes: usize) {
     .await;
 }
 
-/// Each segment of a short exchange costs both ends about as much as all that they compute for it.
+/// In a short exchange, each segment costs both ends about as much CPU time as all other processing.
 #[tokio::test]
-async fn who_ends_a_stream_says_its_last_word_along_with_the_end() {
+async fn the_final_frame_shares_a_segment_with_the_end_of_the_stream() {
     let pair = Pair::new();
     let mut received = vec![];
     for _ in 0..2 {
@@ -314,12 +315,12 @@ async fn who_ends_a_stream_says_its_last_word_along_with_the_end() {
         received.push(sockets::DataSegments::of(&**ready.tcp()).unwrap().received);
         target.give_back(ready);
     }
-    assert!(received[1] - received[0] <= 3, "reply, answer and end: {received:?}");
+    assert!(received[1] - received[0] <= 3, "expected only the reply, the response and the end: {received:?}");
 }
 
-/// Whoever stops a download leaves the window that the connection has grown to the next one.
+/// After an aborted download, the next flow benefits from the connection's grown window.
 #[tokio::test]
-async fn a_flow_that_is_cut_leaves_its_connection_to_the_next() {
+async fn an_aborted_flow_returns_its_connection_to_the_pool() {
     const BYTES: usize = 3_000_000;
     async fn read_some(mut stream: TcpStream) -> TcpStream {
         stream.read_exact(&mut vec![0; BYTES]).await.unwrap();
@@ -329,7 +330,7 @@ async fn a_flow_that_is_cut_leaves_its_connection_to_the_next() {
         while stream.write_all(&[7; 50_000]).await.is_ok() {}
     }
     let pair = Pair::new();
-    // The sender hears of the end of the other direction before that of the reset, or of the reset alone.
+    // The sender sees either a half-close followed by a reset, or only the reset.
     for (download, ends_first) in [(true, false), (true, true), (false, false), (false, true)] {
         let (client, server) = pair.flow().await;
         let (sender, reader) = if download { (server, client) } else { (client, server) };
@@ -344,14 +345,17 @@ async fn a_flow_that_is_cut_leaves_its_connection_to_the_next() {
         await_proven(&pair, BYTES).await;
         let (up, down) = (pattern(100_000, 1), pattern(200_000, 2));
         let (client, server) = pair.flow().await;
-        assert!(both_ways(client, server, &up, &down, 3_000).await == [up, down], "nothing of the last one is left");
-        pair.pool().distrust_ready();
+        assert!(
+            both_ways(client, server, &up, &down, 3_000).await == [up, down],
+            "no data of the previous flow may remain"
+        );
+        pair.pool().discard_idle();
     }
 }
 
-/// The server has ended its direction and reads nothing for a while, when the client has sent all and goes.
+/// The server half-closes and does not read for a while. Meanwhile the client sends all of its data and disconnects.
 #[tokio::test]
-async fn what_a_server_has_not_read_yet_is_not_lost_and_delays_no_other_flow() {
+async fn data_that_a_server_has_not_read_is_kept_and_delays_no_other_flow() {
     let pair = Pair::new();
     for resets in [false, true] {
         pair.warmed().await;
@@ -359,7 +363,7 @@ async fn what_a_server_has_not_read_yet_is_not_lost_and_delays_no_other_flow() {
         server.shutdown().await.unwrap();
         assert_eq!(read_all(&mut client).await.unwrap(), b"");
         let sent = pattern(700_000, 1);
-        soon("all is taken", client.write_all(&sent)).await.unwrap();
+        soon("all data is written", client.write_all(&sent)).await.unwrap();
         eventually("all is acknowledged", || sockets::unacknowledged_bytes(&client).unwrap() == 0).await;
         sockets::set_reset_on_drop(&client, resets).unwrap();
         drop(client);
@@ -372,9 +376,9 @@ async fn what_a_server_has_not_read_yet_is_not_lost_and_delays_no_other_flow() {
     }
 }
 
-/// A server that has answered and does not wait for the rest of the request, behind a busy link.
+/// Models a server behind a busy link that responds without waiting for the rest of the request.
 #[tokio::test]
-async fn an_answer_that_ended_in_order_is_whole_though_the_server_resets_behind_it() {
+async fn a_complete_response_is_delivered_even_if_the_server_then_resets() {
     let mut pair = Pair::unpublished();
     pair.forwarded.limit_mbps = 8;
     pair.publish_a(|_| {});
@@ -386,8 +390,10 @@ async fn an_answer_that_ended_in_order_is_whole_though_the_server_resets_behind_
     server.write_all(&answer).await.unwrap();
     server.shutdown().await.unwrap();
     let resets = async {
-        eventually("the exit has the answer and its end", || sockets::unacknowledged_bytes(&server).unwrap() == 0)
-            .await;
+        eventually("the target peer has the response and its FIN", || {
+            sockets::unacknowledged_bytes(&server).unwrap() == 0
+        })
+        .await;
         sockets::set_reset_on_drop(&server, true).unwrap();
         drop(server);
     };
@@ -396,14 +402,14 @@ async fn an_answer_that_ended_in_order_is_whole_though_the_server_resets_behind_
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_a_silent_server_leaves_nothing_behind() {
+async fn a_client_that_abandons_an_unresponsive_server_leaks_no_flow() {
     let mut pair = Pair::unpublished();
     let short = Duration::from_millis(50);
-    pair.a.start_timed(0, Timing { after_client: short, cut_reply: short, ..patient() });
+    pair.a.start_timed(0, Timing { after_client: short, cut_reply: short, ..no_timeouts() });
     pair.publish_a(|_| {});
     pair.publish_b(|_| {});
     pair.warmed().await;
-    // Its queue of connections is full.
+    // The server does not respond because its accept queue is full.
     let silent = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     silent.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
     silent.listen(0).unwrap();
@@ -415,15 +421,16 @@ async fn a_client_that_leaves_a_silent_server_leaves_nothing_behind() {
     let client = pair.connect(SocketAddr::new("198.18.0.9".parse().unwrap(), at.port())).await;
     sockets::set_reset_on_drop(&client, true).unwrap();
     drop(client);
-    soon("the engine retires", pair.a.engine().retire()).await;
+    soon("the engine starts draining", pair.a.engine().retire()).await;
     soon("all flows have ended", pair.a.engine().finished(false)).await;
 }
 
 #[tokio::test]
-async fn a_ready_connection_that_died_unseen_costs_the_flow_nothing() {
+async fn a_flow_survives_a_pooled_connection_that_failed_silently() {
     let mut pair = Pair::unpublished();
     pair.b.start(lasting_port());
-    // A stand-in for the exit that closes each connection at the first byte of a header, then the exit itself.
+    // First a fake target peer resets a connection at the first byte of a header, and then the real target peer takes
+    // over.
     let exit = pair.b.engine.take().unwrap();
     let port = exit.stream_port();
     pair.publish_b(|_| {});
@@ -465,7 +472,7 @@ async fn a_ready_connection_that_died_unseen_costs_the_flow_nothing() {
 }
 
 #[tokio::test]
-async fn to_an_exit_that_knows_no_frames_a_stream_is_plain_tls() {
+async fn a_stream_to_a_peer_without_frame_support_is_plain_tls() {
     let pair = Pair::new();
     let acceptor = tokio_rustls::TlsAcceptor::from(pair.server_tls());
     let mut config = pair.client_tls();
@@ -491,7 +498,7 @@ async fn to_an_exit_that_knows_no_frames_a_stream_is_plain_tls() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_before_the_exit_answers_is_no_refusal() {
+async fn a_client_that_disconnects_before_the_reply_is_not_counted_as_refused() {
     let pair = Pair::new();
     pair.warmed().await;
     let room = || pair.a.engine().source.copier.permits.available_permits();

@@ -1,4 +1,4 @@
-//! Who uses what, and who was refused.
+//! Tests of the flow table, which lists open, ended and refused flows.
 
 use super::*;
 use crate::stats::FlowTable;
@@ -13,7 +13,7 @@ fn listed(peer: &Peer, filter: FlowFilter) -> Flows {
     RunningEngines::questions(peer.engine()).unwrap().flows(&filter)
 }
 
-/// The newest flow of each engine, once it is in this state.
+/// Waits until the newest flow of each engine is in this state, and returns both flows.
 async fn newest(pair: &Pair, state: FlowState) -> [Flow; 2] {
     let of = |peer| listed(peer, ALL).flows.into_iter().next().filter(|flow| flow.state == state);
     let mut found = vec![];
@@ -26,7 +26,7 @@ async fn newest(pair: &Pair, state: FlowState) -> [Flow; 2] {
 }
 
 #[tokio::test]
-async fn both_ends_tell_who_uses_a_service_and_how_it_ended() {
+async fn both_peers_list_a_flow_and_its_end_reason() {
     for transport in [Transport::Tcp, Transport::Kcp] {
         let pair = Pair::over(transport);
         let server = Server::new().await;
@@ -34,7 +34,7 @@ async fn both_ends_tell_who_uses_a_service_and_how_it_ended() {
         let mut served = server.accept().await;
         exchange(&mut client, &mut served).await;
         client.write_all(b"more").await.unwrap();
-        soon("it arrives", served.read_exact(&mut [0; 4])).await.unwrap();
+        soon("the data arrives", served.read_exact(&mut [0; 4])).await.unwrap();
         let open = newest(&pair, FlowState::Open).await;
         for flow in &open {
             assert_eq!((flow.ends.service, flow.ends.target), (pair.service, pair.b.id));
@@ -60,7 +60,7 @@ async fn both_ends_tell_who_uses_a_service_and_how_it_ended() {
 }
 
 #[tokio::test]
-async fn who_was_refused_is_told_with_the_reason() {
+async fn a_refused_flow_is_listed_with_its_reason() {
     let pair = Pair::new();
     let closed = Server::new().await.dest();
     let mut client = pair.connect(closed).await;
@@ -73,7 +73,7 @@ async fn who_was_refused_is_told_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_service_that_goes_ends_its_flows_and_says_so() {
+async fn removing_a_service_ends_its_flows_and_records_the_reason() {
     let pair = Pair::new();
     let (mut client, _server) = pair.flow().await;
     newest(&pair, FlowState::Open).await;
@@ -84,7 +84,7 @@ async fn a_service_that_goes_ends_its_flows_and_says_so() {
 }
 
 #[tokio::test]
-async fn what_is_over_is_kept_within_bounds_and_asked_for_by_service_and_state() {
+async fn past_flows_are_bounded_and_can_be_filtered_by_service_and_state() {
     let table = Arc::new(FlowTable::default());
     let service = |n| ServiceId::mint(UnixTime::from_ms(n), &mut Rng::from_seed([3; 32]));
     let addr: SocketAddr = "192.0.2.1:80".parse().unwrap();
@@ -116,10 +116,10 @@ async fn what_is_over_is_kept_within_bounds_and_asked_for_by_service_and_state()
     assert_eq!((busiest[0].carried.bps_to_target, busiest[0].carried.bps_to_source), (0, 8000), "in its first second");
     drop((last, first));
     let newest = read(FlowFilter { limit: 1, ..ALL }).flows.remove(0);
-    assert_eq!((newest.number, newest.state), (1, FlowState::Ended), "what ended last counts as new");
+    assert_eq!((newest.number, newest.state), (1, FlowState::Ended), "the most recently ended flow comes first");
 }
 
-// Of both engines, for a client that has sent a lot at once and says nothing more.
+// Measures the memory of both engines for a client that sends a burst and then goes idle.
 #[tokio::test]
 async fn an_idle_flow_holds_little_memory() {
     const FLOWS: i64 = 50;
@@ -132,7 +132,7 @@ async fn an_idle_flow_holds_little_memory() {
             let mut client = pair.connect(server.dest()).await;
             client.write_all(&[7; SENT]).await.unwrap();
             let mut served = server.accept().await;
-            soon("all arrives", served.read_exact(&mut vec![0; SENT])).await.unwrap();
+            soon("all data arrives", served.read_exact(&mut vec![0; SENT])).await.unwrap();
             exchange(&mut client, &mut served).await;
             open.push((client, served));
         };
@@ -142,7 +142,7 @@ async fn an_idle_flow_holds_little_memory() {
             one_more().await;
         }
         let each = (held_bytes() - before) / FLOWS;
-        println!("{transport}: {each} bytes a flow");
-        assert!(each < 64 << 10, "{transport}: {each} bytes a flow");
+        println!("{transport}: {each} bytes per flow");
+        assert!(each < 64 << 10, "{transport}: {each} bytes per flow");
     }
 }

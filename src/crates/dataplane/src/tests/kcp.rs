@@ -1,4 +1,4 @@
-//! The kcp transport between two real engines: what a flow may expect does not depend on what carries it.
+//! Tests the kcp transport between two real engines. A flow must behave the same over either transport.
 
 use super::{
     ends::{both_ways, pattern},
@@ -8,7 +8,7 @@ use arctic_core::wire::stream::StreamRefusal;
 use arctic_linux::names::SILENT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flows_arrive_exactly_and_are_counted_at_both_ends() {
+async fn flows_arrive_intact_and_are_counted_at_both_ends() {
     let pair = Pair::over(Transport::Kcp);
     let sizes =
         [(0, 0), (1, 100), (5_000, 3_000_000), (4_000_000, 1), (700_000, 700_000), (0, 50_000), (3, 0), (99_999, 1)];
@@ -33,11 +33,11 @@ async fn flows_arrive_exactly_and_are_counted_at_both_ends() {
             (up, down, sizes.len() as u64)
         );
     }
-    assert!(pair.a.engine().source.pools.existing(pair.b.id).is_none(), "there is no other way");
+    assert!(pair.a.engine().source.pools.existing(pair.b.id).is_none(), "a kcp service must not have a TCP pool");
 }
 
 #[tokio::test]
-async fn a_silent_name_server_holds_up_no_peer_whose_address_is_known() {
+async fn an_unresponsive_name_server_does_not_delay_a_peer_with_a_known_address() {
     let mut pair = Pair::unpublished();
     pair.publish_b(|_| {});
     let by_name = Endpoint::new(SILENT, 8080).unwrap();
@@ -56,7 +56,7 @@ async fn a_silent_name_server_holds_up_no_peer_whose_address_is_known() {
 }
 
 #[tokio::test]
-async fn half_close_is_kept_both_ways() {
+async fn half_close_works_in_both_directions() {
     let pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     client.write_all(b"request").await.unwrap();
@@ -76,7 +76,7 @@ async fn half_close_is_kept_both_ways() {
 }
 
 #[tokio::test]
-async fn a_reset_stays_a_reset_either_way_and_bytes_before_it_arrive() {
+async fn resets_propagate_in_both_directions_after_the_preceding_data() {
     let pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -91,20 +91,20 @@ async fn a_reset_stays_a_reset_either_way_and_bytes_before_it_arrive() {
     assert_eq!(server.peek(&mut [0]).await.unwrap(), 1);
     drop(server);
     let mut why = [0; 24];
-    soon("the answer arrives", client.read_exact(&mut why)).await.unwrap();
+    soon("the response arrives", client.read_exact(&mut why)).await.unwrap();
     assert_eq!(&why, b"refused, and here is why");
     assert_reset(&mut client).await;
 }
 
 #[tokio::test]
-async fn the_exit_refuses_as_it_does_over_tcp() {
+async fn the_target_peer_refuses_the_same_streams_as_over_tcp() {
     let pair = Pair::over(Transport::Kcp);
     for (dest, refusal) in [
         ("127.0.0.1:80", StreamRefusal::ForbiddenDestination),
         ("203.0.113.1:80", StreamRefusal::OutsideRoutes),
         ("198.18.0.1:1", StreamRefusal::ConnectionRefused),
     ] {
-        // With the usual routes the source would refuse the first two itself.
+        // With the usual routes, the source peer would refuse the first two destinations itself.
         let usual = pair.snapshot(|_| {});
         let forwarding = Forwarding::new(2, usual.peers.clone(), usual.services.clone(), &[everything(&pair)]);
         pair.a.snapshot.send_replace(Arc::new(forwarding));
@@ -133,7 +133,7 @@ fn everything(pair: &Pair) -> Service {
 }
 
 #[tokio::test]
-async fn revocation_on_either_side_closes_running_flows_at_once() {
+async fn revocation_on_either_side_closes_running_flows_immediately() {
     for at_source in [true, false] {
         let pair = Pair::over(Transport::Kcp);
         let (mut client, mut server) = pair.flow().await;
@@ -149,7 +149,7 @@ async fn revocation_on_either_side_closes_running_flows_at_once() {
 }
 
 #[tokio::test]
-async fn flows_of_a_removed_service_are_cut_and_others_are_not() {
+async fn removing_a_service_resets_its_flows_but_other_changes_do_not() {
     let pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -162,7 +162,7 @@ async fn flows_of_a_removed_service_are_cut_and_others_are_not() {
 }
 
 #[tokio::test]
-async fn a_change_to_tcp_leaves_flows_alone_that_are_open_or_being_opened() {
+async fn switching_to_tcp_does_not_affect_open_or_opening_flows() {
     let pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -178,7 +178,7 @@ async fn a_change_to_tcp_leaves_flows_alone_that_are_open_or_being_opened() {
 }
 
 #[tokio::test]
-async fn an_exit_that_stops_resets_its_flows_and_one_that_comes_back_is_found() {
+async fn stopping_the_target_peer_resets_flows_and_the_source_reconnects_later() {
     let mut pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -187,13 +187,13 @@ async fn an_exit_that_stops_resets_its_flows_and_one_that_comes_back_is_found() 
     soon("the engine ends", exit.shutdown()).await;
     assert_reset(&mut client).await;
     assert_reset(&mut server).await;
-    pair.b.start_at(DataPorts { tproxy: 0, kcp: port, ..DataPorts::default() }, patient());
+    pair.b.start_at(DataPorts { tproxy: 0, kcp: port, ..DataPorts::default() }, no_timeouts());
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
 }
 
 #[tokio::test]
-async fn a_reader_that_pauses_stops_its_writer_and_nobody_else() {
+async fn a_stalled_reader_blocks_only_its_own_writer() {
     let pair = Pair::over(Transport::Kcp);
     let (client, mut server) = pair.flow().await;
     let stuffed = async {
@@ -203,27 +203,27 @@ async fn a_reader_that_pauses_stops_its_writer_and_nobody_else() {
         }
         sent
     };
-    let sent = soon("the way is full", stuffed).await;
+    let sent = soon("the buffers are full", stuffed).await;
     let (mut other, mut other_server) = pair.flow().await;
     exchange(&mut other, &mut other_server).await;
     let mut got = vec![0; sent];
-    soon("all arrives once it is read", server.read_exact(&mut got)).await.unwrap();
+    soon("all data arrives once the server reads", server.read_exact(&mut got)).await.unwrap();
     assert!(got.iter().all(|byte| *byte == 7));
 }
 
-/// The engine of a peer retires and another one takes its place, as with two processes.
+/// Simulates a reload: starts draining a peer's engine and starts a new one. Returns the old engine.
 async fn succeed(peer: &mut Peer) -> Engine {
     let old = peer.engine.take().unwrap();
-    soon("it retires", old.retire()).await;
+    soon("the old engine starts draining", old.retire()).await;
     let (here, there) = tokio::io::duplex(1 << 20);
     RunningEngines::questions(&old).unwrap().take_next(Box::new(there));
-    let retired = soon("it says what it serves", greet(vec![Box::new(here)], NEVER)).await;
-    peer.start_after(retired, DataPorts { tproxy: 0, kcp: old.kcp_port(), ..DataPorts::default() }, patient());
+    let retired = soon("the old engine lists its sessions", greet(vec![Box::new(here)], NEVER)).await;
+    peer.start_after(retired, DataPorts { tproxy: 0, kcp: old.kcp_port(), ..DataPorts::default() }, no_timeouts());
     old
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flows_go_on_while_another_engine_takes_over() {
+async fn flows_continue_across_a_reload() {
     for is_source in [true, false] {
         let mut pair = Pair::over(Transport::Kcp);
         let (mut client, mut server) = pair.flow().await;
@@ -237,7 +237,7 @@ async fn flows_go_on_while_another_engine_takes_over() {
             let peer = if is_source { &pair.a } else { &pair.b };
             peer.engine().counters().services().get(&pair.service).is_some_and(|counts| counts.active > 0)
         };
-        let (mut later, mut its_server) = soon("the next engine carries", async {
+        let (mut later, mut its_server) = soon("the new engine carries a flow", async {
             loop {
                 let (mut later, mut its_server) = pair.flow().await;
                 exchange(&mut later, &mut its_server).await;
@@ -248,7 +248,7 @@ async fn flows_go_on_while_another_engine_takes_over() {
         })
         .await;
         exchange(&mut client, &mut server).await;
-        assert!(!finished.is_finished(), "its flow is open");
+        assert!(!finished.is_finished(), "the old engine still has an open flow");
         client.shutdown().await.unwrap();
         assert_eq!(read_all(&mut server).await.unwrap(), b"");
         drop((client, server));
@@ -258,7 +258,7 @@ async fn flows_go_on_while_another_engine_takes_over() {
 }
 
 #[tokio::test]
-async fn flows_of_an_engine_that_has_retired_end_with_trust_or_where_nobody_reaches_it() {
+async fn draining_flows_end_on_revocation_or_if_no_new_engine_connects() {
     let mut pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -267,15 +267,15 @@ async fn flows_of_an_engine_that_has_retired_end_with_trust_or_where_nobody_reac
     let a = pair.a.id;
     pair.publish_b(|f| drop(f.peers.remove(&a)));
     assert_reset(&mut server).await;
-    soon("it ends", old.finished(true)).await;
+    soon("the old engine finishes", old.finished(true)).await;
 
     let mut pair = Pair::over(Transport::Kcp);
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
     let old = pair.a.engine.take().unwrap();
-    soon("it retires", old.retire()).await;
+    soon("the old engine starts draining", old.retire()).await;
     exchange(&mut client, &mut server).await;
-    soon("it ends", old.finished(false)).await;
+    soon("the old engine finishes", old.finished(false)).await;
     assert_reset(&mut client).await;
     assert_reset(&mut server).await;
 }

@@ -1,5 +1,5 @@
-//! Two engines on loopback: `a` is the source, `b` the exit. Captured connections are handed in; 198.18.0.0/16 and
-//! 2001:2::/48 stand for the servers' network.
+//! Two engines on loopback: `a` is the source peer and `b` is the target peer. Tests pass captured connections in
+//! directly, and 198.18.0.0/16 and 2001:2::/48 represent the servers' network.
 
 mod ends;
 mod flows;
@@ -39,15 +39,15 @@ use tokio::{
     sync::watch,
 };
 
-/// A bound on what only a bug lets run for ever.
+/// The timeout for waits that only a bug could make endless.
 pub(super) const TEST_LIMIT: Duration = Duration::from_secs(30);
 
 /// A timeout that no test reaches.
 pub(super) const NEVER: Duration = Duration::from_secs(3600);
 
-/// Timeouts that never expire. A slow machine then cannot make one fail a test, and a reaction that a test sees must have
-/// come from an event. A test of a timeout shortens just that one.
-pub(super) fn patient() -> Timing {
+/// Returns timeouts that never expire. A slow machine then cannot fail a test, and any reaction that a test sees must
+/// have come from an event. A test of a timeout shortens only that timeout.
+pub(super) fn no_timeouts() -> Timing {
     Timing {
         handshake: NEVER,
         header: NEVER,
@@ -72,7 +72,7 @@ pub(super) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_LIMIT, work).await.unwrap_or_else(|_| panic!("did not happen: {what}"))
 }
 
-/// Looks until it is so: for counts that nothing announces.
+/// Polls until a condition holds. This is for counters, which have no change notification.
 pub(super) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     soon(what, async {
         while !holds() {
@@ -82,8 +82,8 @@ pub(super) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     .await;
 }
 
-/// A port that nobody else takes while it is free for a moment: the kernel gives out higher ones, and other runs of the
-/// tests begin to look elsewhere.
+/// Returns a port that stays available while a test briefly closes it. The kernel assigns only higher ports, and other
+/// test processes search other ranges.
 pub(super) fn lasting_port() -> u16 {
     static LOOKED_AT: AtomicU16 = AtomicU16::new(0);
     let first = 10_000 + (std::process::id() % 200) as u16 * 100;
@@ -114,7 +114,7 @@ impl Peer {
         tls::Identity::new(&self.key, self.snapshot.subscribe()).unwrap()
     }
     pub fn start(&mut self, port: u16) {
-        self.start_timed(port, patient());
+        self.start_timed(port, no_timeouts());
     }
     pub fn start_timed(&mut self, port: u16, timing: Timing) {
         self.start_at(DataPorts { tproxy: port, kcp: 0, ..DataPorts::default() }, timing);
@@ -156,7 +156,7 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// Both engines run and know each other; nothing is published yet.
+    /// Starts both engines without publishing any snapshot.
     pub fn unpublished() -> Self {
         let (mut a, mut b) = (Peer::new(1), Peer::new(2));
         a.start(0);
@@ -177,7 +177,7 @@ impl Pair {
         Self { a, b, service, forwarded }
     }
 
-    /// Of the source, for its exit.
+    /// Returns the source peer's TLS configuration for connecting to the target peer.
     pub fn client_tls(&self) -> rustls::ClientConfig {
         self.a.identity().client(self.b.key.public()).unwrap()
     }
@@ -186,7 +186,7 @@ impl Pair {
         self.b.engine().exit.tls.clone()
     }
 
-    /// With the service published on both.
+    /// Starts both engines and publishes a `tcp` service to both.
     pub fn new() -> Self {
         let pair = Self::unpublished();
         pair.publish_a(|_| {});
@@ -194,7 +194,7 @@ impl Pair {
         pair
     }
 
-    /// The same over another transport.
+    /// Starts both engines and publishes a service with the given transport to both.
     pub fn over(transport: Transport) -> Self {
         let mut pair = Self::unpublished();
         pair.forwarded.transport = transport;
@@ -203,7 +203,7 @@ impl Pair {
         pair
     }
 
-    /// The usual snapshot, changed by `change`.
+    /// Returns the default snapshot, modified by `change`.
     pub fn snapshot(&self, change: impl FnOnce(&mut Forwarding)) -> Arc<Forwarding> {
         let routes = self.forwarded.routes.iter().zip(1..).map(|((source_cidr, dest_cidr), id)| Route {
             id,
@@ -243,7 +243,7 @@ impl Pair {
         self.b.snapshot.send_replace(self.snapshot(change));
     }
 
-    /// A client's connection that engine `a` takes as captured on its way to `dest`.
+    /// Returns a client connection that engine `a` treats as captured on its way to `dest`.
     pub async fn connect(&self, dest: SocketAddr) -> TcpStream {
         let entry = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(entry.local_addr().unwrap()).await.unwrap();
@@ -252,14 +252,14 @@ impl Pair {
         client
     }
 
-    /// A flow to a server of its own: the client's end and the server's.
+    /// Opens a flow to a new server, and returns the client's and the server's socket.
     pub async fn flow(&self) -> (TcpStream, TcpStream) {
         let server = Server::new().await;
         let client = self.connect(server.dest()).await;
         (client, server.accept().await)
     }
 
-    /// The connections that `a` keeps ready for `b`.
+    /// Returns the connection pool that `a` keeps for `b`.
     pub fn pool(&self) -> Arc<Target> {
         self.a.engine().source.pools.existing(self.b.id).unwrap()
     }
@@ -296,7 +296,7 @@ impl Server {
         SocketAddr::new(host.parse::<IpAddr>().unwrap(), addr.port())
     }
     pub async fn accept(&self) -> TcpStream {
-        soon("the exit dials the server", self.0.accept()).await.unwrap().0
+        soon("the target peer connects to the server", self.0.accept()).await.unwrap().0
     }
 }
 
@@ -305,11 +305,12 @@ pub(super) async fn read_all(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     soon("the stream ends", stream.read_to_end(&mut all)).await.map(|_| all)
 }
 
-/// Says that the rest of a test cannot run on this host; fails with `NETNS_REQUIRE=1`, as tests in namespaces do.
+/// Reports that the rest of a test cannot run on this host. With `NETNS_REQUIRE=1` it fails instead, as the namespace
+/// tests do.
 pub(super) fn skip(missing: &str) {
     let line = format!("SKIP {}: this host lacks {missing}\n", std::thread::current().name().unwrap_or("test"));
     assert!(std::env::var_os("NETNS_REQUIRE").is_none_or(|value| value != "1"), "NETNS_REQUIRE=1: {line}");
-    // The test harness would swallow what `eprintln!` says.
+    // The test harness would capture the output of `eprintln!`.
     io::Write::write_all(&mut io::stderr(), line.as_bytes()).unwrap();
 }
 
@@ -318,7 +319,7 @@ pub(super) async fn assert_reset(stream: &mut TcpStream) {
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
-/// Shows that the flow carries bytes both ways.
+/// Checks that a flow carries bytes in both directions.
 pub(super) async fn exchange(client: &mut TcpStream, server: &mut TcpStream) {
     let mut four = [0; 4];
     client.write_all(b"ping").await.unwrap();

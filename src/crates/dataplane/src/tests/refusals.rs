@@ -1,4 +1,4 @@
-//! Flows that are not carried: the client is reset, the reason counted.
+//! Tests of refused flows. The client must be reset and the reason must be counted.
 
 use super::*;
 use crate::{
@@ -16,7 +16,7 @@ async fn assert_refused(pair: &Pair, dest: &str, refusal: Refusal) {
 }
 
 #[tokio::test]
-async fn a_destination_outside_the_routes_is_refused_by_the_exit() {
+async fn the_target_peer_refuses_a_destination_outside_the_routes() {
     let mut pair = Pair::new();
     pair.forwarded.routes = vec![(None, Some(net("198.18.7.0/24")))];
     pair.publish_b(|_| {});
@@ -26,12 +26,12 @@ async fn a_destination_outside_the_routes_is_refused_by_the_exit() {
 }
 
 #[tokio::test]
-async fn a_flow_that_no_route_covers_is_reset() {
+async fn a_flow_that_matches_no_route_is_reset() {
     assert_refused(&Pair::new(), "203.0.113.1:80", Refusal::NoRoute).await;
 }
 
 #[tokio::test]
-async fn a_peer_that_is_not_the_source_is_refused_by_the_exit() {
+async fn the_target_peer_refuses_a_peer_that_is_not_the_services_source() {
     let pair = Pair::new();
     let other = PeerId::mint(UnixTime::from_ms(7), &mut Rng::from_seed([7; 32]));
     pair.publish_b(|f| f.services.get_mut(&pair.service).unwrap().source = other);
@@ -39,7 +39,7 @@ async fn a_peer_that_is_not_the_source_is_refused_by_the_exit() {
 }
 
 #[tokio::test]
-async fn a_service_that_the_exit_does_not_know_is_refused() {
+async fn the_target_peer_refuses_an_unknown_service() {
     let pair = Pair::new();
     pair.publish_b(|f| f.services.clear());
     let unknown = Refusal::Exit(StreamRefusal::UnknownService);
@@ -49,7 +49,7 @@ async fn a_service_that_the_exit_does_not_know_is_refused() {
 }
 
 #[tokio::test]
-async fn loopback_and_ports_of_the_agent_are_never_dialled() {
+async fn never_connects_to_loopback_or_to_the_agents_own_ports() {
     let mut pair = Pair::unpublished();
     let local = sockets::local_addresses().unwrap();
     let own = local.into_iter().find(|ip| ip.is_ipv4() && !ip.is_loopback());
@@ -80,7 +80,7 @@ async fn a_closed_port_at_the_destination_resets_the_client() {
 #[tokio::test]
 async fn a_dead_target_resets_the_client_and_is_used_again_when_it_comes_back() {
     let (mut pair, port) = (Pair::unpublished(), lasting_port());
-    pair.a.start_timed(0, Timing { replacement: Duration::from_millis(50), ..patient() });
+    pair.a.start_timed(0, Timing { replacement: Duration::from_millis(50), ..no_timeouts() });
     pair.b.start(port);
     pair.publish_a(|_| {});
     pair.publish_b(|_| {});
@@ -93,7 +93,7 @@ async fn a_dead_target_resets_the_client_and_is_used_again_when_it_comes_back() 
 }
 
 #[tokio::test]
-async fn a_flow_that_begins_while_another_agent_takes_the_place_of_the_target_is_carried() {
+async fn a_flow_that_starts_while_the_target_peer_restarts_succeeds() {
     let (mut pair, port) = (Pair::unpublished(), lasting_port());
     pair.b.start(port);
     pair.publish_a(|_| {});
@@ -107,16 +107,16 @@ async fn is_carried_by_the_next_agent(mut pair: Pair, port: u16) {
     pair.b.engine.take().unwrap().shutdown().await;
     let server = Server::new().await;
     let mut client = pair.connect(server.dest()).await;
-    // For so long nobody listens.
+    // Nothing listens on the port during this time.
     tokio::time::sleep(Duration::from_millis(100)).await;
     pair.b.start(port);
-    let mut server = soon("it is carried", server.accept()).await;
+    let mut server = soon("the flow reaches the server", server.accept()).await;
     exchange(&mut client, &mut server).await;
 }
 
-/// As above, for a target with an address where something else listens.
+/// The restarting target peer also has an address at which another program listens.
 #[tokio::test]
-async fn it_is_carried_though_another_address_of_the_target_fails_otherwise() {
+async fn a_flow_waits_for_a_restart_even_if_another_address_fails_differently() {
     let (mut pair, port) = (Pair::unpublished(), lasting_port());
     pair.b.start(port);
     let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -128,10 +128,10 @@ async fn it_is_carried_though_another_address_of_the_target_fails_otherwise() {
 }
 
 #[tokio::test]
-async fn a_service_over_kcp_is_not_carried_over_tcp() {
+async fn a_kcp_service_never_falls_back_to_tcp() {
     let mut pair = Pair::unpublished();
     pair.forwarded.transport = Transport::Kcp;
-    pair.a.start_timed(0, Timing { peer_connect: Duration::from_millis(300), ..patient() });
+    pair.a.start_timed(0, Timing { peer_connect: Duration::from_millis(300), ..no_timeouts() });
     let b = pair.b.id;
     pair.publish_a(|f| f.peers.get_mut(&b).unwrap().data_ports.kcp = 1);
     pair.publish_b(|_| {});
@@ -144,13 +144,13 @@ async fn a_service_over_kcp_is_not_carried_over_tcp() {
 }
 
 #[tokio::test]
-async fn a_transparent_service_is_not_carried_with_the_address_of_the_exit() {
+async fn a_transparent_service_never_falls_back_to_the_target_peers_address() {
     let mut pair = Pair::unpublished();
     pair.forwarded.transparent = true;
     pair.publish_b(|_| {});
     pair.forwarded.transparent = false;
     pair.publish_a(|_| {});
-    // The client's address is of loopback here: it is asked for, and no exit dials with it.
+    // The service requires the client's address, which here is a loopback address that a target peer refuses to use.
     assert_refused(&pair, "198.18.0.9:80", Refusal::Exit(StreamRefusal::ForbiddenSource)).await;
     pair.publish_b(|_| {});
     pair.forwarded.transparent = true;
@@ -159,7 +159,7 @@ async fn a_transparent_service_is_not_carried_with_the_address_of_the_exit() {
 }
 
 #[tokio::test]
-async fn connections_stand_ready_for_a_transparent_service_too() {
+async fn a_transparent_service_also_has_pooled_connections() {
     let mut pair = Pair::unpublished();
     pair.forwarded.transparent = true;
     pair.publish_a(|_| {});
@@ -167,7 +167,7 @@ async fn connections_stand_ready_for_a_transparent_service_too() {
     pair.warmed().await;
 }
 
-/// A connection of peer `a` to the exit with nothing sent, for one stream as by engines of earlier releases.
+/// Opens an unused connection from `a` to the target peer. It carries a single stream, as in earlier releases.
 async fn raw_stream(pair: &Pair) -> TlsStream<TcpStream> {
     raw_stream_by(pair, TICKETS_PROTOCOL).await
 }
@@ -187,7 +187,7 @@ fn header(pair: &Pair, server: &Server) -> StreamHeader {
 }
 
 #[tokio::test]
-async fn a_stream_that_comes_by_two_connections_is_carried_once() {
+async fn a_stream_sent_over_two_connections_is_opened_once() {
     let pair = Pair::new();
     let server = Server::new().await;
     let header = StreamHeader { ticket: Some(7), ..header(&pair, &server) };
@@ -196,7 +196,7 @@ async fn a_stream_that_comes_by_two_connections_is_carried_once() {
         let mut stream = raw_stream(&pair).await;
         stream.write_all(&header.encode()).await.unwrap();
         let mut reply = [0; 2];
-        soon("the exit answers", stream.read_exact(&mut reply)).await.unwrap();
+        soon("the target peer replies", stream.read_exact(&mut reply)).await.unwrap();
         replies.push((decode_reply(reply), stream));
     }
     assert_eq!(replies[0].0, Ok(Ok(())));
@@ -204,30 +204,30 @@ async fn a_stream_that_comes_by_two_connections_is_carried_once() {
 }
 
 #[tokio::test]
-async fn a_broken_header_is_answered_and_counted() {
+async fn a_malformed_header_is_refused_and_counted() {
     let pair = Pair::new();
     let mut stream = raw_stream(&pair).await;
     stream.write_all(&[0, 4, 1, 0, 0, 0]).await.unwrap();
     let mut reply = [0; 2];
-    soon("the exit answers", stream.read_exact(&mut reply)).await.unwrap();
+    soon("the target peer replies", stream.read_exact(&mut reply)).await.unwrap();
     assert_eq!(decode_reply(reply), Ok(Err(StreamRefusal::BadHeader)));
     assert_eq!(pair.refused_b(Refusal::Protocol), 1);
 }
 
 #[tokio::test]
-async fn a_slow_header_is_given_up() {
+async fn an_incomplete_header_times_out() {
     let mut pair = Pair::unpublished();
-    pair.b.start_timed(0, Timing { header: Duration::from_millis(50), ..patient() });
+    pair.b.start_timed(0, Timing { header: Duration::from_millis(50), ..no_timeouts() });
     pair.publish_b(|_| {});
     let mut stream = raw_stream(&pair).await;
     stream.write_all(&[0]).await.unwrap();
     let mut reply = [0; 2];
-    soon("the exit answers", stream.read_exact(&mut reply)).await.unwrap();
+    soon("the target peer replies", stream.read_exact(&mut reply)).await.unwrap();
     assert_eq!(decode_reply(reply), Ok(Err(StreamRefusal::BadHeader)));
 }
 
 #[tokio::test]
-async fn a_header_in_single_bytes_opens_a_stream() {
+async fn a_header_sent_byte_by_byte_opens_a_stream() {
     let pair = Pair::new();
     let server = Server::new().await;
     let header = header(&pair, &server);
@@ -238,26 +238,26 @@ async fn a_header_in_single_bytes_opens_a_stream() {
     }
     stream.write_all(b"hi").await.unwrap();
     let mut hi = [0; 2];
-    soon("the bytes behind it arrive", server.accept().await.read_exact(&mut hi)).await.unwrap();
+    soon("the bytes after the header arrive", server.accept().await.read_exact(&mut hi)).await.unwrap();
     assert_eq!(&hi, b"hi");
 }
 
 #[tokio::test]
-async fn a_stream_cut_without_its_closing_is_a_reset_not_an_end() {
+async fn a_truncated_stream_resets_the_server() {
     let pair = Pair::new();
     let server = Server::new().await;
     let header = header(&pair, &server);
     let mut stream = raw_stream(&pair).await;
     stream.write_all(&header.encode()).await.unwrap();
     let mut at_server = server.accept().await;
-    // FIN below TLS, no close_notify.
+    // Send a TCP FIN without a TLS close_notify.
     sockets::finish_sending(stream.get_ref().0).unwrap();
     assert_reset(&mut at_server).await;
 }
 
-/// As of a client that ends its direction and then hangs up.
+/// Models a client that half-closes and then disconnects.
 #[tokio::test]
-async fn a_stream_cut_behind_its_end_stops_the_server_at_once() {
+async fn an_abort_after_a_half_close_resets_the_server_immediately() {
     let pair = Pair::new();
     let server = Server::new().await;
     let header = header(&pair, &server).encode();
@@ -275,7 +275,7 @@ async fn a_stream_cut_behind_its_end_stops_the_server_at_once() {
 }
 
 #[tokio::test]
-async fn connections_without_a_stream_are_bounded_per_peer() {
+async fn idle_connections_are_limited_per_peer() {
     let pair = Pair::unpublished();
     pair.publish_b(|_| {});
     let mut held = vec![];

@@ -1,4 +1,4 @@
-//! Who may speak, and what a new snapshot cuts.
+//! Tests of peer authentication, and of which flows a new snapshot ends.
 
 use super::*;
 use tokio_rustls::TlsConnector;
@@ -50,7 +50,7 @@ async fn bytes_that_are_not_tls_are_refused() {
 }
 
 #[tokio::test]
-async fn revocation_at_the_exit_closes_running_streams_at_once() {
+async fn revocation_at_the_target_peer_closes_running_streams_immediately() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -59,12 +59,12 @@ async fn revocation_at_the_exit_closes_running_streams_at_once() {
     });
     assert_reset(&mut server).await;
     assert_reset(&mut client).await;
-    // And the ready connections, which come back in vain.
+    // The pooled connections are closed too, and attempts to replace them fail.
     eventually("no connection is left", || !pair.b.engine().control.has_flows()).await;
 }
 
 #[tokio::test]
-async fn revocation_at_the_source_closes_running_streams_at_once() {
+async fn revocation_at_the_source_peer_closes_running_streams_immediately() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -79,7 +79,7 @@ async fn revocation_at_the_source_closes_running_streams_at_once() {
 }
 
 #[tokio::test]
-async fn a_changed_key_is_another_peer() {
+async fn changing_a_peers_key_resets_its_flows() {
     let pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -89,7 +89,7 @@ async fn a_changed_key_is_another_peer() {
 }
 
 #[tokio::test]
-async fn flows_of_a_removed_service_are_cut() {
+async fn removing_a_service_resets_its_flows() {
     for at_source in [true, false] {
         let pair = Pair::new();
         let (mut client, mut server) = pair.flow().await;
@@ -114,7 +114,7 @@ async fn new_snapshots_leave_flows_of_unchanged_services_alone() {
         pair.publish_b(|f| f.revision = revision);
         exchange(&mut client, &mut server).await;
     }
-    // Other routes, another address of the peer: neither concerns a flow that is open.
+    // Neither new routes nor a new address of the peer affect an open flow.
     pair.forwarded.routes = vec![(None, Some(net("198.18.7.0/24")))];
     pair.publish_a(|f| {
         let endpoints = &mut f.peers.get_mut(&pair.b.id).unwrap().endpoints;
@@ -133,7 +133,7 @@ async fn a_flow_keeps_no_old_snapshot_in_memory() {
         let old = [&pair.a, &pair.b].map(|peer| Arc::downgrade(&peer.snapshot.borrow()));
         pair.publish_a(|f| f.revision = 2);
         pair.publish_b(|f| f.revision = 2);
-        eventually("the old snapshots go", || old.iter().all(|snapshot| snapshot.strong_count() == 0)).await;
+        eventually("the old snapshots are freed", || old.iter().all(|snapshot| snapshot.strong_count() == 0)).await;
         exchange(&mut client, &mut server).await;
     }
 }
@@ -155,7 +155,7 @@ async fn shutdown_resets_flows_and_frees_the_port() {
 }
 
 #[tokio::test]
-async fn a_dropped_engine_ends_too() {
+async fn dropping_an_engine_resets_its_flows() {
     let mut pair = Pair::new();
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
@@ -169,7 +169,7 @@ async fn the_next_endpoint_is_tried_when_the_first_fails() {
     let pair = Pair::unpublished();
     pair.publish_a(|f| {
         let endpoints = &mut f.peers.get_mut(&pair.b.id).unwrap().endpoints;
-        // TCP to a multicast address fails at once and sends nothing.
+        // A TCP connection to a multicast address fails immediately and sends nothing.
         endpoints.insert(0, Endpoint::new("224.0.0.1", 8080).unwrap());
     });
     pair.publish_b(|_| {});
@@ -178,7 +178,7 @@ async fn the_next_endpoint_is_tried_when_the_first_fails() {
 }
 
 #[tokio::test]
-async fn the_next_address_is_tried_while_the_first_one_is_silent_in_tls() {
+async fn the_next_address_is_tried_if_the_first_stalls_in_the_tls_handshake() {
     let pair = Pair::unpublished();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let exit = Endpoint::new("127.0.0.1", pair.b.engine().stream_port()).unwrap();

@@ -1,4 +1,4 @@
-//! Moves packets between the device and the socket, in batches, in one task.
+//! The task that moves batches of packets between the TUN device and the UDP socket.
 
 use super::exchanges::Exchanges;
 use crate::{
@@ -43,20 +43,21 @@ use tokio::{
 };
 
 const TICK: Duration = Duration::from_millis(250);
-/// How often the device and the paths to the peers are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Host names in endpoints are looked up again so often.
+/// How often the TUN device and the paths to peers are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_ADDRESSES_PER_PEER: usize = 16;
-/// Packets of one direction before all that is ready leaves and the other one has its turn; the last frame may hold more.
-const TURN_PACKETS: usize = 64;
-/// The largest packet that the device gives.
+/// The number of packets processed in one direction before flushing and switching to the other direction. The last GSO
+/// frame may exceed it.
+const BATCH_PACKETS: usize = 64;
+/// The size of the largest packet that the TUN device delivers.
 const PACKET_MAX_BYTES: usize = 65_535;
 
-/// Asks the tunnel to probe a peer, and says where the result goes.
-pub(crate) type TunnelQuestion = (PeerId, oneshot::Sender<Echo>);
+/// A request to probe a peer over the IP tunnel, with the channel for the result.
+pub(crate) type TunnelProbe = (PeerId, oneshot::Sender<Echo>);
 
-/// What the tunnel uses of the rest of the engine.
+/// The parts of the engine that the IP tunnel uses.
 pub(crate) struct Tunnel {
     pub host: Arc<Host>,
     pub forwarding: Snapshots,
@@ -65,7 +66,7 @@ pub(crate) struct Tunnel {
     pub detours: Arc<dyn Detours>,
 }
 
-/// Why the tunnel does not run.
+/// The reason why the IP tunnel is not running.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TunnelError {
     #[error("port {port}/udp for the IP tunnel cannot be bound; free it, or set IPTUN_PORT to another port")]
@@ -78,39 +79,41 @@ pub(super) enum TunnelError {
     Socket(#[source] io::Error),
 }
 
-/// What the tunnel knows, beyond the life of one device.
+/// The IP tunnel's state, which survives when the TUN device is recreated.
 pub(super) struct TunnelDriver {
     wall: SystemClock,
     gate: Gate,
     sessions: Sessions,
-    /// What the socket gets at the end of this turn, and what the device does.
+    /// The datagrams to send to the socket at the next flush. `trains` holds the packets for the TUN device.
     out: Outbox,
     trains: Trains,
     frame: Box<[u8]>,
     packet: Box<[u8]>,
-    /// The last packets, which are of one flow and not counted yet: how many, and their bytes as the length of one.
+    /// The latest run of packets of one flow that has not been counted yet: the number of packets, and their total size
+    /// in `len`.
     uncounted: Option<(u64, Passed)>,
     services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
-    /// The one of which the last packet went to a peer.
+    /// The service of the last packet sent to a peer. Parity bytes are counted towards that service.
     sent_last: Option<ServiceId>,
-    /// Of clients here.
+    /// The flows of local clients.
     exchanges: Exchanges,
-    /// Packets whose turn has come, under the limits of their services. What waits is bounded by the lanes.
-    released: mpsc::UnboundedReceiver<Waited>,
-    release: mpsc::UnboundedSender<Waited>,
-    questions: mpsc::Receiver<TunnelQuestion>,
-    /// Questions that peers have not answered yet, and since when.
-    asked: Vec<(TunnelQuestion, Instant)>,
+    /// Packets that their service's bandwidth limit has released. The channel is unbounded because the lanes limit how
+    /// many packets wait.
+    released: mpsc::UnboundedReceiver<QueuedPacket>,
+    release: mpsc::UnboundedSender<QueuedPacket>,
+    probes: mpsc::Receiver<TunnelProbe>,
+    /// The probes that are waiting for a response, each with its start time.
+    probed: Vec<(TunnelProbe, Instant)>,
 }
 
-/// A packet that waited for its turn (dataplane.md §9).
-struct Waited {
+/// A packet that was queued by a bandwidth limit (dataplane.md §9).
+struct QueuedPacket {
     packet: Vec<u8>,
     passed: Passed,
 }
 
 impl TunnelDriver {
-    pub fn new(tunnel: &Tunnel, key: &SigningKey, rng: Rng, questions: mpsc::Receiver<TunnelQuestion>) -> Self {
+    pub fn new(tunnel: &Tunnel, key: &SigningKey, rng: Rng, probes: mpsc::Receiver<TunnelProbe>) -> Self {
         let host = tunnel.host.clone();
         let (release, released) = mpsc::unbounded_channel();
         let forbids = move |dest| host.forbids(dest);
@@ -129,17 +132,17 @@ impl TunnelDriver {
             exchanges: Exchanges::default(),
             released,
             release,
-            questions,
-            asked: vec![],
+            probes,
+            probed: vec![],
         }
     }
 
-    /// Peers that do not answer, and where they were asked.
+    /// Returns the peers that do not respond to handshakes, each with its first address.
     pub fn silent(&self) -> BTreeMap<PeerId, SocketAddr> {
         self.sessions.silent().collect()
     }
 
-    /// Carries packets until device or socket fail, and tells who does not answer.
+    /// Forwards packets until the TUN device or the socket fails, and publishes the unresponsive peers in `state`.
     pub async fn carry(
         &mut self,
         tunnel: &Tunnel,
@@ -152,10 +155,10 @@ impl TunnelDriver {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.follow(&forwarding.borrow_and_update().clone());
         let (mut resolve, mut resolving) = (interval(RESOLVE_INTERVAL), JoinSet::new());
-        let mut look = interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check_timer = interval(CHECK_INTERVAL);
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut changes, mut buffers) = (true, Buffers::default());
-        // Of a device that is gone.
+        // Discard the packets that were queued for the previous TUN device.
         self.trains.drain(|_| {});
         loop {
             let parity_due = self.sessions.parity_due();
@@ -174,9 +177,9 @@ impl TunnelDriver {
                     self.locate(tunnel, resolved.flatten().map(|(peer, _, found)| (peer, found)));
                 }
                 _ = tick.tick() => self.sessions.tick(now(), self.wall.unix(), &mut self.out),
-                _ = look.tick() => {
+                _ = check_timer.tick() => {
                     device.check().map_err(TunnelError::DeviceGone)?;
-                    self.exchanges.look();
+                    self.exchanges.expire_idle();
                     self.sessions.measure(|remote| path_mtu(remote, tunnel.host.own_mark).ok());
                     let now = self.silent();
                     state.send_if_modified(|state| match state {
@@ -184,25 +187,25 @@ impl TunnelDriver {
                         TunnelState::Off | TunnelState::Failed(_) => false,
                     });
                 }
-                waited = self.released.recv() => self.take_turns(tunnel, device, waited),
-                Some(question) = self.questions.recv() => self.ask(question),
+                queued = self.released.recv() => self.send_released(tunnel, device, queued),
+                Some(probe) = self.probes.recv() => self.start_probe(probe),
                 () = async { sleep(parity_due.unwrap_or_default() - now()).await }, if parity_due.is_some() => {}
                 ready = socket.readable() => ready.map_err(TunnelError::Socket)?,
                 ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
             }
-            // Whichever woke us, both have their turn, so that neither starves the other.
+            // Serve both the socket and the device after every wakeup, so that neither starves the other.
             self.read_socket(tunnel, socket, device, &mut buffers).await?;
-            self.tell_answers();
-            self.end_turn(tunnel, socket, device).await?;
+            self.complete_probes();
+            self.flush_batch(tunnel, socket, device).await?;
         }
     }
 
-    /// Gives the device what came for it, and the socket what the device has.
-    async fn end_turn(&mut self, tunnel: &Tunnel, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
+    /// Writes the pending packets to the TUN device, reads new packets from it, and sends the resulting datagrams.
+    async fn flush_batch(&mut self, tunnel: &Tunnel, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
         self.write_device(device);
         self.read_device(tunnel, device)?;
         self.sessions.repair(now(), &mut self.out);
-        // Errors about what was read.
+        // Write any ICMP errors about the packets that were just read.
         self.write_device(device);
         self.count(tunnel);
         self.send(tunnel, socket).await;
@@ -210,7 +213,7 @@ impl TunnelDriver {
     }
 
     fn follow(&mut self, snapshot: &Arc<Forwarding>) {
-        // Without the tunnel there are no sessions either.
+        // If the license excludes the IP tunnel, keep no sessions.
         let peers = if snapshot.ip_tunnel { &snapshot.peers } else { &BTreeMap::new() };
         self.sessions.follow(peers);
         self.gate.follow(snapshot.clone());
@@ -218,7 +221,7 @@ impl TunnelDriver {
         self.sent_last = self.sent_last.filter(|id| snapshot.services.contains_key(id));
     }
 
-    /// Goes by addresses of peers, in the order of their endpoints, but for those of this host.
+    /// Updates the peers' addresses in endpoint order, skipping this host's own addresses.
     fn locate(&mut self, tunnel: &Tunnel, found: impl Iterator<Item = (PeerId, Vec<addresses::Found>)>) {
         let local = sockets::local_addresses().unwrap_or_default();
         let mut located = BTreeSet::new();
@@ -232,7 +235,7 @@ impl TunnelDriver {
         self.greet(tunnel, &located);
     }
 
-    /// Sessions with those of `located` that share a service with this peer.
+    /// Starts handshakes with the peers in `located` that share a service with this peer.
     fn greet(&mut self, tunnel: &Tunnel, located: &BTreeSet<PeerId>) {
         let snapshot = self.gate.snapshot().clone();
         let sources = snapshot.services.values().map(|s| s.source).filter(|source| *source != tunnel.host.id);
@@ -241,24 +244,25 @@ impl TunnelDriver {
         for peer in &others {
             self.sessions.lead(*peer, tunnel.detours.datagrams_to(*peer, DatagramPort::Iptun));
             if tunnel.detours.keeps_open(*peer) {
-                // An empty packet: a firewall on the way here remembers that answers are welcome.
+                // Send a keepalive, so that a stateful firewall in front of this host keeps admitting the peer's
+                // packets.
                 self.sessions.send(*peer, &[], now(), &mut self.out);
             }
         }
         self.sessions.greet(others.into_iter(), now(), &mut self.out);
     }
 
-    /// A handshake is a question that every peer answers; without an address the question is dropped.
-    fn ask(&mut self, question: TunnelQuestion) {
-        self.asked.retain(|((_, answer), _)| !answer.is_closed());
-        if self.sessions.rekey(question.0, now(), &mut self.out) {
-            self.asked.push((question, Instant::now()));
+    /// Probes a peer with a handshake, to which every peer responds. The probe is dropped if the peer has no address.
+    fn start_probe(&mut self, probe: TunnelProbe) {
+        self.probed.retain(|((_, answer), _)| !answer.is_closed());
+        if self.sessions.rekey(probe.0, now(), &mut self.out) {
+            self.probed.push((probe, Instant::now()));
         }
     }
 
-    fn tell_answers(&mut self) {
+    fn complete_probes(&mut self) {
         for (peer, remote, mtu) in self.sessions.take_answered() {
-            for ((_, answer), asked_at) in self.asked.extract_if(.., |((asked, _), _)| *asked == peer) {
+            for ((_, answer), asked_at) in self.probed.extract_if(.., |((probed, _), _)| *probed == peer) {
                 let (round_trip, mtu) = (asked_at.elapsed(), Some(u32::from(mtu)));
                 let _ = answer.send(Echo { round_trip, at: Some(remote), mtu, sent: 1, lost: 0 });
             }
@@ -270,7 +274,7 @@ impl TunnelDriver {
         let mut frame = std::mem::take(&mut self.frame);
         let mut packets = 0;
         let mut end = Ok(());
-        while packets < TURN_PACKETS {
+        while packets < BATCH_PACKETS {
             let len = match device.try_read(&mut frame) {
                 Ok(len) => len,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
@@ -293,12 +297,12 @@ impl TunnelDriver {
         end
     }
 
-    /// Of the first `len` bytes of `self.packet`.
+    /// Handles the packet from the TUN device that is in the first `len` bytes of `self.packet`.
     fn take_from_device(&mut self, tunnel: &Tunnel, device: &Tun, len: usize, now: Mono) {
         match self.gate.take_from_device(&mut self.packet[..len], now) {
             Ok(passed) if self.must_wait(&passed, passed.to_target) => {
                 let packet = self.packet[..passed.len].to_vec();
-                self.wait(tunnel, Waited { packet, passed });
+                self.wait(tunnel, QueuedPacket { packet, passed });
             }
             Ok(passed) => self.hand_to_peer(tunnel, device, &passed, now),
             Err(stop) => stopped(tunnel, stop),
@@ -308,7 +312,7 @@ impl TunnelDriver {
     fn write_device(&mut self, device: &Tun) {
         self.trains.drain(|frame| {
             if let Err(e) = device.write(frame) {
-                // The kernel says no to one frame, or the device is gone, which the next read tells.
+                // Either the kernel rejected this frame, or the device has disappeared, which the next read reports.
                 tracing::debug!("cannot write a frame of {} bytes to the TUN device: {e}", frame.len());
             }
         });
@@ -316,7 +320,7 @@ impl TunnelDriver {
 
     fn hand_to_peer(&mut self, tunnel: &Tunnel, device: &Tun, passed: &Passed, now: Mono) {
         if let Some(error) = self.error_about(passed) {
-            // Its sender will send smaller ones; the kernel knows the way back to it.
+            // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
             self.trains.push(&error, device.joins_datagrams());
             return refuse(tunnel, TunnelRefusal::TooBig, Some((passed.service, passed.peer)));
         }
@@ -328,12 +332,12 @@ impl TunnelDriver {
         }
     }
 
-    /// What the sender of the packet is told if it may not be cut and is too big for the path to the peer.
+    /// Returns the ICMP error for a packet that exceeds the MTU of the path to the peer and must not be fragmented.
     fn error_about(&mut self, passed: &Passed) -> Option<Vec<u8>> {
         let mtu = self.sessions.mtu(passed.peer).filter(|mtu| passed.len > usize::from(*mtu))?;
         let packet = &mut self.packet[..passed.len];
         let header = Header::parse(packet).ok().filter(|h| !h.may_be_fragmented)?;
-        // As the kernel knows it.
+        // Restore the destination from before translation, which is the address that the kernel knows.
         header.set_address(packet, End::Dest, passed.was_for);
         too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
     }
@@ -347,7 +351,7 @@ impl TunnelDriver {
     ) -> Result<(), TunnelError> {
         match socket.receive(buffers) {
             Ok(()) => {}
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock || is_passing(&e) => return Ok(()),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock || is_transient(&e) => return Ok(()),
             Err(e) => return Err(TunnelError::Socket(e)),
         }
         let (now, mut packets) = (now(), 0);
@@ -358,9 +362,9 @@ impl TunnelDriver {
                 Received::Refused => refuse(tunnel, TunnelRefusal::NotAuthentic, None),
             }
             packets += 1;
-            // A sender that waits for answers is not to wait for a whole batch.
-            if packets % TURN_PACKETS == 0 {
-                self.end_turn(tunnel, socket, device).await?;
+            // Flush regularly, so that a sender that waits for responses does not wait for the whole batch.
+            if packets % BATCH_PACKETS == 0 {
+                self.flush_batch(tunnel, socket, device).await?;
             }
         }
         for (peer, mut packet) in self.sessions.take_repaired() {
@@ -371,7 +375,7 @@ impl TunnelDriver {
         Ok(())
     }
 
-    /// The service of the packet, if it may pass.
+    /// Handles a decrypted packet from a peer. Returns its service if the gate lets it pass.
     fn take_from_peer(
         &mut self,
         tunnel: &Tunnel,
@@ -382,7 +386,7 @@ impl TunnelDriver {
     ) -> Option<ServiceId> {
         let passed = self.gate.take_from_peer(peer, packet, now).map_err(|stop| stopped(tunnel, stop)).ok()?;
         if self.must_wait(&passed, !passed.to_target) {
-            self.wait(tunnel, Waited { packet: packet[..passed.len].to_vec(), passed });
+            self.wait(tunnel, QueuedPacket { packet: packet[..passed.len].to_vec(), passed });
         } else {
             self.hand_to_device(tunnel, device, &packet[..passed.len], &passed);
         }
@@ -394,30 +398,30 @@ impl TunnelDriver {
         self.note(tunnel, passed);
     }
 
-    /// Whether the packet is of a service with a limit. Only its source peer shapes.
+    /// Returns whether a packet must queue for its service's bandwidth limit. Only the source peer shapes packets.
     fn must_wait(&self, passed: &Passed, is_at_source: bool) -> bool {
         is_at_source && self.gate.snapshot().services.get(&passed.service).is_some_and(|s| s.limit_mbps > 0)
     }
 
-    fn wait(&self, tunnel: &Tunnel, waited: Waited) {
-        let (passed, bytes, flow) = (waited.passed, waited.packet.len(), flow_of(&waited.packet));
+    fn wait(&self, tunnel: &Tunnel, queued: QueuedPacket) {
+        let (passed, bytes, flow) = (queued.passed, queued.packet.len(), flow_of(&queued.packet));
         let lanes = tunnel.shaper.lanes(passed.service);
         let lane = if passed.to_target { &lanes.to_target } else { &lanes.to_source };
         let release = self.release.clone();
-        if !lane.pass(flow, bytes, move || _ = release.send(waited)) {
+        if !lane.pass(flow, bytes, move || _ = release.send(queued)) {
             refuse(tunnel, TunnelRefusal::OverLimit, Some((passed.service, passed.peer)));
         }
     }
 
-    fn take_turns(&mut self, tunnel: &Tunnel, device: &Tun, first: Option<Waited>) {
-        first.into_iter().for_each(|waited| self.hand_on(tunnel, device, &waited));
-        for _ in 1..TURN_PACKETS {
-            let Ok(waited) = self.released.try_recv() else { return };
-            self.hand_on(tunnel, device, &waited);
+    fn send_released(&mut self, tunnel: &Tunnel, device: &Tun, first: Option<QueuedPacket>) {
+        first.into_iter().for_each(|queued| self.hand_on(tunnel, device, &queued));
+        for _ in 1..BATCH_PACKETS {
+            let Ok(queued) = self.released.try_recv() else { return };
+            self.hand_on(tunnel, device, &queued);
         }
     }
 
-    fn hand_on(&mut self, tunnel: &Tunnel, device: &Tun, Waited { packet, passed }: &Waited) {
+    fn hand_on(&mut self, tunnel: &Tunnel, device: &Tun, QueuedPacket { packet, passed }: &QueuedPacket) {
         if passed.to_target {
             self.packet[..passed.len].copy_from_slice(packet);
             self.hand_to_peer(tunnel, device, passed, now());
@@ -459,7 +463,7 @@ impl TunnelDriver {
     async fn send(&mut self, tunnel: &Tunnel, socket: &Datagrams) {
         for (way, train, size) in self.out.trains(socket.train_max()) {
             let mut sent = socket.send(way, train, size).await;
-            if way.local.is_some() && sent.as_ref().is_err_and(is_from_elsewhere) {
+            if way.local.is_some() && sent.as_ref().is_err_and(is_source_address_gone) {
                 sent = socket.send(self.sessions.leave(way), train, size).await;
             }
             if let Err(e) = sent {
@@ -471,12 +475,12 @@ impl TunnelDriver {
     }
 }
 
-/// Keys grow old while the host sleeps, too.
+/// Returns the time since boot. This clock includes suspend, so keys also expire while the host sleeps.
 fn now() -> Mono {
     Mono::from_duration(since_boot())
 }
 
-/// Packets of one flow have one number. Pieces behind the first have no ports, and a flow of their own.
+/// Returns the shaper's flow ID for a packet. Non-first fragments have no ports, so they form a separate flow.
 fn flow_of(packet: &[u8]) -> FlowId {
     let Ok(header) = Header::parse(packet) else { return FlowId(0) };
     let ports = match header.role(packet) {
@@ -488,15 +492,15 @@ fn flow_of(packet: &[u8]) -> FlowId {
     FlowId(hasher.finish() >> 32)
 }
 
-/// An error of an earlier datagram, reported by the network.
-fn is_passing(e: &io::Error) -> bool {
+/// Returns whether a receive error is temporary, such as an ICMP error about an earlier datagram.
+fn is_transient(e: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, Interrupted, NetworkUnreachable};
     matches!(e.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | Interrupted)
 }
 
-/// What the kernel says where the host has no longer the address that was to be the source: the last one for IPv4, which
-/// may mean other things as well.
-fn is_from_elsewhere(e: &io::Error) -> bool {
+/// Returns whether a send error may mean that the host no longer has the source address. IPv4 reports this as
+/// `NetworkUnreachable`, which can also have other causes.
+fn is_source_address_gone(e: &io::Error) -> bool {
     use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
     matches!(e.kind(), InvalidInput | AddrNotAvailable | NetworkUnreachable)
 }

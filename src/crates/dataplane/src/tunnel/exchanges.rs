@@ -1,5 +1,5 @@
-//! Exchanges of datagrams as the peer of their clients tells them apart, for who asks what is carried. Datagrams know
-//! neither beginning nor end: an exchange is open from its first one until there was none for a while.
+//! Tracks the IP tunnel's flows on the source peer, for `arctic flows`. Datagram flows have no explicit start or end,
+//! so a flow is open from its first packet until it has been idle for a while.
 
 use crate::stats::{FlowTable, OpenFlow};
 use arctic_core::model::FlowCarrier;
@@ -7,12 +7,12 @@ use arctic_host::env::FlowEnds;
 use arctic_transport::iptun::{flows::FlowKey, gate::Passed};
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-/// Looks without a datagram until an exchange counts as ended.
-const SILENT_LOOKS_MAX: u32 = 60;
-/// Further ones are counted for their service alone.
+/// A flow ends after this many seconds without a packet.
+const IDLE_SECONDS_MAX: u32 = 60;
+/// The maximum number of listed flows. Traffic of further flows is counted only for its service.
 const EXCHANGES_MAX: usize = 16_384;
 
-/// Protocol, client, server.
+/// The protocol, client address and server address of a flow.
 type Key = (u8, SocketAddr, SocketAddr);
 
 #[derive(Default)]
@@ -23,7 +23,7 @@ pub(super) struct Exchanges {
 struct Exchange {
     flow: OpenFlow,
     passed: Passed,
-    silent_looks: u32,
+    idle_seconds: u32,
 }
 
 impl Exchanges {
@@ -33,9 +33,9 @@ impl Exchanges {
         let (client, destination) = (SocketAddr::new(client, from), SocketAddr::new(server, to));
         let key = (protocol, client, destination);
         let known = self.open.get_mut(&key);
-        // Its service or target may be another one meanwhile.
+        // The flow's service or target peer may have changed, which starts a new entry.
         if let Some(exchange) = known.filter(|e| (e.passed.service, e.passed.peer) == (passed.service, passed.peer)) {
-            exchange.silent_looks = 0;
+            exchange.idle_seconds = 0;
             return exchange.flow.count(passed.to_target, passed.len);
         }
         if self.open.len() >= EXCHANGES_MAX && !self.open.contains_key(&key) {
@@ -45,14 +45,14 @@ impl Exchanges {
         let ends = FlowEnds { service, target, carrier, protocol, client, destination };
         let flow = table.open(ends, None, Box::new(|| None));
         flow.count(passed.to_target, passed.len);
-        self.open.insert(key, Exchange { flow, passed: *passed, silent_looks: 0 });
+        self.open.insert(key, Exchange { flow, passed: *passed, idle_seconds: 0 });
     }
 
-    /// To be called once a second.
-    pub fn look(&mut self) {
+    /// Ends the flows that have been idle for too long. Call this once per second.
+    pub fn expire_idle(&mut self) {
         self.open.retain(|_, exchange| {
-            exchange.silent_looks += 1;
-            let goes_on = exchange.silent_looks <= SILENT_LOOKS_MAX;
+            exchange.idle_seconds += 1;
+            let goes_on = exchange.idle_seconds <= IDLE_SECONDS_MAX;
             if !goes_on {
                 exchange.flow.ends("no packets for one minute");
             }

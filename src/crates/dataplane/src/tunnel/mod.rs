@@ -5,7 +5,7 @@
 mod driver;
 mod exchanges;
 
-pub(crate) use driver::{Tunnel, TunnelQuestion};
+pub(crate) use driver::{Tunnel, TunnelProbe};
 
 use crate::lifecycle::{Lifecycle, Phase};
 use arctic_core::model::{Rng, SigningKey};
@@ -19,13 +19,13 @@ use tokio::{
     time::sleep,
 };
 
-/// Questions to peers that wait for the task of the IP tunnel.
-pub(crate) const MAX_TUNNEL_QUESTIONS: usize = 64;
-/// Pauses between starts of the IP tunnel that fail (operations.md §2).
+/// The number of probe requests that may wait for the IP tunnel's task.
+pub(crate) const MAX_TUNNEL_PROBES: usize = 64;
+/// The initial and maximum backoff between failed starts of the IP tunnel (operations.md §2).
 const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
 const TUNNEL_RETRY_LONGEST: Duration = Duration::from_secs(60);
 
-/// Runs the tunnel until the engine retires, and starts it again whenever it fails.
+/// Runs the IP tunnel until a reload or shutdown, and restarts it whenever it fails.
 pub(crate) async fn serve(
     tunnel: Tunnel,
     lifecycle: Lifecycle,
@@ -33,9 +33,9 @@ pub(crate) async fn serve(
     rng: Rng,
     port: u16,
     state: watch::Sender<TunnelState>,
-    questions: mpsc::Receiver<TunnelQuestion>,
+    probes: mpsc::Receiver<TunnelProbe>,
 ) {
-    let mut driver = TunnelDriver::new(&tunnel, &key, rng, questions);
+    let mut driver = TunnelDriver::new(&tunnel, &key, rng, probes);
     let mut socket = None;
     let mut pause = TUNNEL_RETRY_FIRST;
     loop {
@@ -67,7 +67,7 @@ async fn run(
     port: u16,
     state: &watch::Sender<TunnelState>,
 ) -> Result<Infallible, TunnelError> {
-    // The socket outlives the device, so that path probes always meet an open port.
+    // The socket outlives the TUN device, so that path probes always find an open port.
     let socket = match socket {
         Some(socket) => socket,
         none => none

@@ -1,8 +1,9 @@
-//! The copy loop: it moves bytes both ways between a carrier and an edge socket. Time is an argument.
+//! The copy loop, which moves bytes in both directions between a carrier (the stream to the other peer) and an edge
+//! socket (the connection to the client or server). Time is an argument.
 //!
-//! One rule decides how a flow ends: what a socket has received is passed on, even after that socket has failed. A failure
-//! ends only the direction that writes to the failed socket. The other direction runs to the end of its data, for as long
-//! as its reader takes, and passes on the FIN or the reset behind it.
+//! One rule decides how a flow ends: data that a socket has received is passed on, even after that socket has failed. A
+//! failure ends only the direction that writes to the failed socket. The other direction runs to the end of its data,
+//! however long its reader takes, and then passes on the FIN or the reset.
 
 use super::{
     edge::Edge,
@@ -12,7 +13,7 @@ use super::{
 use crate::{
     buffers::{Buffered, READ_BYTES, with_plain},
     proxy::deliveries::Delivery,
-    shaper::Turns,
+    shaper::SendQuota,
     stats::OpenFlow,
     stream::Carrier,
     tcp::Pace,
@@ -30,62 +31,66 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Reads of one direction in one poll; then other tasks have their turn.
+/// The number of reads in one direction before the loop yields to other tasks.
 const ROUNDS: usize = 8;
-/// How often a flow that is not idle checks its buffers, and how often it does so during a stop.
+/// How often an active flow checks its buffers, normally and during a shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-// A FIN is not visible while it waits behind data in the sender's kernel or in the other gateway. So a stop also waits for
-// flows whose sender may have finished.
+// A FIN is not visible while it is queued behind data in the sender's kernel or in the other gateway. So a shutdown
+// also waits for flows whose sender may have finished.
 
-/// A stop waits this long plus two RTTs for every flow, because data may be in flight.
+/// A shutdown waits this long plus two RTTs for every flow, because data may be in flight.
 const STOP_GRACE: Duration = Duration::from_millis(100);
-/// It waits for a flow that has moved this much in one direction without an answer, until the flow is silent for this long.
+/// A shutdown also waits for a flow that has moved `ONE_WAY_BYTES` in one direction without a response, until the flow
+/// has been idle for `ONE_WAY_SILENCE`.
 const ONE_WAY_BYTES: u64 = 4 << 10;
 const ONE_WAY_SILENCE: Duration = Duration::from_secs(2);
-/// A flow that moves this much during the stop had not finished, because the buffers on its path hold less.
+/// If a flow moves this many bytes during a shutdown, its sender had not finished, because the buffers along the path
+/// hold less.
 const BUFFERED_MAX_BYTES: u64 = 64 << 20;
 
-/// A flow in the lanes of its service.
+/// A flow's quotas under the bandwidth limit of its service.
 pub(crate) struct Shape {
-    /// For what is read of the edge.
-    pub outward: Turns,
-    /// For what is read of the carrier.
-    pub inward: Option<Turns>,
+    /// The quota for data read from the client or server.
+    pub outward: SendQuota,
+    /// The quota for data read from the other peer.
+    pub inward: Option<SendQuota>,
 }
 
-/// A flow whose stream the exit has opened.
+/// The initial state of a flow whose stream the target peer has accepted.
 pub(crate) struct Start {
     pub role: Role,
-    /// The other gateway.
+    /// The peer at the other end of the stream.
     pub peer: PeerId,
     pub flow: OpenFlow,
     pub delivery: Delivery,
-    /// Bytes that were already read from the edge, and counted.
+    /// Bytes that were already read from the client or server, and already counted.
     pub to_carrier: Vec<u8>,
-    /// Bytes that were already read from the carrier.
+    /// Bytes that were already read from the other peer.
     pub to_edge: Vec<u8>,
     pub shape: Option<Shape>,
-    /// A read has already returned the edge's error. The kernel reports it only once, and an orderly end after that.
+    /// Whether a read has already returned the edge socket's error. The kernel reports an error only once, and a clean
+    /// end of stream after that.
     pub edge_was_reset: bool,
 }
 
 /// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// Both directions ended in order. The two sockets may still hold unacknowledged data.
+    /// Both directions ended cleanly. The two sockets may still hold unacknowledged data.
     Closed,
-    /// The edge failed. The other gateway has all that the edge sent, or its own edge has failed too.
+    /// The connection to the local client or server failed. The other peer has received all of its data, or has lost
+    /// its own edge connection too.
     EdgeReset,
-    /// The other gateway cut the stream, or the carrier failed. All that arrived was written to the edge socket.
+    /// The other peer aborted the stream, or the transport failed. All received data was written to the edge socket.
     CarrierReset,
-    /// One end has gone, and the other one keeps writing without reading what is left for it.
+    /// One end has closed, and the other end keeps writing without reading its remaining data.
     WriterBlocked,
 }
 
 impl End {
-    /// What the list of flows says about it.
+    /// Returns the end reason that `arctic flows` shows.
     pub(super) fn reason(self, role: Role) -> &'static str {
         match (self, role) {
             (Self::Closed, _) => "closed",
@@ -97,35 +102,35 @@ impl End {
         }
     }
 
-    /// Whether the edge socket has to stay open until its reader has everything.
+    /// Returns whether the edge socket must stay open until the client or server has received all data.
     pub(super) fn leaves_data_for_edge(self) -> bool {
         matches!(self, Self::Closed | Self::CarrierReset)
     }
 }
 
-/// How far one direction is.
+/// The state of one direction of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// Its source has ended in order, and the end still has to be passed on.
+    /// The sender has finished cleanly, and the FIN has not been passed on yet.
     Ending,
     Closed,
-    /// Its source has failed, and the reset still has to be passed on.
+    /// The sender has failed, and the reset has not been passed on yet.
     Cutting,
     Cut,
 }
 
 struct Direction {
     state: State,
-    /// What was read and what the sink has not taken yet.
+    /// Bytes that were read but that the receiving socket has not accepted yet.
     held: Buffered,
     sizing: Sizing,
-    /// The last read found nothing.
+    /// Whether the last read found no data.
     is_caught_up: bool,
-    /// Bytes read in all, and at the last check.
+    /// The total number of bytes read, now and at the last periodic check.
     bytes: u64,
     bytes_at_check: u64,
-    /// Bytes read since the opposite direction last carried something.
+    /// The number of bytes read since the opposite direction last carried data.
     unanswered_bytes: u64,
 }
 
@@ -135,7 +140,7 @@ impl Direction {
         Self { state: State::Open, held, sizing, is_caught_up: true, bytes, bytes_at_check: 0, unanswered_bytes: bytes }
     }
 
-    /// Returns whether the buffers are due to be resized.
+    /// Counts bytes that were read, and returns whether the buffers are due to be resized.
     fn count(&mut self, now: Instant, bytes: usize) -> bool {
         self.is_caught_up = false;
         self.bytes += bytes as u64;
@@ -151,7 +156,7 @@ impl Direction {
         self.bytes == self.bytes_at_check && !self.has_backlog()
     }
 
-    /// Tells the budget what the buffers hold. Returns whether a transfer has ended.
+    /// Reports the buffered bytes to the memory budget. Returns whether a transfer has ended.
     fn check_buffers(&mut self) -> bool {
         // A flow that was fast once and now only trickles must not keep its memory.
         let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
@@ -166,7 +171,7 @@ impl Direction {
 
 struct Stopping {
     grace_until: Instant,
-    /// What both directions had read when the stop began.
+    /// The total bytes that both directions had read when the shutdown began.
     bytes_before: u64,
 }
 
@@ -178,15 +183,16 @@ pub(super) struct CopyLoop<S, E> {
     delivery: Delivery,
     shape: Option<Shape>,
     pace: Option<Pace>,
-    /// The rate that the carrier was told.
+    /// The read rate in bytes per second that was last passed to `Carrier::expect_reads_at`.
     expected_rate: u64,
-    /// From the edge to the carrier.
+    /// The direction from the local client or server to the other peer.
     outward: Direction,
-    /// From the carrier to the edge.
+    /// The direction from the other peer to the local client or server.
     inward: Direction,
     edge_failed: bool,
     carrier_failed: bool,
-    /// The edge's error was reported to somebody else, so the end of its data looks like a FIN but is none.
+    /// Whether another call has consumed the edge socket's error, so that a read reports a false FIN after the last
+    /// byte.
     edge_error_taken: bool,
     is_keepalive_postponed: bool,
     discard: Discard,
@@ -209,7 +215,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     ) -> Self {
         let Start { role, flow, delivery, to_carrier, to_edge, shape, edge_was_reset, .. } = start;
         flow.count(role == Role::Exit, to_edge.len());
-        let expected_rate = shape.as_ref().and_then(|shape| shape.inward.as_ref()).map_or(0, Turns::rate);
+        let expected_rate = shape.as_ref().and_then(|shape| shape.inward.as_ref()).map_or(0, SendQuota::rate);
         if expected_rate > 0 {
             carrier.expect_reads_at(expected_rate);
         }
@@ -244,7 +250,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         (self.carrier, self.edge, self.flow, self.delivery)
     }
 
-    /// When to poll again even if nothing wakes the task. An idle flow has no timer.
+    /// Returns when to poll again even if nothing wakes the task. An idle flow has no timer.
     pub fn next_check(&self) -> Option<Instant> {
         self.next_check
     }
@@ -257,7 +263,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         self.carrier_failed = true;
     }
 
-    /// The engine is stopping: from now on the flow reports whether it has something to deliver.
+    /// Tells the flow that the engine is shutting down. From then on, the flow reports whether it has data left to
+    /// deliver.
     pub fn on_stop(&mut self, now: Instant) {
         let grace_until = now + STOP_GRACE + 2 * self.carrier.round_trip()().unwrap_or_default();
         self.stopping = Some(Stopping { grace_until, bytes_before: self.outward.bytes + self.inward.bytes });
@@ -272,7 +279,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
         let failed_before = (self.edge_failed, self.carrier_failed);
         let has_more = self.poll_inward(cx).is_ready() | self.poll_outward(cx).is_ready();
-        // What the carrier has taken and not sent yet.
+        // Flush the data that the carrier has accepted but not yet sent.
         if !self.carrier_failed && matches!(self.carrier.poll_flush(cx), Poll::Ready(Err(_))) {
             self.carrier_failed = true;
         }
@@ -303,7 +310,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         (is_peer_gone || self.carrier_failed || is_delivered).then_some(End::EdgeReset)
     }
 
-    /// Moves data from the edge to the carrier. Ready if it stopped only to let other tasks run.
+    /// Moves data from the edge socket to the carrier. Returns `Ready` if it stopped only to yield to other tasks.
     fn poll_outward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..ROUNDS {
             if self.carrier_failed {
@@ -320,7 +327,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         Poll::Ready(())
     }
 
-    /// An error is that of the carrier.
+    /// Performs one step of the outward direction. An error means that the carrier has failed.
     fn poll_outward_step(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.outward.held.rest().is_empty() {
             let sent = ready!(self.carrier.poll_send(cx, self.outward.held.rest()))?;
@@ -345,10 +352,10 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     }
 
     fn poll_edge_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // No reading ahead of the link.
+        // Do not read faster than the link can send.
         ready!(self.carrier.poll_flush(cx))?;
         let room = match &mut self.shape {
-            Some(shape) => ready!(shape.outward.poll_room(cx)),
+            Some(shape) => ready!(shape.outward.poll_quota(cx)),
             None => usize::MAX,
         };
         with_plain(|plain| {
@@ -381,9 +388,9 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         (self.last_byte, self.inward.unanswered_bytes) = (self.now, 0);
         self.flow.count(self.role == Role::Source, bytes);
         if let Some(shape) = &mut self.shape {
-            shape.outward.went(bytes);
+            shape.outward.consume(bytes);
             if shape.outward.rate() > 0 {
-                // It has its rate, whatever the link carries.
+                // The bandwidth limit sets this flow's rate, so pacing is not needed.
                 self.pace = None;
             }
         }
@@ -406,7 +413,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
     }
 
-    /// Moves data from the carrier to the edge. Ready if it stopped only to let other tasks run.
+    /// Moves data from the carrier to the edge socket. Returns `Ready` if it stopped only to yield to other tasks.
     fn poll_inward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..ROUNDS {
             let mut held = std::mem::take(&mut self.inward.held);
@@ -428,7 +435,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         Poll::Ready(())
     }
 
-    /// Returns how much of `data` was written. A failed edge takes everything.
+    /// Writes to the edge socket and returns the number of bytes written. If the socket has failed, all of `data` is
+    /// discarded and counts as written.
     fn write_edge(&mut self, cx: &mut Context<'_>, data: &[u8]) -> usize {
         let mut written = 0;
         while written < data.len() && !self.edge_failed {
@@ -444,7 +452,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         data.len()
     }
 
-    /// Reads from the carrier, and notes the end of its data. Returns how many bytes were written to `plain`.
+    /// Reads from the carrier and records the end of its data. Returns the number of bytes written to `plain`.
     fn poll_carrier(&mut self, cx: &mut Context<'_>, wanted: usize, plain: &mut [u8]) -> Poll<usize> {
         self.inward.is_caught_up = true;
         match ready!(self.carrier.poll_receive(cx, wanted, plain)) {
@@ -466,8 +474,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
 
     fn poll_carrier_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.follow_rate();
-        let room = match self.inward_turns() {
-            Some(turns) => ready!(turns.poll_room(cx)),
+        let room = match self.inward_quota() {
+            Some(quota) => ready!(quota.poll_quota(cx)),
             None => usize::MAX,
         };
         with_plain(|plain| {
@@ -488,8 +496,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     fn count_inward(&mut self, bytes: usize) {
         (self.last_byte, self.outward.unanswered_bytes) = (self.now, 0);
         self.flow.count(self.role == Role::Exit, bytes);
-        if let Some(turns) = self.inward_turns() {
-            turns.went(bytes);
+        if let Some(quota) = self.inward_quota() {
+            quota.consume(bytes);
         }
         if !self.inward.count(self.now, bytes) {
             return;
@@ -507,13 +515,14 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
     }
 
-    fn inward_turns(&mut self) -> Option<&mut Turns> {
+    fn inward_quota(&mut self) -> Option<&mut SendQuota> {
         self.shape.as_mut()?.inward.as_mut()
     }
 
-    /// A carrier that expects slow reads hears of a larger limit. Less room than was promised would lose what comes.
+    /// Passes a raised or removed bandwidth limit on to the carrier. A lowered limit is not passed on, because
+    /// shrinking an advertised window would drop data in flight.
     fn follow_rate(&mut self) {
-        let Some(rate) = self.inward_turns().map(|turns| turns.rate()) else { return };
+        let Some(rate) = self.inward_quota().map(|quota| quota.rate()) else { return };
         if self.expected_rate > 0 && (rate == 0 || rate > self.expected_rate) {
             self.carrier.expect_reads_at(rate);
             self.expected_rate = rate;
@@ -537,7 +546,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
     }
 
-    /// The periodic work of a flow. Returns whether it needs another check even if nothing happens.
+    /// Does a flow's periodic work. Returns whether another check is needed even if no I/O happens.
     fn check(&mut self) -> bool {
         let has_failed = self.edge_failed || self.carrier_failed;
         if let Some(stopping) = &self.stopping {
@@ -545,8 +554,9 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             self.delivery.report(undelivered);
             return has_failed || undelivered.is_some();
         }
-        // A host forgets a socket a minute after its application has closed it, and answers a probe with a reset. On a direct
-        // connection nobody would send that probe, and earlier releases drop undelivered data when they hear of the reset.
+        // A host forgets a socket a minute after its application has closed it, and then responds to a keepalive probe
+        // with a reset. A direct connection would have no such probe, and older releases drop undelivered data when
+        // they receive the reset.
         if !self.is_keepalive_postponed && self.has_sender_ended() {
             self.edge.postpone_keepalive();
             self.is_keepalive_postponed = true;
@@ -559,12 +569,12 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         has_failed || !is_idle
     }
 
-    /// Whether the application beside this gateway has ended its direction.
+    /// Returns whether the local client or server has finished sending.
     fn has_sender_ended(&self) -> bool {
         self.outward.state != State::Open || (self.outward.has_backlog() && self.edge.has_peer_ended())
     }
 
-    /// The bytes that the flow holds, if a stop has to wait for it.
+    /// Returns the number of bytes that the flow still holds, or `None` if a shutdown need not wait for the flow.
     fn undelivered_at_stop(&self, stopping: &Stopping) -> Option<usize> {
         let (outward, inward) = (&self.outward, &self.inward);
         let to_carrier = self.edge.unread_bytes() + outward.held.rest().len() + self.carrier.undelivered_bytes();

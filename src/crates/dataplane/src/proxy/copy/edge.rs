@@ -1,4 +1,4 @@
-//! The connection between a gateway and the client or server beside it.
+//! The edge socket: the TCP connection between this agent and a local client or server.
 
 use arctic_linux::sockets;
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-/// The silence before the first keepalive probe to an application that has ended its direction.
+/// The idle time before the first keepalive probe to an application that has half-closed its connection.
 const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(3600);
 
 /// A TCP socket as Linux implements it. Data that arrived before a failure can still be read. The failure is reported
@@ -17,17 +17,17 @@ const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(3600);
 pub(super) trait Edge {
     fn poll_receive(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
     fn poll_send(&self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>>;
-    /// Sends a FIN behind all data.
+    /// Sends a FIN after all queued data.
     fn finish(&self) -> io::Result<()>;
-    /// Bytes that were sent and can still be delivered, but have not been acknowledged.
+    /// Returns the number of unacknowledged bytes that can still be delivered.
     fn undelivered_bytes(&self) -> usize;
     fn unread_bytes(&self) -> usize;
-    /// Whether a FIN or a reset has arrived, even if unread data comes before it.
+    /// Returns whether a FIN or a reset has arrived, even if unread data precedes it.
     fn has_peer_ended(&self) -> bool;
     fn round_trip(&self) -> Option<Duration>;
     fn set_window(&self, bytes: usize);
     fn set_unsent_max(&self, bytes: usize);
-    /// Probes the application's host only rarely from now on.
+    /// Delays TCP keepalive probes to the application's host until `HALF_CLOSED_KEEPALIVE`.
     fn postpone_keepalive(&self);
 }
 
@@ -55,7 +55,7 @@ impl Edge for TcpStream {
 
     fn finish(&self) -> io::Result<()> {
         sockets::finish_sending(self)?;
-        // The application has the whole stream, and some systems discard unread data when a reset arrives.
+        // Close without a reset: the stream is complete, and some systems discard unread data when a reset arrives.
         sockets::set_reset_on_drop(self, false)
     }
 

@@ -1,4 +1,4 @@
-//! Delivering the rest of a stream to a reader after the other end of the connection has gone.
+//! Delivers the rest of a stream to a client or server after the other end of the connection has closed.
 
 use super::edge::Edge;
 use crate::{
@@ -13,14 +13,17 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// An application whose peer has gone may send this much between two of its reads.
+/// After the other end has closed, an application may send this many bytes between two of its reads. They are
+/// discarded.
 const DISCARD_MAX_BYTES: usize = 256 << 10;
-/// If it has sent more and reads nothing for this long, it is blocked in a write and has to be reset.
+/// An application that has sent `DISCARD_MAX_BYTES` and reads nothing for this long is blocked in a write, and must be
+/// reset.
 const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// The pauses between checks for an acknowledgement. The kernel has no event for that.
+/// The backoff between polls for an acknowledgement. Polling is needed because the kernel has no event for
+/// acknowledgements.
 pub(super) struct Backoff(Duration);
 
 impl Backoff {
@@ -35,13 +38,14 @@ impl Backoff {
     }
 }
 
-/// Counts what an application sends to a peer that has gone.
+/// Counts the bytes that an application sends after the other end has closed.
 ///
-/// The application learns of the reset only after it has read everything that came before. If it never reads because it is
-/// blocked in a write, it would wait forever, whereas a direct connection would fail the write.
+/// The application learns of the reset only after it has read all earlier data. If it never reads because it is blocked
+/// in a write, it would wait forever, whereas a direct connection would fail the write.
 pub(super) struct Discard {
     bytes: usize,
-    /// How far the delivery to the application was at the last check, and since when.
+    /// The bytes written to the application and the bytes unacknowledged at the last check. `since` is when either last
+    /// changed.
     position: (u64, usize),
     since: Instant,
 }
@@ -59,7 +63,8 @@ impl Discard {
         self.bytes += bytes;
     }
 
-    /// Reads and drops what the edge sends, as far as there is room. Ready when the edge sends no more.
+    /// Reads and discards data from the edge socket, up to `DISCARD_MAX_BYTES`. Returns `Ready` when the application
+    /// has stopped sending.
     pub fn poll_edge(&mut self, cx: &mut Context<'_>, edge: &impl Edge) -> Poll<()> {
         with_plain(|plain| {
             while self.has_room() {
@@ -72,7 +77,8 @@ impl Discard {
         })
     }
 
-    /// Whether to give up. `written` and `undelivered` describe the socket that leads to the application.
+    /// Returns whether the application is blocked in a write and must be reset. `written` and `undelivered` are the
+    /// byte counts of the socket to the application.
     pub fn is_writer_blocked(&mut self, now: Instant, written: u64, undelivered: usize) -> bool {
         if self.position != (written, undelivered) {
             *self = Self { bytes: 0, position: (written, undelivered), since: now };
@@ -81,8 +87,8 @@ impl Discard {
     }
 }
 
-/// Keeps an edge socket open until the application has acknowledged all data. A reset would drop that data at once, and
-/// the kernel gives up a closed socket after a few minutes even if its reader is alive.
+/// Keeps an edge socket open until the application has acknowledged all data. A reset would drop that data immediately,
+/// and the kernel abandons a closed socket after a few minutes even if its reader is alive.
 pub(super) struct Linger<E> {
     edge: Arc<E>,
     delivery: Delivery,
@@ -101,7 +107,7 @@ impl<E: Edge> Linger<E> {
         self.next_check
     }
 
-    /// Ready when the socket may be dropped.
+    /// Returns `Ready` when the socket may be dropped.
     pub fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<()> {
         if now >= self.next_check {
             let undelivered = self.edge.undelivered_bytes();

@@ -1,7 +1,9 @@
-//! Carries an open flow between a carrier and an edge socket, and releases both when everything is delivered.
+//! Forwards an open flow between a carrier (the stream to the other peer) and an edge socket (the connection to the
+//! client or server), and releases both when all data is delivered.
 //!
-//! `copy_loop` moves the bytes, `sizing` decides how large its buffers are, and `linger` delivers the rest to the edge after
-//! the carrier is gone. None of them reads the clock, so `model` can test them against a model of TCP. This file drives them.
+//! `copy_loop` moves the bytes, `sizing` chooses the buffer sizes, and `linger` delivers the remaining data to the edge
+//! socket after the carrier is released. None of them reads the clock, so `model` can test them against a model of TCP.
+//! This file drives them.
 
 mod copy_loop;
 mod edge;
@@ -44,20 +46,20 @@ use tokio::{
 };
 
 pub(super) const MAX_FLOWS: usize = 65_536;
-/// How often [`Copier::cut`] checks whether everything has arrived.
-const DELIVERY_LOOK: Duration = Duration::from_millis(10);
-/// The other end has this many RTTs to answer a cut, in addition to [`Timing::cut_reply`].
+/// How often [`Copier::cut`] checks whether all data has been delivered.
+const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The other peer has this many RTTs to confirm an aborted stream, in addition to [`Timing::cut_reply`].
 const CUT_ROUND_TRIPS: u32 = 4;
 
-/// The most flows that can be open at once. Each takes two file descriptors. A quarter of the descriptors, and at most
-/// 1,024, is left for everything else.
+/// Returns the maximum number of open flows. Each flow uses two file descriptors. A quarter of the descriptors, but at
+/// most 1,024, is reserved for everything else.
 pub(super) fn flows_max() -> usize {
     let open_files = open_files_max();
     let left = open_files - (open_files / 4).min(1024);
     usize::try_from(left / 2).unwrap_or(MAX_FLOWS).min(MAX_FLOWS)
 }
 
-/// Carries the flows of both the source and the exit, within the limits that they share.
+/// Forwards the flows of both the source and the target role, within their shared limits.
 pub(crate) struct Copier {
     pub budget: Arc<Budget>,
     pub deliveries: Arc<Deliveries>,
@@ -81,12 +83,12 @@ impl Copier {
         Self { budget, deliveries: Arc::default(), permits, counters, tuning, timing, lifecycle }
     }
 
-    /// Returns `None` if the limit on flows is reached.
+    /// Takes a permit for one flow. Returns `None` if the limit on flows is reached.
     pub(super) fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.permits.clone().try_acquire_owned().ok()
     }
 
-    /// Cuts a stream that has carried nothing, in a task of its own, and returns its connection to the pool.
+    /// Spawns a task that aborts an unused stream and returns its connection to the pool.
     pub(super) fn release(self: &Arc<Self>, carrier: TlsStream, target: Arc<Target>) {
         let copier = self.clone();
         self.lifecycle.spawn_flow(async move {
@@ -96,7 +98,7 @@ impl Copier {
         });
     }
 
-    /// Whether the budget has room for another flow. If not, the refusal is counted and logged.
+    /// Returns whether the memory budget allows another flow. If not, counts and logs the refusal.
     pub(super) fn has_memory(&self, source: SocketAddr, dest: SocketAddr) -> bool {
         if !self.budget.is_spent() {
             return true;
@@ -112,7 +114,7 @@ impl Copier {
         false
     }
 
-    /// Carries a flow to its end. The carrier comes back if another stream may follow on it.
+    /// Forwards a flow until it ends. Returns the carrier if it can be reused for another stream.
     pub(super) async fn carry<S: ProxyCarrier>(&self, carrier: S, edge: Arc<TcpStream>, start: Start) -> Option<S> {
         let (role, peer) = (start.role, start.peer);
         let (end, (mut carrier, edge, mut flow, delivery)) = self.copy(carrier, edge, start).await;
@@ -133,7 +135,7 @@ impl Copier {
         if end == End::EdgeReset || carrier.is_over() { self.cut(carrier).await } else { None }
     }
 
-    /// Drives the copy loop with the clock, the failures of its two sockets and the stop of the engine.
+    /// Runs the copy loop, and feeds it the time, socket failures and the engine's shutdown.
     async fn copy<S: ProxyCarrier>(
         &self,
         carrier: S,
@@ -147,7 +149,8 @@ impl Copier {
         let pace = carrier.as_tcp().map(|stream| self.tuning.pace(start.peer, stream));
         let mut copying = CopyLoop::new(Instant::now(), carrier, edge.clone(), start, &self.budget, pace);
         let end = poll_fn(|cx| {
-            // This comes first so that no write takes the error. Only a read can tell whether a FIN came before it.
+            // Check this first so that no write consumes the error. Only a read can tell whether a FIN preceded the
+            // error.
             if happened(edge_failure.as_mut(), cx) {
                 copying.on_edge_failure();
             }
@@ -169,7 +172,8 @@ impl Copier {
         (end, copying.into_parts())
     }
 
-    /// Delivers the rest to the edge in a task of its own, so that the carrier is free for the next stream.
+    /// Spawns a task that delivers the remaining data to the edge socket, so that the carrier is free for the next
+    /// stream.
     fn linger(&self, edge: Arc<TcpStream>, delivery: Delivery) {
         // The socket counts against the limit on flows. It stays open even at the limit, because its data was acknowledged.
         let permit = self.take_permit();
@@ -185,11 +189,11 @@ impl Copier {
         });
     }
 
-    /// Ends a stream as cut, when it holds no data that anybody waits for. The carrier comes back if another stream may follow.
+    /// Aborts a stream that holds no data that anyone is waiting for. Returns the carrier if it can be reused.
     async fn cut<S: ProxyCarrier>(&self, mut carrier: S) -> Option<S> {
         let reply_timeout = self.timing.cut_reply + CUT_ROUND_TRIPS * carrier.round_trip()().unwrap_or_default();
-        // Bytes sent before the reset arrive before its news: a cut, an end without close_notify, or a reset of the carrier where
-        // the own direction has ended in order already.
+        // Data sent before the reset must arrive before the abort signal. That signal is a `CUT` marker, a FIN without
+        // close_notify, or a reset of the carrier if this direction has already ended cleanly.
         let told = async {
             poll_fn(|cx| carrier.poll_cut(cx)).await?;
             while !carrier.is_delivered() {
@@ -198,13 +202,13 @@ impl Copier {
                     () = poll_fn(|cx| carrier.poll_discard(cx)), if !carrier.is_over() => if !carrier.is_over() {
                         break;
                     },
-                    () = sleep(DELIVERY_LOOK) => {}
+                    () = sleep(DELIVERY_POLL_INTERVAL) => {}
                 }
             }
             Ok::<_, io::Error>(())
         };
         if let Ok(Ok(())) = timeout(self.timing.drain, told).await {
-            // It may be busy with what its reader does not take, and hears of the reset only.
+            // The other peer may be blocked on a slow reader, and then notices only the reset of the carrier.
             let _ = timeout(reply_timeout, poll_fn(|cx| carrier.poll_done(cx))).await;
         }
         carrier.reuse()
@@ -217,10 +221,10 @@ pub(super) fn start_small(edge: &TcpStream) -> io::Result<()> {
     sockets::set_receive_buffer(edge, WINDOW_MIN_BYTES)
 }
 
-/// Ends a stream whose two directions have ended in order. The other gateway answers only once its reader has taken
-/// everything, so there is no timeout: a dead path is found by the carrier.
+/// Finishes a stream after both directions have ended cleanly. There is no timeout, because the other peer confirms
+/// only after its reader has consumed all data. The carrier itself detects a dead path.
 async fn close<S: ProxyCarrier>(mut carrier: S, delivery: Delivery) -> Option<S> {
-    carrier.let_go();
+    carrier.disable_reset_on_drop();
     let mut backoff = Backoff::new();
     while timeout(backoff.pause(), poll_fn(|cx| carrier.poll_done(cx))).await.is_err() {
         delivery.report(Some(carrier.undelivered_bytes()).filter(|bytes| *bytes > 0));
@@ -232,7 +236,7 @@ async fn close<S: ProxyCarrier>(mut carrier: S, delivery: Delivery) -> Option<S>
     carrier.reuse()
 }
 
-/// Polls an event that happens once. Returns true only that one time.
+/// Polls a one-time event. Returns true only on the poll in which the event happens.
 fn happened(mut event: Pin<&mut Option<impl Future>>, cx: &mut Context<'_>) -> bool {
     let is_ready = event.as_mut().as_pin_mut().is_some_and(|event| event.poll(cx).is_ready());
     if is_ready {
@@ -241,7 +245,7 @@ fn happened(mut event: Pin<&mut Option<impl Future>>, cx: &mut Context<'_>) -> b
     is_ready
 }
 
-/// Has the task woken at the given time, if there is one. Always pending.
+/// Schedules a wakeup at the given time, if there is one. Always returns `Pending`.
 fn wake_at<T>(mut timer: Pin<&mut Sleep>, at: Option<Instant>, cx: &mut Context<'_>) -> Poll<T> {
     if let Some(at) = at {
         if timer.deadline() != at {

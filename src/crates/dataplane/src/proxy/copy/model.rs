@@ -1,5 +1,5 @@
-//! The copy loops of two gateways against a model of TCP, in virtual time. A gateway is polled only when it was woken or its
-//! timer is due, so a lost wakeup shows as missing data.
+//! Tests the copy loops of two gateways against a model of TCP, in virtual time. A gateway is polled only when it was
+//! woken or its timer is due, so a lost wakeup shows up as missing data.
 
 mod tcp;
 
@@ -39,11 +39,12 @@ impl Wake for Woken {
     }
 }
 
-/// What `Copier::carry` does, with the least patience that it can have: it resets a carrier as soon as a cut is delivered.
+/// A model of `Copier::carry` with the shortest possible timeouts: it resets a carrier as soon as an abort is
+/// delivered.
 struct Gateway {
     copying: Option<CopyLoop<Framed, Socket>>,
     linger: Option<Linger<Socket>>,
-    /// The carrier of a stream that ended in order stays open.
+    /// The carrier of a stream that ended cleanly, which stays open.
     closed: Option<Framed>,
     has_seen_error: [bool; 2],
     budget: Arc<Budget>,
@@ -67,7 +68,8 @@ impl Gateway {
         Self { copying, linger: None, closed: None, has_seen_error: [false; 2], budget, woken }
     }
 
-    /// `errors`: whether the edge and the carrier report one. Returns whether the gateway had a reason to run.
+    /// Polls the gateway if it has a reason to run, and returns whether it had one. `errors` tells whether the edge
+    /// socket and the carrier report an error.
     fn run(&mut self, now: Instant, errors: [bool; 2]) -> bool {
         let timer =
             self.copying.as_ref().and_then(CopyLoop::next_check).or(self.linger.as_ref().map(Linger::next_check));
@@ -113,7 +115,7 @@ struct Application {
     has_finished: bool,
     read: usize,
     ending: Option<Ending>,
-    /// A write has reported a reset, so the kernel reports the end of the data like a FIN.
+    /// Whether a write has consumed the reset error, so that the kernel reports the end of the data like a FIN.
     was_reset: bool,
     write_failed: bool,
 }
@@ -141,7 +143,7 @@ impl Application {
         }
     }
 
-    /// Returns whether it read anything.
+    /// Reads up to `bytes` bytes, and returns whether the read made progress.
     fn read(&mut self, bytes: usize) -> bool {
         let Some(socket) = self.socket.as_ref().filter(|_| self.ending.is_none()) else { return false };
         let mut data = vec![0; bytes];
@@ -166,7 +168,7 @@ enum Event {
     /// The application reads what has arrived and closes its socket.
     Close(usize),
     Reset(usize),
-    /// A link stalls or goes on. The WAN is link 1.
+    /// A link stalls or resumes. The WAN is link 1.
     Stall(usize, bool),
     /// Seconds pass, and the timers of kernels and gateways expire.
     Wait(u64),
@@ -175,11 +177,11 @@ enum Event {
 struct World {
     now: Instant,
     applications: [Application; 2],
-    /// From the client to the server: the WAN alone, or a LAN, the WAN and a LAN.
+    /// The links from the client to the server: either the WAN alone, or a LAN, the WAN and another LAN.
     links: Vec<Connection>,
     stalled: [bool; 3],
     gateways: Vec<Gateway>,
-    /// What a link carries before the gateways run.
+    /// The number of bytes that a link carries before the gateways run.
     burst: usize,
 }
 
@@ -211,7 +213,7 @@ impl World {
         Self { now, applications, links: vec![near, wan, far], stalled: [false; 3], gateways, burst: setup.burst }
     }
 
-    /// The link on which an application has its socket. Its side of that link is its own number.
+    /// Returns the link on which an application has its socket. The application's index is also its side of that link.
     fn link_of(&self, application: usize) -> &Connection {
         &self.links[application * (self.links.len() - 1)]
     }
@@ -268,7 +270,7 @@ impl World {
         self.settle();
     }
 
-    /// Heals all links, and lets the applications that are left read all that they can get.
+    /// Resumes all links, and lets the remaining applications read all available data.
     fn read_to_the_end(&mut self) {
         self.stalled = [false; 3];
         let mut quiet_seconds = 0;
@@ -279,7 +281,7 @@ impl World {
         }
     }
 
-    /// Checks what TCP promises to a reader that has kept its socket.
+    /// Checks TCP's guarantees to each reader that still has its socket.
     fn check_promises(&self) {
         for (who, reader) in self.applications.iter().enumerate().filter(|(_, reader)| reader.socket.is_some()) {
             let sender = &self.applications[1 - who];
@@ -295,7 +297,7 @@ impl World {
         }
     }
 
-    /// Checks that the gateways let go of a flow whose two ends have gone.
+    /// Checks that the gateways release a flow after both of its ends have closed.
     fn check_release(&mut self) {
         [Event::Close(0), Event::Close(1), Event::Wait(1), Event::Wait(1)]
             .into_iter()
@@ -334,7 +336,7 @@ fn events(links: impl Strategy<Value = usize> + 'static) -> impl Strategy<Value 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// The same applications do the same on a direct connection and on one through two gateways.
+    /// Runs the same application events on a direct connection and on a connection through two gateways.
     #[test]
     fn a_connection_through_gateways_never_ends_worse_than_a_direct_one(setup in setup(), events in events(Just(1))) {
         let mut worlds = [World::direct(setup), World::through_gateways(setup)];
@@ -359,9 +361,9 @@ proptest! {
         }
     }
 
-    /// Here senders fill the gateways' buffers too, and the LANs also stall.
+    /// In this test, senders also fill the gateways' buffers, and the LANs also stall.
     #[test]
-    fn what_a_gateway_has_acknowledged_is_delivered(setup in setup(), events in events(0..3usize)) {
+    fn data_that_a_gateway_has_acknowledged_is_delivered(setup in setup(), events in events(0..3usize)) {
         let mut world = World::through_gateways(setup);
         events.into_iter().for_each(|event| world.apply(event));
         world.read_to_the_end();
@@ -373,7 +375,7 @@ proptest! {
 #[test]
 fn a_writer_that_never_reads_still_learns_that_its_peer_has_gone() {
     let buffers = Buffers { send: 10_000, receive: 10_000 };
-    // The unread data ends in the far edge socket, in the far gateway, or in the near one.
+    // Depending on the amount, the unread data ends in the far edge socket, the far gateway or the near gateway.
     for writes in 2..=8 {
         let mut world =
             World::through_gateways(Setup { hosts: buffers, edge_send: 10_000, carrier: buffers, burst: 10_000 });

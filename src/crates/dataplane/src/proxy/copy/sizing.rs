@@ -1,7 +1,8 @@
-//! How large the buffers of one direction of a flow are. It does no I/O.
+//! Chooses the buffer sizes for one direction of a flow. This module does no I/O.
 //!
-//! A direction reads from a *source* socket and writes to a *sink* socket. If its reader stalls, data fills the receive
-//! window of the source and the unsent queue of the sink, so those two sizes are what the flow takes from the budget.
+//! A direction reads from a *source* socket and writes to a *sink* socket. If its reader stalls, data fills the
+//! source's receive window and the sink's unsent queue, so those two sizes are what the flow takes from the memory
+//! budget.
 
 use crate::buffers::{READ_BYTES, WINDOW_MIN_BYTES};
 use arctic_linux::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
@@ -9,46 +10,48 @@ use arctic_transport::budget::Share;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The unsent bytes that a socket may hold without anything from the memory budget.
+/// The number of unsent bytes that a socket may hold without using the memory budget.
 const UNSENT_MIN_BYTES: usize = 32 << 10;
 const UNSENT_MAX_BYTES: usize = WAN_UNSENT_BYTES as usize;
-/// The largest window of an edge socket. It is about the kernel's own default limit.
+/// The largest receive window of an edge socket. It is close to the kernel's own default limit.
 const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;
-/// A direction counts as a transfer, and gets an advance, once it has moved this much.
+/// Once a direction has moved this many bytes, it counts as a transfer and gets an advance from the memory budget.
 pub(super) const TRANSFER_BYTES: u64 = 16 << 10;
-/// An advance is sized for a path of this many bytes a second.
+/// The path rate in bytes per second for which a transfer's initial buffers (its advance) are sized.
 const ASSUMED_RATE: f64 = 30e6;
-/// An advance of less than this means that the pool is empty.
+/// An advance of fewer bytes than this shows that the pool of advances is exhausted.
 const ADVANCE_MIN_BYTES: usize = 128 << 10;
-/// The buffers between a gateway and a reader that never reads take this much. Only what goes beyond it earns memory.
+/// The buffers between a gateway and its reader absorb this many bytes even if the reader never reads. Only bytes
+/// beyond this amount earn memory.
 const UNPROVEN_TO_EDGE_BYTES: u64 = 256 << 10;
 const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
-/// A window holds this many round trips of data: loss recovery needs several, and slow start triples the rate in each.
+/// A receive window holds this many RTTs of data. Loss recovery needs several RTTs, and slow start triples the rate in
+/// each.
 const WINDOW_ROUND_TRIPS: f64 = 8.0;
-/// The same at the assumed rate, for a reader that takes everything at once.
+/// For a reader that keeps up, the receive window holds at least this many RTTs of data at `ASSUMED_RATE`.
 const ASSUMED_ROUND_TRIPS: f64 = 2.0;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
-/// On shorter paths, the time until the agent is scheduled matters more than the RTT.
+/// The lowest RTT used for sizing. On shorter paths, the agent's scheduling delay matters more than the RTT.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 /// The kernel exceeds the limit on unsent bytes by up to one packet of this size.
 const PACKET_MAX_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sizes {
-    /// The receive buffer of the source. The kernel takes up to twice as much memory.
+    /// The source socket's receive buffer in bytes. The kernel uses up to twice as much memory.
     pub window: usize,
-    /// The limit on unsent bytes in the sink.
+    /// The limit on unsent bytes in the sink socket.
     pub unsent: usize,
 }
 
-/// What the two sockets of a direction report.
+/// The measurements from the two sockets of a direction.
 pub(super) struct Observed {
     pub source_round_trip: Option<Duration>,
     pub sink_round_trip: Option<Duration>,
-    /// What the sink holds unacknowledged, and what was read just now and is about to go there.
+    /// The sink socket's unacknowledged bytes. `just_read` is the bytes that are about to be written to it.
     pub undelivered: usize,
     pub just_read: usize,
-    /// The current window of the source, or `None` if the source sizes it by itself.
+    /// The source's current receive window, or `None` if the source sizes its own window.
     pub window: Option<usize>,
 }
 
@@ -56,7 +59,7 @@ struct Sample {
     at: Instant,
     moved: u64,
     delivered: u64,
-    /// The next sample is taken no sooner than this.
+    /// The earliest time for the next sample.
     next: Instant,
 }
 
@@ -65,11 +68,11 @@ pub(super) struct Sizing {
     sizes: Sizes,
     window_max: usize,
     unproven_bytes: u64,
-    /// Whether the source is an edge socket whose reader has not proved itself yet.
+    /// Whether the source is an edge socket and the flow's reader has not yet shown that it consumes data.
     is_unproven_edge: bool,
-    /// Whether the RTT of the source may include the time for which the agent held its SYN-ACK.
+    /// Whether the source's RTT may include the time for which the agent held back the SYN-ACK.
     has_inflated_rtt: bool,
-    /// Bytes of the current transfer. It ends when the direction is idle.
+    /// The bytes moved in the current transfer, which ends when the direction becomes idle.
     moved: u64,
     sample: Option<Sample>,
 }
@@ -83,7 +86,7 @@ impl Sizing {
         Self { is_unproven_edge: true, ..Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES) }
     }
 
-    /// The edge is a client's connection, which the engine has accepted.
+    /// Sets whether the edge socket is a client's connection, which the engine accepted.
     pub fn with_client(self, is_client: bool) -> Self {
         Self { has_inflated_rtt: is_client, ..self }
     }
@@ -106,7 +109,7 @@ impl Sizing {
         self.sizes.window
     }
 
-    /// How much one read may take. What the sink refuses stays in the agent's memory.
+    /// Returns the maximum size of one read. Any bytes that the sink does not accept stay in the agent's memory.
     pub fn read_max(&self) -> usize {
         self.sizes.unsent.min(READ_BYTES)
     }
@@ -128,8 +131,9 @@ impl Sizing {
         let sample = Sample { at: now, moved: self.moved, delivered, next: now + source };
         let Some(last) = self.sample.replace(sample) else {
             self.begin_transfer(source, observed.window);
-            // A window cannot be taken back when its advance is returned, and a sender on the LAN fills it at once. So an
-            // edge gets no more than its RTT needs until the reader has proved itself.
+            // An advertised window cannot shrink when its advance is returned, and a sender on the LAN fills it
+            // immediately. So an edge socket gets only the window that its RTT needs until the reader has consumed
+            // data.
             if self.is_unproven_edge {
                 let round_trip = observed.source_round_trip.filter(|_| !self.has_inflated_rtt).unwrap_or_default();
                 let needed = (ASSUMED_RATE * round_trip.as_secs_f64()) as usize;
@@ -142,8 +146,8 @@ impl Sizing {
         }
         self.is_unproven_edge = false;
         let rate = delivered.saturating_sub(last.delivered) as f64 / (now - last.at).as_secs_f64();
-        // A reader that keeps up is limited by the path, whose rate may still be rising. Under loss, what is delivered lags
-        // several RTTs behind the sender, which leaves slow start for good if it runs into the window.
+        // A reader that keeps up is limited by the path, whose rate may still be rising. Under loss, delivery lags
+        // several RTTs behind the sender, and a sender that hits the window leaves slow start permanently.
         let keeps_up = observed.undelivered < UNSENT_MIN_BYTES;
         let in_flight =
             (rate * WINDOW_ROUND_TRIPS).max(if keeps_up { ASSUMED_RATE * ASSUMED_ROUND_TRIPS } else { 0.0 });
@@ -170,7 +174,7 @@ impl Sizing {
         self.sizes = self.affordable(window.is_some());
     }
 
-    /// The memory for a window and for the unsent queue that goes with it.
+    /// Returns the memory in bytes for a receive window and its matching unsent queue.
     fn cost_of(&self, window: usize) -> usize {
         2 * window.min(self.window_max) + window.min(UNSENT_MAX_BYTES)
     }
@@ -184,12 +188,12 @@ impl Sizing {
         }
     }
 
-    /// The sink does not keep up, so the buffers are full.
+    /// Records that the buffers are full because the sink does not keep up.
     pub fn on_backlog(&mut self) {
         self.share.set_backlog(2 * self.sizes.window + self.sizes.unsent + PACKET_MAX_BYTES + self.read_max());
     }
 
-    /// The source has nothing to read, so the buffers are empty. Returns whether that ends a transfer.
+    /// Records that the buffers are empty because the source has no data. Returns whether a transfer has ended.
     pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
         self.share.set_backlog(0);
         if is_idle || self.moved > self.unproven_bytes {
@@ -212,7 +216,8 @@ mod tests {
 
     const ROUND_TRIP: Duration = Duration::from_millis(100);
 
-    /// A download that moves at most one window and at most `path_bytes` in each RTT, until its reader has `read_bytes`.
+    /// Simulates a download of `read_bytes` that moves at most one window and at most `path_bytes` per RTT. Also
+    /// returns the number of RTTs taken.
     fn download(budget: &Arc<Budget>, path_bytes: usize, read_bytes: usize) -> (Sizing, u32) {
         let mut sizing = Sizing::to_edge(budget.share(Pool::Sockets));
         let (start, mut left, mut round_trips) = (Instant::now(), read_bytes, 0);
@@ -232,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_flow_gets_the_largest_window_and_returns_the_memory_when_it_is_idle() {
+    fn a_fast_flow_gets_the_largest_window_and_returns_the_memory_when_idle() {
         let budget = Budget::for_memory(1 << 30);
         let (mut sizing, _) = download(&budget, 4 << 20, 20 << 20);
         assert_eq!(sizing.sizes, Sizes { window: WAN_BUFFER_BYTES, unsent: UNSENT_MAX_BYTES });
@@ -241,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_keeps_up_gets_room_for_the_rest_of_slow_start_and_one_that_lags_does_not() {
+    fn only_a_reader_that_keeps_up_gets_a_window_for_the_rest_of_slow_start() {
         for (undelivered, gets_room) in [(0, true), (UNSENT_MAX_BYTES, false)] {
             let mut sizing = Sizing::to_edge(Budget::for_memory(4 << 30).share(Pool::Sockets));
             let (start, source_round_trip) = (Instant::now(), Some(ROUND_TRIP));
@@ -258,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_readers_that_inherit_the_windows_of_pooled_connections_do_not_spend_the_budget() {
+    fn slow_readers_that_inherit_pooled_windows_do_not_exhaust_the_budget() {
         let (budget, window) = (Budget::for_memory(512 << 20), Some(WAN_BUFFER_BYTES));
         let observed = Observed {
             source_round_trip: Some(ROUND_TRIP),
@@ -272,7 +277,11 @@ mod tests {
             sizing.resize(Instant::now(), &observed);
             sizing.on_backlog();
         }
-        assert_eq!(stalled[0].window(), WAN_BUFFER_BYTES, "a warm connection keeps its window while there is room");
+        assert_eq!(
+            stalled[0].window(),
+            WAN_BUFFER_BYTES,
+            "a pooled connection keeps its window while the budget allows"
+        );
         assert!(!budget.is_spent(), "{}", budget.taken_bytes());
     }
 
@@ -290,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edge_keeps_the_smallest_window_until_its_reader_has_proved_itself_unless_the_server_is_far() {
+    fn an_edge_window_stays_small_until_data_is_consumed_unless_the_rtt_is_high() {
         let (source_round_trip, window) = (Some(ROUND_TRIP), Some(WINDOW_MIN_BYTES));
         let observed = Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window };
         for is_client in [true, false] {
@@ -306,13 +315,13 @@ mod tests {
     }
 
     #[test]
-    fn stalled_readers_take_little_and_cost_another_download_only_a_few_round_trips() {
+    fn stalled_readers_use_little_memory_and_barely_delay_another_download() {
         let budget = Budget::for_memory(4 << 30);
         let alone = download(&budget, 2 << 20, 100 << 20).1;
         let mut stalled: Vec<Sizing> = (0..500).map(|_| download(&budget, 2 << 20, 200 << 10).0).collect();
         stalled.iter_mut().for_each(Sizing::on_backlog);
         assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
         let beside = download(&budget, 2 << 20, 100 << 20).1;
-        assert!(beside <= alone + 6, "{beside} round trips instead of {alone}");
+        assert!(beside <= alone + 6, "{beside} RTTs instead of {alone}");
     }
 }

@@ -1,8 +1,10 @@
-//! Hedged connection attempts: the state machine that opens one stream at one target. It does no I/O, and time is an argument.
+//! Hedged connection attempts: the state machine that opens one stream at one target peer. It does no I/O, and time is
+//! an argument.
 //!
-//! The stream first goes over the cheapest carrier, which may have died unseen: a firewall may have forgotten an idle
-//! connection, or may have begun to drop UDP. If nothing is acknowledged in time, the same stream is sent over the next
-//! carrier as well. That second attempt is the *hedge*, and each carrier that holds the stream is a [`Leg`].
+//! The stream is first sent over the cheapest connection, which may have failed silently: a firewall may have forgotten
+//! an idle connection, or may have started to drop UDP. If nothing is acknowledged in time, the same stream is also
+//! sent over the next connection. That second attempt is the *hedge*, and each connection that holds the stream is a
+//! [`Leg`].
 //!
 //! ```text
 //! Kcp --silent--> Pooled --silent--> Fresh
@@ -10,14 +12,15 @@
 //!  +----silent, and the pool is empty--+
 //! ```
 //!
-//! The exit recognises the stream by its ticket, carries the copy that arrives first, and refuses the others as `Repeated`.
-//! So there is no hedge with an exit that knows no tickets.
+//! The target peer recognises the stream by its ticket, accepts the copy that arrives first, and refuses the others as
+//! `Repeated`. So streams to a target peer without ticket support are not hedged.
 //!
-//! The legs form a stack, and only the newest one is read. If a hedge comes to nothing, the attempt returns to the leg below
-//! it. If the only leg turns out to be dead before the exit can have seen the stream, the next carrier replaces it.
+//! The legs form a stack, and only the newest leg is read. If a hedge fails, the attempt returns to the leg below it.
+//! If the only leg turns out to be dead before the target peer can have seen the stream, the next connection replaces
+//! it.
 //!
-//! The driver takes actions from [`HedgedAttempt::poll_action`] and reports each result to the `handle_*` method that the
-//! action names.
+//! The driver takes actions from [`HedgedAttempt::poll_action`] and reports each result to the `handle_*` method that
+//! the action names.
 
 use crate::{stats::Refusal, timing::Timing};
 use arctic_core::{
@@ -28,10 +31,11 @@ use smallvec::SmallVec;
 use std::{fmt, io, time::Duration};
 use tokio::time::Instant;
 
-/// How long data that was acknowledged to a client waits for a target. Linux retransmits for about as long.
+/// How long data that was acknowledged to a client waits for a target peer to become reachable. Linux retransmits for
+/// about as long.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(900);
-/// The timeout for the reply is checked in this many steps. A step is shorter than the TCP user timeout of a connection,
-/// which may have to be lifted before it expires.
+/// The reply timeout is checked in this many steps. Each step is shorter than a connection's TCP user timeout, which
+/// may have to be removed before it expires.
 const REPLY_CHECKS: u32 = 4;
 
 /// The transports that an attempt may use.
@@ -42,7 +46,7 @@ pub(super) enum Plan {
     KcpThenTcp,
 }
 
-/// A carrier that holds the stream.
+/// A kind of connection over which a stream is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Leg {
     /// A stream in the kcp session with the target.
@@ -53,12 +57,12 @@ pub(super) enum Leg {
     Fresh,
 }
 
-/// How the driver gets a carrier.
+/// How the driver should get a connection to the target peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connect {
     /// Open a stream in the kcp session, and wait this long for the session to be established.
     Session(Duration),
-    /// Take a connection from the pool. If it is empty, dial and take whichever connection comes first.
+    /// Take a connection from the pool. If the pool is empty, connect and use whichever connection is ready first.
     PoolOrDial,
     /// Take a connection from the pool, or else call [`HedgedAttempt::handle_empty_pool`].
     Pool,
@@ -67,23 +71,24 @@ pub(super) enum Connect {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Get a carrier, and call [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
+    /// Get a connection, and call [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
     Connect(Connect),
-    /// Begin to send the stream on a new leg, from its first byte.
+    /// Start sending the stream on a new leg, from its first byte.
     Send { leg: Leg, with_ticket: bool },
-    /// Go on sending, and call [`HedgedAttempt::handle_reply`] or, at `until`, [`HedgedAttempt::handle_timeout`].
+    /// Keep sending, and call [`HedgedAttempt::handle_reply`] or, at `until`, [`HedgedAttempt::handle_timeout`].
     Wait { leg: Leg, until: Instant, reads_client: bool },
-    /// Call [`HedgedAttempt::handle_status`].
+    /// Read the leg's status and pass it to [`HedgedAttempt::handle_status`].
     Inspect(Leg),
     /// Let the kernel retransmit on this TCP connection for as long as an outage lasts.
     LiftUserTimeout(Leg),
-    /// Drop the carrier, which resets it.
+    /// Drop the leg's connection or stream, which resets it.
     Close(Leg),
-    /// Cut the stream and return its connection, which is intact, to the pool.
+    /// Abort the stream and return its connection, which is intact, to the pool.
     Release(Leg),
-    /// Replace all idle connections of the pool, because they have been idle for as long as the one that was silent.
-    DistrustPool,
-    /// The attempt is over. All legs but an opened one are dropped.
+    /// Replace all idle connections in the pool, because they have been idle for as long as the connection that did not
+    /// respond.
+    DiscardIdle,
+    /// The attempt is over. All legs except the opened one are dropped.
     Finish(Outcome),
 }
 
@@ -101,21 +106,21 @@ pub(super) enum NotOpened {
         refusal: Refusal,
         detail: String,
     },
-    /// The client has gone. `answers` says whether the destination accepted the connection.
+    /// The client has disconnected. `answers` tells whether the destination accepted the connection.
     ClientLeft {
         answers: bool,
     },
-    /// The flow's service or target was removed meanwhile.
+    /// The flow's service or target peer was removed during the attempt.
     Cut,
 }
 
 impl NotOpened {
-    /// Whether the target did not answer at all.
+    /// Returns whether the target peer did not respond at all.
     pub fn blames_path(&self) -> bool {
         matches!(self, Self::Refused { refusal: Refusal::TargetUnreachable | Refusal::NoReply, .. })
     }
 
-    /// Whether the connection is as good as before.
+    /// Returns whether the connection to the target peer is still usable after this failure.
     fn leaves_connection(&self) -> bool {
         matches!(self, Self::ClientLeft { .. } | Self::Refused { refusal: Refusal::Exit(_), .. })
     }
@@ -125,35 +130,35 @@ pub(super) fn refused(refusal: Refusal, detail: impl fmt::Display) -> NotOpened 
     NotOpened::Refused { refusal, detail: detail.to_string() }
 }
 
-/// A carrier that the driver has got.
+/// A connection that the driver has obtained.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Connected {
     pub leg: Leg,
-    /// Whether the exit is known to recognise tickets.
-    pub knows_tickets: bool,
+    /// Whether the target peer is known to detect duplicate streams by their tickets.
+    pub supports_tickets: bool,
     pub round_trip: Duration,
 }
 
-/// What ended the wait on a leg.
+/// The event that ended the wait for a reply on a leg.
 #[derive(Debug)]
 pub(super) enum Reply {
     Accepted,
     Refused(StreamRefusal),
     Malformed(StreamError),
-    /// The carrier ended without a reply.
+    /// The connection or kcp stream ended without a reply.
     Broken(io::Error),
-    /// The client reset its connection before it had sent anything.
+    /// The client reset its connection before it had sent any data.
     ClientLeft,
 }
 
-/// What is known about a leg that has brought no reply yet.
+/// The state of a leg on which no reply has arrived yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Status {
-    /// For TCP, whether all that was sent is acknowledged. For kcp, whether any of the stream is.
+    /// For TCP, whether all sent data is acknowledged. For kcp, whether any byte of the stream is acknowledged.
     pub is_acknowledged: bool,
     /// The time since the last acknowledgement on a TCP connection.
     pub last_ack: Option<Duration>,
-    /// Whether the probes of the path have found the target down.
+    /// Whether path probes have found the target peer to be down.
     pub is_target_down: bool,
 }
 
@@ -161,7 +166,7 @@ pub(super) struct Status {
 enum State {
     Connecting(Connect),
     Waiting(Wait),
-    /// A fresh hedge has come to nothing, and the status of the pooled one decides which leg to return to.
+    /// A hedge on a fresh connection has failed, and the pooled connection's status decides which leg to return to.
     Inspecting,
     Finished,
 }
@@ -170,9 +175,9 @@ enum State {
 struct Wait {
     since: Instant,
     next_check: Instant,
-    /// How long after `since` the leg is tested for silence. It is tested once at most.
+    /// How long after `since` to check whether the leg is unresponsive. Each leg is checked at most once.
     silence: Option<Duration>,
-    /// The client has gone, and `next_check` is the end of the wait.
+    /// Whether the client has disconnected, in which case the wait ends at `next_check`.
     has_client_left: bool,
 }
 
@@ -204,26 +209,27 @@ impl<'a> HedgedAttempt<'a> {
         Self { plan, target, timing, state, legs: SmallVec::new(), has_retried_kcp: false, actions }
     }
 
-    /// Returns `None` only while the result of an action is outstanding, and after the end.
+    /// Returns the next action. Returns `None` only while an action's result is outstanding, or after the attempt has
+    /// finished.
     pub fn poll_action(&mut self) -> Option<Action> {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }
 
-    pub fn handle_connected(&mut self, now: Instant, Connected { leg, knows_tickets, round_trip }: Connected) {
-        if !self.legs.is_empty() && !knows_tickets {
-            // The exit would carry the stream twice.
+    pub fn handle_connected(&mut self, now: Instant, Connected { leg, supports_tickets, round_trip }: Connected) {
+        if !self.legs.is_empty() && !supports_tickets {
+            // Without tickets, the target peer would open the stream twice.
             self.actions.push(Action::Close(leg));
             return if leg == Leg::Pooled { self.connect(Connect::Dial) } else { self.fall_back(now) };
         }
-        self.legs.push(Sent { leg, with_ticket: knows_tickets });
-        self.actions.push(Action::Send { leg, with_ticket: knows_tickets });
+        self.legs.push(Sent { leg, with_ticket: supports_tickets });
+        self.actions.push(Action::Send { leg, with_ticket: supports_tickets });
         let silence = match leg {
             Leg::Kcp => Some(self.timing.silence + round_trip * 5 / 4),
             Leg::Pooled => Some(self.timing.silence + round_trip * 3),
-            // Its handshake has just shown that the path works.
+            // The connection's handshake has just shown that the path works.
             Leg::Fresh => None,
         };
-        self.begin_wait(now, silence.filter(|_| knows_tickets));
+        self.begin_wait(now, silence.filter(|_| supports_tickets));
     }
 
     pub fn handle_empty_pool(&mut self) {
@@ -247,7 +253,7 @@ impl<'a> HedgedAttempt<'a> {
             _ if wait.has_client_left => self.fail(NotOpened::ClientLeft { answers: matches!(reply, Reply::Accepted) }),
             Reply::Accepted => {
                 if leg == Leg::Fresh && self.is_hedging() {
-                    self.actions.push(Action::DistrustPool);
+                    self.actions.push(Action::DiscardIdle);
                 }
                 self.finish(Outcome::Opened(leg));
             }
@@ -258,14 +264,15 @@ impl<'a> HedgedAttempt<'a> {
             Reply::Refused(refusal) => self.fail(refused(Refusal::Exit(refusal), self.target)),
             Reply::Malformed(e) => self.fail(refused(Refusal::Protocol, e)),
             Reply::Broken(e) => self.replace_broken(now, &e),
-            // A health check connects and leaves at once. The reply is still awaited, so that the next check learns it.
+            // A health check connects and disconnects immediately. Still wait for the reply, so that the next health
+            // check gets the correct result.
             Reply::ClientLeft => {
                 self.wait(Wait { next_check: now + self.timing.after_client, has_client_left: true, ..wait })
             }
         }
     }
 
-    /// `owes_delivery` says whether the client has sent data that it expects to arrive.
+    /// Handles the expiry of a wait. `owes_delivery` tells whether the client has sent data that it expects to arrive.
     pub fn handle_timeout(&mut self, now: Instant, status: Status, owes_delivery: impl Fn() -> bool) {
         let State::Waiting(mut wait) = self.state else { return };
         if now >= wait.next_check {
@@ -296,7 +303,8 @@ impl<'a> HedgedAttempt<'a> {
     }
 
     pub fn handle_status(&mut self, now: Instant, status: Status) {
-        // If all of the stream has arrived over the pooled connection, the reply comes there. Otherwise kcp brings it.
+        // If the whole stream arrived over the pooled connection, the reply will come there. Otherwise it will come
+        // over kcp.
         if !status.is_acknowledged {
             self.close_newest();
         }
@@ -305,7 +313,7 @@ impl<'a> HedgedAttempt<'a> {
 
     fn replace_broken(&mut self, now: Instant, e: &io::Error) {
         let (leg, is_hedge) = (self.newest().leg, self.is_hedging());
-        // A kcp session reports `NotConnected` only for a stream of which nothing has reached the exit.
+        // A kcp session reports `NotConnected` only if no part of the stream has reached the target peer.
         let is_unseen = e.kind() == io::ErrorKind::NotConnected;
         self.close_newest();
         match leg {
@@ -314,13 +322,13 @@ impl<'a> HedgedAttempt<'a> {
                 self.has_retried_kcp = true;
                 self.connect(Connect::Session(self.timing.peer_connect));
             }
-            Leg::Pooled if is_hedge || says_dead(e) => self.connect(Connect::Dial),
+            Leg::Pooled if is_hedge || is_dead_connection(e) => self.connect(Connect::Dial),
             Leg::Fresh if is_hedge => self.fall_back(now),
             _ => self.finish(Outcome::Failed(refused(Refusal::NoReply, e))),
         }
     }
 
-    /// Returns to an earlier leg after a hedge has come to nothing.
+    /// Returns to an earlier leg after a hedge has failed.
     fn fall_back(&mut self, now: Instant) {
         if self.is_hedging() {
             self.state = State::Inspecting;
@@ -330,8 +338,8 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Lets the newest leg outlast an outage, if it may, and returns whether it does. The kernel has acknowledged the
-    /// client's data, so giving up would lose it.
+    /// Lets the newest leg wait out an outage if that is safe, and returns whether it is. The kernel has already
+    /// acknowledged the client's data, so giving up would lose that data.
     fn outlast_outage(&mut self, status: Status) -> bool {
         let Sent { leg, with_ticket } = self.newest();
         if leg == Leg::Kcp {
@@ -361,7 +369,7 @@ impl<'a> HedgedAttempt<'a> {
         self.actions.push(Action::Wait { leg: self.newest().leg, until, reads_client: !wait.has_client_left });
     }
 
-    /// Ends the attempt because of what happened on the newest leg.
+    /// Ends the attempt with a failure that happened on the newest leg.
     fn fail(&mut self, why: NotOpened) {
         if self.newest().leg == Leg::Pooled && !self.is_hedging() && why.leaves_connection() {
             self.actions.push(Action::Release(Leg::Pooled));
@@ -382,14 +390,15 @@ impl<'a> HedgedAttempt<'a> {
         *self.legs.last().expect("a leg holds the stream while the attempt waits")
     }
 
-    /// Whether the newest leg is a hedge.
+    /// Returns whether the stream has been sent on more than one leg.
     fn is_hedging(&self) -> bool {
         self.legs.len() > 1
     }
 }
 
-/// Whether the error is the peer's word that it holds no such connection. A time-out is not: bytes may have arrived.
-fn says_dead(e: &io::Error) -> bool {
+/// Returns whether an error shows that the peer no longer has the connection. A timeout does not show that, because
+/// data may have arrived.
+fn is_dead_connection(e: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
 }

@@ -1,7 +1,8 @@
-//! The state machine in virtual time, with the timeouts of the product. Each test lists every action, so times are exact.
+//! Tests the hedging state machine in virtual time, with the production timeouts. Each test lists every action, so
+//! times are exact.
 
 use super::{
-    Action::{Close, DistrustPool, Finish, Inspect, LiftUserTimeout, Release, Send},
+    Action::{Close, DiscardIdle, Finish, Inspect, LiftUserTimeout, Release, Send},
     Leg::{Fresh, Kcp, Pooled},
     *,
 };
@@ -56,15 +57,16 @@ impl World {
         }
     }
 
-    /// The stream was sent on its first leg at time zero.
-    fn sent_on(plan: Plan, leg: Leg, knows_tickets: bool) -> Self {
+    /// Creates an attempt whose stream was sent on its first leg at time zero.
+    fn sent_on(plan: Plan, leg: Leg, supports_tickets: bool) -> Self {
         let mut world = Self::new(plan);
         world.actions();
-        world.connect(leg, knows_tickets);
+        world.connect(leg, supports_tickets);
         world
     }
 
-    /// Kcp was silent until 425 ms and the pooled connection until 1,025 ms, and a fresh one is being dialled.
+    /// Creates an attempt that is opening a fresh connection, after kcp timed out at 425 ms and the pooled connection
+    /// at 1,025 ms.
     fn dialling_second_hedge() -> Self {
         let mut world = Self::sent_on(Plan::KcpThenTcp, Kcp, true);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
@@ -90,8 +92,8 @@ impl World {
         self
     }
 
-    fn connect(&mut self, leg: Leg, knows_tickets: bool) -> Vec<Action> {
-        self.attempt.handle_connected(self.now, Connected { leg, knows_tickets, round_trip: ROUND_TRIP });
+    fn connect(&mut self, leg: Leg, supports_tickets: bool) -> Vec<Action> {
+        self.attempt.handle_connected(self.now, Connected { leg, supports_tickets, round_trip: ROUND_TRIP });
         self.actions()
     }
 
@@ -125,7 +127,8 @@ impl World {
         self.actions()
     }
 
-    /// Lets no reply come. Returns after how many milliseconds the attempt gave up, and whether it lifted a user timeout.
+    /// Lets every wait time out. Returns the milliseconds until the attempt gave up, and whether it removed a TCP user
+    /// timeout.
     fn starve(&mut self, status: Status) -> (u128, bool) {
         let mut has_lifted = false;
         loop {
@@ -140,7 +143,7 @@ impl World {
 }
 
 #[test]
-fn a_pooled_connection_that_is_answered_needs_no_other() {
+fn a_pooled_connection_that_gets_a_reply_is_not_hedged() {
     let mut world = World::new(Plan::Tcp);
     assert_eq!(world.actions(), [Action::Connect(Connect::PoolOrDial)]);
     assert_eq!(world.connect(Pooled, true), [send(Pooled), world.wait(Pooled, 600)]);
@@ -148,16 +151,16 @@ fn a_pooled_connection_that_is_answered_needs_no_other() {
 }
 
 #[test]
-fn a_silent_pooled_connection_is_hedged_after_300_ms_and_three_round_trips() {
+fn a_silent_pooled_connection_is_hedged_after_300_ms_plus_three_rtts() {
     let mut world = World::sent_on(Plan::Tcp, Pooled, true);
     assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Dial)]);
     assert_eq!(world.now - world.start, Duration::from_millis(600));
     assert_eq!(world.after(200).connect(Fresh, true), [send(Fresh), world.wait(Fresh, 5800)]);
-    assert_eq!(world.reply(Reply::Accepted), [DistrustPool, opened(Fresh)]);
+    assert_eq!(world.reply(Reply::Accepted), [DiscardIdle, opened(Fresh)]);
 }
 
 #[test]
-fn a_slow_destination_or_a_recent_acknowledgement_is_no_silence() {
+fn a_slow_destination_or_a_recent_ack_does_not_trigger_a_hedge() {
     let last_ack = |ms| Status { last_ack: Some(Duration::from_millis(ms)), ..SILENT };
     for status in [ACKNOWLEDGED, last_ack(299)] {
         let mut world = World::sent_on(Plan::Tcp, Pooled, true);
@@ -168,7 +171,7 @@ fn a_slow_destination_or_a_recent_acknowledgement_is_no_silence() {
 }
 
 #[test]
-fn a_stream_is_never_sent_twice_to_an_exit_that_knows_no_tickets() {
+fn never_sends_a_stream_twice_to_a_peer_without_ticket_support() {
     for (plan, leg) in [(Plan::Tcp, Pooled), (Plan::KcpThenTcp, Kcp)] {
         assert_eq!(World::sent_on(plan, leg, false).starve(SILENT), (20_000, false));
     }
@@ -180,7 +183,7 @@ fn a_stream_is_never_sent_twice_to_an_exit_that_knows_no_tickets() {
 }
 
 #[test]
-fn a_hedge_that_comes_to_nothing_returns_to_the_pooled_connection() {
+fn a_failed_hedge_falls_back_to_the_pooled_connection() {
     let hedged = || {
         let mut world = World::sent_on(Plan::Tcp, Pooled, true);
         world.time_out(SILENT);
@@ -188,7 +191,7 @@ fn a_hedge_that_comes_to_nothing_returns_to_the_pooled_connection() {
     };
     let mut world = hedged();
     assert_eq!(world.after(400).fail_to_connect(), [world.wait(Pooled, 6000)]);
-    assert_eq!(world.starve(SILENT), (21_000, false), "the timeout for the reply starts again");
+    assert_eq!(world.starve(SILENT), (21_000, false), "the reply timeout restarts");
     for reply in [Reply::Refused(StreamRefusal::Repeated), Reply::Broken(ErrorKind::TimedOut.into())] {
         let mut world = hedged();
         world.connect(Fresh, true);
@@ -210,7 +213,7 @@ fn a_dead_pooled_connection_is_replaced_once_unless_bytes_may_have_arrived() {
 }
 
 #[test]
-fn a_refusal_is_final_and_leaves_a_pooled_connection_to_the_next_flow() {
+fn a_refusal_is_final_and_returns_the_connection_to_the_pool() {
     let refusal = StreamRefusal::ConnectionRefused;
     let end = failed(Refusal::Exit(refusal), target());
     assert_eq!(World::sent_on(Plan::Tcp, Pooled, true).reply(Reply::Refused(refusal)), [Release(Pooled), end.clone()]);
@@ -237,9 +240,9 @@ fn the_reply_is_awaited_for_three_seconds_after_the_client_has_left() {
 }
 
 #[test]
-fn data_of_the_client_waits_for_fifteen_minutes_where_a_dead_connection_cannot_go_unnoticed() {
-    let starved = |plan, leg, knows_tickets, is_target_down| {
-        let mut world = World { has_client_data: true, ..World::sent_on(plan, leg, knows_tickets) };
+fn client_data_waits_15_minutes_unless_a_dead_connection_could_go_undetected() {
+    let starved = |plan, leg, supports_tickets, is_target_down| {
+        let mut world = World { has_client_data: true, ..World::sent_on(plan, leg, supports_tickets) };
         world.starve(Status { is_target_down, ..ACKNOWLEDGED })
     };
     assert_eq!(starved(Plan::Kcp, Kcp, false, false), (900_000, false));
@@ -265,7 +268,7 @@ fn a_kcp_service_tries_a_second_session_and_never_tcp() {
 }
 
 #[test]
-fn auto_uses_tcp_at_once_without_a_session_but_not_after_the_exit_may_have_seen_the_stream() {
+fn auto_falls_back_to_tcp_only_if_the_target_cannot_have_seen_the_stream() {
     let mut world = World::new(Plan::KcpThenTcp);
     assert_eq!(world.actions(), [Action::Connect(Connect::Session(Duration::ZERO))]);
     assert_eq!(world.fail_to_connect(), [Action::Connect(Connect::PoolOrDial)]);
@@ -277,7 +280,7 @@ fn auto_uses_tcp_at_once_without_a_session_but_not_after_the_exit_may_have_seen_
 }
 
 #[test]
-fn silent_kcp_is_hedged_over_tcp_after_300_ms_and_five_quarters_of_a_round_trip() {
+fn silent_kcp_is_hedged_over_tcp_after_300_ms_plus_five_quarters_of_an_rtt() {
     let hedged = || {
         let mut world = World::sent_on(Plan::KcpThenTcp, Kcp, true);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
@@ -300,7 +303,7 @@ fn silent_kcp_is_hedged_over_tcp_after_300_ms_and_five_quarters_of_a_round_trip(
 }
 
 #[test]
-fn a_stream_that_the_exit_already_has_is_awaited_on_the_leg_that_brought_it() {
+fn a_duplicate_stream_is_awaited_on_the_leg_that_delivered_it_first() {
     let repeated = || {
         let mut world = World::dialling_second_hedge();
         world.connect(Fresh, true);
@@ -316,17 +319,17 @@ fn a_stream_that_the_exit_already_has_is_awaited_on_the_leg_that_brought_it() {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// The driver relies on this when it looks up the carrier of a leg.
+    /// The driver relies on this property when it looks up a leg's connection.
     #[test]
-    fn actions_name_only_open_legs_and_copies_of_a_stream_all_have_a_ticket(
+    fn actions_name_only_open_legs_and_every_hedged_copy_has_a_ticket(
         plan in prop::sample::select(vec![Plan::Tcp, Plan::Kcp, Plan::KcpThenTcp]),
         choices in vec((0..8u8, prop::bool::weighted(0.9)), 40),
         has_client_data: bool,
     ) {
         let mut world = World { has_client_data, ..World::new(plan) };
-        // The legs of the driver, and whether each was sent with a ticket.
+        // `open` mirrors the driver's legs, and whether each was sent with a ticket.
         let (mut open, mut actions) = (Vec::<(Leg, Option<bool>)>::new(), world.actions());
-        for (choice, knows_tickets) in choices {
+        for (choice, supports_tickets) in choices {
             for action in &actions {
                 if let Send { leg, .. } | Action::Wait { leg, .. } | Inspect(leg) | LiftUserTimeout(leg) | Close(leg)
                     | Release(leg) | Finish(Outcome::Opened(leg)) = action
@@ -354,7 +357,7 @@ proptest! {
                     prop_assert!(plan == Plan::KcpThenTcp || (leg == Kcp) == (plan == Plan::Kcp));
                     prop_assert!(open.iter().all(|(other, _)| *other != leg));
                     open.push((leg, None));
-                    world.connect(leg, knows_tickets && plan != Plan::Kcp)
+                    world.connect(leg, supports_tickets && plan != Plan::Kcp)
                 }
                 (Inspect(_), _) => world.inspect(if choice < 4 { SILENT } else { ACKNOWLEDGED }),
                 (_, 0) => world.reply(Reply::Accepted),

@@ -11,20 +11,22 @@ use arctic_transport::recent::Recent;
 use std::{net::SocketAddr, ops::Range, time::Duration};
 use tokio::time::Instant;
 
-/// How long after the kernel made it a SYN-ACK may be passed on. The rest of the second is for the client's ACK.
-pub(super) const ANSWER_GOOD_FOR: Duration = Duration::from_millis(800);
-/// How often an empty queue is read. This tells an idle agent from one that did not run.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// When the kernel retransmits a SYN-ACK, with the slack of its timers.
+/// The maximum age at which a held SYN-ACK may be released. The rest of the kernel's one-second timeout is left for the
+/// client's ACK.
+pub(super) const SYNACK_LIFETIME: Duration = Duration::from_millis(800);
+/// How often an empty SYN-ACK queue is polled. This distinguishes an idle agent from one that was not scheduled.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which the kernel retransmits a SYN-ACK, allowing for timer slack.
 const RETRANSMITTED_AFTER: Range<Duration> = Duration::from_millis(950)..Duration::from_millis(1150);
-/// Half of this must cover the SYN-ACKs of one second.
+/// The capacity of the set of recently seen SYN-ACKs. Half of it must cover one second's SYN-ACKs.
 const SEEN_MAX: usize = 65_536;
 
 pub(super) struct Freshness {
     empty_at: Instant,
-    /// Client, destination and sequence number.
+    /// The client, destination and sequence number of each recent SYN-ACK.
     seen: Recent<(SocketAddr, SocketAddr, [u8; 4])>,
-    /// When the retransmissions of SYN-ACKs that were lost in an overflow arrive. They look like new ones.
+    /// The period in which retransmissions of SYN-ACKs that were lost in a queue overflow will arrive. They cannot be
+    /// told from new SYN-ACKs.
     suspect: Range<Instant>,
 }
 
@@ -33,8 +35,8 @@ impl Freshness {
         Self { empty_at: now, seen: Recent::new(SEEN_MAX), suspect: now..now }
     }
 
-    pub fn handle_empty(&mut self, looked_at: Instant) {
-        self.empty_at = looked_at;
+    pub fn handle_empty(&mut self, polled_at: Instant) {
+        self.empty_at = polled_at;
     }
 
     pub fn handle_overflow(&mut self, now: Instant) {
@@ -42,15 +44,15 @@ impl Freshness {
         self.suspect = start..now + RETRANSMITTED_AFTER.end;
     }
 
-    /// Returns about when the kernel made this SYN-ACK, or nothing if it must not reach the client.
+    /// Returns roughly when the kernel generated this SYN-ACK, or `None` if it must not reach the client.
     pub fn admit(&mut self, answer: &SynAck, now: Instant) -> Option<Instant> {
         let key = (answer.client, answer.dest, answer.sequence_number());
         if self.seen.contains(&key) {
             return None;
         }
         self.seen.insert(key);
-        let is_fresh = now - self.empty_at < ANSWER_GOOD_FOR && !self.suspect.contains(&now);
-        is_fresh.then(|| now.min(self.empty_at + LOOK_INTERVAL))
+        let is_fresh = now - self.empty_at < SYNACK_LIFETIME && !self.suspect.contains(&now);
+        is_fresh.then(|| now.min(self.empty_at + POLL_INTERVAL))
     }
 }
 
@@ -63,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waited_during_a_pause_is_discarded_and_so_is_its_retransmission() {
+    fn discards_a_stale_synack_and_its_retransmission() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut freshness = Freshness::new(start);
@@ -76,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_passed_on_while_retransmissions_of_lost_answers_arrive() {
+    fn discards_synacks_while_retransmissions_from_an_overflow_may_arrive() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut freshness = Freshness::new(start);

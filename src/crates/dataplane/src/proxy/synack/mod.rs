@@ -1,16 +1,17 @@
-//! When the client of a captured connection hears that it is open.
+//! Decides when the client of a captured connection gets its SYN-ACK.
 //!
-//! The kernel answers for the destination before anybody has asked it. So a rule gives the answer to the engine
-//! (`arctic_linux::answers`), which passes most on at once: the request then needs one round trip. Where that might be a false
-//! promise, the exit dials first, and the client hears what the destination says, as with plain routing: for a port that
-//! was closed the last time, and for a new destination by IPv6, since clients that have both families choose by this
-//! answer (RFC 8305). A stream opened so waits for its client: the destination sees one connection, not a trial and another.
+//! The kernel generates a SYN-ACK on the destination's behalf before the destination has been contacted. An nftables
+//! rule diverts that SYN-ACK to the engine (`arctic_linux::answers`), which releases most of them immediately, so that
+//! a request takes only one RTT. If the connection is likely to fail, the target peer connects first, and the client
+//! sees the destination's real response, as with plain routing. This applies to a port that was closed last time, and
+//! to a new IPv6 destination, because dual-stack clients choose the address family by this response (RFC 8305). A
+//! stream opened like this waits for its client, so the destination sees only one connection.
 //!
-//! For a destination that takes one connection after the other the engine vouches: the kernel then answers by itself for a
-//! moment, and clients do not wait for the engine.
+//! After a destination has accepted several connections in a row, the engine enables a fast path: for a short time the
+//! kernel sends its SYN-ACKs directly, so clients do not wait for the engine.
 //!
-//! Two kinds of SYN-ACK are never passed on, so that the client sends its SYN again: those for a target that is down
-//! (`reachability`), and those whose connection the kernel has forgotten (`freshness`).
+//! Two kinds of SYN-ACK are never released, so that the client retransmits its SYN: those for a target peer that is
+//! down (`reachability`), and those whose connection the kernel has forgotten (`freshness`).
 
 mod freshness;
 
@@ -22,7 +23,7 @@ use crate::lifecycle::{Lifecycle, Phase};
 use arctic_core::model::{Finding, Findings, lock};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask};
 use arctic_linux::answers::{Answers, Received, SynAck, other_listener};
-use freshness::{ANSWER_GOOD_FOR, Freshness, LOOK_INTERVAL};
+use freshness::{Freshness, POLL_INTERVAL, SYNACK_LIFETIME};
 use std::{
     collections::BTreeMap,
     convert::Infallible,
@@ -38,13 +39,14 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
-/// Client and destination.
+/// The client and destination address of a connection.
 type Ends = (SocketAddr, SocketAddr);
 
-/// By then a client that was not answered has asked again, for the second time.
-const ASKED_AGAIN_WITHIN: Duration = Duration::from_secs(4);
+/// Within this time, a client that got no SYN-ACK has retransmitted its SYN twice.
+const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
 
-/// Listens for answers; without it every client is answered at once.
+/// Opens the queue of held SYN-ACKs, and reports a finding on failure. Without the queue, every client gets its SYN-ACK
+/// immediately.
 pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
     let opened = MarkMask::new(own_mark).map(Answers::open)?;
     let found =
@@ -72,7 +74,8 @@ pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
     opened.ok()
 }
 
-/// Holds back the SYN-ACKs of captured connections, and keeps the streams that were opened before their clients came.
+/// Holds back the SYN-ACKs of captured connections, and keeps the streams that were opened before their clients
+/// completed the handshake.
 pub(crate) struct SynAckGate {
     source: Arc<Source>,
     lifecycle: Lifecycle,
@@ -80,56 +83,61 @@ pub(crate) struct SynAckGate {
 }
 
 #[derive(Default)]
-struct Waiting(Mutex<BTreeMap<Ends, Asked>>);
+struct Waiting(Mutex<BTreeMap<Ends, HeldConnection>>);
 
-/// A connection whose client waits for the exit, or has its answer and is about to come.
-struct Asked {
+/// A connection whose client is waiting for the target peer to connect, or has its SYN-ACK and is about to complete the
+/// handshake.
+struct HeldConnection {
     opened: Option<Box<Opened>>,
-    /// The kernel's last one, and when it was made.
+    /// The kernel's latest SYN-ACK for the connection, and when it was generated.
     answer: (SynAck, Instant),
-    /// Dropped, it tells that the place is free.
+    /// Dropping this sender signals that the entry was removed.
     _held: oneshot::Sender<Infallible>,
 }
 
 impl Waiting {
-    /// Not while some client of the destination waits for the exit: the kernel would let that one in too.
-    fn may_vouch(&self, destinations: &Destinations, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+    /// Returns whether the kernel may send a destination's SYN-ACKs directly. It may not while a client of that
+    /// destination is waiting for the target peer, because the kernel would accept that client too.
+    fn may_use_fast_path(&self, destinations: &Destinations, mark: u32, dest: SocketAddr, now: Instant) -> bool {
         destinations.is_in_steady_use(mark, dest, now)
-            && !lock(&self.0).iter().any(|((_, of), asked)| *of == dest && asked.opened.is_none())
+            && !lock(&self.0).iter().any(|((_, of), held)| *of == dest && held.opened.is_none())
     }
 
-    /// The stream that waits for this client.
+    /// Removes a client's entry, and returns the stream that was opened for it, if any.
     fn take(&self, client: SocketAddr, dest: SocketAddr) -> Option<Box<Opened>> {
         lock(&self.0).remove(&(client, dest))?.opened
     }
 
-    /// Of a client that waits already: whether it may hear this answer.
-    fn is_let_in(&self, answer: &SynAck, now: Instant) -> Option<bool> {
-        let mut asked = lock(&self.0);
-        let known = asked.get_mut(&(answer.client, answer.dest))?;
+    /// Stores a newer SYN-ACK for a waiting client, and returns whether it may be released. Returns `None` if the
+    /// client is not waiting.
+    fn update_synack(&self, answer: &SynAck, now: Instant) -> Option<bool> {
+        let mut connections = lock(&self.0);
+        let known = connections.get_mut(&(answer.client, answer.dest))?;
         known.answer = (answer.clone(), now);
         Some(known.opened.is_some())
     }
 
-    /// Ends when the place is free; nothing if it is taken.
+    /// Adds an entry for a client, and returns a channel that closes when the entry is removed. Returns `None` if the
+    /// client already has an entry.
     fn begin(&self, answer: &SynAck, now: Instant) -> Option<oneshot::Receiver<Infallible>> {
-        let mut asked = lock(&self.0);
+        let mut connections = lock(&self.0);
         let ends = (answer.client, answer.dest);
-        if asked.contains_key(&ends) {
+        if connections.contains_key(&ends) {
             return None;
         }
         let (held, free) = oneshot::channel();
-        asked.insert(ends, Asked { opened: None, answer: (answer.clone(), now), _held: held });
+        connections.insert(ends, HeldConnection { opened: None, answer: (answer.clone(), now), _held: held });
         Some(free)
     }
 
-    /// The answer that the client may hear now; none if it has to ask again first.
+    /// Stores a client's opened stream and returns the SYN-ACK to release. Returns `None` if the SYN-ACK is too old, so
+    /// the client must retransmit its SYN first.
     fn put(&self, ends: Ends, opened: Box<Opened>, now: Instant) -> Option<SynAck> {
-        let mut asked = lock(&self.0);
-        let known = asked.get_mut(&ends)?;
+        let mut connections = lock(&self.0);
+        let known = connections.get_mut(&ends)?;
         known.opened = Some(opened);
         let (answer, made_at) = &known.answer;
-        (now - *made_at < ANSWER_GOOD_FOR).then(|| answer.clone())
+        (now - *made_at < SYNACK_LIFETIME).then(|| answer.clone())
     }
 }
 
@@ -138,12 +146,12 @@ impl SynAckGate {
         Self { source, lifecycle, waiting: Waiting::default() }
     }
 
-    /// Has the source carry a captured connection, over the stream that waits for it if there is one. Returns at once.
+    /// Starts forwarding a captured connection in a new task, over the stream that was already opened for it, if any.
     pub fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
         self.source.spawn(client, from, dest, self.waiting.take(from, dest));
     }
 
-    /// Decides on answers until the engine retires.
+    /// Processes held SYN-ACKs until a reload or shutdown.
     pub async fn serve(self: Arc<Self>, answers: Answers, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
         let answers = Arc::new(answers);
@@ -157,11 +165,12 @@ impl SynAckGate {
 
     async fn decide_all(self: &Arc<Self>, answers: &Arc<Answers>, mask: MarkMask) -> io::Result<Infallible> {
         let mut freshness = Freshness::new(Instant::now());
-        let mut look = interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut poll_timer = interval(POLL_INTERVAL);
+        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            // Taken before the read, so that a pause between the two counts towards the age of what arrives in it.
-            let looked_at = Instant::now();
+            // Take the time before the read, so that a delay between the two counts towards the age of packets that
+            // arrive during it.
+            let polled_at = Instant::now();
             match answers.try_receive()? {
                 Received::Answers(received) => {
                     for answer in received {
@@ -173,11 +182,11 @@ impl SynAckGate {
                 }
                 Received::Overflow => freshness.handle_overflow(Instant::now()),
                 Received::Empty => {
-                    freshness.handle_empty(looked_at);
+                    freshness.handle_empty(polled_at);
                     tokio::select! {
                         biased;
                         arrived = answers.arrival() => arrived?,
-                        _ = look.tick() => {}
+                        _ = poll_timer.tick() => {}
                     }
                 }
             }
@@ -187,31 +196,31 @@ impl SynAckGate {
     fn decide(self: &Arc<Self>, answers: &Arc<Answers>, mark: u32, answer: SynAck, made_at: Instant) {
         let (destinations, now) = (&self.source.destinations, Instant::now());
         let is_in_doubt = self.source.reachability.is_in_doubt(mark);
-        let may_hear = match self.waiting.is_let_in(&answer, made_at) {
+        let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
             Some(true) => true,
-            None => !is_in_doubt && destinations.may_promise(mark, answer.dest, now),
+            None => !is_in_doubt && destinations.may_send_synack_early(mark, answer.dest, now),
         };
-        if !may_hear {
-            self.lifecycle.spawn_flow(self.clone().ask(answers.clone(), answer, mark, made_at));
-        } else if !is_in_doubt && self.waiting.may_vouch(destinations, mark, answer.dest, now) {
+        if !may_release {
+            self.lifecycle.spawn_flow(self.clone().connect_first(answers.clone(), answer, mark, made_at));
+        } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
             log_failure(answers.vouch(&answer), &answer);
         } else {
             log_failure(answers.pass_on(&answer), &answer);
         }
     }
 
-    /// Answers a client as the destination does.
-    async fn ask(self: Arc<Self>, answers: Arc<Answers>, answer: SynAck, mark: u32, made_at: Instant) {
+    /// Connects to the destination first, and then accepts or refuses the client as the destination did.
+    async fn connect_first(self: Arc<Self>, answers: Arc<Answers>, answer: SynAck, mark: u32, made_at: Instant) {
         let ends = (answer.client, answer.dest);
         let Some(free) = self.waiting.begin(&answer, made_at) else { return };
-        match self.source.open_ahead(mark, answer.client, answer.dest, ANSWER_GOOD_FOR).await {
+        match self.source.open_ahead(mark, answer.client, answer.dest, SYNACK_LIFETIME).await {
             Ahead::Opened(opened) => {
                 let good = self.waiting.put(ends, opened, Instant::now());
                 if let Some(answer) = &good {
                     log_failure(answers.pass_on(answer), answer);
                 }
-                if timeout(if good.is_some() { CLIENT_WITHIN } else { ASKED_AGAIN_WITHIN }, free).await.is_err()
+                if timeout(if good.is_some() { CLIENT_WITHIN } else { SYN_RETRANSMIT_WAIT }, free).await.is_err()
                     && let Some(opened) = self.waiting.take(answer.client, answer.dest)
                 {
                     self.source.release(*opened);
@@ -226,7 +235,7 @@ impl SynAckGate {
     }
 }
 
-/// A client that gets no answer sends its SYN again a second later.
+/// Logs a failure to send a response to a SYN. It is harmless, because the client retransmits its SYN a second later.
 fn log_failure(sent: io::Result<()>, answer: &SynAck) {
     if let Err(e) = sent {
         tracing::debug!("cannot respond to the SYN from {} to {}: {e}", answer.client, answer.dest);
@@ -239,16 +248,16 @@ mod tests {
     use crate::proxy::destinations::tests::service;
 
     #[test]
-    fn nobody_vouches_for_a_destination_while_a_client_waits_to_hear_of_it() {
+    fn the_fast_path_stays_off_while_a_client_waits_for_the_destination() {
         let (destinations, waiting, now) = (Destinations::default(), Waiting::default(), Instant::now());
         let [client, dest, other] = ["10.0.0.1:4000", "192.0.2.1:80", "192.0.2.2:80"].map(|at| at.parse().unwrap());
         for dest in [dest, other].repeat(8) {
             destinations.learn(&service(), dest, true, now);
         }
-        let vouched = || [dest, other].map(|dest| waiting.may_vouch(&destinations, 1, dest, now));
+        let fast_paths = || [dest, other].map(|dest| waiting.may_use_fast_path(&destinations, 1, dest, now));
         let _place = waiting.begin(&SynAck::between(client, dest), now);
-        assert_eq!(vouched(), [false, true]);
+        assert_eq!(fast_paths(), [false, true]);
         waiting.take(client, dest);
-        assert_eq!(vouched(), [true, true]);
+        assert_eq!(fast_paths(), [true, true]);
     }
 }

@@ -1,6 +1,6 @@
-//! How a stream ends in the older variants of the protocol, where its end is that of the connection.
+//! How a stream ends in the older variants of the protocol, in which ending the stream also ends the connection.
 //!
-//! Release 963e031 needs this module, because it knows neither frames nor last words.
+//! Release 963e031 needs this module, because it supports neither frames nor final frames.
 
 use super::{Closing, TlsStream};
 use crate::{buffers::with_sealed, stream::Carrier, tcp::tls::Records};
@@ -11,7 +11,7 @@ use std::{
 };
 
 impl TlsStream {
-    /// Ends the own direction in order, with a TLS close_notify and a FIN.
+    /// Cleanly ends the sending direction with a TLS close_notify and a FIN.
     pub(super) fn poll_close_unframed(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.closing == Closing::Open {
             self.closing = Closing::Notified;
@@ -20,7 +20,7 @@ impl TlsStream {
         self.poll_end_connection(cx)
     }
 
-    /// Sends a FIN behind all data. Unless the stream has ended in order before, the peer takes that as a cut.
+    /// Sends a FIN after all data. Unless the stream has already ended cleanly, the peer treats the FIN as an abort.
     pub(super) fn poll_end_connection(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(cx))?;
         if self.closing != Closing::Finished {
@@ -30,7 +30,7 @@ impl TlsStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Drops what arrives, without decrypting it, until the connection ends.
+    /// Discards received data without decrypting it, until the connection ends.
     pub(super) fn poll_discard_connection(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_sealed(|sealed| {
             while ready!(self.poll_socket(cx, sealed)).is_ok() {}

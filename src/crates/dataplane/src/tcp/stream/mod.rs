@@ -1,8 +1,8 @@
-//! A handshaken TLS connection to another engine, driven by polls from one task.
+//! An established TLS connection to another peer, polled from a single task.
 //!
-//! The end of the peer's bytes is its empty frame, or close_notify where one connection carries one stream, and nothing
-//! else: a TCP end without it is an error, so a cut connection is never taken for a finished one. A stream that is cut takes
-//! the connection along unless both ends say last words. Holds no buffers of its own while nothing moves.
+//! Only an empty frame ends the peer's data, or close_notify if the connection carries a single stream. A TCP FIN
+//! without either is an error, so a truncated stream is never mistaken for a complete one. Aborting a stream also ends
+//! the connection, unless both ends support final frames. An idle connection holds no buffers of its own.
 
 mod compat;
 
@@ -26,19 +26,23 @@ use std::{
 };
 use tokio::{io::Interest, net::TcpStream};
 
-/// The receive buffer of a new connection between gateways, until its first transfer sizes it. It holds what arrives behind a
-/// loss in the first flights, when nothing can be read yet. A smaller one would end the sender's slow start.
+/// The receive buffer of a new connection between peers, until its first transfer resizes it. It holds the data that
+/// arrives after a loss in the first flights, when nothing can be read yet. A smaller buffer would end the sender's
+/// slow start.
 const FIRST_WINDOW_BYTES: usize = 512 << 10;
-/// On a shorter path the sender could fill that buffer before the agent has sized it, and slow start is over at once anyway.
+/// The lowest RTT at which `FIRST_WINDOW_BYTES` applies. On a shorter path, the sender could fill that buffer before
+/// the agent has resized it, and slow start ends quickly anyway.
 const FIRST_WINDOW_FROM_RTT: Duration = Duration::from_millis(20);
 
-/// A frame of up to so many bytes has one record with its head. A longer one has its own, and is copied at neither end.
+/// A frame of up to this size shares one TLS record with its length field. A longer frame gets its own records, so that
+/// neither end has to copy it.
 const JOINED_MAX_BYTES: usize = 2 << 10;
 
-/// Sent ahead of a reader that reads at a rate: two round trips of it, so that it never waits, and some turns.
+/// A rate-limited reader's window holds two RTTs of data, so that the reader never waits, plus `AHEAD_MIN_BYTES` for a
+/// few grants.
 const AHEAD_ROUND_TRIPS: u32 = 2;
 const AHEAD_MIN_BYTES: usize = 64 << 10;
-/// Where the kernel has not seen a round trip yet.
+/// The RTT to assume if the kernel has not measured one yet.
 const AHEAD_UNKNOWN: Duration = Duration::from_millis(100);
 
 fn ahead_bytes(bytes_per_s: u64, round_trip: Duration) -> usize {
@@ -46,41 +50,43 @@ fn ahead_bytes(bytes_per_s: u64, round_trip: Duration) -> usize {
     (AHEAD_MIN_BYTES + bytes as usize).min(sockets::WAN_BUFFER_BYTES)
 }
 
-/// So much of a stream the exit hands on whether its server reads or not.
+/// The target peer can pass on this many bytes of a stream even if its server does not read.
 const HANDED_ON_BYTES: u64 = 16 << 10;
 
 pub(crate) struct TlsStream {
     tcp: Arc<TcpStream>,
     records: Box<Records>,
-    /// Sealed, and not taken by the socket.
+    /// Encrypted bytes that the socket has not accepted yet.
     unsent: Buffered,
-    /// Where streams follow each other.
+    /// The frame parser, or `None` if the connection carries only one stream.
     frames: Option<Frames>,
-    knows_tickets: bool,
+    supports_tickets: bool,
     closing: Closing,
-    /// The receive buffer that the memory budget allows. It stays with the connection, like the window that was offered.
+    /// The receive buffer size in bytes that the memory budget allows. It outlives each stream, as the advertised
+    /// window does.
     window: usize,
-    /// How far the other end may send ahead of a reader with a bandwidth limit.
+    /// How many bytes the peer may send ahead of a reader that has a bandwidth limit.
     ahead: Option<usize>,
-    /// Of the present stream.
+    /// The number of bytes sent in the current stream.
     sent: u64,
-    /// What the connection had carried when its present stream began, and most that one stream did.
+    /// The bytes that the connection had carried when the current stream began, and the most bytes that any one stream
+    /// carried.
     carried_before: u64,
     most_carried: u64,
     busy_before: SendingTime,
     restart: Arc<Mutex<Restart>>,
-    /// When they were last asked for.
+    /// The kernel's segment counters at the last call of `take_segments`.
     segments_before: DataSegments,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Closing {
     Open,
-    /// The peer is told that the own direction has ended.
+    /// The peer has been told that the sending direction has ended.
     Notified,
-    /// And hears no more of this stream.
-    LastWord,
-    /// Nothing leaves this connection any more.
+    /// The stream's final frame has been sent.
+    FinalFrameSent,
+    /// A FIN has been sent, so the connection can send nothing more.
     Finished,
 }
 
@@ -91,8 +97,8 @@ impl TlsStream {
             tcp: Arc::new(tcp),
             records: Box::new(records),
             unsent: Buffered::default(),
-            knows_tickets: protocol.knows_tickets(),
-            frames: protocol.has_frames().then(|| Frames::new(protocol.has_last_words())),
+            supports_tickets: protocol.supports_tickets(),
+            frames: protocol.has_frames().then(|| Frames::new(protocol.has_final_frames())),
             closing: Closing::Open,
             window: WINDOW_MIN_BYTES,
             ahead: None,
@@ -105,13 +111,13 @@ impl TlsStream {
         };
         let round_trip = sockets::shortest_round_trip(&stream.tcp).ok().flatten();
         let is_long = round_trip.is_some_and(|round_trip| round_trip >= FIRST_WINDOW_FROM_RTT);
-        // It fails only on a connection that has failed, and the next read reports that.
+        // This fails only if the connection has failed, which the next read reports.
         let _ = sockets::set_window(&stream.tcp, if is_long { FIRST_WINDOW_BYTES } else { WINDOW_MIN_BYTES });
         stream
     }
 
     fn apply_window(&self) {
-        // It fails only on a connection that has failed, and the next read reports that.
+        // This fails only if the connection has failed, which the next read reports.
         let _ = match self.ahead.filter(|ahead| *ahead < self.window) {
             Some(ahead) => sockets::bound_arrivals(&self.tcp, ahead),
             None => sockets::set_window(&self.tcp, self.window),
@@ -122,21 +128,23 @@ impl TlsStream {
         &self.tcp
     }
 
-    /// Whether the exit carries a stream with a ticket once, however often it comes.
-    pub fn knows_tickets(&self) -> bool {
-        self.knows_tickets
+    /// Returns whether the target peer opens a stream with a ticket only once, however often it arrives.
+    pub fn supports_tickets(&self) -> bool {
+        self.supports_tickets
     }
 
-    fn has_last_words(&self) -> bool {
-        self.frames.as_ref().is_some_and(Frames::has_last_words)
+    fn has_final_frames(&self) -> bool {
+        self.frames.as_ref().is_some_and(Frames::has_final_frames)
     }
 
-    /// Bytes of the largest stream that it carried: its window has grown by them.
+    /// Returns the size in bytes of the largest stream that the connection has carried, which indicates how far its
+    /// congestion window has grown.
     pub fn most_carried(&self) -> u64 {
         self.most_carried
     }
 
-    /// Reads once, and writes what that brings of the present stream to `out`; how many bytes that is.
+    /// Reads from the socket once, and writes the current stream's decrypted data to `out`. Returns the number of bytes
+    /// written.
     fn poll_read(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
         with_sealed(|sealed| {
             let read = ready!(self.poll_socket(cx, &mut sealed[..wanted]))?;
@@ -163,7 +171,8 @@ impl TlsStream {
         }
     }
 
-    /// Sends the records that `seal` writes, behind all others. What the socket does not take now is left to a flush.
+    /// Sends the TLS records that `seal` writes, after any buffered data. Bytes that the socket does not accept are
+    /// buffered until the next flush.
     fn send(&mut self, seal: impl FnOnce(&mut Records, &mut &mut [u8]) -> io::Result<()>) -> io::Result<()> {
         with_sealed(|sealed| {
             let (room, mut rest) = (sealed.len(), &mut *sealed);
@@ -178,61 +187,62 @@ impl TlsStream {
         })
     }
 
-    fn say(&mut self, words: &[u8], closing: Closing) -> io::Result<()> {
+    fn send_marker(&mut self, marker: &[u8], closing: Closing) -> io::Result<()> {
         self.closing = closing;
-        self.send(|records, out| records.seal(words, out))
+        self.send(|records, out| records.seal(marker, out))
     }
 
     fn is_exit(&self) -> bool {
         self.records.is_server()
     }
 
-    fn poll_last_word(&mut self, cx: &mut Context<'_>, word: [u8; HEAD_BYTES]) -> Poll<io::Result<()>> {
+    fn poll_final_frame(&mut self, cx: &mut Context<'_>, marker: [u8; HEAD_BYTES]) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(cx))?;
         if matches!(self.closing, Closing::Open | Closing::Notified) {
-            self.say(&word, Closing::LastWord)?;
+            self.send_marker(&marker, Closing::FinalFrameSent)?;
         }
         self.poll_flush(cx)
     }
 
-    /// Whether the TLS and TCP layers are still as after the handshake: for a connection nobody uses yet. Registers for
-    /// the next arrival.
+    /// Returns `Ready` if an idle connection has closed, failed or received unexpected data. Otherwise registers the
+    /// waker for the next arrival.
     pub fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_plain(|plain| self.poll_receive(cx, READ_BYTES, plain).map(drop))
     }
 
-    /// Whether the peer has said its last word of the stream, and waits for that of this end.
+    /// Returns whether the peer has sent its final frame for the stream, and so expects this end's final frame.
     pub fn is_over(&self) -> bool {
-        self.has_last_words() && self.frames.as_ref().is_some_and(Frames::is_over)
+        self.has_final_frames() && self.frames.as_ref().is_some_and(Frames::is_over)
     }
 
-    /// After both directions have ended in order: says the last word, and waits for that of the peer.
+    /// Sends the `DONE` frame and waits for the peer's final frame. Call this after both directions have ended cleanly.
     pub fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.has_last_words() || ready!(self.poll_last_word(cx, DONE)).is_err() {
+        if !self.has_final_frames() || ready!(self.poll_final_frame(cx, DONE)).is_err() {
             return Poll::Ready(());
         }
         if self.may_be_followed() { Poll::Ready(()) } else { self.poll_gone(cx) }
     }
 
-    /// Decides when the congestion control of this connection is restarted.
+    /// Returns the state that decides when this connection's congestion control is restarted.
     pub(super) fn restart(&self) -> &Arc<Mutex<Restart>> {
         &self.restart
     }
 
-    /// The segments that the connection has carried since the last call.
+    /// Returns the segment counts since the last call.
     pub(super) fn take_segments(&mut self) -> DataSegments {
         let now = DataSegments::of(&**self.tcp()).unwrap_or(self.segments_before);
         now.since(std::mem::replace(&mut self.segments_before, now))
     }
 
-    /// The stream ended in order: dropping it is no reset.
-    pub fn let_go(&self) {
-        // A failure here means the connection is gone already.
+    /// Makes a drop close the connection normally instead of resetting it. Call this after the stream has ended
+    /// cleanly.
+    pub fn disable_reset_on_drop(&self) {
+        // A failure here means that the connection has already closed.
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
     }
 
-    /// Whether the connection can carry another stream. The target has finished this stream, or finishes it when the
-    /// next one arrives; the target's final frame for this stream is then skipped.
+    /// Returns whether the connection can carry another stream. The target peer has finished this stream, or finishes
+    /// it when the next one arrives, in which case its final frame for this stream is skipped.
     pub fn may_be_followed(&self) -> bool {
         let Some(frames) = &self.frames else { return false };
         frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
@@ -240,8 +250,8 @@ impl TlsStream {
 
     /// Prepares the connection for the next stream, if one may follow.
     pub fn next_stream(mut self) -> Option<Self> {
-        let said = if self.has_last_words() { Closing::LastWord } else { Closing::Notified };
-        if self.closing != said || !self.unsent.rest().is_empty() || !self.may_be_followed() {
+        let expected = if self.has_final_frames() { Closing::FinalFrameSent } else { Closing::Notified };
+        if self.closing != expected || !self.unsent.rest().is_empty() || !self.may_be_followed() {
             return None;
         }
         let carried = sockets::carried_bytes(&self.tcp).ok()?;
@@ -250,7 +260,7 @@ impl TlsStream {
         }
         let busy = SendingTime::of(&*self.tcp).ok()?;
         if busy.since(std::mem::replace(&mut self.busy_before, busy)).waited_for_reader() {
-            // BBR takes the rate of a slow reader for the link's, and would be long in finding more.
+            // BBR mistakes a slow reader's rate for the link's rate, and would take long to find more bandwidth.
             sockets::find_rate_anew(&*self.tcp).ok()?;
             self.restart = Arc::default();
         }
@@ -271,7 +281,7 @@ impl Carrier for TlsStream {
         let mut filled = self.frames.as_mut().map_or(0, |frames| frames.take_ahead(out));
         while filled == 0 {
             match &self.frames {
-                // Of a cut behind it `poll_gone` tells.
+                // `poll_gone` reports an abort that follows the clean end.
                 Some(frames) if frames.is_ended() => break,
                 Some(frames) if frames.is_over() => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
                 Some(_) if self.records.is_closed() => return Poll::Ready(Err(truncated())),
@@ -314,24 +324,25 @@ impl Carrier for TlsStream {
             return self.poll_close_unframed(cx);
         }
         if self.closing == Closing::Open {
-            self.say(&END, Closing::Notified)?;
+            self.send_marker(&END, Closing::Notified)?;
         }
         self.poll_flush(cx)
     }
 
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.closing == Closing::Open && self.has_last_words() {
-            self.say([END, DONE].as_flattened(), Closing::LastWord)?;
+        if self.closing == Closing::Open && self.has_final_frames() {
+            self.send_marker([END, DONE].as_flattened(), Closing::FinalFrameSent)?;
         }
         self.poll_close(cx)
     }
 
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.has_last_words() { self.poll_last_word(cx, CUT) } else { self.poll_end_connection(cx) }
+        if self.has_final_frames() { self.poll_final_frame(cx, CUT) } else { self.poll_end_connection(cx) }
     }
 
     fn undelivered_bytes(&self) -> usize {
-        // What an exit still sends delays no next stream, for its source says where that begins.
+        // Data that the target peer is still sending cannot delay the next stream, because the source peer decides
+        // where that stream begins.
         if self.is_exit() && self.is_over() {
             return 0;
         }
@@ -339,7 +350,7 @@ impl Carrier for TlsStream {
     }
 
     fn set_unsent_max(&mut self, bytes: usize) {
-        // It fails only on a connection that has failed, and the next write reports that.
+        // This fails only if the connection has failed, which the next write reports.
         let _ = sockets::set_unsent_max(self.tcp(), bytes);
     }
 
@@ -353,16 +364,16 @@ impl Carrier for TlsStream {
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.has_last_words() { self.poll_gone(cx) } else { self.poll_discard_connection(cx) }
+        if self.has_final_frames() { self.poll_gone(cx) } else { self.poll_discard_connection(cx) }
     }
 
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.frames.is_none() {
-            // There the end of the connection is that of the direction.
+            // Without frames, the end of the connection is only the end of the peer's direction.
             return Poll::Pending;
         }
         with_plain(|plain| {
-            // TLS has words of its own; the next stream begins only where this one is over.
+            // A read may yield only TLS control records. The next stream can begin only after this one has finished.
             while !self.is_over()
                 && ready!(self.poll_read(cx, READ_BYTES, plain)).is_ok()
                 && !self.frames.as_ref().is_some_and(Frames::is_ahead)
@@ -378,7 +389,7 @@ impl Carrier for TlsStream {
         }
     }
     fn round_trip(&self) -> RoundTrip {
-        // Not held: the socket is to go with the stream.
+        // Use a weak reference, so that the socket closes when the stream is dropped.
         let tcp = Arc::downgrade(self.tcp());
         Box::new(move || sockets::round_trip(&*tcp.upgrade()?).ok().flatten())
     }

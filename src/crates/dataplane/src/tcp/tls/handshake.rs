@@ -1,4 +1,4 @@
-//! The handshake of a connection, by rustls, which then gives its keys to [`Records`].
+//! Runs the TLS handshake with rustls, and then passes the keys to [`Records`].
 
 use super::records::{HEADER_BYTES, Records, Secrets, invalid};
 use rustls::{
@@ -14,19 +14,20 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Of all that an end says in a handshake. With raw keys that is some hundred bytes.
+/// The limit on all handshake data from the other end. With raw public keys, a handshake needs only a few hundred
+/// bytes.
 const HANDSHAKE_MAX_BYTES: usize = 16 << 10;
 
-/// What a handshake gave.
+/// The result of a TLS handshake.
 pub(crate) struct Secured {
     pub records: Records,
-    /// As agreed by ALPN.
+    /// The protocol that ALPN negotiated.
     pub protocol: Option<Vec<u8>>,
     pub certificate: Option<CertificateDer<'static>>,
 }
 
 pub(crate) async fn connect(config: Arc<ClientConfig>, tcp: &mut TcpStream) -> io::Result<Secured> {
-    // The key says who is meant; no name is sent or checked.
+    // The pinned key identifies the peer, so no server name is sent or checked.
     let name = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
     let mut tls = Box::new(UnbufferedClientConnection::new(config, name).map_err(invalid)?);
     let (protocol, certificate) = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
@@ -44,7 +45,7 @@ pub(crate) async fn accept(config: Arc<ServerConfig>, tcp: &mut TcpStream) -> io
 pub(super) type Process<Side> =
     for<'c, 'i> fn(&'c mut UnbufferedConnectionCommon<Side>, &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Side>;
 
-/// Reads record by record, so that what follows the handshake stays in the socket.
+/// Runs the handshake. It reads one record at a time, so that data after the handshake stays in the socket.
 async fn shake<Side>(
     tcp: &mut TcpStream,
     tls: &mut UnbufferedConnectionCommon<Side>,
@@ -53,7 +54,7 @@ async fn shake<Side>(
     let (mut arrived, mut flight, mut read) = (vec![], vec![], 0);
     loop {
         if let Err(e) = step(tls, process, &mut arrived, &mut flight) {
-            // The alert that says why; whether it leaves does not change the outcome.
+            // Try to send the alert that explains the failure. The result is the same whether or not that succeeds.
             while tls.wants_write()
                 && let Ok(ConnectionState::EncodeTlsData(mut data)) = process(tls, &mut arrived).state
                 && encode(&mut data, &mut flight).is_ok()
@@ -80,7 +81,7 @@ async fn shake<Side>(
     }
 }
 
-/// Has rustls take what has arrived, and appends what it has to say.
+/// Passes the received bytes to rustls, and appends the bytes that it wants to send to `flight`.
 pub(super) fn step<Side>(
     tls: &mut UnbufferedConnectionCommon<Side>,
     process: Process<Side>,

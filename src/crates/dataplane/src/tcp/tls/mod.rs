@@ -1,9 +1,11 @@
-//! TLS 1.3 between engines: both sides prove their Ed25519 identity as a raw public key (RFC 7250), no certificates.
+//! TLS 1.3 between peers. Both sides prove their Ed25519 identity with a raw public key (RFC 7250) instead of a
+//! certificate.
 //!
-//! Every connection makes a full handshake. There is nothing to resume with: the server gives no tickets and the client
-//! keeps no sessions, so a key that is not trusted any more has no way around the check.
+//! Every connection makes a full handshake. The server issues no session tickets and the client stores no sessions, so
+//! a key that is no longer trusted cannot bypass the check by resuming.
 //!
-//! Here is who is accepted; `handshake` has rustls ask that, and `records` carries what follows.
+//! This file decides which keys are accepted, `handshake` runs the handshake with rustls, and `records` encrypts the
+//! data that follows.
 
 mod handshake;
 pub(crate) mod records;
@@ -34,20 +36,20 @@ use rustls::{
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// SubjectPublicKeyInfo of an Ed25519 key (RFC 8410 §4) up to the key itself.
+/// The bytes of an Ed25519 SubjectPublicKeyInfo (RFC 8410 §4) that precede the key itself.
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 fn spki(key: &PublicKey) -> Vec<u8> {
     [&SPKI_PREFIX[..], key.as_bytes()].concat()
 }
 
-/// The key that a peer presented.
+/// Extracts the Ed25519 key from the raw public key that a peer presented.
 pub(crate) fn presented_key(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
     let key = certificate.as_ref().strip_prefix(&SPKI_PREFIX)?;
     PublicKey::from_bytes(key.try_into().ok()?).ok()
 }
 
-/// The TLS side of this peer's identity.
+/// This peer's identity key and the TLS configuration that is built from it.
 pub(crate) struct Identity {
     pub public_key: PublicKey,
     own: Arc<CertifiedKey>,
@@ -70,12 +72,13 @@ impl Identity {
         server.send_tls13_tickets = 0;
         server.enable_secret_extraction = true;
         server.alpn_protocols = Protocol::offered();
-        // The side without AES instructions decides: as a client by its order, as a server by ignoring the client's.
+        // A side without AES instructions picks the cipher: as a client by its preference order, and as a server by
+        // ignoring the client's order.
         server.ignore_client_order = !aes;
         Ok(Self { public_key: key.public(), own, provider, server: Arc::new(server) })
     }
 
-    /// For connections to the one peer with this key.
+    /// Returns a client configuration that accepts only the peer with this key.
     pub fn client(&self, pinned: PublicKey) -> Result<ClientConfig, Error> {
         let mut client = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -103,7 +106,7 @@ fn provider(aes: bool) -> CryptoProvider {
     CryptoProvider { cipher_suites, kx_groups: vec![kx_group::X25519], ..aws_lc_rs::default_provider() }
 }
 
-/// The one verifier of signatures, as everywhere else: strict Ed25519.
+/// Verifies a handshake signature with the same strict Ed25519 check that the rest of the agent uses.
 fn verify(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -120,7 +123,7 @@ fn refused() -> Error {
     Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 
-/// What the verifiers of both ends have in common.
+/// The methods that the client's and the server's verifier share.
 macro_rules! raw_ed25519_keys {
     () => {
         fn verify_tls12_signature(
@@ -200,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_ed25519_key_of_the_exact_form_is_read() {
+    fn accepts_only_a_well_formed_ed25519_key() {
         let key = SigningKey::from_seed([1; 32]).public();
         assert_eq!(presented_key(&spki(&key).into()), Some(key));
         let mut long = spki(&key);
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn aes_leads_only_where_the_processor_has_it() {
+    fn prefers_aes_only_if_the_cpu_supports_it() {
         let first = |aes| provider(aes).cipher_suites[0].suite();
         assert_eq!(first(true), rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
         assert_eq!(first(false), rustls::CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);

@@ -1,5 +1,6 @@
-//! The records of TLS 1.3 after the handshake (RFC 8446 §5), sealed and opened from one buffer into the next. rustls would copy
-//! each byte four times more, and ask for memory with each record; it keeps the secrets and derives the next keys.
+//! The TLS 1.3 record layer after the handshake (RFC 8446 §5), which encrypts and decrypts directly from one buffer
+//! into another. rustls would copy each byte four more times and allocate for each record, so it only keeps the secrets
+//! and derives new keys.
 
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -15,15 +16,16 @@ use std::{error::Error, io};
 pub(super) const HEADER_BYTES: usize = 5;
 pub(crate) const CONTENT_MAX_BYTES: usize = 1 << 14;
 const SEALED_MAX_BYTES: usize = CONTENT_MAX_BYTES + 256;
-/// Under one key: 2^36 bytes at most (dataplane.md §2), and a quarter of what §5.5 allows with AES-GCM.
+/// The number of records after which the key is updated. This is at most 2^36 bytes (dataplane.md §2), and a quarter of
+/// what RFC 8446 §5.5 allows for AES-GCM.
 const REKEY_RECORDS: u64 = 1 << 22;
 
-/// Types of content. Outside each record claims the last one.
+/// The TLS content types. The outer header of every encrypted record says `DATA`.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const DATA: u8 = 23;
 const CLOSE_NOTIFY: [u8; 2] = [1, 0];
-/// Whether it asks for one in return (§4.6.3).
+/// The two KeyUpdate messages: without and with a request that the peer update its key too (RFC 8446 §4.6.3).
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 const KEY_UPDATE_ASKING: [u8; 5] = [24, 0, 0, 1, 1];
 
@@ -35,7 +37,7 @@ pub(super) enum Secrets {
 struct Direction {
     key: LessSafeKey,
     iv: cipher::Iv,
-    /// Of the next record.
+    /// The sequence number of the next record.
     number: u64,
 }
 
@@ -59,9 +61,9 @@ impl Direction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Arrivals {
     Open,
-    /// By close_notify.
+    /// A close_notify alert has arrived.
     Closed,
-    /// By a record that was wrong, or by an alert.
+    /// An invalid record or an error alert has arrived.
     Broken,
 }
 
@@ -69,10 +71,10 @@ pub(crate) struct Records {
     secrets: Secrets,
     sealing: Direction,
     opening: Direction,
-    /// The next record goes under a new key from this number on.
+    /// The sequence number at which the sending key must be updated.
     rekey_at: u64,
     arrivals: Arrivals,
-    /// A record that has not come whole.
+    /// The received part of an incomplete record.
     begun: Vec<u8>,
 }
 
@@ -86,7 +88,7 @@ impl Records {
         matches!(self.secrets, Secrets::Server(_))
     }
 
-    /// Writes records with the data to the beginning of `out`, and leaves the rest of that.
+    /// Encrypts `data` into records at the start of `out`, and advances `out` past them.
     pub fn seal(&mut self, data: &[u8], out: &mut &mut [u8]) -> io::Result<()> {
         for content in data.chunks(CONTENT_MAX_BYTES) {
             if self.sealing.number >= self.rekey_at {
@@ -97,7 +99,7 @@ impl Records {
         Ok(())
     }
 
-    /// The same with the word that no more follows.
+    /// Writes a close_notify alert to the start of `out`, and advances `out` past it.
     pub fn close(&mut self, out: &mut &mut [u8]) -> io::Result<()> {
         self.seal_record(ALERT, &CLOSE_NOTIFY, out)
     }
@@ -126,19 +128,19 @@ impl Records {
             .map_err(invalid)
     }
 
-    /// Whether the peer has said that no more follows.
+    /// Returns whether the peer has sent close_notify.
     pub fn is_closed(&self) -> bool {
         self.arrivals == Arrivals::Closed
     }
 
-    /// While nothing comes: an idle connection holds no memory.
+    /// Frees the reassembly buffer if it is empty, so that an idle connection holds no memory.
     pub fn shrink(&mut self) {
         if self.begun.is_empty() {
             self.begun = vec![];
         }
     }
 
-    /// Takes the beginning of `input`, one record at most. How many bytes of data that brought, at the beginning of `out`.
+    /// Consumes at most one record from `input`. Returns the number of plaintext bytes written to the start of `out`.
     pub fn open(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
         match self.arrivals {
             Arrivals::Open => self.take(input, out).inspect_err(|_| self.arrivals = Arrivals::Broken),
@@ -175,7 +177,7 @@ impl Records {
         let nonce = self.opening.next_nonce();
         let opened = self.opening.key.open_separate_gather(nonce, Aad::from(header), text, tag, plain);
         opened.map_err(|_| invalid(rustls::Error::DecryptError))?;
-        // Zeros may follow the type.
+        // Zero padding may follow the content type.
         let length = plain
             .iter()
             .rposition(|byte| *byte != 0)
@@ -204,7 +206,7 @@ impl Records {
     }
 }
 
-/// Of the record that begins so, once its header is there.
+/// Returns the total size of the record at the start of `begun`, or `None` if its header is incomplete.
 fn record_bytes(begun: &[u8]) -> io::Result<Option<usize>> {
     let Some(&[kind, _, _, high, low]) = begun.first_chunk() else { return Ok(None) };
     let length = usize::from(u16::from_be_bytes([high, low]));

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-/// A byte, or one of the two marks by which a carrier ends a stream.
+/// A byte, or one of the two markers with which a carrier ends a stream.
 type Symbol = u16;
 const END: Symbol = 256;
 const CUT: Symbol = 257;
@@ -34,7 +34,7 @@ struct Kernel {
     fin_received: bool,
     /// The application has closed the socket.
     is_orphan: bool,
-    /// The kernel has no such connection any more, and answers every segment with a reset.
+    /// The kernel has forgotten the connection, and responds to every segment with a reset.
     is_gone: bool,
     reset_queued: bool,
     error: Option<ErrorKind>,
@@ -133,7 +133,8 @@ impl Connection {
         self.with(side, |from, to| from.transmit(to, most))
     }
 
-    /// The kernel of one side forgets a closed socket whose FIN was acknowledged. A probe from the other side then draws a reset.
+    /// Makes one side's kernel forget a closed socket whose FIN was acknowledged. A keepalive probe from the other side
+    /// then causes a reset.
     pub fn expire(&self, side: usize, is_probed: bool) {
         self.with(side, |own, _| {
             if own.is_orphan && own.fin_acknowledged && !own.is_gone {
@@ -142,12 +143,12 @@ impl Connection {
         });
     }
 
-    /// What the application on one side knows to have arrived: bytes, and whether its FIN did.
+    /// Returns how many of one side's bytes were acknowledged, and whether its FIN was.
     pub fn acknowledged(&self, side: usize) -> (usize, bool) {
         self.with(side, |own, _| (own.acknowledged, own.fin_acknowledged))
     }
 
-    /// Whether `epoll` would report an error.
+    /// Returns whether `epoll` would report an error.
     pub fn has_error(&self, side: usize) -> bool {
         self.with(side, |own, _| own.error.is_some())
     }
@@ -197,7 +198,7 @@ impl Socket {
         })
     }
 
-    /// Reads the bytes up to the next mark, or returns that mark.
+    /// Reads the bytes up to the next end marker, or returns that marker.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<Result<usize, Symbol>>> {
         self.with(|own| {
             if let Some(mark) = own.unread.pop_front_if(|symbol| *symbol >= END) {
@@ -257,11 +258,11 @@ impl Edge for Socket {
     }
     fn set_window(&self, _: usize) {}
     fn set_unsent_max(&self, _: usize) {}
-    // The model probes anyway, as a real socket does in the end.
+    // The model sends keepalive probes anyway, as a real socket eventually does.
     fn postpone_keepalive(&self) {}
 }
 
-/// A carrier that ends a stream with marks behind its data, as both real carriers do.
+/// A carrier that ends a stream with a marker after its data, as both real transports do.
 pub struct Framed {
     socket: Socket,
     has_end: bool,

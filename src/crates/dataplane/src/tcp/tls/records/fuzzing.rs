@@ -12,13 +12,13 @@ use rustls::{client::UnbufferedClientConnection, pki_types::ServerName, server::
 use std::{error::Error, io, net::Ipv4Addr, sync::Arc};
 use tokio::sync::watch;
 
-/// More than the headers, the tags and a key update add to the data of one call.
+/// An upper bound on the bytes that headers, tags and a key update add to the data of one call.
 const OVERHEAD_BYTES: usize = 1024;
 
 /// The record layer of one end.
 pub struct End(Records);
 
-/// A client and a server that have completed a handshake. Both have this identity.
+/// Returns a client and a server that have completed a handshake. Both use `key` as their identity.
 pub fn connect(key: &SigningKey) -> Result<(End, End), Box<dyn Error>> {
     let (public_key, x25519_key) = (key.public(), key.x25519_public());
     let path = PeerPath { public_key, x25519_key, endpoints: vec![], data_ports: DataPorts::default() };
@@ -60,7 +60,7 @@ impl End {
         self.0.open(input, out)
     }
 
-    /// Whether a close_notify alert has arrived.
+    /// Returns whether a close_notify alert has arrived.
     pub fn is_closed(&self) -> bool {
         self.0.is_closed()
     }

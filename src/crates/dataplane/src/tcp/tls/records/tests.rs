@@ -1,4 +1,4 @@
-//! Our records against those of rustls, and against each other.
+//! Tests our record layer against that of rustls, and against itself.
 
 use super::*;
 use crate::{
@@ -21,7 +21,7 @@ async fn sockets() -> (TcpStream, TcpStream) {
     (client, listener.accept().await.unwrap().0)
 }
 
-/// Of a client and its server.
+/// Returns the record layers of a connected client and server.
 async fn ours() -> (Records, Records) {
     let (pair, (mut client, mut server)) = (Pair::new(), sockets().await);
     let connecting = connect(Arc::new(pair.client_tls()), &mut client);
@@ -30,8 +30,8 @@ async fn ours() -> (Records, Records) {
     (client.records, server.records)
 }
 
-/// A client that offers one suite, and the records of its server.
-async fn beside_rustls(suite: SupportedCipherSuite) -> (ClientConnection, Records) {
+/// Returns a rustls client that offers only one cipher suite, and the record layer of its server.
+async fn with_rustls(suite: SupportedCipherSuite) -> (ClientConnection, Records) {
     let (pair, (client, mut server)) = (Pair::new(), sockets().await);
     let usual = pair.client_tls();
     let only = rustls::crypto::CryptoProvider { cipher_suites: vec![suite], ..provider(true) };
@@ -56,7 +56,7 @@ fn sealed(seal: impl FnOnce(&mut &mut [u8]) -> io::Result<()>) -> Vec<u8> {
     wire[..length].to_vec()
 }
 
-/// As it arrives in pieces of this size.
+/// Decrypts `wire`, which is fed in pieces of `piece` bytes.
 fn opened(records: &mut Records, wire: &[u8], piece: usize) -> io::Result<Vec<u8>> {
     let (mut out, mut filled) = (vec![0; ROOM_BYTES], 0);
     for mut input in wire.chunks(piece) {
@@ -68,7 +68,7 @@ fn opened(records: &mut Records, wire: &[u8], piece: usize) -> io::Result<Vec<u8
 }
 
 fn data(bytes: usize) -> Vec<u8> {
-    // With zeros at its end, which are no padding.
+    // The data ends in zeros, which must not be mistaken for padding.
     (0..bytes).rev().map(|n| (n / 3) as u8).collect()
 }
 
@@ -92,9 +92,9 @@ fn of_rustls(tls: &mut ClientConnection, data: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn rustls_understands_and_is_understood_under_each_cipher_and_across_key_updates_of_either_end() {
+async fn interoperates_with_rustls_for_each_cipher_and_across_key_updates() {
     for suite in provider(true).cipher_suites {
-        let (mut theirs, mut ours) = beside_rustls(suite).await;
+        let (mut theirs, mut ours) = with_rustls(suite).await;
         for (round, bytes) in [1, 100, 16_384, 16_385, 50_000, 7].into_iter().enumerate() {
             match round {
                 2 => theirs.refresh_traffic_keys().unwrap(),
@@ -108,7 +108,7 @@ async fn rustls_understands_and_is_understood_under_each_cipher_and_across_key_u
             assert_eq!(has_new_key, [2, 4].contains(&round), "round {round}");
         }
         to_rustls(&mut theirs, &sealed(|out| ours.close(out)));
-        assert_eq!(theirs.reader().read(&mut [0]).unwrap(), 0, "an end in order");
+        assert_eq!(theirs.reader().read(&mut [0]).unwrap(), 0, "a clean end of stream");
         theirs.send_close_notify();
         assert!(!ours.is_closed());
         assert!(opened(&mut ours, &of_rustls(&mut theirs, &[]), 1).unwrap().is_empty() && ours.is_closed());
@@ -116,7 +116,7 @@ async fn rustls_understands_and_is_understood_under_each_cipher_and_across_key_u
 }
 
 #[tokio::test]
-async fn no_key_seals_more_than_2_to_the_22_records() {
+async fn no_key_encrypts_more_than_2_to_the_22_records() {
     let (mut client, mut server) = ours().await;
     (client.sealing.number, server.opening.number) = ((1 << 22) - 1, (1 << 22) - 1);
     let wire = sealed(|out| client.seal(&data(20_000), out));
@@ -124,7 +124,7 @@ async fn no_key_seals_more_than_2_to_the_22_records() {
 }
 
 #[tokio::test]
-async fn a_record_that_is_changed_repeated_or_left_out_ends_all() {
+async fn a_modified_repeated_or_missing_record_breaks_the_connection() {
     type Fault = fn(&[u8], &[u8]) -> Vec<u8>;
     let faults: [Fault; 5] = [
         |first, _| [&[HANDSHAKE], &first[1..]].concat(),
@@ -137,12 +137,12 @@ async fn a_record_that_is_changed_repeated_or_left_out_ends_all() {
         let (mut client, mut server) = ours().await;
         let [first, second] = [(); 2].map(|()| sealed(|out| client.seal(&data(100), out)));
         assert_eq!(opened(&mut server, &fault(&first, &second), 50).unwrap_err().kind(), io::ErrorKind::InvalidData);
-        assert!(opened(&mut server, &second, 1000).is_err(), "also for a true one behind it");
+        assert!(opened(&mut server, &second, 1000).is_err(), "a later valid record must fail too");
     }
 }
 
 #[tokio::test]
-async fn only_what_engines_say_is_taken() {
+async fn rejects_unexpected_record_types_and_lengths() {
     for (kind, content) in [(ALERT, &[2, 40][..]), (HANDSHAKE, &[4, 0, 0, 0]), (20, &[1]), (0, &[0])] {
         let (mut client, mut server) = ours().await;
         let wire = sealed(|out| client.seal_record(kind, content, out));
@@ -154,13 +154,13 @@ async fn only_what_engines_say_is_taken() {
 }
 
 #[tokio::test]
-async fn nothing_is_taken_behind_the_end() {
+async fn ignores_data_after_close_notify() {
     let (mut client, mut server) = ours().await;
     let wire = sealed(|out| client.close(out).and_then(|()| client.seal(b"late", out)));
     assert_eq!(opened(&mut server, &wire, 1000).unwrap(), b"");
 }
 
-/// Work that carries 48 KiB, which arrive in two reads.
+/// Returns a function that encrypts 48 KiB and decrypts it in two reads.
 async fn carrying() -> impl FnMut() {
     let (mut client, mut server) = ours().await;
     let (data, mut wire, mut out) = (data(3 * CONTENT_MAX_BYTES), vec![0; ROOM_BYTES], vec![0; ROOM_BYTES]);
@@ -178,7 +178,7 @@ async fn carrying() -> impl FnMut() {
 }
 
 #[tokio::test]
-async fn records_ask_for_no_memory() {
+async fn records_do_not_allocate() {
     let mut carry = carrying().await;
     carry();
     assert_eq!(count(|| (0..20).for_each(|_| carry())), 0);
