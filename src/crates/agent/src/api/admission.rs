@@ -1,8 +1,9 @@
-//! The checks before a handler, in the order of api.md §1: size, rate, license, authentication, api_access, scope,
-//! lock, body. A request for another peer leaves here for that peer. Existence and limits are the handlers'.
+//! The checks that run before a handler, in the order of api.md §1: size, rate, license, authentication, api_access,
+//! scope, lock, body. A request that names another peer is proxied from here. Handlers check that objects exist and
+//! that limits are kept.
 //!
-//! A body is read only after everything that can be refused without it; a peer's signature covers the body, so there
-//! its claims come first, then the body, then the signature.
+//! The body is read only after every check that does not need it. A peer's signature covers the body, so for a signed
+//! request the headers are checked first, then the body is read, and then the signature is verified.
 
 use super::{
     Api,
@@ -37,7 +38,7 @@ use tracing::Instrument;
 
 const WRITE_SCOPES: [Scope; 3] = [Scope::PeersWrite, Scope::ServicesWrite, Scope::CredentialsWrite];
 
-/// Checks and serves one request; refusals become answers too.
+/// Checks and serves one request. A rejection is turned into an error response.
 pub(super) async fn serve(
     api: Arc<Api>,
     endpoint: Arc<Endpoint>,
@@ -51,10 +52,10 @@ pub(super) async fn serve(
     let deadline = endpoint.deadline + wait_of(&query).ok().flatten().unwrap_or_default();
     let has_token = parts.headers.contains_key(AUTHORIZATION) && endpoint.access != Access::Login;
     let is_dry_run = query.flag("dry_run") == Ok(Some(true));
-    // What is known of a request stays known when it is refused, or answered too late.
+    // The caller and the audit context live outside the future, so they survive a rejection or a timeout.
     let mut caller = Caller::Anonymous;
     let path = parts.uri.path().to_owned();
-    let mut asked = Some(audit::Asked { source, request_id, path, object_name: None, is_dry_run });
+    let mut audit_context = Some(audit::AuditContext { source, request_id, path, object_name: None, is_dry_run });
     let request = Request {
         api: api.clone(),
         endpoint: endpoint.clone(),
@@ -72,13 +73,13 @@ pub(super) async fn serve(
         body: Bytes::new(),
         switch: parts.extensions.remove(),
     };
-    let served = admit_and_handle(handler, request, body, deadline, &mut caller, &mut asked);
+    let served = admit_and_handle(handler, request, body, deadline, &mut caller, &mut audit_context);
     let outcome = match tokio::time::timeout(deadline, served).await {
         Ok(outcome) => outcome,
         Err(_) => Err(Refused::new(Code::Internal, format!("the request timed out after {} s", deadline.as_secs()))),
     };
-    if let Some(asked) = asked {
-        audit::note(&api, &endpoint, asked, &caller, &outcome);
+    if let Some(audit_context) = audit_context {
+        audit::note(&api, &endpoint, audit_context, &caller, &outcome);
     }
     let refused = outcome.as_ref().err().map(|r| r.code.text());
     tracing::debug!(%request_id, method = %endpoint.method, path = endpoint.path, %source, %caller, refused, "api request");
@@ -87,7 +88,7 @@ pub(super) async fn serve(
         Err(refused) if has_token => with_token_error(refusal(&refused, request_id), refused.code),
         Err(refused) => refusal(&refused, request_id),
     };
-    // A proxied answer speaks of its own agent's license.
+    // A proxied response already reports the license state of the agent that served it.
     if caller.is_authenticated()
         && !response.headers().contains_key(HEADER_VIA)
         && let Some(entitlement) = api.node.entitlement().filter(|e| e.state.warns())
@@ -97,14 +98,15 @@ pub(super) async fn serve(
     response
 }
 
-/// Tells who called as soon as that is proven. Whoever carries a write through takes `asked`, and keeps the audit.
+/// Runs the checks and then the handler. Sets `caller` as soon as the request is authenticated. If the handler runs in
+/// its own task, that task takes `audit_context` and writes the audit entry.
 async fn admit_and_handle(
     handler: Handler,
     mut r: Request,
     body: Body,
     deadline: Duration,
     caller: &mut Caller,
-    asked: &mut Option<audit::Asked>,
+    audit_context: &mut Option<audit::AuditContext>,
 ) -> ApiResult {
     r.target = proxy::target(&r.headers, r.node().identity().map(|i| i.peer_id))?;
     r.check_size()?;
@@ -122,35 +124,39 @@ async fn admit_and_handle(
     r.check_content_type()?;
     r.check_precondition()?;
     r.query = Query::parse(r.uri.query().unwrap_or(""))?;
-    if r.target.is_none() && r.endpoint.is_operators() {
+    if r.target.is_none() && r.endpoint.is_for_operators() {
         r.query.only(r.endpoint.query)?;
     }
     if r.target.is_none() && r.endpoint.query.contains(&"dry_run") {
         r.dry_run = r.query.flag("dry_run")?.unwrap_or(false);
     }
     if r.target.is_none() && r.endpoint.query.contains(&"wait") {
-        // Who forwards a write waits for itself.
+        // The peer that forwards a write does the waiting itself.
         let waits = !r.dry_run && r.caller.forwarding_peer().is_none();
         r.wait = wait_of(&r.query)?.filter(|_| waits);
     }
-    if let Some(asked) = asked.as_mut().filter(|_| r.endpoint.is_write()) {
-        asked.object_name = audit::name_in(r.node(), &asked.path);
+    if let Some(audit_context) = audit_context.as_mut().filter(|_| r.endpoint.is_write()) {
+        audit_context.object_name = audit::name_in(r.node(), &audit_context.path);
     }
     match r.target {
         Some(target) => proxy::to_target(&r, target, deadline).await,
-        None if r.endpoint.ends_with_caller => handler(r).await,
-        None => carry_through(handler, r, asked.take()).await,
+        None if r.endpoint.cancel_on_disconnect => handler(r).await,
+        None => run_to_completion(handler, r, audit_context.take()).await,
     }
 }
 
-/// Serves a request to its end, whether or not its caller stays to hear of it: between a commit and what follows from it
-/// nothing is dropped.
-async fn carry_through(handler: Handler, request: Request, asked: Option<audit::Asked>) -> ApiResult {
+/// Runs a handler in its own task, so that it finishes even if the client disconnects. Otherwise the steps that must
+/// follow a commit could be skipped.
+async fn run_to_completion(
+    handler: Handler,
+    request: Request,
+    audit_context: Option<audit::AuditContext>,
+) -> ApiResult {
     let (api, endpoint, caller) = (request.api.clone(), request.endpoint.clone(), request.caller.clone());
     let served = async move {
         let outcome = handler(request).await;
-        if let Some(asked) = asked {
-            audit::note(&api, &endpoint, asked, &caller, &outcome);
+        if let Some(audit_context) = audit_context {
+            audit::note(&api, &endpoint, audit_context, &caller, &outcome);
         }
         outcome
     };
@@ -169,7 +175,6 @@ fn too_large(max_bytes: usize) -> Refused {
     Refused::new(Code::PayloadTooLarge, format!("the request body exceeds the limit of {max_bytes} bytes"))
 }
 
-/// The checks.
 impl Request {
     fn check_size(&self) -> Result<(), Refused> {
         match self.declared_bytes() {
@@ -178,7 +183,7 @@ impl Request {
         }
     }
 
-    /// What is between one peer and its caller cannot be asked of another one.
+    /// Rejects a target peer on an endpoint that only makes sense between one agent and its direct caller.
     fn check_proxied(&self) -> Result<(), Refused> {
         if self.target.is_none() || self.endpoint.is_proxied() {
             return Ok(());
@@ -202,7 +207,8 @@ impl Request {
         taken.map_err(|wait| rate_limited(class.noun(), retry_after_s(wait)))
     }
 
-    /// Whether the request carries the recovery token. A wrong one is refused and counted.
+    /// Returns whether the request carries the recovery token. A wrong token is rejected and counts towards a rate
+    /// limit.
     fn recovery(&self) -> Result<bool, Refused> {
         let Some(offered) = self.headers.get(HEADER_RECOVERY) else { return Ok(false) };
         let now = self.node().env().clock.mono();
@@ -228,7 +234,7 @@ impl Request {
         }
     }
 
-    /// Who calls, and the body, which a signature covers.
+    /// Identifies the caller. Also returns the body, because verifying a peer's signature has to read it.
     async fn authenticate(&self, recovery: bool, body: Body) -> Result<(Caller, Body), Refused> {
         let is_open = match self.endpoint.access {
             Access::Login => true,
@@ -243,7 +249,7 @@ impl Request {
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
         };
         if is_open || recovery {
-            // Of the open endpoints, only the bootstrap of a fresh agent asks who calls.
+            // Among the public endpoints, only the bootstrap of a new agent depends on who the caller is.
             let is_known = recovery && (!is_open || self.node().entitlement().is_none());
             let caller = if is_known { Caller::Recovery } else { Caller::Anonymous };
             return Ok((caller, body));
@@ -255,14 +261,15 @@ impl Request {
                     "to let Prometheus scrape without a token, add {client} to the agent's METRICS_FROM setting"
                 )));
         }
-        if self.endpoint.is_operators() && signed::is_signed(&self.headers) {
+        if self.endpoint.is_for_operators() && signed::is_signed(&self.headers) {
             let (claim, body) = self.signed(body).await?;
             return Ok((self.forwarded(claim)?, body));
         }
         Ok((self.bearer()?, body))
     }
 
-    /// A client whose request a peer brings: any that it sent to us, or a write that only we can make.
+    /// Authenticates the client on whose behalf a peer calls. The request must be either proxied to this agent by the
+    /// client's choice, or a write that is forwarded to the owner of the object.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
         let client =
@@ -275,7 +282,7 @@ impl Request {
         Ok(Caller::Forwarded { by, client })
     }
 
-    /// A signed request of a trusted peer, checked from cheap to dear, and its body.
+    /// Verifies a signed request from a trusted peer, cheapest checks first, and returns its claim and body.
     async fn signed(&self, body: Body) -> Result<(Claim, Body), Refused> {
         let claim = Claim::read(&self.headers)?;
         let key = self.trusted_key(claim.sender)?;
@@ -291,8 +298,8 @@ impl Request {
         Ok((claim, body.into()))
     }
 
-    /// Tells a refused peer that it is not trusted, in distinction from a request that is not in order, and, if it was
-    /// removed, by whom.
+    /// Builds the error for an untrusted peer. Its details distinguish it from a malformed request and, if the peer was
+    /// removed, say who removed it.
     fn not_trusted(&self, peer: PeerId) -> Result<Refused, Refused> {
         let grounds = self.node().grounds_against(peer)?;
         Ok(unauthorized(format!("this agent does not trust {peer}")).with_details(json!({ REVOCATIONS: grounds })))
@@ -352,17 +359,18 @@ impl Request {
         }
     }
 
-    /// A write while somebody else holds the cluster lock. What is for another peer is checked there.
+    /// Rejects a write while someone else holds the cluster lock. A proxied request is checked by the peer that serves
+    /// it.
     fn check_lock(&self) -> Result<(), Refused> {
-        if !self.endpoint.is_locked_out() || self.target.is_some() {
+        if !self.endpoint.is_blocked_by_lock() || self.target.is_some() {
             return Ok(());
         }
         self.node().check_lock(lock::token_of(&self.headers)?.as_ref())
     }
 
-    /// A condition that cannot be judged is not taken for fulfilled.
+    /// Rejects `If-Match` on a write that has no version to compare, instead of silently ignoring the condition.
     fn check_precondition(&self) -> Result<(), Refused> {
-        let is_write = self.endpoint.is_operators() && self.endpoint.method != Method::GET;
+        let is_write = self.endpoint.is_for_operators() && self.endpoint.method != Method::GET;
         if is_write && !self.endpoint.is_versioned && self.headers.contains_key(IF_MATCH) {
             return Err(invalid("the If-Match header is supported only for updating or deleting a service or a route"));
         }
@@ -380,7 +388,8 @@ impl Request {
     }
 }
 
-/// Proofs die with their credential, and never grant more than it.
+/// Checks that a credential still exists and covers `scopes`. A token or forwarded request therefore stops working when
+/// its credential is revoked, and never grants more than the credential does.
 pub(super) fn check_credential(api: &Api, client_id: ClientId, scopes: &ScopeSet) -> Result<(), Refused> {
     match api.node.store().read(|v| v.credential(client_id))? {
         Some((_, body)) if body.scopes.covers(scopes) => {

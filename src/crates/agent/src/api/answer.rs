@@ -1,4 +1,4 @@
-//! Answers and errors as HTTP (api.md §1).
+//! Converts results and errors to HTTP responses (api.md §1).
 
 use super::responses::{Applied, ErrorBody, ErrorView, key};
 use crate::node::{PeerAnswer, SWITCHED_PROTOCOL};
@@ -23,24 +23,24 @@ use tokio::sync::mpsc;
 
 /// The key in `details` that becomes the `Retry-After` header.
 pub(super) const RETRY_AFTER_S: &str = "retry_after_s";
-/// What a request without a valid proof is asked for.
+/// The `WWW-Authenticate` challenge for a request that fails authentication.
 const CHALLENGE: &str = "Bearer realm=\"arctic\"";
 
 pub(super) type ApiResult = Result<ApiAnswer, Refused>;
 
-/// A successful answer.
+/// The response that a handler returns.
 #[derive(Debug)]
 pub(super) struct ApiAnswer {
     status: StatusCode,
     headers: Vec<(HeaderName, HeaderValue)>,
     body: Bytes,
-    /// What is sent as it comes, in place of the body.
+    /// The chunks of a streamed body. If this is set, `body` is not sent.
     chunks: Option<mpsc::Receiver<Bytes>>,
-    /// The id of what a write has made, for the audit.
+    /// The id of the object that a write created, for the audit log.
     object: Option<String>,
 }
 
-/// The body of an answer that is sent as it comes, until its sender is gone.
+/// A response body that streams chunks until their sender is dropped.
 struct Streamed(mpsc::Receiver<Bytes>);
 
 impl hyper::body::Body for Streamed {
@@ -68,26 +68,26 @@ impl ApiAnswer {
     pub(super) fn empty(status: StatusCode) -> Self {
         Self { status, headers: Vec::new(), body: Bytes::new(), chunks: None, object: None }
     }
-    /// Behind it the connection speaks another protocol.
+    /// Returns a 101 response, after which the connection switches to another protocol.
     pub(super) fn switching() -> Self {
         let named = Self::empty(StatusCode::SWITCHING_PROTOCOLS);
         let named = named.with(CONNECTION, HeaderValue::from_static("upgrade"));
         named.with(UPGRADE, HeaderValue::from_static(SWITCHED_PROTOCOL))
     }
-    /// 200 with JSON that is encoded already.
+    /// Returns a 200 response with JSON that is already encoded.
     pub(super) fn encoded(body: Vec<u8>) -> Self {
         Self::of_type("application/json", body)
     }
-    /// 200 with another form than JSON.
+    /// Returns a 200 response with the given media type.
     pub(super) fn of_type(media_type: &'static str, body: impl Into<Bytes>) -> Self {
         let answer = Self { body: body.into(), ..Self::empty(StatusCode::OK) };
         answer.with(CONTENT_TYPE, HeaderValue::from_static(media_type))
     }
-    /// The same with a body that is sent as it comes.
+    /// Replaces the body with a stream of chunks.
     pub(super) fn streaming(self, chunks: mpsc::Receiver<Bytes>) -> Self {
         Self { chunks: Some(chunks), ..self }
     }
-    /// The answer of another agent: its status and body, and those of its headers that `is_kept` names.
+    /// Copies another agent's response: its status, its body and the headers that `is_kept` accepts.
     pub(super) fn relayed(answer: PeerAnswer, is_kept: impl Fn(&HeaderName) -> bool) -> ApiResult {
         let status = StatusCode::from_u16(answer.status).map_err(Refused::internal)?;
         let headers = answer.headers.iter().filter(|(name, _)| is_kept(name));
@@ -97,7 +97,7 @@ impl ApiAnswer {
     pub(super) fn is_error(&self) -> bool {
         self.status.is_client_error() || self.status.is_server_error()
     }
-    /// An error of another agent under the id of our own answer.
+    /// Replaces the request id in another agent's error body with the id of this agent's response.
     pub(super) fn under(mut self, request_id: RequestId) -> Self {
         if let Ok(Value::Object(mut error)) = serde_json::from_slice(&self.body)
             && error.insert(key!(ErrorBody.request_id).into(), json!(request_id)).is_some()
@@ -106,11 +106,11 @@ impl ApiAnswer {
         }
         self
     }
-    /// Names what was made.
+    /// Records the id of the created object for the audit log.
     pub(super) fn about(self, id: impl ToString) -> Self {
         Self { object: Some(id.to_string()), ..self }
     }
-    /// The code of an error that came from another agent.
+    /// Returns the error code if this is an error response, such as one that another agent sent.
     pub(super) fn refused_code(&self) -> Option<String> {
         let body = || serde_json::from_slice::<Value>(&self.body).ok();
         let code = |v: Value| v[key!(ErrorBody.code)].as_str().map(str::to_owned);
@@ -119,11 +119,12 @@ impl ApiAnswer {
     pub(super) fn object(&self) -> Option<&str> {
         self.object.as_deref()
     }
-    /// Marks an answer that holds a secret.
+    /// Forbids caching, for a response that contains a secret.
     pub(super) fn uncached(self) -> Self {
         self.with(CACHE_CONTROL, HeaderValue::from_static("no-store"))
     }
-    /// Adds fields to the object; where there was none, and nothing went wrong, there still is none.
+    /// Adds fields to the JSON body of a successful response. A 204 response stays empty if the change was applied, and
+    /// otherwise becomes a 200 response with the fields.
     pub(super) fn with_fields(mut self, fields: Value) -> Self {
         let nothing = self.status == StatusCode::NO_CONTENT;
         if self.is_error() || (nothing && fields[key!(Applied.applied)] == true) {
@@ -167,7 +168,7 @@ fn error_body(refused: &Refused, request_id: RequestId) -> ErrorView {
     }
 }
 
-/// The body of a refusal, for who has more to say in it.
+/// Returns the error body as a JSON object, so that the caller can add fields.
 pub(super) fn error_object(refused: &Refused, request_id: RequestId) -> Result<Map<String, Value>, Refused> {
     let body = serde_json::to_value(error_body(refused, request_id)).map_err(Refused::internal)?;
     Ok(body.as_object().cloned().unwrap_or_default())
@@ -190,7 +191,7 @@ pub(super) fn refusal(refused: &Refused, request_id: RequestId) -> Response {
     response
 }
 
-/// Tells a client that did send a token what is wrong with it (RFC 6750 §3.1).
+/// Adds the RFC 6750 §3.1 error to the challenge, which tells a client why its token was rejected.
 pub(super) fn with_token_error(mut response: Response, code: Code) -> Response {
     let word = match code {
         Code::Unauthorized | Code::TokenExpired => "invalid_token",
@@ -220,14 +221,15 @@ pub(super) fn unauthorized(text: impl Into<String>) -> Refused {
     Refused::new(Code::Unauthorized, text)
 }
 
-/// Text for a terminal: what was given may be quoted in it, and must neither steer nor reorder what is shown.
+/// Replaces control characters and invisible Unicode formatting characters. An error may quote user input, which must
+/// not be able to control a terminal or reorder its text.
 fn plain(text: &str) -> String {
     let invisible =
         |c: char| matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}');
     text.chars().map(|c| if c.is_control() || invisible(c) { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
-/// Input as it may be shown in an error: bounded, without control characters.
+/// Shortens user input and removes its control characters, so that an error can quote it.
 pub(super) fn clip(input: &str) -> String {
     const SHOWN_MAX_CHARS: usize = 64;
     input.chars().filter(|c| !c.is_control()).take(SHOWN_MAX_CHARS).collect()

@@ -1,4 +1,4 @@
-//! `?wait=applied` (api.md §2), and the question by which peers wait for each other.
+//! Implements `?wait=applied` (api.md §2), and the request with which one peer waits for another to apply a change.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -12,47 +12,48 @@ use arctic_core::{
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-/// What a write has left, for whoever waits until it is applied.
+/// The state of a service after a write, which `?wait=applied` waits for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Left {
+pub(super) struct WrittenService {
     pub(super) service: ServiceId,
-    /// None: it is deleted.
+    /// The new version of the service, or `None` if the service was deleted.
     pub(super) version: Option<u64>,
     pub(super) source: PeerId,
     pub(super) target: PeerId,
 }
 
-/// The answer to a write, held back until both ends have applied what it left.
-pub(super) async fn settled(r: &Request, answer: ApiAnswer, left: Left) -> ApiResult {
+/// Delays the response to a write until the source peer and the target peer have applied it, if the client asked to
+/// wait.
+pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_service: WrittenService) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
     let wait_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-    let question = AppliedRequest { service: left.service, version: left.version, wait_ms };
+    let query = AppliedRequest { service: written_service.service, version: written_service.version, wait_ms };
     let names = r.node().store().read(|v| v.trusted_peers())?;
-    let mut asked = JoinSet::new();
-    // A peer that is gone has nothing left of a deleted service.
+    let mut calls = JoinSet::new();
+    // A deletion does not wait for a peer that is down, because that peer no longer carries the service.
     let is_gone = |id| matches!(r.node().peer_health(id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
-    let counts = |id| [left.source, left.target].contains(&id) && (left.version.is_some() || !is_gone(id));
+    let counts = |id| {
+        [written_service.source, written_service.target].contains(&id)
+            && (written_service.version.is_some() || !is_gone(id))
+    };
     for end in names.iter().filter(|p| counts(p.peer_id)) {
         let (node, peer, name) = (r.node().clone(), end.peer_id, end.display_name());
-        asked.spawn(async move {
-            let reply = if peer == own_id {
-                node.applied_here(&question).await
-            } else {
-                node.applied_at(peer, &question).await
-            };
+        calls.spawn(async move {
+            let reply =
+                if peer == own_id { node.applied_here(&query).await } else { node.applied_at(peer, &query).await };
             (peer, name, reply)
         });
     }
     let mut waiting_for = Vec::new();
-    for (peer, name, reply) in asked.join_all().await {
+    for (peer, name, reply) in calls.join_all().await {
         waiting_for.extend(shown(peer, &name, reply));
     }
     Ok(answer.with_fields(outcome(waiting_for)))
 }
 
-/// The same for a change of the view that this agent alone has.
-pub(super) async fn settled_here(r: &Request, answer: ApiAnswer) -> ApiResult {
+/// Delays the response until this agent has applied a change that affects no other peer, if the client asked to wait.
+pub(super) async fn wait_until_applied_locally(r: &Request, answer: ApiAnswer) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
     let reply = r.node().applied_all_here(within).await;
@@ -76,10 +77,10 @@ fn outcome(waiting_for: Vec<UnappliedView>) -> Value {
     sorted(&AppliedView { applied: waiting_for.is_empty(), waiting_for })
 }
 
-/// `POST /v1/gossip/applied`.
-pub(super) async fn question(r: Request) -> ApiResult {
+/// Handles `POST /v1/gossip/applied`, with which a peer waits for this agent to apply a service.
+pub(super) async fn serve_peer(r: Request) -> ApiResult {
     r.peer()?;
-    let question: AppliedRequest =
+    let query: AppliedRequest =
         serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))?;
-    ApiAnswer::ok(&r.node().applied_here(&question).await)
+    ApiAnswer::ok(&r.node().applied_here(&query).await)
 }

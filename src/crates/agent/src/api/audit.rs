@@ -1,4 +1,5 @@
-//! Who changed what (api.md §8): the last entries, all of them in the log.
+//! The audit log of who changed what (api.md §8). The API lists the latest entries, and the agent's log has all of
+//! them.
 
 use super::{
     Api,
@@ -17,25 +18,27 @@ use std::net::IpAddr;
 
 const SHOWN_DEFAULT: usize = 1000;
 
-/// What is known of a request before it is served.
-pub(super) struct Asked {
+/// The facts for an audit entry that are collected before the request is served.
+pub(super) struct AuditContext {
     pub(super) source: IpAddr,
     pub(super) request_id: RequestId,
-    /// Without the query.
+    /// The request path without the query string.
     pub(super) path: String,
-    /// Of the object, which may have none afterwards.
+    /// The name of the object before the request, because a deleted object has no name afterwards.
     pub(super) object_name: Option<String>,
     pub(super) is_dry_run: bool,
 }
 
-/// The name of the service, peer or credential whose id is in a path; with the route, where it leads to one.
+/// Returns the name of the service, peer or credential whose id appears in `path`. If the path names a route, the route
+/// id is appended.
 pub(super) fn name_in(node: &Node, path: &str) -> Option<String> {
     let name = path.split('/').find_map(|word| name_of(node, word))?;
     let route = path.split_once("/routes/").map(|(_, route)| format!(" route {route}"));
     Some(name + &route.unwrap_or_default())
 }
 
-/// An id without its prefix may be of any kind.
+/// Looks up the name for an id. An id without its prefix may be a service, a peer or a credential, so all three are
+/// tried.
 fn name_of(node: &Node, id: &str) -> Option<String> {
     let found = node.store().read::<_, StoreError>(|v| {
         let service = id.parse().map_or(Ok(None), |id| v.service(id))?.map(|service| service.body.name);
@@ -59,14 +62,14 @@ fn name_of_caller(node: &Node, caller: &Caller) -> Option<String> {
     }
 }
 
-/// Keeps what became of a request, if it was to change something.
-pub(super) fn note(api: &Api, endpoint: &Endpoint, asked: Asked, caller: &Caller, outcome: &ApiResult) {
-    let first = endpoint.is_first() && outcome.is_ok();
-    if asked.is_dry_run || !(first || (endpoint.is_write() && caller.is_authenticated())) {
+/// Writes an audit entry for an authenticated write or a successful bootstrap. Dry runs are not recorded.
+pub(super) fn note(api: &Api, endpoint: &Endpoint, audit_context: AuditContext, caller: &Caller, outcome: &ApiResult) {
+    let first = endpoint.is_bootstrap() && outcome.is_ok();
+    if audit_context.is_dry_run || !(first || (endpoint.is_write() && caller.is_authenticated())) {
         return;
     }
     let made = outcome.as_ref().ok().and_then(ApiAnswer::object);
-    let path = clip_path(&asked.path);
+    let path = clip_path(&audit_context.path);
     let result = match outcome {
         Ok(answer) => answer.refused_code().unwrap_or_else(|| "ok".to_owned()),
         Err(Refused { code, .. }) => code.text().to_owned(),
@@ -76,16 +79,16 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, asked: Asked, caller: &Caller
         time: api.node.env().clock.unix(),
         actor: caller.to_string(),
         actor_name: name_of_caller(&api.node, caller),
-        source: asked.source.to_string(),
+        source: audit_context.source.to_string(),
         verb: endpoint.id.to_owned(),
-        object_name: name_in(&api.node, &object).or(asked.object_name),
+        object_name: name_in(&api.node, &object).or(audit_context.object_name),
         object,
         result,
-        request_id: asked.request_id,
+        request_id: audit_context.request_id,
     });
 }
 
-/// As it may be kept: bounded, without control characters.
+/// Shortens a path and removes its control characters before it is stored.
 fn clip_path(path: &str) -> String {
     const PATH_MAX_CHARS: usize = 256;
     path.chars().filter(|c| !c.is_control()).take(PATH_MAX_CHARS).collect()

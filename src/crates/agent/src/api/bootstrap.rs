@@ -55,13 +55,14 @@ pub(super) async fn bootstrap(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&body)?.uncached())
 }
 
-/// Whoever bootstraps an agent becomes its administrator, so a fresh agent on a public address must not accept everybody.
+/// Checks that the caller may bootstrap this agent. The caller becomes the agent's administrator, so a new agent on a
+/// public address must not accept everyone.
 fn check_caller(r: &Request) -> Result<(), Refused> {
     let (config, client) = (r.node().config(), r.source.to_canonical());
     if r.caller == Caller::Recovery || config.may_bootstrap(client) {
         return Ok(());
     }
-    // Scripts recognise an agent that is set up already by this answer, from wherever they run.
+    // Scripts rely on this error to recognise an agent that is already set up, whichever address they call from.
     r.node().check_unbootstrapped()?;
     let reason = match (&config.bootstrap_from, config.api_access) {
         (Some(_), _) => "the agent's BOOTSTRAP_FROM setting does not list this address",
@@ -75,7 +76,7 @@ fn check_caller(r: &Request) -> Result<(), Refused> {
         )))
 }
 
-/// The wrapped form, or the bare content of a license file. Instead of a license there may be an invitation to one.
+/// Parses the body, which is either a bare license document or an object that contains a license or an invitation.
 fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> {
     let fields = Fields::parse(body)?;
     let none = BootstrapRequest {
@@ -109,7 +110,7 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
     Ok((request, invitation))
 }
 
-/// The field `license`: a document, not looked into.
+/// Returns the `license` field. It must be a JSON object, but its content is not validated here.
 pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> {
     let license = fields.value("license").ok_or_else(|| fields.missing("license"))?;
     if license.is_object() {
@@ -119,7 +120,7 @@ pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> 
     }
 }
 
-/// Host and port of the request, unless only this host could reach them.
+/// Returns the host and port that the client used to reach this agent, or `None` if other hosts could not use them.
 pub(super) fn called_at(r: &Request) -> Option<Endpoint> {
     let host = r.headers.get(HOST)?.to_str().ok()?;
     let has_port = host.rsplit_once(':').is_some_and(|(h, _)| !h.contains(':') || h.ends_with(']'));
@@ -138,7 +139,7 @@ mod tests {
 
     // accepts: 000-07
     #[test]
-    fn the_license_comes_wrapped_or_bare_and_unchanged() {
+    fn accepts_a_wrapped_or_bare_license_and_leaves_it_unchanged() {
         let document = json!({"license_id": "lic_x", "signature": "AA==", "extra": [1, 2]});
         let (bare, _) = read(document.to_string().as_bytes()).unwrap();
         assert_eq!((bare.license, bare.name), (document.clone(), None));
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_without_a_license_are_refused_by_name() {
+    fn rejects_a_body_without_a_valid_license_or_invitation() {
         let code = |body: &str| read(body.as_bytes()).err().unwrap().code;
         assert_eq!(code("{}"), Code::MissingField);
         assert_eq!(code(r#"{"license":null}"#), Code::MissingField);

@@ -1,4 +1,4 @@
-//! Warnings about traffic that would leave a hub in clear, for `routes add` and `routes explain`.
+//! Warnings about traffic that would leave a hub unencrypted, for `routes add` and `routes explain`.
 
 use super::request::Request;
 use arctic_core::{
@@ -9,7 +9,8 @@ use std::net::IpAddr;
 
 const MAX_BYPASS_WARNINGS: usize = 10;
 
-/// Where the traffic of a service passes by routes of its targets and leaves them in clear; with `dest`, for that address only.
+/// Returns warnings about traffic of `service` that misses the onward routes of its target peers and so leaves them
+/// unencrypted. If `dest` is given, only that address is considered.
 pub(super) fn bypass_warnings(
     r: &Request,
     service: &ServiceBody,

@@ -1,4 +1,4 @@
-//! Who asks, once it is proven.
+//! The authenticated identity of an API caller.
 
 use arctic_core::{
     model::{ClientId, Code, PeerId, Refused, ScopeSet},
@@ -13,11 +13,11 @@ pub(super) enum Caller {
         client_id: ClientId,
         scopes: ScopeSet,
     },
-    /// An operator on this host.
+    /// An operator who presented this host's recovery token.
     Recovery,
-    /// A trusted peer, for itself.
+    /// A trusted peer that calls on its own behalf.
     Peer(PeerId),
-    /// A trusted peer, for a client that asked it.
+    /// A trusted peer that calls on behalf of a client.
     Forwarded {
         by: PeerId,
         client: OnBehalf,
@@ -34,8 +34,8 @@ impl Caller {
         }
     }
 
-    /// The form in which another peer is asked for the same: because it owns the object, or because the operator named
-    /// it (`proxied`). One hop: what was forwarded is not forwarded again.
+    /// Returns the client identity to send when this request is passed to another peer, either because that peer owns
+    /// the object or because the operator named it (`proxied`). A request is passed on at most once.
     pub(super) fn on_behalf(&self, proxied: bool) -> Result<OnBehalf, Refused> {
         match self {
             Self::Client { client_id, scopes } => {
@@ -65,7 +65,7 @@ impl Caller {
         }
     }
 
-    /// The peer that asks for its client because this agent owns the object.
+    /// Returns the peer that forwarded a client's request because this agent owns the object.
     pub(super) fn forwarding_peer(&self) -> Option<PeerId> {
         match self {
             Self::Forwarded { by, client } if !client.proxied => Some(*by),
@@ -82,7 +82,7 @@ impl Caller {
         }
     }
 
-    /// Whether this is a client that chose to call this very agent.
+    /// Returns whether the caller is a client that chose this agent, either directly or with `--peer`.
     pub(super) fn is_operator(&self) -> bool {
         matches!(self, Self::Client { .. } | Self::Forwarded { client: OnBehalf { proxied: true, .. }, .. })
     }

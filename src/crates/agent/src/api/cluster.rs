@@ -13,7 +13,7 @@ use super::{
 };
 use arctic_core::model::{Finding, VERSION};
 
-/// Ids that do not exist yet are empty.
+/// Returns this agent's identity. Ids that do not exist yet are empty strings.
 pub(super) async fn identity(r: Request) -> ApiResult {
     let text = |id: Option<String>| id.unwrap_or_default();
     let identity = r.node().identity();
@@ -68,7 +68,7 @@ pub(super) async fn status(r: Request) -> ApiResult {
     }))
 }
 
-/// Check by check, worst first.
+/// Runs the `doctor` checks and returns their results, worst first.
 pub(super) async fn doctor(r: Request) -> ApiResult {
     let found = super::lock(&r.api.old_secrets).findings(r.now());
     let checks = r.node().examine(found).await?.into_iter().map(CheckView::from).collect();
@@ -80,7 +80,8 @@ pub(super) async fn sync(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&SyncedView { triggered: true, peers: outcome.peers, reached: outcome.reached }))
 }
 
-/// Without `force` it only says which cluster this is: an agent that answers here has one.
+/// Creates a new cluster if `force` is set. Otherwise it only reports the current cluster, which every bootstrapped
+/// agent has.
 pub(super) async fn init(r: Request) -> ApiResult {
     let force = Fields::parse(&r.body)?.only(&["force"])?.flag("force")?.unwrap_or(false);
     let init = r.node().init_cluster(force, r.dry_run).await?;

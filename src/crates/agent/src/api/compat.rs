@@ -1,4 +1,4 @@
-//! What the API does only because a peer may run a released version: the first release, 963e031, or the second, 867fc11.
+//! API behaviour that exists only for peers that run an earlier release: the first (963e031) or the second (867fc11).
 
 use super::{
     license::hide_signature,
@@ -19,14 +19,14 @@ pub(super) fn filter_proxied_license(scopes: &ScopeSet, body: Bytes) -> Bytes {
     answer.to_string().into()
 }
 
-/// The members that let in every host with the license, whatever the admission mode is.
+/// Returns the peers that admit every host with the license, regardless of the admission mode.
 ///
 /// Needed for 963e031 and 867fc11, which have no admission mode.
 pub(super) fn without_admission(members: &[PeerRow]) -> impl Iterator<Item = &PeerRow> {
     members.iter().filter(|peer| peer.body.as_ref().is_some_and(|body| !body.enforces_admission))
 }
 
-/// A warning that names the members of [`without_admission`], if there are any.
+/// Returns a warning that names the peers from [`without_admission`], if there are any.
 pub(super) fn admission_warning(members: &[PeerRow]) -> Option<String> {
     let names: Vec<String> = without_admission(members).map(PeerRow::display_name).collect();
     (!names.is_empty()).then(|| {
@@ -44,7 +44,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_signature_in_the_answer_of_an_older_peer_reaches_only_the_admin_scope() {
+    fn hides_an_older_peers_license_signature_from_clients_without_admin_scope() {
         let answer = json!({"license": {"license_id": "lic_1", "signature": "c2ln"}, "state": "valid"});
         let seen = |scopes: &str| -> Value {
             serde_json::from_slice(&filter_proxied_license(&scopes.parse().unwrap(), answer.to_string().into()))

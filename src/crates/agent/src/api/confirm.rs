@@ -1,4 +1,4 @@
-//! `/v1/cluster/pending-confirm` (api.md §8): a change that undoes itself unless it is confirmed.
+//! `/v1/cluster/pending-confirm` (api.md §8): changes that are rolled back unless they are confirmed in time.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -40,28 +40,33 @@ pub(super) async fn get(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
 }
 
-/// What is pending here and, unless the caller asks for this agent alone, at the other peers; and those that gave no
-/// answer.
+/// Returns the pending changes and the peers that did not respond. Other peers are queried unless the request is for
+/// this agent only.
 async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
     let mut pending: Vec<PendingChange> = here.iter().map(|here| received(&shown(own_id, here))).collect();
     let mut unreached = Vec::new();
     if !is_local(r)? {
-        let (answers, silent) = ask_others::<PendingList>(r, Method::GET, "").await?;
+        let (answers, silent) = call_other_peers::<PendingList>(r, Method::GET, "").await?;
         pending.extend(answers.into_iter().flat_map(|answer| answer.pending));
         unreached = silent;
     }
     Ok((pending, unreached))
 }
 
-/// A peer that asks for its client asks for this agent alone.
+/// Returns whether the request is for this agent only, which is always the case if a peer forwarded it.
 fn is_local(r: &Request) -> Result<bool, Refused> {
     Ok(r.caller.forwarding_peer().is_some() || r.query.flag("local")?.unwrap_or(false))
 }
 
-/// The same of every other trusted peer; those that gave no answer. With `local`, so that it goes no further.
-async fn ask_others<T: FromJson>(r: &Request, method: Method, more: &str) -> Result<(Vec<T>, Vec<PeerId>), Refused> {
+/// Sends the request to every other trusted peer, and returns the responses and the peers that did not respond. It sets
+/// `local=true` so that they do not pass the request on.
+async fn call_other_peers<T: FromJson>(
+    r: &Request,
+    method: Method,
+    more: &str,
+) -> Result<(Vec<T>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let others = peers.into_iter().map(|p| p.peer_id).filter(|id| *id != own_id);
@@ -112,7 +117,8 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
     let pending = transaction::write(&r, move |tx| {
-        // A rollback would write the state of the backup over what peers bring meanwhile.
+        // While the agent is catching up after a restore, a rollback would overwrite newer state from peers with the
+        // backup.
         tx.check_caught_up()?;
         let kept = membership::keep_services(tx, &author, &services)?;
         let mut pending = match tx.pending_confirm()? {
@@ -136,7 +142,7 @@ fn already_pending(other: &PendingChange) -> Refused {
         .with_hint("confirm that change with `arctic compose confirm`, or wait until it is rolled back")
 }
 
-/// `DELETE`: what was changed stays.
+/// Confirms pending changes (`DELETE`), so that they are not rolled back.
 pub(super) async fn confirm(r: Request) -> ApiResult {
     let wanted = r.query.get("id").map(str::to_owned);
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
@@ -157,7 +163,7 @@ pub(super) async fn confirm(r: Request) -> ApiResult {
     let mut unreached = Vec::new();
     if !is_local(&r)? {
         let dry = if r.dry_run { "&dry_run=true" } else { "" };
-        let (answers, silent) = ask_others::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
+        let (answers, silent) = call_other_peers::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
         confirmed.extend(answers.into_iter().flat_map(|answer| answer.confirmed));
         unreached = silent;
     }

@@ -1,4 +1,4 @@
-//! Credentials of API clients, and the one that the cluster shares (api.md §7).
+//! API client credentials, including the cluster's shared credential (api.md §7).
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
@@ -20,12 +20,12 @@ use arctic_core::{
 use serde_json::json;
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// Live credentials that one peer issues.
+/// The maximum number of unrevoked credentials that one peer may have issued.
 const ISSUED_MAX: usize = 1000;
-/// Credentials whose last use is remembered.
+/// The maximum number of credentials whose last use is tracked.
 const USES_MAX: usize = 4096;
 
-/// When each credential was used last, since the start of the agent.
+/// The time at which each credential was last used since the agent started.
 #[derive(Debug, Default)]
 pub(super) struct LastUses(BTreeMap<ClientId, UnixTime>);
 
@@ -39,7 +39,8 @@ impl LastUses {
     }
 }
 
-/// Who has signed in last with a secret that ends, and when that is.
+/// The clients, by credential and address, whose last login used a rotated secret, and the time at which that secret
+/// expires.
 #[derive(Debug, Default)]
 pub(super) struct OldSecrets(BTreeMap<(ClientId, IpAddr), UnixTime>);
 
@@ -90,7 +91,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
     let CredentialRequest { scopes, description } = CredentialRequest::read(&fields)?;
     let (scopes, description) = (scopes.unwrap_or_else(|| r.caller.scopes()), description.unwrap_or_default());
     if !r.caller.scopes().covers(&scopes) {
-        return Err(more_than_held(&scopes, &r.caller.scopes()));
+        return Err(scope_exceeded(&scopes, &r.caller.scopes()));
     }
     let (author, license_id, now) = (r.identity()?, r.entitlement()?.document.license_id(), r.now());
     let mut rng = r.api.fork_rng();
@@ -114,7 +115,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&body)?.uncached().about(client_id))
 }
 
-fn more_than_held(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
+fn scope_exceeded(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
     let text = format!("cannot grant the scopes {wanted}, because your credential has only {held}");
     Refused::new(Code::Forbidden, text)
 }
@@ -189,7 +190,8 @@ pub(super) async fn rotate(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::CREDENTIAL, &id.to_string())
 }
 
-/// Rotates the shared credential for a caller who holds these scopes, as it is by now.
+/// Rotates the shared credential for a caller with the scopes `held`. It reads and checks the credential again inside
+/// the transaction, because the credential may have changed in the meantime.
 pub(super) fn rotate_own(
     tx: &Tx<'_>,
     author: &Author,
@@ -211,5 +213,5 @@ pub(super) fn rotate_own(
 
 fn check_covers(held: &ScopeSet, shared: &Credential) -> Result<(), Refused> {
     let scopes = &shared.body.scopes;
-    if held.covers(scopes) { Ok(()) } else { Err(more_than_held(scopes, held)) }
+    if held.covers(scopes) { Ok(()) } else { Err(scope_exceeded(scopes, held)) }
 }

@@ -1,4 +1,4 @@
-//! What the table says of an endpoint.
+//! The properties of one API endpoint, which the endpoint table sets.
 
 use super::rate::RateClass;
 use arctic_cluster::license::EndpointGroup;
@@ -14,96 +14,98 @@ const BODY_MAX_BYTES: usize = 1024 * KIB;
 pub(super) const JOINING_BODY_MAX_BYTES: usize = 64 * KIB;
 pub(super) const GOSSIP_BODY_MAX_BYTES: usize = 4 * 1024 * KIB;
 const DEADLINE: Duration = Duration::from_secs(30);
-pub(super) const PATIENT_DEADLINE: Duration = Duration::from_secs(60);
+pub(super) const LONG_DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const WAITING_DEADLINE: Duration = Duration::from_secs(DEADLINE.as_secs() + WAIT_MAX_S);
 
-/// Who may call.
+/// The callers that an endpoint accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Anyone, without proof.
+    /// Anyone may call, without authentication.
     Public,
-    /// Anyone, to become a client: refused where operators are (`api_access`).
+    /// Anyone may call to get a token, unless `api_access` rejects operator requests.
     Login,
-    /// Anyone; on an internal agent any client with a valid token.
+    /// Addresses that may read the metrics need no authentication. Any other caller needs a valid token.
     PublicUnlessInternal,
     /// Any client with a valid token.
     Client,
     /// A client that holds the scope.
     Scoped(Scope),
-    /// As `Scoped`; also a trusted peer that forwards for such a client (cluster.md §5).
+    /// A client that holds the scope, or a trusted peer that forwards a request for such a client (cluster.md §5).
     ScopedOrForwarded(Scope),
-    /// A client that may write anything, by itself or forwarded by a trusted peer.
+    /// A client with any write scope, calling directly or forwarded by a trusted peer.
     WriterOrForwarded,
-    /// A trusted peer, by its signature.
+    /// A trusted peer that has signed the request.
     Peer,
 }
 
-/// What an answer holds.
+/// The content of a response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content {
     Nothing,
-    /// JSON of a schema.
+    /// JSON that follows the named schema.
     Json(&'static str),
-    /// Text of one of these types.
+    /// Text with one of the listed media types.
     Text(&'static [&'static str]),
 }
 
-/// Whether a client may send a request to another agent of the cluster when the intended one does not answer. That is
-/// safe only if the request means the same at every agent.
+/// Whether a client may retry a request on another agent of the cluster if the intended agent does not respond.
+/// Retrying is safe only if the request means the same on every agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failover {
-    /// The request would change whichever host receives it.
+    /// The request must not fail over, because it would change whichever host receives it.
     Never,
     Always,
-    /// Only if the body names the source peer. Otherwise the service would begin at the agent that receives it.
+    /// The request may fail over only if its body names the source peer. Otherwise the agent that receives it would
+    /// become the source peer.
     WithSourcePeer,
-    /// Unless the parameter `local` restricts the request to the agent that receives it.
+    /// The request may fail over unless the `local` parameter restricts it to the agent that receives it.
     UnlessLocal,
 }
 
-/// One line of the table, without its handler.
+/// One row of the endpoint table, without its handler.
 #[derive(Clone)]
 pub(super) struct Endpoint {
     pub(super) method: Method,
     pub(super) path: &'static str,
-    /// Its row in the allow-lists of licensing.md §3.
+    /// The group that decides in which license states the endpoint is allowed (licensing.md §3).
     pub(super) group: EndpointGroup,
     pub(super) access: Access,
-    /// Of its operation in the OpenAPI document; also the verb of the audit.
+    /// The OpenAPI operation id, which is also the verb in the audit log.
     pub(super) id: &'static str,
     pub(super) tag: &'static str,
     pub(super) summary: &'static str,
     pub(super) answers: &'static [(u16, Content)],
-    /// Parameters of the query; `openapi::schemas` knows them.
+    /// The accepted query parameters, which `openapi::schemas` describes.
     pub(super) query: &'static [&'static str],
-    /// Schema of the body. Without one no body is looked at.
+    /// The name of the request body's schema. If it is `None`, the body is ignored.
     pub(super) request: Option<&'static str>,
-    /// Refusals beside those that every endpoint of its kind has.
+    /// The error codes that the endpoint can return in addition to those common to its kind.
     pub(super) codes: &'static [Code],
     pub(super) body_max_bytes: usize,
     pub(super) deadline: Duration,
     pub(super) rate: Option<RateClass>,
     pub(super) before_bootstrap: bool,
-    /// Its answer is sent as it comes, and may not end.
+    /// Whether the response is a stream, which may never end.
     pub(super) streams: bool,
-    /// It is dropped when its caller hangs up or its deadline has passed; any other is carried through, so that nothing
-    /// is left half-done.
-    pub(super) ends_with_caller: bool,
-    /// A question that is asked by POST, for the sake of its body.
-    pub(super) only_asks: bool,
-    /// What it changes has a version that `If-Match` can name.
+    /// Whether the handler is cancelled when the client disconnects or the deadline passes. Other handlers run to
+    /// completion, so that no change is left half done.
+    pub(super) cancel_on_disconnect: bool,
+    /// Whether the endpoint changes nothing and uses POST only because it needs a body.
+    pub(super) is_read_only: bool,
+    /// Whether the object that the endpoint changes has a version for `If-Match`.
     pub(super) is_versioned: bool,
-    /// `Always` for a GET and `Never` for any other method, unless the row says otherwise.
+    /// The failover rule. The default is `Always` for GET and `Never` for every other method.
     pub(super) failover: Failover,
 }
 
 impl Endpoint {
-    /// With what is usual for its kind. Of what peers say to each other `wire` knows the form.
+    /// Creates an endpoint with the defaults for its method and group. Peer messages get a generic schema, because
+    /// `wire` defines their format.
     pub(super) fn new(method: Method, path: &'static str, group: EndpointGroup, access: Access) -> Self {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer};
         let is_message = matches!(group, Gossip | HandshakeKnownPeer | HandshakeNewPeer);
         Self {
-            ends_with_caller: method == Method::GET,
+            cancel_on_disconnect: method == Method::GET,
             failover: if method == Method::GET { Failover::Always } else { Failover::Never },
             method,
             path,
@@ -121,34 +123,34 @@ impl Endpoint {
             rate: None,
             before_bootstrap: false,
             streams: false,
-            only_asks: false,
+            is_read_only: false,
             is_versioned: false,
         }
     }
-    /// Of the body, if it takes one.
+    /// Returns the media type of the request body, if the endpoint takes a body.
     pub(super) fn media_type(&self) -> Option<&'static str> {
-        // RFC 6749 has a form where tokens are made.
+        // RFC 6749 requires a form body for the token endpoint.
         let is_form = self.access == Access::Login;
         self.request.map(|_| if is_form { "application/x-www-form-urlencoded" } else { "application/json" })
     }
-    /// Whether an operator may name another peer that is to serve it (api.md §2).
+    /// Returns whether an operator may have another peer serve this endpoint (api.md §2).
     pub(super) fn is_proxied(&self) -> bool {
-        self.is_operators() || (self.access == Access::Public && self.group == EndpointGroup::Probe)
+        self.is_for_operators() || (self.access == Access::Public && self.group == EndpointGroup::Probe)
     }
-    /// Whether a client may call it, with its own token or, where it says so, through a peer.
-    pub(super) fn is_operators(&self) -> bool {
+    /// Returns whether this is an operator endpoint, which a client calls with its token or, if allowed, via a peer.
+    pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }
-    /// Whether the cluster lock stands in its way (cluster.md §9).
-    pub(super) fn is_locked_out(&self) -> bool {
+    /// Returns whether the endpoint is blocked while someone else holds the cluster lock (cluster.md §9).
+    pub(super) fn is_blocked_by_lock(&self) -> bool {
         matches!(self.group, EndpointGroup::CreateOrUpdate | EndpointGroup::Administer)
     }
-    /// Whether it makes an agent a peer.
-    pub(super) fn is_first(&self) -> bool {
+    /// Returns whether this is the bootstrap endpoint, which turns an agent into a peer.
+    pub(super) fn is_bootstrap(&self) -> bool {
         self.group == EndpointGroup::Unlisted
     }
-    /// Whether a client changes something by it.
+    /// Returns whether this is an operator endpoint that changes state.
     pub(super) fn is_write(&self) -> bool {
-        self.is_operators() && self.method != Method::GET && !self.only_asks
+        self.is_for_operators() && self.method != Method::GET && !self.is_read_only
     }
 }

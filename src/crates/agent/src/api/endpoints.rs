@@ -1,14 +1,14 @@
-//! The table of endpoints: what the router, every check and the OpenAPI document are made from.
+//! The endpoint table, from which the router, the request checks and the OpenAPI document are all built.
 
 use super::{
     answer::{ApiAnswer, ApiResult},
-    applied, ask, audit, bootstrap, cluster, confirm, credentials,
+    applied, audit, bootstrap, cluster, confirm, connectivity, credentials,
     endpoint::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
         Content::{Json, Nothing, Text},
         Endpoint,
         Failover::{Always, UnlessLocal, WithSourcePeer},
-        GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, PATIENT_DEADLINE, WAITING_DEADLINE,
+        GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, LONG_DEADLINE, WAITING_DEADLINE,
     },
     events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi,
     peers::{self, approval},
@@ -42,8 +42,9 @@ const HANDSHAKE_CODES: &[Code] =
     &[HandshakeFailed, LicenseMismatch, LicenseInvalid, NodeLimitExceeded, AlreadyExists, Forbidden, IdentityConflict];
 const GOSSIP_CODES: &[Code] = &[IdentityConflict, Conflict];
 
-/// A row begins with what the router and the checks go by: method, path, allow-list of licensing.md §3, who may call,
-/// handler. Then comes what the document says, operation, summary and answers, and last what is not usual.
+/// Builds the endpoint table. Each row starts with what the router and the checks need: method, path, license group
+/// (licensing.md §3), access rule and handler. Next come the OpenAPI operation id, summary and responses, and last any
+/// fields that differ from the defaults.
 macro_rules! table {
     ($($tag:literal {$(
         $method:ident $path:expr, $group:ident, $access:expr, $handler:path;
@@ -60,18 +61,17 @@ macro_rules! table {
     };
 }
 
-/// Every endpoint.
 pub(super) fn endpoints() -> Vec<Endpoint> {
     rows().into_iter().map(|(endpoint, _)| endpoint).collect()
 }
 
-/// `GET /v1/openapi.json`: the table describes itself.
+/// Handles `GET /v1/openapi.json` by generating the document from the endpoint table.
 async fn document(r: Request) -> ApiResult {
     r.query.only(&[])?;
     ApiAnswer::ok(&openapi::document(&endpoints()))
 }
 
-/// Every endpoint with its handler.
+/// Returns every endpoint together with its handler.
 pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
     table! {
         "health" {
@@ -115,18 +115,18 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("Checks")];
             POST "/v1/cluster/sync", Read, Scoped(Admin), cluster::sync;
                 syncCluster "Sync with every peer now, and run the reconcilers." [200 Json("Synced")]
-                body_max_bytes: JOINING_BODY_MAX_BYTES, deadline: PATIENT_DEADLINE, ends_with_caller: true,
+                body_max_bytes: JOINING_BODY_MAX_BYTES, deadline: LONG_DEADLINE, cancel_on_disconnect: true,
                 failover: Always;
             POST "/v1/cluster/init", Administer, Scoped(Admin), cluster::init;
                 initCluster "Get the cluster id or, with force, create a new cluster that contains only this agent."
                 [200 Json("ClusterInit")] query: DRY, request: Some("InitCluster");
             GET "/v1/cluster/lock", Read, Scoped(PeersRead), lock::get;
                 getLock "Get the current holder of the cluster lock." [200 Json("LockState")];
-            // Gives back by itself what nobody waits for.
+            // This handler can be cancelled, because it releases the lock itself if the client has gone.
             POST "/v1/cluster/lock", Read, WriterOrForwarded, lock::take;
                 takeLock "Acquire the cluster lock, or renew it with its token."
                 [200 Json("LockState"), 201 Json("LockState")]
-                ends_with_caller: true, query: DRY, request: Some("TakeLock"),
+                cancel_on_disconnect: true, query: DRY, request: Some("TakeLock"),
                 codes: &[ClusterLocked, IdentityConflict];
             DELETE "/v1/cluster/lock", Read, WriterOrForwarded, lock::clear;
                 clearLock "Release the cluster lock. With force, release it even if someone else holds it." [200 Json("ClearedLock")]
@@ -208,13 +208,13 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 gossipRelay "Relay this connection to another peer." [101 Nothing] codes: &[PeerUnreachable];
             POST DATAGRAMS_PATH, Gossip, Peer, gossip::datagrams;
                 gossipDatagrams "Upgrade this connection to carry data plane datagrams." [101 Nothing];
-            POST PERF_PATH, Gossip, Peer, perf::take_part;
+            POST PERF_PATH, Gossip, Peer, perf::serve_peer;
                 gossipPerf "Upgrade this connection to run a throughput test." [101 Nothing] codes: &[Conflict];
-            POST "/v1/gossip/lock", Gossip, Peer, lock::question;
+            POST "/v1/gossip/lock", Gossip, Peer, lock::serve_peer;
                 gossipLock "Claim the cluster lock for the calling peer, or withdraw such a claim." [200 Json("Anything")] codes: GOSSIP_CODES;
-            POST "/v1/gossip/applied", Gossip, Peer, applied::question;
+            POST "/v1/gossip/applied", Gossip, Peer, applied::serve_peer;
                 gossipApplied "Wait until this agent's reconcilers have applied a service." [200 Json("Anything")]
-                deadline: WAITING_DEADLINE, ends_with_caller: true;
+                deadline: WAITING_DEADLINE, cancel_on_disconnect: true;
         }
         "peers" {
             GET "/v1/peers", Read, Scoped(PeersRead), peers::list;
@@ -223,18 +223,18 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 addPeer "Add another agent to the cluster. Responds once the handshake has succeeded or every \
                      attempt has failed."
                 [201 Json("AddedPeer")]
-                deadline: PATIENT_DEADLINE, query: DRY, request: Some("AddPeer"), codes: HANDSHAKE_CODES;
+                deadline: LONG_DEADLINE, query: DRY, request: Some("AddPeer"), codes: HANDSHAKE_CODES;
             POST "/v1/invitations", CreateOrUpdate, Scoped(Admin), invitations::create;
                 createInvitation "Create an invitation that lets one host join the cluster within an hour."
                 [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict];
             GET "/v1/peers/{id}", Read, Scoped(PeersRead), peers::get;
                 getPeer "Get one peer." [200 Json("Peer")];
-            GET "/v1/peers/{id}/ping", Read, Scoped(PeersRead), ask::ping;
+            GET "/v1/peers/{id}/ping", Read, Scoped(PeersRead), connectivity::ping;
                 pingPeer "Ping a peer over the API, TCP, kcp and the IP tunnel." [200 Json("Ping")]
-                deadline: PATIENT_DEADLINE, query: &["count"];
+                deadline: LONG_DEADLINE, query: &["count"];
             POST "/v1/peers/{id}/perf", Read, Scoped(Admin), perf::measure;
                 measurePeer "Measure the throughput to a peer, both directly and through Arctic." [200 Json("Perf")]
-                only_asks: true, ends_with_caller: true, deadline: PATIENT_DEADLINE, request: Some("MeasurePeer"),
+                is_read_only: true, cancel_on_disconnect: true, deadline: LONG_DEADLINE, request: Some("MeasurePeer"),
                 codes: &[Conflict];
             PUT "/v1/peers/{id}", CreateOrUpdate, Scoped(PeersWrite), peers::update;
                 updatePeer
@@ -256,7 +256,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 listWaitingHosts "List the hosts that contacted this agent and need approval to join." [200 Json("WaitingHostList")];
             POST "/v1/admission/hosts/{id}/approve", CreateOrUpdate, Scoped(PeersWrite), approval::approve;
                 approveHost "Approve a waiting host, and add it immediately if it is reachable."
-                [200 Json("WaitingHost")] deadline: PATIENT_DEADLINE, query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
+                [200 Json("WaitingHost")] deadline: LONG_DEADLINE, query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
             POST "/v1/admission/hosts/{id}/reject", Administer, Scoped(PeersWrite), approval::reject;
                 rejectHost "Reject a waiting host." [200 Json("WaitingHost")]
                 query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
@@ -302,12 +302,12 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/routes/explain", Read, Scoped(ServicesRead), explain::explain_route;
                 explainRoute "Explain which of this agent's services would capture a packet, and why the other routes \
                      would not."
-                [200 Json("Explanation")] only_asks: true, ends_with_caller: true, request: Some("Packet"),
+                [200 Json("Explanation")] is_read_only: true, cancel_on_disconnect: true, request: Some("Packet"),
                 failover: Always;
-            // It makes the target dial in the caller's name.
-            POST "/v1/test", Read, Scoped(Admin), ask::test;
+            // This needs the admin scope because it makes the target peer open a connection for the caller.
+            POST "/v1/test", Read, Scoped(Admin), connectivity::test;
                 testConnection "Open a test connection as a client would, and report where it is refused, if anywhere." [200 Json("Tested")]
-                only_asks: true, ends_with_caller: true, request: Some("Test");
+                is_read_only: true, cancel_on_disconnect: true, request: Some("Test");
         }
         "license" {
             GET "/v1/license", License, Client, license::get;
@@ -326,7 +326,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_endpoint_has_a_row_a_limit_and_a_proof() {
+    fn every_endpoint_has_a_license_group_limits_and_authentication() {
         let all = endpoints();
         let names: BTreeSet<_> = all.iter().map(|e| (e.method.to_string(), e.path)).collect();
         assert_eq!(names.len(), all.len(), "no endpoint is listed twice");
@@ -335,7 +335,7 @@ mod tests {
             let unlisted = e.group == EndpointGroup::Unlisted;
             assert_eq!(unlisted, e.path == "/v1/bootstrap", "{name} has a row in licensing.md §3");
             assert!(
-                e.body_max_bytes <= GOSSIP_BODY_MAX_BYTES && e.deadline <= PATIENT_DEADLINE || e.access == Peer,
+                e.body_max_bytes <= GOSSIP_BODY_MAX_BYTES && e.deadline <= LONG_DEADLINE || e.access == Peer,
                 "{name}"
             );
             let writes = e.method != Method::GET;
@@ -346,7 +346,7 @@ mod tests {
                 let fits = if e.is_write() { !read_scope } else { read_scope || scope == Admin };
                 assert!(fits, "{name} requires a suitable scope");
             }
-            assert!(!(e.is_locked_out() && e.ends_with_caller), "{name} runs to completion");
+            assert!(!(e.is_blocked_by_lock() && e.cancel_on_disconnect), "{name} runs to completion");
             assert_eq!(e.access == Peer, e.path.starts_with("/v1/gossip/"), "{name}");
             let first = ["/livez", "/readyz", "/v1/cluster/identity", "/v1/bootstrap", "/metrics", "/v1/openapi.json"];
             let first = first.contains(&e.path) || e.path.starts_with("/ui");

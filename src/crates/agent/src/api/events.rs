@@ -1,4 +1,4 @@
-//! `GET /v1/events` (api.md §8): what happens, as server-sent events.
+//! `GET /v1/events` (api.md §8), which streams the agent's events as server-sent events.
 
 use super::{
     answer::{ApiResult, clip, invalid},
@@ -12,7 +12,7 @@ use arctic_core::model::Refused;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Types, or beginnings as `peer.*`, between commas.
+/// Parses a comma-separated list of event types or patterns such as `peer.*`.
 fn read_patterns(text: &str) -> Result<Vec<String>, Refused> {
     let patterns: Vec<String> = text.split(',').map(|pattern| pattern.trim().to_owned()).collect();
     match patterns.iter().find(|pattern| !EVENT_TYPES.iter().any(|kind| matches(pattern, kind))) {
@@ -33,7 +33,7 @@ fn matches(pattern: &str, kind: &str) -> bool {
 
 struct Events {
     node: Node,
-    /// Patterns of the types that the listener wants; none: all.
+    /// The event type patterns that the client wants. An empty list means all events.
     wanted: Vec<String>,
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_chosen_by_name_or_family() {
+    fn filters_events_by_exact_type_or_prefix() {
         for (text, kind, taken) in [
             ("peer.*", "peer.added", true),
             ("peer.*", "service.created", false),

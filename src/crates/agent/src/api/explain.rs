@@ -15,7 +15,7 @@ use arctic_core::{
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// Candidates in one answer; those that match come before those that do not.
+/// The maximum number of candidate routes in a response. Matching routes are listed first.
 const CANDIDATES_MAX: usize = 1000;
 const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
@@ -24,7 +24,7 @@ pub(super) async fn explain_route(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&explanation(&r, &read(&r.body)?).await?))
 }
 
-/// What the called agent does with a packet, and why.
+/// Explains what this agent would do with a packet, and why.
 pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<ExplanationView, Refused> {
     let own_id = r.identity()?.peer_id;
     let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
@@ -118,7 +118,8 @@ fn protocol(fields: &Fields) -> Result<u8, Refused> {
     number.ok_or_else(|| fields.wrong("proto", expected))
 }
 
-/// In evaluation order, at most [`CANDIDATES_MAX`], those that match the packet before those that do not.
+/// Returns at most [`CANDIDATES_MAX`] candidates: first the routes that match the packet and then the others, each
+/// group in evaluation order.
 fn chosen(all: &[Candidate]) -> impl Iterator<Item = &Candidate> {
     let matches = |c: &&Candidate| !matches!(c.reason, Reason::Mismatch(_));
     let matching = all.iter().filter(matches);
@@ -174,7 +175,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_packet_is_described_by_addresses_and_protocol() {
+    fn parses_and_validates_the_addresses_and_protocol_of_a_packet() {
         let flow = |body: Value| read(body.to_string().as_bytes()).map_err(|e| e.code);
         let tcp = flow(json!({"src": "10.0.0.1", "dst": "::ffff:10.1.0.1", "proto": "TCP", "dport": 443})).unwrap();
         assert_eq!((tcp.protocol, tcp.dest_port, tcp.dest), (6, Some(443), "10.1.0.1".parse().unwrap()));

@@ -1,11 +1,12 @@
-//! Tells a client from the endpoint table whether it may send a request to another agent than the intended one.
+//! Uses the endpoint table to decide whether a client may retry a request on a different agent.
 
 use super::{endpoint::Failover, endpoints::endpoints};
 use hyper::Method;
 use serde_json::Value;
 
-/// Whether this request means the same at every agent of a cluster. `target` is the path with its query. A request that
-/// the table does not list may be sent elsewhere only if it is a GET.
+/// Returns whether a request means the same on every agent of a cluster, so that a client may retry it on another
+/// agent. `target` is the path with its query. A request that is not in the endpoint table may fail over only if it is
+/// a GET.
 pub fn may_fail_over(method: &Method, target: &str, body: Option<&str>) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let rows = endpoints().into_iter().filter(|endpoint| endpoint.method == method && matches(endpoint.path, path));
@@ -24,7 +25,7 @@ pub fn may_fail_over(method: &Method, target: &str, body: Option<&str>) -> bool 
     }
 }
 
-/// Whether a path fits a pattern of the table, in which `{name}` stands for one segment.
+/// Returns whether a path matches a pattern of the endpoint table, in which `{name}` matches one segment.
 fn matches(pattern: &str, path: &str) -> bool {
     let (expected, given) = (pattern.split('/'), path.split('/'));
     expected.clone().count() == given.clone().count()
@@ -36,8 +37,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_writes_that_name_all_they_change_may_go_on_to_another_agent() {
-        let may_go_on = |line: &str| {
+    fn only_requests_that_mean_the_same_on_every_agent_may_fail_over() {
+        let is_allowed = |line: &str| {
             let (method, path) = line.split_once(' ').unwrap();
             let (path, body) = path.split_once(' ').map_or((path, None), |(path, body)| (path, Some(body)));
             may_fail_over(&method.parse().unwrap(), path, body)
@@ -57,7 +58,7 @@ mod tests {
             "POST /v1/cluster/sync",
             "DELETE /v1/cluster/pending-confirm",
         ] {
-            assert!(may_go_on(line), "{line}");
+            assert!(is_allowed(line), "{line}");
         }
         for line in [
             "DELETE /v1/peers/self",
@@ -75,7 +76,7 @@ mod tests {
             "POST /v1/bootstrap {}",
             "PATCH /v1/of-the-future",
         ] {
-            assert!(!may_go_on(line), "{line}");
+            assert!(!is_allowed(line), "{line}");
         }
     }
 }

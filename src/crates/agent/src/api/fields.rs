@@ -1,15 +1,16 @@
-//! JSON bodies, field by field, so that every refusal names the field (api.md: unknown fields are 400).
+//! Parses JSON bodies field by field, so that every error names its field. Unknown fields are rejected with 400
+//! (api.md).
 
 use super::answer::{clip, invalid};
 use arctic_cluster::license::{JsonError, parse_strict_json};
 use arctic_core::model::{Code, Refused, nearest, whole_number};
 use serde_json::{Map, Value, json};
 
-/// How the value of a field is read, and what it may be. The text of a refusal goes behind the name of the field.
+/// The parser and schema of one field's value. The text of a parse error is appended to the field's name.
 pub(super) struct Rule<T: 'static> {
     pub(super) read: fn(&Value) -> Result<T, Refused>,
     pub(super) schema: fn() -> Value,
-    /// `null` is a value, which clears the field.
+    /// Whether `null` is a valid value, which clears the field.
     pub(super) is_nullable: bool,
 }
 
@@ -36,15 +37,15 @@ pub(super) fn strings(value: &Value, max: usize) -> Result<Vec<&str>, Refused> {
     if texts.len() > max { Err(not(&format!("a list of at most {max} entries"))) } else { Ok(texts) }
 }
 
-/// One JSON object of a request.
+/// One JSON object in a request body.
 pub(super) struct Fields {
     map: Map<String, Value>,
-    /// How errors name it: `` or `routes[3].`.
+    /// The prefix for field names in errors, such as `routes[3].`. It is empty for the top-level object.
     path: String,
 }
 
 impl Fields {
-    /// Reads a body that must be one JSON object; unknown fields are not yet refused.
+    /// Parses a body that must be one JSON object. Unknown fields are rejected later, by `only`.
     pub(super) fn parse(body: &[u8]) -> Result<Self, Refused> {
         if body.trim_ascii().is_empty() {
             return Err(invalid("the body is empty: expected a JSON object"));
@@ -67,7 +68,6 @@ impl Fields {
         self.map.contains_key(field)
     }
 
-    /// The whole object.
     pub(super) fn into_value(self) -> Value {
         Value::Object(self.map)
     }
@@ -82,13 +82,14 @@ impl Fields {
         }
     }
 
-    /// For an object to be: `null` is as good as nothing.
+    /// Drops the `null` fields. When an object is created, `null` means the same as an omitted field.
     pub(super) fn without_nulls(mut self) -> Self {
         self.map.retain(|_, value| !value.is_null());
         self
     }
 
-    /// A field by its rule. `null` is refused where it has no meaning: to leave a field alone is to leave it out.
+    /// Parses a field with its rule. `null` is rejected unless the rule allows it, because a client must omit a field
+    /// to leave it unchanged.
     pub(super) fn read<T>(&self, field: &str, rule: &Rule<T>) -> Result<Option<T>, Refused> {
         let Some(value) = self.map.get(field) else { return Ok(None) };
         if value.is_null() && !rule.is_nullable {
@@ -102,7 +103,7 @@ impl Fields {
         })
     }
 
-    /// Names the field in front of what is wrong with it.
+    /// Prefixes an error with the name of the field.
     fn about(&self, field: &str, refused: Refused) -> Refused {
         Refused { text: format!("field `{}{field}`{}", self.path, refused.text), ..refused }
     }
@@ -115,12 +116,12 @@ impl Fields {
         self.about(field, not(expected))
     }
 
-    /// The value of a field; `null` counts as absent.
+    /// Returns the value of a field, treating `null` as absent.
     pub(super) fn value(&self, field: &str) -> Option<&Value> {
         self.map.get(field).filter(|v| !v.is_null())
     }
 
-    /// What `read` makes of the value, if there is one.
+    /// Parses a field with `read`, if the field is present.
     fn given<'a, T>(
         &'a self,
         field: &str,
@@ -141,17 +142,17 @@ impl Fields {
         self.given(field, boolean)
     }
 
-    /// An integer from 0 to `max`.
+    /// Parses an integer from 0 to `max`.
     pub(super) fn integer<T: TryFrom<u64>>(&self, field: &str, max: u64) -> Result<Option<T>, Refused> {
         self.given(field, |value| number(value, max))
     }
 
-    /// A list of strings, of at most `max` entries.
+    /// Parses a list of at most `max` strings.
     pub(super) fn texts(&self, field: &str, max: usize) -> Result<Option<Vec<&str>>, Refused> {
         self.given(field, |value| strings(value, max))
     }
 
-    /// A list of objects, of 1 to `max` entries.
+    /// Parses a list of 1 to `max` objects.
     pub(super) fn objects(&self, field: &str, max: usize) -> Result<Vec<Fields>, Refused> {
         let value = self.value(field).ok_or_else(|| self.missing(field))?;
         let list = value.as_array().ok_or_else(|| self.wrong(field, "a list"))?;
@@ -184,7 +185,7 @@ fn kind_of(value: &Value) -> &'static str {
     }
 }
 
-/// Names what is `known`, and asks `did you mean …?` where one of it is close to `given`.
+/// Adds a hint that lists the `known` names, and appends `did you mean …?` if one of them is close to `given`.
 pub(super) fn suggestion(mut refused: Refused, given: &str, known: &[&str]) -> Refused {
     if let Some(name) = nearest(&clip(given), known.iter().copied()) {
         refused.text.push_str(&format!(" (did you mean `{name}`?)"));
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_name_field_and_position() {
+    fn errors_name_the_field_or_position() {
         assert_eq!(text(r#"{"nmae":1}"#), "unknown field `nmae` (did you mean `name`?)");
         assert_eq!(text(r#"{"zzz":1}"#), "unknown field `zzz`");
         assert_eq!(text("{\n \"name\": }"), "malformed JSON at line 2 column 10");
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn values_have_types_and_ranges() {
+    fn checks_the_type_and_range_of_values() {
         let f = Fields::parse(br#"{"a":5,"b":"x","c":null,"d":[{"e":1}],"n":-1}"#).unwrap();
         assert_eq!(f.integer("a", 5), Ok(Some(5u64)));
         assert_eq!(f.integer::<u64>("a", 4).unwrap_err().text, "field `a` must be a whole number from 0 to 4");

@@ -1,5 +1,5 @@
-//! `GET /v1/flows` and `/v1/traffic` (api.md §5): who uses services by way of this agent, who was refused, and how much
-//! each service carries.
+//! `GET /v1/flows` and `/v1/traffic` (api.md §5): the flows that this agent carried or refused, and the traffic of each
+//! service.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -30,7 +30,7 @@ impl TrafficView {
     }
 }
 
-/// Of the services that begin or end here.
+/// Returns the traffic counters of the services for which this agent is the source peer or a target peer.
 pub(super) async fn traffic(r: Request) -> ApiResult {
     let (own_id, traffic) = (r.identity()?.peer_id, r.node().traffic());
     let services = r.node().store().read(|v| v.services())?;
@@ -62,7 +62,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     let names: BTreeMap<PeerId, String> =
         r.node().store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect();
     let found = r.node().flows(&filter);
-    // There may be a thousand others.
+    // Load only the services that these flows use, because there may be a thousand others.
     let used: BTreeSet<ServiceId> = found.flows.iter().map(|flow| flow.ends.service).collect();
     let services: BTreeMap<ServiceId, String> = r.node().store().read::<_, StoreError>(|v| {
         let found = used.into_iter().filter_map(|id| v.service(id).transpose());

@@ -1,4 +1,4 @@
-//! Writes to objects of another peer: asked of their owner, in the name of the caller (cluster.md §5).
+//! Forwards a write to the peer that owns the object, on behalf of the caller (cluster.md §5).
 
 use super::{
     answer::{ApiAnswer, ApiResult},
@@ -17,13 +17,13 @@ use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH, RETRY
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Below the deadline of our own answer.
+/// How long to wait for the owner's response. It is shorter than the deadline of this agent's own response.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long an answer waits for gossip to bring the change here, so that its caller can read what it wrote.
+/// How long a response waits for gossip to bring the change to this agent, so that the caller can read its own write.
 const COPY_WAIT: Duration = Duration::from_secs(2);
 
-/// The same request to another agent.
+/// Copies the request so that it can be sent to another agent.
 pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
     let passed_on = [IF_MATCH, PREFER, HEADER_LOCK, HEADER_LAST_EVENT_ID].into_iter().filter_map(|name| {
         let value = r.headers.get(&name)?.clone();
@@ -38,20 +38,20 @@ pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
     }
 }
 
-/// The owner's answer; an error carries the id of our own answer. PEER_UNREACHABLE when it gives none; nothing has
-/// changed then, unless `details.sent`.
+/// Forwards the request to `owner` and returns its response. An error response gets this agent's request id. If the
+/// owner does not respond, the result is PEER_UNREACHABLE, and nothing has changed unless `details.sent` is set.
 pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
     to_owner_of(r, owner).await.map(|(answer, _)| answer)
 }
 
-/// The same, and what the write left there.
+/// Works like [`to_owner`], and also returns which record the owner wrote.
 pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer, Option<Written>), Refused> {
     let client = r.caller.on_behalf(false)?;
     let _place = r.api.proxied.enter(client.client_id)?;
     let answer = r.node().call_peer(owner, &call(r, OWNER_TIMEOUT), Some(&client)).await?;
     let written = answer.headers.get(HEADER_WRITTEN).and_then(|value| Written::parse(value.to_str().ok()?));
     if let Some(written) = &written
-        && timeout(COPY_WAIT, held_here(r.node(), owner, written)).await.is_err()
+        && timeout(COPY_WAIT, wait_for_record(r.node(), owner, written)).await.is_err()
     {
         tracing::debug!(%owner, kind = written.kind, id = written.id, "responding before the forwarded change has reached this agent");
     }
@@ -59,7 +59,7 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer
     Ok((if answer.is_error() { answer.under(r.request_id) } else { answer }, written))
 }
 
-/// Names the own record that a write has left, for the agent that forwarded it, and gives it to that agent.
+/// If a peer forwarded this write, pushes the written record to that peer and names the record in a response header.
 pub(super) fn name_written(r: &Request, answer: ApiAnswer, kind: &str, id: &str) -> ApiResult {
     let Some(by) = r.caller.forwarding_peer() else { return Ok(answer) };
     if r.dry_run {
@@ -73,8 +73,8 @@ pub(super) fn name_written(r: &Request, answer: ApiAnswer, kind: &str, id: &str)
     Ok(answer.with(HeaderName::from_static(HEADER_WRITTEN), value))
 }
 
-/// Returns once what `owner` has written, or what it wrote over it, is held here.
-pub(super) async fn held_here(node: &Node, owner: PeerId, written: &Written) -> Result<(), Refused> {
+/// Waits until this agent has stored the record that `owner` wrote, or a later version of it.
+pub(super) async fn wait_for_record(node: &Node, owner: PeerId, written: &Written) -> Result<(), Refused> {
     let key = RecordKey { kind: written.kind.clone(), id: written.id.clone(), owner };
     let mut revision = node.store().revision();
     loop {

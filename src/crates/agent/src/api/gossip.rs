@@ -1,4 +1,4 @@
-//! What agents say to each other: handshake and gossip (cluster.md §4, §6). The node understands the bodies.
+//! The handshake and gossip endpoints that agents call on each other (cluster.md §4, §6). `Node` interprets the bodies.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},

@@ -10,20 +10,20 @@ use arctic_cluster::{license::State, membership::IDENTITY_CONFLICT_HINT};
 use arctic_core::model::Refused;
 use hyper::StatusCode;
 
-/// What the check of a reconciler says between the start of the agent and its first pass.
+/// The readiness message of a reconciler that has not completed its first pass. The CLI compares against this text.
 pub const NO_PASS_YET: &str = "no pass has succeeded yet";
 
-fn word(is_well: bool) -> &'static str {
-    if is_well { "ok" } else { "fail" }
+fn word(is_healthy: bool) -> &'static str {
+    if is_healthy { "ok" } else { "fail" }
 }
 
-fn http_status(is_well: bool) -> StatusCode {
-    if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+fn http_status(is_healthy: bool) -> StatusCode {
+    if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 pub(super) async fn live(r: Request) -> ApiResult {
-    let is_well = database(r.node()).is_ok();
-    ApiAnswer::json(http_status(is_well), &LivenessView { status: word(is_well), timestamp: r.now() })
+    let is_healthy = database(r.node()).is_ok();
+    ApiAnswer::json(http_status(is_healthy), &LivenessView { status: word(is_healthy), timestamp: r.now() })
 }
 
 pub(super) async fn ready(r: Request) -> ApiResult {
@@ -39,13 +39,13 @@ pub(super) async fn ready(r: Request) -> ApiResult {
         ("api", Ok("serving".into())),
     ];
     let results: Vec<_> = own.into_iter().chain(reconcilers).filter(|(name, _)| !excluded.contains(name)).collect();
-    let is_well = results.iter().all(|(_, result)| result.is_ok());
+    let is_healthy = results.iter().all(|(_, result)| result.is_ok());
     let checks = results.into_iter().map(|(name, result)| {
         let status = word(result.is_ok());
         ReadinessCheckView { name, status, message: result.unwrap_or_else(|e| e) }
     });
-    let readiness = ReadinessView { status: word(is_well), timestamp: r.now(), checks: checks.collect() };
-    ApiAnswer::json(http_status(is_well), &readiness)
+    let readiness = ReadinessView { status: word(is_healthy), timestamp: r.now(), checks: checks.collect() };
+    ApiAnswer::json(http_status(is_healthy), &readiness)
 }
 
 fn database(node: &Node) -> Result<String, String> {

@@ -1,4 +1,4 @@
-//! Invitations (api.md §4): one word by which one more host joins.
+//! Invitations (api.md §4), which are single-use tokens that each let one host join the cluster.
 
 use super::{
     answer::{ApiAnswer, ApiResult},
@@ -18,7 +18,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&sorted(&view))?.uncached())
 }
 
-/// Of a host that is no peer yet: the invitation is its proof.
+/// Redeems an invitation. The caller is not a peer yet, so the invitation itself authenticates the request.
 pub(super) async fn redeem(r: Request) -> ApiResult {
     let answer: Value = r.node().redeem(&r.body).await?;
     Ok(ApiAnswer::ok(&answer)?.uncached())

@@ -15,14 +15,14 @@ pub(super) async fn get(r: Request) -> ApiResult {
     shown(&r, &*r.entitlement()?)
 }
 
-/// Answers with what counts from now on, or in a dry run would count.
+/// Replaces the license and returns the new license state. A dry run returns the state that would result.
 pub(super) async fn put(r: Request) -> ApiResult {
     let offered = offered(&r.body)?;
     let entitlement = r.node().update_license(&offered, r.dry_run).await?;
     shown(&r, &entitlement)
 }
 
-/// The wrapped form, or the bare content of a license file.
+/// Extracts the license from a body that is either a bare license document or an object with a `license` field.
 fn offered(body: &[u8]) -> Result<Value, Refused> {
     let fields = Fields::parse(body)?;
     if !fields.has("license") && fields.has("signature") {
@@ -57,14 +57,15 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     Ok(answer.uncached())
 }
 
-/// With its signature, the document lets a host join the cluster (cluster.md §13).
+/// Removes the signature unless the caller has the admin scope, because a signed license lets any host join the cluster
+/// (cluster.md §13).
 pub(super) fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
     if let Some(fields) = license.as_object_mut().filter(|_| !scopes.grants(Scope::Admin)) {
         fields.remove("signature");
     }
 }
 
-/// Limits may have been lowered by an update.
+/// Returns a warning if usage exceeds a limit, which can happen after a license update lowers the limit.
 fn over_limit(noun: &str, used: usize, max: u32) -> Option<String> {
     (used > max as usize).then(|| {
         format!(

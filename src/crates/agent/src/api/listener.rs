@@ -1,5 +1,5 @@
-//! Who listens to what an agent tells as server-sent events: what happens, what it logs. A stream has an id for each place
-//! in it, so that it is taken up again where it ended.
+//! Streams events or log lines to a client as server-sent events. Every position in a stream has an id, so a client
+//! that reconnects can resume where it stopped.
 
 use super::{
     Api, admission,
@@ -17,30 +17,31 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// Open at one time.
+/// The maximum number of streams that are open at the same time.
 pub(super) const STREAMS_MAX: usize = 64;
-/// So often a stream shows that it lives.
+/// The interval between keepalive messages on a stream.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// That of a token.
+/// The maximum lifetime of a stream, which equals that of an access token.
 const LIFETIME: Duration = Duration::from_secs(3600);
-/// A listener that takes nothing for so long is gone.
+/// A stream is closed if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNKS_MAX: usize = 16;
 
-/// Numbered entries to listen to: events, or lines of the log.
+/// A source of numbered entries for a stream: either events or log lines.
 pub(super) trait Feed: Send + Sync + 'static {
-    /// The number of the last one; changes with each.
+    /// Returns a watch on the number of the newest entry.
     fn newest(&self) -> watch::Receiver<u64>;
-    /// Those that are kept and came after a number: each with its number and, if this listener wants it, its text.
+    /// Returns the retained entries after `number`. Each has its number and, if the client's filter accepts it, its
+    /// text.
     fn after(&self, number: u64) -> Vec<(u64, Option<String>)>;
-    /// After which number a listener goes on that has all up to `number` of a start of the agent; none where some that it
-    /// misses are not kept any more.
+    /// Returns the number after which to resume for a client that has seen every entry up to `number` of the agent run
+    /// `start`. Returns `None` if some entries that the client missed are no longer retained.
     fn place_of(&self, start: &str, number: u64) -> Option<u64>;
-    /// What a listener is told that has missed some.
+    /// Returns the message that tells a client that it has missed entries.
     fn lost(&self) -> &'static str;
 }
 
-/// Answers with a stream.
+/// Responds with a stream of the entries of `feed`.
 pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     let last = r.headers.get(&HEADER_LAST_EVENT_ID).map(|v| v.to_str().unwrap_or(""));
     let from = begin(&feed, last.or(r.query.get("since")))?;
@@ -58,8 +59,8 @@ pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     Ok(answer.with(CACHE_CONTROL, HeaderValue::from_static("no-store")))
 }
 
-/// After which number a stream begins; none where its listener has missed some that are not kept. `last`: the id of the
-/// last one that the listener has.
+/// Returns the number after which a stream starts, given the id of the `last` entry that the client has seen. Returns
+/// `None` if the client has missed entries that are no longer retained.
 fn begin(feed: &impl Feed, last: Option<&str>) -> Result<Option<u64>, Refused> {
     let Some(last) = last.map(str::trim) else { return Ok(Some(*feed.newest().borrow())) };
     if last == "0" {
@@ -94,7 +95,7 @@ impl<T: Feed> Listener<T> {
         let mut is_permitted = false;
         loop {
             newest.borrow_and_update();
-            // Asked first: what is told before a stop is sent still.
+            // Read the flag before the entries, so that everything published before the shutdown is still sent.
             let is_stopping = self.api.stopping.is_cancelled();
             for (number, text) in self.feed.after(last) {
                 last = number;
@@ -104,7 +105,7 @@ impl<T: Feed> Listener<T> {
                     return;
                 }
             }
-            is_permitted = is_permitted || self.may_go_on();
+            is_permitted = is_permitted || self.is_allowed();
             if is_stopping || !is_permitted {
                 return;
             }
@@ -122,14 +123,14 @@ impl<T: Feed> Listener<T> {
                 _ = entitlement.changed() => is_permitted = false,
                 () = sleep_until(ends) => return,
                 () = sleep_until(beat) => {}
-                // The last, for it may have something at every turn.
+                // This branch is last because it may be ready on every iteration and would starve the others.
                 _ = newest.changed() => {}
             }
         }
     }
 
-    /// Whether credential and license still permit what they did when the stream was opened.
-    fn may_go_on(&self) -> bool {
+    /// Returns whether the client's credential and the license still allow this stream.
+    fn is_allowed(&self) -> bool {
         let licensed =
             self.api.node.entitlement().is_some_and(|entitlement| {
                 entitlement.check(EndpointGroup::Read, self.caller == Caller::Recovery).is_ok()
@@ -152,7 +153,7 @@ impl<T: Feed> Listener<T> {
     }
 }
 
-/// The place in the stream without anything told, for whoever takes it up again.
+/// Formats a keepalive message. It carries no event, only the current position from which a client can resume.
 fn live(start: &str, last: u64) -> String {
     format!("id: {start}-{last}\n: live\n\n")
 }

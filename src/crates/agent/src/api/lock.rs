@@ -1,4 +1,5 @@
-//! The cluster lock (api.md §8, cluster.md §9), and the question that peers ask each other before one of them holds it.
+//! The cluster lock endpoints (api.md §8, cluster.md §9), including the request that a peer sends to the others before
+//! it takes the lock.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -20,7 +21,7 @@ use hyper::HeaderMap;
 use serde_json::Value;
 use std::time::Duration;
 
-/// The token that a request carries, if any.
+/// Returns the lock token from the request headers, if there is one.
 pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
     let Some(value) = headers.get(HEADER_LOCK) else { return Ok(None) };
     let text =
@@ -28,7 +29,7 @@ pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
     Ok(Some(Secret::from_input(text.trim())))
 }
 
-/// The lock for an answer; the token only for its holder.
+/// Builds the view of the lock for a response. Pass `token` only if the caller holds the lock.
 pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> ClusterLockView {
     ClusterLockView {
         holder_peer: view.lease.holder_peer,
@@ -76,7 +77,7 @@ pub(super) async fn take(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&held(shown(&view, Some(&token))))?.uncached())
 }
 
-/// The lock as this agent would hold it, if nobody else does.
+/// Returns the lock that this agent would take, for a dry run. Fails if someone else holds the lock.
 fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refused> {
     r.node().check_lock(None)?;
     let own_id = r.identity()?.peer_id;
@@ -94,7 +95,7 @@ fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refus
     })
 }
 
-/// By the agent that took the lock: its record is renewed.
+/// Renews the lock. The request is forwarded to the agent that took the lock, because that agent owns the lock record.
 async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     let own_id = r.identity()?.peer_id;
     let standing = r.node().lock_view()?.filter(|view| view.lease.token == Digest(token.digest()));
@@ -140,7 +141,7 @@ pub(super) async fn clear(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
 }
 
-/// The client that took the lock, or whoever has its token.
+/// Returns whether the caller is the client that took the lock, or presents the lock's token.
 fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
     let by_token = token_of(&r.headers)?.is_some_and(|token| token.matches(&view.lease.token.0));
     let same_client = match (r.caller.client_id(), view.lease.client_id) {
@@ -151,7 +152,7 @@ fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
     Ok(by_token || same_client)
 }
 
-/// `POST /v1/gossip/lock`.
-pub(super) async fn question(r: Request) -> ApiResult {
+/// Handles `POST /v1/gossip/lock`, which a peer sends before it takes the cluster lock.
+pub(super) async fn serve_peer(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().lock_message(r.peer()?, &r.body)?)
 }

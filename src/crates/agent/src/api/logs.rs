@@ -1,4 +1,4 @@
-//! `GET /v1/logs` (api.md §8): what the agent logs, as server-sent events.
+//! `GET /v1/logs` (api.md §8), which streams the agent's log as server-sent events.
 
 use super::{
     answer::{ApiResult, invalid},
@@ -13,7 +13,7 @@ struct Logs {
     recent: &'static Recent,
     level: Level,
     start: String,
-    /// Lines that only this listener wants are made until it goes.
+    /// Keeps the log level raised to this client's level until the stream is closed.
     _raised: LevelGuard,
 }
 
@@ -27,7 +27,7 @@ impl Feed for Logs {
             .map(|line| (line.number, Some(format!("id: {}-{}\ndata: {}\n\n", self.start, line.number, line.text))))
             .collect()
     }
-    /// A start of the agent knows no lines of another; all that it has are new to such a listener.
+    /// Log lines do not survive a restart, so a client that resumes from an earlier agent run gets all retained lines.
     fn place_of(&self, start: &str, number: u64) -> Option<u64> {
         Some(if start == self.start { number } else { 0 })
     }

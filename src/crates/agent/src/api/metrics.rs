@@ -1,9 +1,9 @@
-//! `GET /metrics` (operations.md §4): the text format of Prometheus, version 0.0.4.
+//! `GET /metrics` (operations.md §4), in the Prometheus text format version 0.0.4.
 
 use super::{
     answer::{ApiAnswer, ApiResult},
     request::Request,
-    services::Surroundings,
+    services::ViewContext,
 };
 use crate::{
     node::{Node, PeerHealth},
@@ -20,14 +20,14 @@ use std::{
 
 const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What the API counts.
+/// The API's own counters.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     by_status: BTreeMap<u16, u64>,
     events_dropped: u64,
 }
 
-/// Counted from 0, for what is computed from their first increase.
+/// The statuses that are exported as 0 before they first occur, so that Prometheus sees the first one as an increase.
 const COUNTED_FROM_THE_START: [StatusCode; 3] =
     [StatusCode::OK, StatusCode::UNAUTHORIZED, StatusCode::INTERNAL_SERVER_ERROR];
 
@@ -40,11 +40,11 @@ impl Counts {
     }
 }
 
-/// One metric after the other, each with its help and type.
+/// The metrics page that is being built. Each metric is written with its HELP and TYPE lines.
 #[derive(Default)]
 struct Page(String);
 
-/// A sample: its labels and its value.
+/// The labels and the value of one sample.
 type Sample<'a> = (Vec<(&'static str, &'a str)>, f64);
 
 impl Page {
@@ -54,7 +54,7 @@ impl Page {
             return;
         }
         let page = &mut self.0;
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(page, "# HELP arctic_{name} {help}\n# TYPE arctic_{name} {kind}");
         for (labels, value) in samples {
             let labels: Vec<String> = labels.iter().map(|(k, v)| format!("{k}=\"{}\"", escaped(v))).collect();
@@ -137,7 +137,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     Ok(())
 }
 
-/// A service with its id as text, and what the engines have counted of it.
+/// A service's id as a string, the service itself, and its traffic counters.
 type Row<'a> = (String, &'a Service, ServiceTraffic);
 
 fn labels<'a>((id, service, _): &'a Row) -> Vec<(&'static str, &'a str)> {
@@ -150,10 +150,10 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let mut traffic = r.node().traffic();
     let ours = services.iter().filter(|s| s.body.has_end(own));
     let rows: Vec<Row> = ours.map(|s| (s.id.to_string(), s, traffic.remove(&s.id).unwrap_or_default())).collect();
-    // One sample a service.
+    // Builds one sample per service.
     let one =
         |value: &dyn Fn(&Row) -> f64| -> Vec<Sample<'_>> { rows.iter().map(|row| (labels(row), value(row))).collect() };
-    // One for each word of a further label.
+    // Builds one sample per service for each value of an additional label.
     let split = |label: &'static str, values: &dyn Fn(&Row) -> Vec<(&'static str, u64)>| -> Vec<Sample<'_>> {
         let sample = |row, (word, n)| ([labels(row), vec![(label, word)]].concat(), n as f64);
         rows.iter().flat_map(|row| values(row).into_iter().map(move |value| sample(row, value))).collect()
@@ -173,7 +173,7 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
         "Connections of a service, by result: opened, or the reason for refusal.",
         results,
     );
-    // From the start, so that the first refusal is an increase; one line a service, whatever the reasons.
+    // This total has no reason label and starts at 0, so that Prometheus sees the first refusal as an increase.
     let refusals = one(&|(_, _, t)| t.refused.values().sum::<u64>() as f64);
     page.add("service_refusals_total", "counter", "Refused connections of a service.", refusals);
     if r.entitlement()?.document.features().allows(IP_TUNNEL) {
@@ -200,8 +200,8 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
         "Bandwidth limit of a service in bits per second; 0 means unlimited.",
         limits,
     );
-    let transports = Surroundings::with(r, |surroundings| {
-        Ok(split("transport", &|(_, s, _)| vec![(surroundings.effective_transport(s).text(), 1)]))
+    let transports = ViewContext::with(r, |context| {
+        Ok(split("transport", &|(_, s, _)| vec![(context.effective_transport(s).text(), 1)]))
     })?;
     page.add(
         "service_effective_transport",
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_data_whatever_is_in_them() {
+    fn escapes_label_values_and_omits_metrics_without_samples() {
         let mut page = Page::default();
         page.add("x", "gauge", "Help.", [(vec![("name", "a\"b\\c\nd")], 1.5)]);
         page.add("none", "gauge", "Help.", []);

@@ -1,29 +1,28 @@
-//! The HTTP API (api.md): parse, check, store, answer. Every endpoint is one row of `endpoints::endpoints`, from
-//! which the router, every check and the OpenAPI document are made, so that none can be forgotten.
+//! The HTTP API (api.md). Every endpoint is one row of `endpoints::endpoints`. The router, the request checks and the
+//! OpenAPI document are all built from that table, so no endpoint can miss any of them.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `server` | accept loop, connection limits, `Date` and `X-Request-Id` |
-//! | `endpoints`, `endpoint` | the table, and what it says of each: method, path, license group, access, body, limits |
-//! | `admission`, `request` | the checks, in the order of api.md §1; what has passed them |
-//! | `caller`, `token`, `signed` | who asks, and the proofs |
-//! | `rate`, `slots` | the share of each source address: requests in a time, connections and bodies at once |
-//! | `query`, `fields`, `answer` | input and output forms |
-//! | `requests`, `responses`, `schema` | the fields of requests; the types of responses, which the CLI shares; their JSON schemas |
-//! | `failover` | which requests a client may send to another agent than the intended one |
-//! | `compat` | what is needed only for peers that run a released version |
-//! | `forward`, `proxy` | requests that go on to another peer: to the owner of the object, to the one the operator named |
-//! | `applied` | `?wait=applied`: answers held back until both ends have applied a change |
-//! | `audit`, `events`, `logs`, `metrics` | what was asked, what happened, what was logged, how much |
-//! | `listener` | streams of what is told as it comes |
-//! | `openapi` | the document, from the table; shapes that no type describes yet |
-//! | `ui` | the files of the dashboard |
-//! | the others | one noun each |
+//! | `server` | The accept loop, connection limits, and the `Date` and `X-Request-Id` headers. |
+//! | `endpoints`, `endpoint` | The table, and each row's method, path, license group, access rule, body and limits. |
+//! | `admission`, `request` | The checks, in the order of api.md §1, and the request that has passed them. |
+//! | `caller`, `token`, `signed` | The caller's identity, and authentication by access token or peer signature. |
+//! | `rate`, `slots` | Limits per source address on the request rate and on concurrent connections and bodies. |
+//! | `query`, `fields`, `answer` | Parsing of query strings and JSON bodies, and building of HTTP responses. |
+//! | `requests`, `responses`, `schema` | Request fields, response types (shared with the CLI) and their JSON schemas. |
+//! | `failover` | The rules for which requests a client may retry on another agent. |
+//! | `compat` | Code that is needed only for peers that run an earlier release. |
+//! | `forward`, `proxy` | Requests that are passed to the owner of an object, or to the peer that the operator named. |
+//! | `applied` | `?wait=applied`, which delays a response until both peers have applied a change. |
+//! | `audit`, `events`, `logs`, `metrics` | The audit log, the event stream, the log stream and Prometheus metrics. |
+//! | `listener` | Server-sent event streams. |
+//! | `openapi` | The OpenAPI document, and the schemas that no Rust type describes yet. |
+//! | `ui` | The dashboard's files. |
+//! | the others | The handlers for one resource each. |
 
 mod admission;
 mod answer;
 mod applied;
-mod ask;
 mod audit;
 mod bootstrap;
 mod bypass;
@@ -31,6 +30,7 @@ mod caller;
 mod cluster;
 mod compat;
 mod confirm;
+mod connectivity;
 mod credentials;
 mod endpoint;
 mod endpoints;
@@ -82,21 +82,21 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-/// The API of one node.
+/// The HTTP API of one agent.
 pub struct Api {
     node: Node,
-    /// Proof of an operator on this host.
+    /// The token that authenticates an operator who has access to this host.
     recovery: Option<RecoveryToken>,
     ids: Mutex<Rng>,
     rates: Mutex<rate::RateTable>,
     nonces: Mutex<signed::Nonces>,
-    /// When each credential was used last, as far as this agent saw it.
+    /// The time at which this agent last saw each credential in use.
     used: Mutex<credentials::LastUses>,
     old_secrets: Mutex<credentials::OldSecrets>,
-    /// Large bodies that may be held before their sender has proven anything.
+    /// Limits how many large bodies are buffered before their signatures are verified.
     unproven_bodies: signed::UnprovenBodies,
     proxied: proxy::InFlight,
-    /// Streams of events and log lines that may be open.
+    /// Limits the number of open event and log streams.
     streams: Arc<Semaphore>,
     stopping: CancellationToken,
     counts: Mutex<metrics::Counts>,
@@ -124,7 +124,8 @@ impl Api {
         }
     }
 
-    /// Serves on `listener` until `shutdown`; then finishes what is running, for 5 s at most.
+    /// Serves requests on `listener` until `shutdown` is cancelled, and then gives running requests up to 5 s to
+    /// finish.
     pub async fn serve(mut self, listener: BoxListener, shutdown: CancellationToken) {
         self.stopping = shutdown.clone();
         server::run(Arc::new(self), listener, shutdown).await;
@@ -134,13 +135,13 @@ impl Api {
         RequestId::mint(self.node.env().clock.unix(), &mut lock(&self.ids))
     }
 
-    /// A random stream for one request.
+    /// Returns a new random number generator for one request.
     fn fork_rng(&self) -> Rng {
         lock(&self.ids).fork()
     }
 }
 
-/// Reads the body of a request as its handler does, for tests of those that write one.
+/// Parses a request body exactly as its handler does, for tests of code that builds requests.
 #[cfg(feature = "test-support")]
 pub fn read_request(operation: &str, body: &[u8]) -> Result<(), arctic_core::model::Refused> {
     match operation {

@@ -1,4 +1,4 @@
-//! `POST /v1/oauth/token` (RFC 6749 §4.4) and what OpenID clients discover (api.md §2).
+//! `POST /v1/oauth/token` (RFC 6749 §4.4) and the discovery documents for OAuth and OpenID clients (api.md §2).
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
@@ -24,10 +24,10 @@ use std::net::Ipv6Addr;
 use subtle::ConstantTimeEq;
 
 const GRANT: &str = "client_credentials";
-/// What a proxy in front of the agent was called by.
+/// The header in which a reverse proxy reports the scheme that the client used.
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// A refusal, and the word that RFC 6749 §5.2 has for it.
+/// An error together with its RFC 6749 §5.2 error code.
 #[derive(Debug)]
 struct Denied(&'static str, Refused);
 
@@ -59,7 +59,7 @@ pub(super) async fn token(r: Request) -> ApiResult {
     Ok(answer.uncached().with(PRAGMA, HeaderValue::from_static("no-cache")))
 }
 
-/// In the signs that RFC 6749 §5.2 allows.
+/// Replaces the characters that RFC 6749 §5.2 does not allow in `error_description` with `?`.
 fn described(text: &str) -> String {
     let allowed = |c: char| matches!(c, ' '..='~') && c != '"' && c != '\\';
     text.chars().map(|c| if allowed(c) { c } else { '?' }).collect()
@@ -96,14 +96,14 @@ fn missing(field: &str) -> Refused {
     Refused::new(Code::MissingField, format!("field `{field}` is missing"))
 }
 
-/// Client id and secret from HTTP Basic or from the form, not from both.
+/// Reads the client id and secret from either HTTP Basic authentication or the form. Using both is an error.
 fn offered(headers: &HeaderMap, form: &Query) -> Result<(String, Secret), Refused> {
     let Some(header) = headers.get(AUTHORIZATION) else {
         let id = form.get("client_id").ok_or_else(|| missing("client_id"))?;
         let secret = form.get("client_secret").ok_or_else(|| missing("client_secret"))?;
         return Ok((id.to_owned(), Secret::from_input(secret)));
     };
-    // Without a value it counts as left out (§3.2).
+    // A parameter with an empty value counts as omitted (RFC 6749 §3.2).
     let in_form = |name| form.get(name).filter(|value| !value.is_empty());
     if in_form("client_secret").is_some() {
         return Err(invalid("send the client secret either in the form or in the Authorization header, not in both"));
@@ -116,7 +116,8 @@ fn offered(headers: &HeaderMap, form: &Query) -> Result<(String, Secret), Refuse
     Ok((id, secret))
 }
 
-/// RFC 6749 §2.3.1: both parts are form-encoded inside the base64; our ids and secrets have nothing to encode.
+/// Parses HTTP Basic credentials. RFC 6749 §2.3.1 form-encodes both parts, but Arctic's ids and secrets contain no
+/// characters that need decoding.
 fn basic(header: &str) -> Option<(String, Secret)> {
     let (scheme, rest) = header.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
@@ -127,7 +128,7 @@ fn basic(header: &str) -> Option<(String, Secret)> {
     Some((id.to_owned(), Secret::from_input(secret)))
 }
 
-/// Takes as long for an unknown client as for a wrong secret, and says the same.
+/// Verifies a client's secret. An unknown client and a wrong secret take the same time and give the same error.
 fn authenticate(r: &Request, client_id: &str, secret: &Secret) -> Result<CredentialBody, Refused> {
     let found = match client_id.parse::<ClientId>() {
         Ok(id) => r.node().store().read(|v| v.credential(id))?.map(|(_, body)| body),
@@ -152,18 +153,20 @@ fn matching<'a>(secret: &Secret, digests: &'a [SecretDigest], now: UnixTime) -> 
     })
 }
 
-/// What the credential grants, narrowed to what is asked for.
-fn granted(held: &ScopeSet, asked: Option<&str>) -> Result<ScopeSet, Refused> {
-    let Some(asked) = asked.filter(|s| !s.trim().is_empty()) else { return Ok(held.clone()) };
-    let asked: ScopeSet = asked.parse().map_err(|e: arctic_core::model::UnknownScope| invalid(e.to_string()))?;
-    if held.covers(&asked) {
-        Ok(asked)
+/// Returns the requested scopes if the credential covers them, or all of the credential's scopes if none are requested.
+fn granted(held: &ScopeSet, requested: Option<&str>) -> Result<ScopeSet, Refused> {
+    let Some(requested) = requested.filter(|s| !s.trim().is_empty()) else { return Ok(held.clone()) };
+    let requested: ScopeSet =
+        requested.parse().map_err(|e: arctic_core::model::UnknownScope| invalid(e.to_string()))?;
+    if held.covers(&requested) {
+        Ok(requested)
     } else {
-        Err(invalid(format!("the requested scope {asked} exceeds the scopes of the credential ({held})")))
+        Err(invalid(format!("the requested scope {requested} exceeds the scopes of the credential ({held})")))
     }
 }
 
-/// Where the caller has reached this agent, as it wrote it: a host without a port has that of its scheme.
+/// Returns the base URL that the caller used to reach this agent. If the `Host` header has no port, none is added, so
+/// the scheme's default port applies.
 fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let is_one = |host: &&str| host.parse::<Endpoint>().is_ok() && host.parse::<Ipv6Addr>().is_err();
@@ -172,7 +175,7 @@ fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
     Ok(format!("{}://{host}", if is_secured { "https" } else { "http" }))
 }
 
-/// What a client of RFC 8414 discovers. Tokens name the peer that signed them as `iss`.
+/// Returns the RFC 8414 authorization server metadata. Note that a token's `iss` claim is the peer that signed it.
 pub(super) async fn server(r: Request) -> ApiResult {
     let agent = called_at(&r.headers)?;
     ApiAnswer::ok(&json!({
@@ -199,7 +202,7 @@ pub(super) async fn configuration(r: Request) -> ApiResult {
     }))
 }
 
-/// One key per trusted peer.
+/// Returns the JSON Web Key Set, which has one key per trusted peer.
 pub(super) async fn keys(r: Request) -> ApiResult {
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let keys: Vec<_> = peers
@@ -218,7 +221,7 @@ mod tests {
     use arctic_core::model::Rng;
 
     #[test]
-    fn a_secret_counts_until_its_end_and_only_whole() {
+    fn a_secret_must_match_its_whole_digest_and_not_be_expired() {
         let (secret, now) = (Secret::mint(&mut Rng::from_seed([1; 32])), UnixTime::from_secs(100));
         let hex = secret.digest_hex();
         let digest = |sha256: &str, not_after| SecretDigest { sha256: sha256.to_owned(), not_after };
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn scopes_narrow_and_never_widen() {
+    fn a_token_may_have_fewer_scopes_than_its_credential_but_not_more() {
         let held: ScopeSet = "services.write".parse().unwrap();
         assert_eq!(granted(&held, None), Ok(held.clone()));
         assert_eq!(granted(&held, Some("services.read")).unwrap().to_string(), Scope::ServicesRead.to_string());
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_authenticates_once_by_form_or_basic() {
+    fn accepts_form_or_basic_authentication_but_not_both() {
         let form = |s: &str| Query::parse(s).unwrap();
         let basic_header: HeaderMap =
             [(AUTHORIZATION, format!("Basic {}", STANDARD.encode("cli_a:sec_b")).parse().unwrap())]
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_a_port_is_that_of_the_scheme() {
+    fn the_base_url_comes_from_the_host_header_without_adding_a_port() {
         let at = |headers: &[(HeaderName, &'static str)]| {
             let headers = headers.iter().map(|(k, v)| (k.clone(), HeaderValue::from_static(v))).collect();
             called_at(&headers).ok()

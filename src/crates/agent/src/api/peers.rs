@@ -1,10 +1,10 @@
-//! Peers (api.md §4).
+//! The peer endpoints (api.md §4).
 
 pub(super) mod approval;
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    applied::settled_here,
+    applied::wait_until_applied_locally,
     fields::Fields,
     request::Request,
     requests::{PeerRequest, Settable},
@@ -48,7 +48,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
 }
 
-/// A peer as it would be after `peers add`: only what its agent says of itself to everybody.
+/// Builds the peer that a dry run of `peers add` returns, using only the other agent's public identity.
 fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
     PeerView {
         id: found.peer_id,
@@ -74,7 +74,7 @@ fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
     }
 }
 
-/// Changes how this agent sees a peer; nothing of it is gossiped.
+/// Changes this agent's local settings for a peer. They are not gossiped.
 pub(super) async fn update(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?;
     let is_fixed = |field: &&&str| !PeerSettings::KEYS.contains(*field) && fields.has(field);
@@ -90,7 +90,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         tx.peer(id)?.ok_or_else(|| not_found(format!("peer `{id}` not found")))
     });
     let answer = ApiAnswer::ok(&view(&r, &row.await?)?)?;
-    settled_here(&r, answer).await
+    wait_until_applied_locally(&r, answer).await
 }
 
 pub(super) async fn delete(r: Request) -> ApiResult {
@@ -104,7 +104,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     Ok(ApiAnswer::no_content())
 }
 
-/// The called agent leaves its cluster.
+/// Removes this agent from its cluster.
 pub(super) async fn remove_self(r: Request) -> ApiResult {
     if r.dry_run {
         let (identity, cluster) = (r.identity()?, r.cluster()?);
@@ -127,14 +127,14 @@ fn find(r: &Request) -> Result<PeerRow, Refused> {
     r.node().store().read(|v| v.peer(id))?.ok_or_else(unknown)
 }
 
-/// One that is not that of the called agent.
+/// Finds the peer that the path names, and fails if that peer is this agent.
 pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
     let peer = find(r)?;
     let is_own = r.identity()?.peer_id == peer.peer_id;
     if is_own { Err(invalid("the chosen peer is this agent itself; choose another peer")) } else { Ok(peer) }
 }
 
-/// With `endpoints`, or its deprecated form `address`, which does not count beside it.
+/// Parses a request to add a peer. The deprecated `address` field is used only if `endpoints` is absent.
 pub(super) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
     let fields = Fields::parse(body)?.only(PeerRequest::KEYS)?.without_nulls();
     let PeerRequest { endpoints, address, name, public_key } = PeerRequest::read(&fields)?;
@@ -209,7 +209,7 @@ mod tests {
 
     // accepts: 000-19, 000-20
     #[test]
-    fn endpoints_are_an_ordered_list_and_address_counts_only_alone() {
+    fn endpoints_keep_their_order_and_take_precedence_over_address() {
         assert_eq!(endpoints(r#"{"endpoints":["b","a:81","b:8080"]}"#).unwrap(), ["b:8080", "a:81"]);
         assert_eq!(endpoints(r#"{"address":"a"}"#).unwrap(), ["a:8080"]);
         assert_eq!(endpoints(r#"{"address":"not an address","endpoints":["b"]}"#).unwrap(), ["b:8080"]);

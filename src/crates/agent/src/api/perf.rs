@@ -1,4 +1,4 @@
-//! `POST /v1/peers/{id}/perf` (api.md §4): how fast a path is, and whether Arctic gains anything on it.
+//! `POST /v1/peers/{id}/perf` (api.md §4), which measures the throughput of a path and whether Arctic improves it.
 
 use super::{
     answer::{ApiAnswer, ApiResult},
@@ -16,9 +16,9 @@ use arctic_core::wire::{
 
 const SECONDS_DEFAULT: u32 = 3;
 const MBPS_DEFAULT: u32 = 250;
-/// Two rates that differ by less are the same.
+/// Two rates count as equal if their ratio is at most this factor.
 const SAME: f64 = 1.1;
-/// Of the limit: who comes so near would perhaps be faster without it.
+/// A rate of at least this fraction of the test's cap counts as limited by the cap.
 const LIMITED: f64 = 0.93;
 
 pub(super) async fn measure(r: Request) -> ApiResult {
@@ -54,16 +54,17 @@ fn shown(measured: Measured) -> MeasurementView {
     MeasurementView { way, status, congestion, mbps, segments, retransmits, rtt_loaded_ms, reason }
 }
 
-/// `POST /v1/gossip/perf`.
-pub(super) async fn take_part(mut r: Request) -> ApiResult {
+/// Handles `POST /v1/gossip/perf`, which runs this agent's side of another peer's throughput test.
+pub(super) async fn serve_peer(mut r: Request) -> ApiResult {
     let from = r.peer()?;
-    let asked: Perf = decode(&r.body).map_err(malformed)?;
+    let request: Perf = decode(&r.body).map_err(malformed)?;
     let switched = switch(&mut r)?;
-    r.node().serve_perf(from, asked, switched).await?;
+    r.node().serve_perf(from, request, switched).await?;
     Ok(ApiAnswer::switching())
 }
 
-/// What Arctic does to the path, in a word and in a sentence; absent where there is nothing to compare.
+/// Compares Arctic with a direct connection, and returns a one-word verdict and an explanation. Returns `None` if
+/// either measurement is missing.
 fn judge(path: &PathPerf, max_mbps: u32) -> Option<(&'static str, String)> {
     let is_direct = |way: &&Measured| way.way == "direct";
     let rate = |way: &Measured| way.mbps.unwrap_or(0.0);
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sentence_says_plainly_what_arctic_does_to_the_path() {
+    fn the_verdict_says_whether_arctic_is_faster_slower_or_the_same() {
         let slow = [("direct", "cubic", 12.0), ("tcp", "bbr", 150.0), ("kcp", "", 160.0)];
         let (verdict, text) = judged(&slow);
         assert_eq!(verdict, "faster");
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_direct_connection_there_is_nothing_to_compare() {
+    fn gives_no_verdict_without_a_direct_measurement() {
         let way = |way, mbps| Measured { way, mbps, ..Measured::default() };
         let path = PathPerf { rtt_idle_ms: None, ways: vec![way("direct", None), way("tcp", Some(9.0))] };
         assert_eq!(judge(&path, 250), None);

@@ -1,5 +1,5 @@
-//! First-peer proxying (api.md §2): a request that names another peer goes to that peer, once, and its answer comes back
-//! as it is.
+//! Proxies a request that names a target peer to that peer, for one hop only, and returns its response unchanged
+//! (api.md §2).
 
 use super::{
     answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid, not_found},
@@ -23,13 +23,13 @@ use tokio::{
     time::timeout,
 };
 
-/// Between the end of our patience with the target and the deadline of our own answer.
+/// The wait for the target peer ends this long before the deadline of this agent's own response.
 const MARGIN: Duration = Duration::from_secs(1);
-/// The most proxied requests of one credential that wait for an answer. Each one holds a connection to a peer, and
-/// perhaps a place at a relay, which the agent's own calls need as well.
+/// The maximum number of proxied requests that one credential may have in flight. Each holds a connection to a peer and
+/// possibly a relay slot, which the agent also needs for its own requests.
 const IN_FLIGHT_PER_CLIENT_MAX: usize = 256;
 
-/// The proxied requests that wait for an answer, by credential.
+/// The proxied requests that are waiting for a response, counted per credential.
 #[derive(Default)]
 pub(super) struct InFlight(Mutex<BTreeMap<ClientId, Arc<Semaphore>>>);
 
@@ -47,7 +47,7 @@ impl InFlight {
     }
 }
 
-/// The peer that a request is for, if it names one that is not `own_id`.
+/// Returns the peer that the request is addressed to, unless it names none or names `own_id`.
 pub(super) fn target(headers: &HeaderMap, own_id: Option<PeerId>) -> Result<Option<PeerId>, Refused> {
     let mut values = headers.get_all(HEADER_TARGET_PEER).iter();
     let Some(value) = values.next() else { return Ok(None) };
@@ -61,7 +61,8 @@ pub(super) fn target(headers: &HeaderMap, own_id: Option<PeerId>) -> Result<Opti
     Ok((Some(target) != own_id).then_some(target))
 }
 
-/// The target's answer, with `X-Arctic-Via`. `deadline`: of our own answer.
+/// Proxies the request to `target` and adds `X-Arctic-Via` to the response. `deadline` is the time limit for this
+/// agent's own response.
 pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -> ApiResult {
     let client = r.caller.on_behalf(true)?;
     let own_id = r.identity()?.peer_id;
@@ -69,16 +70,16 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
         return Err(not_found(format!("peer `{target}` not found")).with_hint("arctic peers list"));
     }
     let _place = r.api.proxied.enter(client.client_id)?;
-    let patience = deadline.saturating_sub(MARGIN);
-    let call = forward::call(r, patience);
+    let response_timeout = deadline.saturating_sub(MARGIN);
+    let call = forward::call(r, response_timeout);
     let via = HeaderValue::try_from(own_id.to_string()).map_err(Refused::internal)?;
     if r.endpoint.streams {
         let (head, chunks) = r.node().open_stream(target, &call, &client).await?;
         return Ok(ApiAnswer::relayed(head, is_end_to_end)?.streaming(chunks).with(HEADER_VIA, via));
     }
-    let asked = r.node().call_peer(target, &call, Some(&client));
-    let answer = timeout(patience, asked).await.map_err(|_| {
-        let text = format!("peer {target} did not respond within {} s", patience.as_secs());
+    let pending = r.node().call_peer(target, &call, Some(&client));
+    let answer = timeout(response_timeout, pending).await.map_err(|_| {
+        let text = format!("peer {target} did not respond within {} s", response_timeout.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)
     })??;
     let answer = match r.endpoint.id {
@@ -90,7 +91,7 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
 }
 
-/// Whether a header speaks of the answer, not of the connection that it came by.
+/// Returns whether a header describes the response itself rather than the connection that delivered it.
 fn is_end_to_end(name: &HeaderName) -> bool {
     ![CONNECTION, TRANSFER_ENCODING, CONTENT_LENGTH, DATE].contains(name) && name.as_str() != "keep-alive"
 }
@@ -101,7 +102,7 @@ mod tests {
     use arctic_core::model::{Rng, UnixTime};
 
     #[test]
-    fn a_credential_has_a_bounded_number_of_requests_in_flight_and_leaves_others_alone() {
+    fn limits_requests_in_flight_for_each_credential_separately() {
         let mut rng = Rng::from_seed([1; 32]);
         let [busy, other] = [1, 2].map(|s| ClientId::mint(UnixTime::from_secs(s), &mut rng));
         let in_flight = InFlight::default();

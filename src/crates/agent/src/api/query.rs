@@ -1,12 +1,12 @@
-//! `application/x-www-form-urlencoded`: queries and the body of the token request.
+//! Parses `application/x-www-form-urlencoded` data: query strings and the body of the token request.
 
 use super::{answer::invalid, fields::suggestion};
 use arctic_core::model::Refused;
 
-/// The longest list that can be asked for.
+/// The largest value of the `limit` parameter.
 pub(super) const LIMIT_MAX: usize = 10_000;
 
-/// Key and value pairs as written, decoded; keys are unique.
+/// Decoded key and value pairs in their original order. The keys are unique.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Query(Vec<(String, String)>);
 
@@ -31,7 +31,7 @@ impl Query {
         self.0.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
     }
 
-    /// Refuses parameters that are not among `known`.
+    /// Rejects any parameter that is not in `known`.
     pub(super) fn only(&self, known: &[&str]) -> Result<(), Refused> {
         match self.0.iter().find(|(k, _)| !known.contains(&k.as_str())) {
             Some((key, _)) => {
@@ -41,7 +41,7 @@ impl Query {
         }
     }
 
-    /// A switch: absent, `true` or `false`; present without a value means true.
+    /// Parses a boolean parameter. A parameter without a value counts as true.
     pub(super) fn flag(&self, key: &str) -> Result<Option<bool>, Refused> {
         match self.get(key) {
             None => Ok(None),
@@ -51,7 +51,7 @@ impl Query {
         }
     }
 
-    /// How many are wanted, of at most [`LIMIT_MAX`].
+    /// Parses the `limit` parameter, which must be between 1 and [`LIMIT_MAX`].
     pub(super) fn limit(&self, default: usize) -> Result<usize, Refused> {
         let Some(text) = self.get("limit") else { return Ok(default) };
         text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).ok_or_else(|| {
@@ -84,7 +84,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn forms_are_decoded_and_ambiguity_is_refused() {
+    fn decodes_forms_and_rejects_duplicate_or_malformed_parameters() {
         let q = Query::parse("a=1%202+3&b=%C3%A9&c").unwrap();
         assert_eq!((q.get("a"), q.get("b"), q.flag("c")), (Some("1 2 3"), Some("é"), Ok(Some(true))));
         assert!(Query::parse("a=1&a=2").is_err() && Query::parse("a=%f").is_err() && Query::parse("a=%ff").is_err());
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_the_parser_panic(text in ".{0,64}") {
+        fn the_parser_never_panics(text in ".{0,64}") {
             let _either = Query::parse(&text);
         }
     }

@@ -1,13 +1,14 @@
-//! Requests per source address (api.md §2): a token bucket each, in a bounded table. Pure: time is an argument.
+//! Rate limits per source address (api.md §2), as token buckets in a bounded table. It does no I/O, and time is an
+//! argument.
 
 use arctic_cluster::handshake::SourcePrefix;
 use arctic_core::model::Mono;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-/// Sources remembered at once; a full bucket is forgotten first, then the one longest untouched.
+/// The maximum number of buckets. To make space, full buckets are evicted first, and then the least recently used one.
 const SOURCES_MAX: usize = 4096;
 
-/// What is counted together.
+/// The kinds of request that have separate rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RateClass {
     Token,
@@ -17,7 +18,7 @@ pub(super) enum RateClass {
 }
 
 impl RateClass {
-    /// Time in which one request is earned, and how many can be saved up.
+    /// Returns the time that it takes to earn one request, and the burst size.
     fn budget(self) -> (Duration, u32) {
         match self {
             Self::Token | Self::Bootstrap | Self::Handshake => (Duration::from_millis(100), 30),
@@ -34,7 +35,7 @@ impl RateClass {
     }
 }
 
-/// Full when `drained_until` lies in the past; each request moves that time one interval ahead.
+/// A token bucket, which is full if `drained_until` is in the past. Each request moves that time one interval ahead.
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
     drained_until: Mono,
@@ -47,7 +48,7 @@ pub(super) struct RateTable {
 }
 
 impl RateTable {
-    /// Takes one request from the budget of `source`; the error is the time until the next one is earned.
+    /// Charges one request to `source`. If its bucket is empty, returns the time until the next request is allowed.
     pub(super) fn take(&mut self, class: RateClass, source: IpAddr, now: Mono) -> Result<(), Duration> {
         let wait = self.wait(class, source, now);
         if wait > Duration::ZERO {
@@ -55,7 +56,7 @@ impl RateTable {
         }
         let key = (class, SourcePrefix::from(source));
         if !self.buckets.contains_key(&key) && self.buckets.len() >= SOURCES_MAX {
-            self.make_room(now);
+            self.evict(now);
         }
         let bucket = self.buckets.entry(key).or_insert(Bucket { drained_until: now, touched: now });
         bucket.drained_until = bucket.drained_until.max(now) + class.budget().0;
@@ -63,7 +64,7 @@ impl RateTable {
         Ok(())
     }
 
-    /// How long until `source` may ask again; zero when it may now.
+    /// Returns how long `source` must wait before its next request, or zero if it need not wait.
     pub(super) fn wait(&self, class: RateClass, source: IpAddr, now: Mono) -> Duration {
         let (interval, burst) = class.budget();
         let Some(bucket) = self.buckets.get(&(class, SourcePrefix::from(source))) else { return Duration::ZERO };
@@ -71,7 +72,7 @@ impl RateTable {
         debt.saturating_sub(interval * burst)
     }
 
-    fn make_room(&mut self, now: Mono) {
+    fn evict(&mut self, now: Mono) {
         self.buckets.retain(|_, b| b.drained_until > now);
         if self.buckets.len() >= SOURCES_MAX
             && let Some(oldest) = self.buckets.iter().min_by_key(|(_, b)| b.touched).map(|(k, _)| *k)
@@ -81,7 +82,7 @@ impl RateTable {
     }
 }
 
-/// Whole seconds for `Retry-After`, at least 1.
+/// Rounds a wait up to whole seconds for `Retry-After`, with a minimum of 1.
 pub(super) fn retry_after_s(wait: Duration) -> u64 {
     wait.as_secs() + u64::from(wait.subsec_nanos() > 0 || wait.is_zero())
 }
@@ -94,7 +95,7 @@ mod tests {
     const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 
     #[test]
-    fn thirty_at_once_then_ten_a_second() {
+    fn allows_a_burst_of_thirty_and_then_ten_requests_per_second() {
         let mut table = RateTable::default();
         let now = Mono::from_ms(5_000);
         assert!((0..30).all(|_| table.take(RateClass::Token, A, now).is_ok()));
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_source_is_its_64_and_a_mapped_address_is_ipv4() {
+    fn groups_ipv6_sources_by_64_prefix_and_treats_mapped_addresses_as_ipv4() {
         let ip = |s: &str| SourcePrefix::from(s.parse::<IpAddr>().unwrap());
         assert_eq!(ip("fd00::1"), ip("fd00::ffff:1"));
         assert_ne!(ip("fd00::1"), ip("fd00:0:0:1::1"));
@@ -124,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_window_passes_more_than_burst_and_rate(gaps in prop::collection::vec(0u64..400, 1..300)) {
+        fn no_time_window_exceeds_the_burst_plus_the_rate(gaps in prop::collection::vec(0u64..400, 1..300)) {
             let mut table = RateTable::default();
             let (mut now, mut passed) = (Mono::from_ms(0), Vec::new());
             for gap in gaps {

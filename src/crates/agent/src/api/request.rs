@@ -1,4 +1,4 @@
-//! A request, and the names of its headers.
+//! The request that handlers receive, and the names of the API's HTTP headers.
 
 use super::{
     Api,
@@ -31,7 +31,7 @@ pub(super) const PREFER: HeaderName = HeaderName::from_static("prefer");
 
 const WAIT_DEFAULT_S: u64 = 30;
 
-/// What the server knows of a request before it is routed.
+/// The client address and request id, which the server records before it routes a request.
 #[derive(Clone, Copy)]
 pub(super) struct Connected {
     pub(super) source: IpAddr,
@@ -44,27 +44,27 @@ pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
 
 pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
 
-/// As a handler takes it, once it has passed every check.
+/// A request that has passed every check and is ready for its handler.
 pub(super) struct Request {
     pub(super) api: Arc<Api>,
     pub(super) endpoint: Arc<Endpoint>,
-    /// Of our own answer.
+    /// The id that this agent puts in its response.
     pub(super) request_id: RequestId,
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
-    /// The other peer that is to serve it.
+    /// The peer that should serve the request, if that is not this agent.
     pub(super) target: Option<PeerId>,
     pub(super) method: Method,
     pub(super) uri: Uri,
     pub(super) params: Vec<(String, String)>,
     pub(super) query: Query,
-    /// The caller only wants to know what a write would do.
+    /// Whether the caller only wants to know what a write would do.
     pub(super) dry_run: bool,
-    /// How long the answer to a write may wait until that is applied.
+    /// How long the response to a write may wait for the change to be applied.
     pub(super) wait: Option<Duration>,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
-    /// The connection, for a caller that wants another protocol on it.
+    /// The pending HTTP upgrade, if the caller asked to switch protocols.
     pub(super) switch: Option<OnUpgrade>,
 }
 
@@ -78,14 +78,14 @@ impl Request {
     pub(super) fn path_and_query(&self) -> &str {
         self.uri.path_and_query().map_or("", |p| p.as_str())
     }
-    /// A segment of the path; "" where the endpoint has none of that name.
+    /// Returns the named path parameter, or "" if the endpoint has no such parameter.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(k, _)| k == name).map_or("", |(_, v)| v.as_str())
     }
     pub(super) fn identity(&self) -> Result<Arc<Identity>, Refused> {
         self.node().identity().ok_or_else(not_bootstrapped)
     }
-    /// Who calls an endpoint between peers.
+    /// Returns the calling peer, for an endpoint that only peers may call.
     pub(super) fn peer(&self) -> Result<PeerId, Refused> {
         match self.caller {
             Caller::Peer(id) => Ok(id),
@@ -100,7 +100,7 @@ impl Request {
     }
 }
 
-/// `?wait=applied&timeout_s=…`: how long its caller waits until reconcilers have applied a write.
+/// Parses `?wait=applied&timeout_s=…` and returns how long to wait for the reconcilers to apply a write.
 pub(super) fn wait_of(query: &Query) -> Result<Option<Duration>, Refused> {
     match query.get("wait") {
         None if query.get("timeout_s").is_some() => Err(invalid("parameter `timeout_s` needs `wait=applied`")),

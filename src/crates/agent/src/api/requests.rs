@@ -1,4 +1,5 @@
-//! What requests may hold: each field once, with its type and limits, for reading and for the document.
+//! The fields of request bodies. Each is defined once with its type and limits, for both parsing and the OpenAPI
+//! document.
 
 use super::{
     fields::{Fields, Rule, boolean, not, number, string, strings},
@@ -13,7 +14,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 use std::fmt::Display;
 
-/// Of a bootstrap and of a credential.
+/// The maximum length of the description in a bootstrap request or a credential.
 pub(super) const DESCRIPTION_MAX_BYTES: usize = 1024;
 
 impl<T> Rule<T> {
@@ -110,7 +111,7 @@ const SCOPES: Rule<ScopeSet> = Rule::new(
     },
 );
 
-/// Fields that a request may hold.
+/// A set of fields that a request body may contain.
 pub(super) trait Settable: Sized {
     const KEYS: &'static [&'static str];
     fn read(fields: &Fields) -> Result<Self, Refused>;
@@ -163,7 +164,7 @@ settable!(PeerSettings {
 });
 
 request! {
-    /// Between which peers a new service is.
+    /// The source peer and the target peer of a new service.
     struct ServiceEnds {
         target_peer_id: String = TEXT,
         source_peer_id: String = TEXT,

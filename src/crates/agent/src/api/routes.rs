@@ -1,4 +1,4 @@
-//! Routes of a service (api.md §6): part of the service's record, written by its owner.
+//! The route endpoints (api.md §6). Routes are part of their service's record, so only the service's owner writes them.
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
@@ -20,7 +20,7 @@ use arctic_core::{
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
-/// A route as asked for: every rule checked that needs no store.
+/// A requested route that has passed every check that does not need the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RouteRequest {
     source: Option<IpNet>,
@@ -38,7 +38,7 @@ impl RouteRequest {
         routes.into_iter().map(read).collect()
     }
 
-    /// The same but for what is given.
+    /// Applies the fields that `settings` contains, keeps the others, and validates the result.
     fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
         let RouteSettings { source_cidr, dest_cidr, priority } = settings;
         let source = source_cidr.unwrap_or(self.source);
@@ -50,7 +50,7 @@ impl RouteRequest {
         Ok(Self { source, dest, priority: priority.unwrap_or(self.priority) })
     }
 
-    /// What a change makes of a route.
+    /// Returns the request that results from applying `settings` to an existing route.
     fn changing(route: &Route, settings: RouteSettings) -> Result<Self, Refused> {
         Self { source: route.source_cidr, dest: route.dest_cidr, priority: route.priority }.with(settings)
     }
@@ -90,7 +90,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     finish(&r, ApiAnswer::created(&added)?, &service).await
 }
 
-/// What new routes mean for the networks in which their source peer is (dataplane.md §8).
+/// Returns warnings about how new routes affect the networks that the source peer is attached to (dataplane.md §8).
 fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String> {
     let some = |is: &dyn Fn(&RouteRequest, &IpNet) -> bool| {
         let found = networks.iter().filter(|net| requests.iter().any(|request| is(request, net)));
@@ -124,7 +124,8 @@ fn already_there(same: &Route) -> Refused {
     Refused::new(Code::AlreadyExists, text)
 }
 
-/// Adds all or, by an error, none. `version` is that of the record to be.
+/// Appends the requested routes. After an error, the caller must discard `body`, so that either all routes are added or
+/// none. `version` is the version that the service record will have.
 fn append(
     body: &mut ServiceBody,
     requests: &[RouteRequest],
@@ -184,7 +185,8 @@ pub(super) async fn update(r: Request) -> ApiResult {
     finish(&r, answer, &service).await
 }
 
-/// Brings a route to what is asked; whether that changes anything. `version` is that of the record to be.
+/// Updates the route at index `at` and returns whether it changed. `version` is the version that the service record
+/// will have.
 fn change(
     body: &mut ServiceBody,
     at: usize,
@@ -224,7 +226,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     finish(&r, ApiAnswer::no_content(), &left.await?).await
 }
 
-/// The service and the route that the path names.
+/// Finds the service and the route that the request path names.
 fn find_route(r: &Request) -> Result<(Service, RouteId), Refused> {
     let service = find(r)?;
     let text = r.param("rid");
@@ -289,20 +291,20 @@ mod tests {
     }
 
     #[test]
-    fn a_new_route_tells_what_it_does_to_networks_of_its_source() {
+    fn warns_if_a_new_route_overlaps_a_local_network_of_the_source_peer() {
         let networks = ["10.71.1.0/24", "10.70.0.0/24", "fd71:1::/64"].map(|net| net.parse().unwrap()).into();
-        let told = |route: &str| warnings(&requests(&format!(r#"{{"routes":[{route}]}}"#)), &networks);
-        let everything = told(r#"{"dest_cidr":"0.0.0.0/0"}"#);
+        let warnings_for = |route: &str| warnings(&requests(&format!(r#"{{"routes":[{route}]}}"#)), &networks);
+        let everything = warnings_for(r#"{"dest_cidr":"0.0.0.0/0"}"#);
         assert!(everything[0].contains("not captured: 10.70.0.0/24, 10.71.1.0/24;"), "{everything:?}");
-        assert_eq!(told(r#"{"source_cidr":"10.9.0.0/16"}"#), everything);
-        let named = told(r#"{"dest_cidr":"10.71.1.0/24"}"#);
+        assert_eq!(warnings_for(r#"{"source_cidr":"10.9.0.0/16"}"#), everything);
+        let named = warnings_for(r#"{"dest_cidr":"10.71.1.0/24"}"#);
         assert!(named.len() == 1 && named[0].contains("attached to 10.71.1.0/24"), "{named:?}");
-        assert_eq!(told(r#"{"dest_cidr":"10.71.1.7/32"}"#), named);
-        assert!(told(r#"{"dest_cidr":"10.71.2.0/24"}"#).is_empty());
+        assert_eq!(warnings_for(r#"{"dest_cidr":"10.71.1.7/32"}"#), named);
+        assert!(warnings_for(r#"{"dest_cidr":"10.71.2.0/24"}"#).is_empty());
     }
 
     #[test]
-    fn a_service_holds_a_thousand_routes() {
+    fn a_service_can_have_at_most_a_thousand_routes() {
         let (mut s, now) = (service(), UnixTime::from_secs(2));
         let many: Vec<RouteRequest> = (0..1000u32)
             .map(|n| {
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_in_evaluation_order() {
+    fn routes_are_listed_in_evaluation_order() {
         let (mut s, now) = (service(), UnixTime::from_secs(2));
         let given = requests(
             r#"{"routes":[{"dest_cidr":"10.0.0.0/8"},{"dest_cidr":"10.1.0.0/16","priority":1},
@@ -327,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_names_what_changes_and_keeps_the_rules() {
+    fn an_update_changes_only_the_given_fields_and_is_validated() {
         let (mut s, now) = (service(), UnixTime::from_secs(2));
         let two = requests(
             r#"{"routes":[{"source_cidr":"10.0.0.0/8","dest_cidr":"10.1.0.0/16"},{"dest_cidr":"10.2.0.0/16"}]}"#,

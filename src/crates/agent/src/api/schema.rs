@@ -1,4 +1,4 @@
-//! How types appear in the OpenAPI document, as JSON Schema 2020-12.
+//! Describes types as JSON Schema 2020-12 for the OpenAPI document.
 
 use arctic_cluster::license::State;
 use arctic_core::{
@@ -19,7 +19,7 @@ pub trait Schema {
     fn schema() -> Value;
 }
 
-/// Schemas with their names.
+/// Builds an array of name and schema pairs.
 macro_rules! fields {
     ($($name:ident: $schema:expr),* $(,)?) => { [$((stringify!($name), $schema)),*] };
 }
@@ -122,13 +122,13 @@ pub(super) fn refer(schema: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{schema}") })
 }
 
-/// An answer: all of these fields are there, and more may come with later versions.
+/// Returns the schema of a response in which all of `fields` are required. Later versions may add more fields.
 pub(super) fn answer<const N: usize>(fields: [(&str, Value); N]) -> Value {
     let required: Vec<&str> = fields.iter().map(|(name, _)| *name).collect();
     json!({"type": "object", "required": required, "properties": Value::from_iter(fields)})
 }
 
-/// Fields that an answer may also have.
+/// Adds optional fields to the schema of a response.
 pub(super) fn and_maybe<const N: usize>(mut schema: Value, fields: [(&str, Value); N]) -> Value {
     for (name, field) in fields {
         schema["properties"][name] = field;

@@ -1,5 +1,5 @@
-//! The accept loop: HTTP/1.1 over `env::Net`, bounded in connections, head size and time (api.md §2,
-//! security.md row 15).
+//! The accept loop, which serves HTTP/1.1 over `env::Net`. It limits the number of connections, the size of the headers
+//! and the time to send them (api.md §2, security.md row 15).
 
 use super::{
     Api, admission,
@@ -34,13 +34,14 @@ use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
 
-/// Beyond this number, a new connection takes the place of the oldest one of the source that has the most.
+/// The connection limit. Once it is reached, a new connection evicts the oldest connection of the source address that
+/// has the most.
 pub(super) const CONNECTIONS_MAX: usize = 4096;
 const HEAD_MAX_BYTES: usize = 16 * 1024;
 const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long running requests may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, which means that file descriptors ran out.
+/// The pause after a failed accept, which indicates that the process has run out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -130,7 +131,7 @@ async fn answer(
     super::lock(&api.counts).request(response.status());
     let headers = response.headers_mut();
     if let Ok(id) = HeaderValue::try_from(request_id.to_string()) {
-        // A proxied answer keeps the id that its body has.
+        // A proxied response keeps its request id, which matches the one in its body.
         headers.entry(HEADER_REQUEST_ID).or_insert(id);
     }
     let own_id = api.node.identity().and_then(|i| HeaderValue::try_from(i.peer_id.to_string()).ok());
@@ -186,7 +187,7 @@ async fn unknown_path(request: Request<Body>) -> Response {
     refusal(&not_found(text), connected(&request).request_id)
 }
 
-/// IMF-fixdate (RFC 9110 §5.6.7).
+/// Formats a time as an IMF-fixdate for the `Date` header (RFC 9110 §5.6.7).
 fn http_date(now: UnixTime) -> Option<HeaderValue> {
     let now = OffsetDateTime::from_unix_timestamp(i64::try_from(now.as_secs()).ok()?).ok()?;
     HeaderValue::try_from(now.format(&Rfc2822).ok()?.replace("+0000", "GMT")).ok()
@@ -197,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_have_the_fixed_form() {
+    fn formats_dates_as_imf_fixdate() {
         assert_eq!(http_date(UnixTime::from_secs(784_111_777)).unwrap(), "Sun, 06 Nov 1994 08:49:37 GMT");
     }
 }

@@ -1,5 +1,5 @@
-//! Peer-signed requests at the receiver (api.md §2): a trusted peer, a clock near ours, a nonce not seen, a signature
-//! made for us.
+//! Verifies peer-signed requests (api.md §2). The sender must be trusted, its timestamp must be close to this agent's
+//! clock, its nonce must be new, and the signature must be made for this agent.
 
 use super::{
     answer::{RETRY_AFTER_S, unauthorized},
@@ -19,19 +19,20 @@ use hyper::HeaderMap;
 use serde_json::json;
 use std::net::IpAddr;
 
-/// The most large bodies that are read at one time before their signatures can be checked.
+/// The maximum number of large bodies that are read concurrently before their signatures can be verified.
 const UNPROVEN_BODIES_MAX: usize = 16;
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
-/// Requests that a peer makes for its clients are remembered apart, so that no client can crowd out the peer's own calls.
+/// The nonces that have been seen. Requests that a peer makes for its clients are tracked separately, so that no client
+/// can crowd out the peer's own requests.
 #[derive(Debug, Default)]
 pub(super) struct Nonces {
     own: NonceMemory,
     on_behalf: NonceMemory,
 }
 
-/// Bounds the memory of large bodies whose senders have proven nothing yet. The ids of peers are public, so anybody can
-/// claim to be one.
+/// Limits the memory used by large bodies whose signatures are not verified yet. Peer ids are public, so anyone can
+/// claim to be a peer.
 pub(super) struct UnprovenBodies(Slots);
 
 impl Default for UnprovenBodies {
@@ -58,7 +59,7 @@ impl UnprovenBodies {
     }
 }
 
-/// What the headers claim, before the signature is looked at.
+/// The signature headers of a request, parsed but not yet verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) sender: PeerId,
@@ -94,7 +95,7 @@ impl Claim {
         })
     }
 
-    /// `path` includes the query.
+    /// Verifies that the request was signed with `key` for the peer `target`. `path` includes the query string.
     pub(super) fn check_signature(
         &self,
         (method, path, body): (&str, &str, &[u8]),
@@ -120,7 +121,7 @@ impl Claim {
         }
     }
 
-    /// A request serves once. The caller has verified the signature.
+    /// Rejects a replayed request. The caller must have verified the signature first.
     pub(super) fn check_nonce(&self, nonces: &mut Nonces, now: Mono) -> Result<(), Refused> {
         let memory = if self.on_behalf.is_some() { &mut nonces.on_behalf } else { &mut nonces.own };
         memory.take_signed(self.sender, self.nonce, self.timestamp, now).map_err(|refusal| match refusal {
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_request_is_taken_once_by_its_target_within_the_window() {
+    fn a_signed_request_is_accepted_once_by_its_target_within_the_time_window() {
         let (now, mut rng) = (UnixTime::from_secs(1_800_000_000), Rng::from_seed([1; 32]));
         let (a, b) = (PeerId::mint(now, &mut rng), PeerId::mint(now, &mut rng));
         let key = SigningKey::from_seed([2; 32]);

@@ -1,7 +1,8 @@
-//! A bounded number of slots that source addresses share fairly.
+//! A fixed number of slots that source addresses share fairly.
 //!
-//! A source may use every slot while nobody else needs one. When all are taken, a newcomer gets the oldest slot of the
-//! source that holds the most. So no address can lock others out, not even a peer that calls from the same address.
+//! One source may use every slot while no other source needs one. When all slots are taken, a new request evicts the
+//! oldest slot of the source that holds the most. No client can therefore lock others out, not even a peer that calls
+//! from the same address.
 
 use arctic_cluster::handshake::SourcePrefix;
 use arctic_core::model::lock;
@@ -19,13 +20,13 @@ pub(super) struct Slots {
 
 #[derive(Default)]
 struct Table {
-    /// The slots of each source by their serial numbers, so the oldest comes first.
+    /// The slots of each source, keyed by serial number so that the oldest comes first.
     by_source: BTreeMap<SourcePrefix, BTreeMap<u64, CancellationToken>>,
     taken: usize,
     last_serial: u64,
 }
 
-/// Dropping it frees the slot.
+/// One occupied slot, which is freed when it is dropped.
 pub(super) struct Slot {
     table: Arc<Mutex<Table>>,
     source: SourcePrefix,
@@ -38,7 +39,8 @@ impl Slots {
         Self { capacity, table: Arc::default() }
     }
 
-    /// Returns `None` only when every slot belongs to a different source.
+    /// Takes a slot for `source`, evicting another if necessary. Returns `None` only if every slot belongs to a
+    /// different source.
     pub(super) fn take(&self, source: IpAddr) -> Option<Slot> {
         let mut table = lock(&self.table);
         if table.taken >= self.capacity {
@@ -54,7 +56,7 @@ impl Slots {
 }
 
 impl Table {
-    /// A source never loses its only slot.
+    /// Returns the oldest slot of the source that holds the most, unless that is the source's only slot.
     fn oldest_of_busiest(&self) -> Option<(SourcePrefix, u64)> {
         let (source, slots) = self.by_source.iter().max_by_key(|(_, slots)| slots.len())?;
         slots.keys().next().filter(|_| slots.len() > 1).map(|serial| (*source, *serial))
@@ -72,7 +74,7 @@ impl Table {
 }
 
 impl Slot {
-    /// Runs `work` in this slot. Returns `None`, and drops the work, if the slot goes to a newcomer first.
+    /// Runs `work` in this slot. If the slot is evicted first, drops the work and returns `None`.
     pub(super) async fn run<T>(self, work: impl Future<Output = T>) -> Option<T> {
         self.evicted.run_until_cancelled(work).await
     }

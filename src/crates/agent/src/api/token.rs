@@ -1,4 +1,4 @@
-//! Access tokens: JWTs signed by the issuing peer, accepted by every peer that trusts it (api.md §2).
+//! Access tokens, which are JWTs that the issuing peer signs and that every peer that trusts it accepts (api.md §2).
 
 use super::answer::unauthorized;
 use crate::store::Author;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 pub(super) const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
-/// How far past its end a token is still taken, for clocks that differ.
+/// How long a token is still accepted after it expires, to allow for clock skew.
 const LEEWAY: Duration = Duration::from_secs(30);
 const TOKEN_MAX_BYTES: usize = 4096;
 const TOKEN_TYPE: &str = "JWT";
@@ -28,7 +28,7 @@ struct Claims {
     jti: String,
 }
 
-/// Signs a token for `client_id` that lives for `TOKEN_LIFETIME`.
+/// Signs a token for `client_id` that is valid for `TOKEN_LIFETIME`.
 pub(super) fn issue(
     author: &Author,
     cluster: ClusterId,
@@ -52,9 +52,9 @@ pub(super) fn issue(
     jsonwebtoken::encode(&header, &claims, &key).map_err(Refused::internal)
 }
 
-/// Who a token says is asking, and for what. That the credential still exists is for the caller to check.
+/// Verifies a token and returns its client id and scopes. The caller must still check that the credential exists.
 ///
-/// `key_of` gives the key that is held for a trusted peer, None for anyone else. `audiences` are the ids of the cluster.
+/// `key_of` returns the stored key of a trusted peer, and `None` for any other peer. `audiences` are the cluster's ids.
 pub(super) fn verify(
     token: &str,
     key_of: impl FnOnce(PeerId) -> Result<Option<PublicKey>, Refused>,
@@ -89,7 +89,8 @@ pub(super) fn verify(
     Ok((canonical(&claims.sub).ok_or_else(forged)?, claims.scope.parse().map_err(|_| forged())?))
 }
 
-/// The peer that the header names as signer. Headers that would choose another key or another rule are refused whole.
+/// Returns the peer that the JWT header names as the signer. Returns `None` if the header selects another key,
+/// algorithm or extension.
 fn issuer_of(header: &Header) -> Option<PeerId> {
     let plain = header.alg == Algorithm::EdDSA
         && header.typ.as_deref() == Some(TOKEN_TYPE)
@@ -103,7 +104,7 @@ fn issuer_of(header: &Header) -> Option<PeerId> {
     plain.then(|| canonical(header.kid.as_deref()?)).flatten()
 }
 
-/// An id in the one form in which we write it.
+/// Parses an id, and accepts only its canonical spelling.
 fn canonical<I: std::str::FromStr + ToString>(text: &str) -> Option<I> {
     text.parse().ok().filter(|id: &I| id.to_string() == text)
 }
@@ -145,7 +146,7 @@ pub(super) mod tests {
                    "iat": self.now.as_secs(), "exp": self.now.as_secs() + 3600, "jti": "x"})
         }
 
-        /// Some 40 tokens that a forger might try; none may be taken.
+        /// Returns at least 40 forged tokens, all of which must be rejected.
         pub(in crate::api) fn corpus(&self) -> Vec<(&'static str, String)> {
             let set = |mut v: Value, k: &str, to: Value| {
                 v[k] = to;
@@ -252,7 +253,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_issued_token_says_who_asks() {
+    fn an_issued_token_identifies_its_client_until_it_expires() {
         let f = Forge::new();
         let mut rng = Rng::from_seed([3; 32]);
         let token = issue(&f.author, f.cluster, f.client, &ScopeSet::admin(), f.now, &mut rng).unwrap();
@@ -268,7 +269,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn forged_tokens_are_refused() {
+    fn rejects_forged_tokens() {
         let f = Forge::new();
         let corpus = f.corpus();
         assert!(corpus.len() >= 40);

@@ -1,10 +1,10 @@
-//! Writing to the store on behalf of a request, or trying to.
+//! Runs a request's write to the store, either for real or as a dry run.
 
 use super::request::Request;
 use crate::store::{StoreError, Tx};
 use arctic_core::model::Refused;
 
-/// What ends a transaction without a commit.
+/// The reason why a transaction was rolled back.
 enum Ended<T> {
     Refused(Refused),
     DryRun(T),
@@ -16,7 +16,8 @@ impl<T> From<StoreError> for Ended<T> {
     }
 }
 
-/// Commits what `f` writes, or, in a dry run, rolls it back and still gives its result.
+/// Runs `f` in a transaction and commits it. In a dry run, the transaction is rolled back but the result of `f` is
+/// still returned.
 pub(super) async fn write<T, F>(r: &Request, f: F) -> Result<T, Refused>
 where
     T: Send + 'static,

@@ -1,14 +1,15 @@
-//! NAT bindings that no longer fit the routes (dataplane.md §7).
+//! Finds NAT bindings that no longer match the routes (dataplane.md §7).
 //!
-//! The kernel decides a flow's source NAT at its first packet. A flow that enters the IP tunnel keeps its source, and one
-//! that takes plain routing may be masqueraded. A phone or a VPN keeps one UDP flow alive for ever, so its tracking entry
-//! must be deleted when a route starts or stops covering it. Its next packet then gets the right binding.
+//! The kernel decides a flow's source NAT at its first packet. A flow that enters the IP tunnel keeps its source
+//! address, and a flow that is routed normally may be masqueraded. A phone or a VPN keeps one UDP flow alive
+//! indefinitely, so its conntrack entry must be deleted when a route starts or stops covering it. Its next packet then
+//! gets the right binding.
 
 use arctic_core::{routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
 use std::sync::Arc;
 
-/// Selects the flows whose binding contradicts these routes.
+/// Returns a filter for the flows whose NAT binding contradicts the routes in `tunnelled`.
 pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| {
         let TrackedFlow { source, dest, .. } = *flow;
@@ -25,7 +26,7 @@ pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     })
 }
 
-/// Selects every flow that is bound to the IP tunnel, for when the rules are removed.
+/// Returns a filter for every flow that is bound to the IP tunnel, for use when the rules are removed.
 pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
     stale(mask, Arc::default())
 }

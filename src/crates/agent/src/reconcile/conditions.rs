@@ -1,8 +1,8 @@
-//! What the reconcilers say of each service after a pass.
+//! Updates each service's conditions after a reconciler pass.
 
 use super::{
     desired::{Compiled, Desired, Skipped},
-    network::{Worked, interface_specs},
+    network::{InterfaceOutcome, interface_specs},
     status::{Condition, ConditionStatus, Reconciler, Status},
 };
 use arctic_core::model::{ServiceId, UnixTime};
@@ -14,8 +14,13 @@ impl Condition {
     }
 }
 
-/// `worked`: what became of the interfaces.
-pub(super) fn set_interface_conditions(status: &mut Status, desired: &Desired, worked: &Worked, at: UnixTime) {
+/// Sets the `network` condition of each service from the outcome of reconciling the interfaces.
+pub(super) fn set_interface_conditions(
+    status: &mut Status,
+    desired: &Desired,
+    worked: &InterfaceOutcome,
+    at: UnixTime,
+) {
     let by = Reconciler::Network;
     let (specs, _) = interface_specs(desired);
     let left: Vec<ServiceId> = status.conditions.keys().copied().collect();
@@ -38,7 +43,8 @@ pub(super) fn set_interface_conditions(status: &mut Status, desired: &Desired, w
     }
 }
 
-/// `intact`: the kernel is not known to differ from what was applied last.
+/// Sets the `tproxy`, `iptun` and `firewall` conditions of each service. `intact` means that the kernel is not known to
+/// differ from the last applied state.
 pub(super) fn set_conditions(
     status: &mut Status,
     compiled: &Compiled,
@@ -70,7 +76,7 @@ pub(super) fn set_conditions(
         let condition = match (firewall, skipped(by)) {
             (_, Some(skipped)) => skipped,
             (Ok(()), None) => applied(by, "the service's firewall rules are installed"),
-            // The last good state stays, and it was of this version.
+            // The last good rules are still installed, and they already cover this version of the service.
             (Err(_), None) if intact && status.condition(id, by).is_some_and(holds) => continue,
             (Err(reason), None) => Skipped::failed("KERNEL_REFUSED", reason).condition(by, version, at),
         };

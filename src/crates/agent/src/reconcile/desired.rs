@@ -1,4 +1,4 @@
-//! What should be, compiled from what the cluster says. Pure but for `StoreSource`.
+//! The desired state of this host, compiled from the cluster's records. Everything here is pure except `StoreSource`.
 
 use super::{
     report::log,
@@ -20,37 +20,39 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Reason of the condition of a service whose traffic is still taken, and comes to nothing until its target answers.
+/// The condition reason for a service whose traffic is still captured but cannot be delivered until its target peer
+/// responds.
 pub const TARGET_UNREACHABLE: &str = "TARGET_UNREACHABLE";
 
-/// The input of one pass: everything that decides about kernel and engines.
+/// The input of one pass: everything that determines the state of the kernel and the engines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Desired {
-    /// None while the host belongs to no cluster.
+    /// This peer's id, or `None` while the host is not in a cluster.
     pub local: Option<PeerId>,
     pub revision: u64,
-    /// Trusted peers whose record is held, without the local one.
+    /// The other trusted peers whose records this agent has stored.
     pub peers: BTreeMap<PeerId, PeerPath>,
-    /// Of their targets the one in use comes first: at the source by `paths`, at a target this peer.
+    /// The services, each with its active target peer first. On the source peer `paths` selects that target, and on a
+    /// target peer it is this peer.
     pub services: Vec<Service>,
-    /// False while the license is suspended or absent.
+    /// Whether traffic may be carried, which is false while the license is suspended or missing.
     pub data_plane_runs: bool,
-    /// What the license includes; nothing while it is absent.
+    /// The features that the license includes. The set is empty if there is no license.
     pub features: Features,
-    /// Peers refuse this host because another live copy of its identity is heard (cluster.md §7).
+    /// Whether peers reject this host because another running agent uses the same identity (cluster.md §7).
     pub contested: bool,
-    /// Peers to which traffic is not shaped (dataplane.md §9).
+    /// The peers to which traffic is not shaped (dataplane.md §9).
     pub unshaped: BTreeSet<PeerId>,
-    /// Addresses of the host names in endpoints, as far as they are known.
+    /// The resolved addresses of the host names in peer endpoints, as far as they are known.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Networks of this host that a route covers among others (`network::own_networks`).
+    /// The local networks that a broader route covers without naming them (`network::own_networks`).
     pub own_networks: BTreeSet<IpNet>,
-    /// How the targets of outgoing services are reached.
+    /// The state of the path to each target peer of an outgoing service.
     pub paths: Paths,
 }
 
 impl Desired {
-    /// Nothing to do.
+    /// Returns a desired state with no peers and no services.
     pub fn idle(local: Option<PeerId>) -> Self {
         Self {
             local,
@@ -67,7 +69,7 @@ impl Desired {
         }
     }
 
-    /// What the cluster says to `local`: services, and the way to each trusted peer.
+    /// Builds the desired state of the peer `local` from the stored services and trusted peers.
     pub fn from_rows(local: PeerId, services: Vec<Service>, trusted: Vec<PeerRow>, paths: Paths) -> Self {
         let mut desired = Self { services, paths, ..Self::idle(Some(local)) };
         for row in trusted.into_iter().filter(|row| row.peer_id != local) {
@@ -84,11 +86,11 @@ impl Desired {
             };
             desired.peers.insert(row.peer_id, path);
         }
-        desired.led()
+        desired.with_active_targets()
     }
 
-    /// The same with the target in use first in each service.
-    pub(super) fn led(mut self) -> Self {
+    /// Reorders the targets of each service so that the active target peer comes first.
+    pub(super) fn with_active_targets(mut self) -> Self {
         for service in self.services.iter_mut().filter(|s| !s.body.fallback_peer_ids.is_empty()) {
             let target = if Some(service.body.source_peer_id) == self.local {
                 choose(service.body.targets().filter(|target| self.peers.contains_key(target)), &self.paths)
@@ -103,21 +105,21 @@ impl Desired {
     }
 }
 
-/// Why to look again.
+/// The reason to reconcile again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// `desired` may have another answer than at its last call. Nothing is written if it has not.
+    /// The desired state may have changed since it was last read. If it has not, nothing is written.
     State,
-    /// A full pass is wanted, whatever `desired` says.
+    /// A full pass was requested, whether or not the desired state has changed.
     Asked,
 }
 
-/// Where `Desired` comes from.
+/// A provider of the desired state.
 pub trait Source: Send + 'static {
     fn desired(&mut self) -> Result<Desired, StoreError>;
-    /// Returns when it is time to look again.
+    /// Waits until the desired state should be read again.
     fn changed(&mut self) -> BoxFuture<'_, Change>;
-    /// Which service had which mark when the agent ran last.
+    /// Returns the fwmarks that services had when the agent last ran.
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         BTreeMap::new()
     }
@@ -126,7 +128,7 @@ pub trait Source: Send + 'static {
     }
 }
 
-/// The store and the license of this host.
+/// A `Source` that reads this host's store and license.
 pub struct StoreSource {
     store: Store,
     local: watch::Receiver<Option<PeerId>>,
@@ -137,8 +139,8 @@ pub struct StoreSource {
 }
 
 impl StoreSource {
-    /// `local`: this peer, from the moment at which the rest counts. `addresses`: the host names in endpoints of peers,
-    /// resolved; each publication asks for a full pass.
+    /// Creates the source. `local` holds this peer's id, and the other inputs are ignored while it is `None`.
+    /// `addresses` holds the resolved host names of peer endpoints, and each update of it requests a full pass.
     pub fn new(
         store: Store,
         local: watch::Receiver<Option<PeerId>>,
@@ -197,14 +199,14 @@ impl Source for StoreSource {
     }
 }
 
-/// A channel whose sender is gone never changes again.
+/// Waits for the next change of a watch. It never returns if the sender has been dropped.
 pub(super) async fn change_of<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// The marks of outgoing services: one stays with its service while that exists, also when the agent starts anew.
+/// The fwmarks of outgoing services. A service keeps its mark for as long as it exists, even across agent restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Marks {
     by_service: BTreeMap<ServiceId, u32>,
@@ -212,24 +214,25 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// As they were given before.
+    /// Restores a saved assignment of marks.
     pub(super) fn given(by_mark: BTreeMap<u32, ServiceId>) -> Self {
         Self { by_service: by_mark.into_iter().map(|(mark, id)| (id, mark)).collect(), avoided: BTreeSet::new() }
     }
 
-    /// By mark, so that nothing that is kept gives one to two services.
+    /// Returns the assignment keyed by mark, so that the saved form cannot give one mark to two services.
     pub(super) fn by_mark(&self) -> BTreeMap<u32, ServiceId> {
         self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
     }
 
-    /// No service is given one of these from now on.
+    /// Sets the marks that must no longer be assigned to any service.
     pub fn avoid(&mut self, marks: BTreeSet<u32>) {
         self.avoided = marks;
     }
 
-    /// Frees marks of services that are gone and gives new services the smallest free ones, while there are any. A service
-    /// whose mark others have begun to look for gets one above it, or it would take their packets; above, since marks up to
-    /// the last one tell which connections are captured.
+    /// Frees the marks of deleted services, and gives each new service the smallest free mark while any remain. If
+    /// another program's rule has started to match a service's mark, the service moves to a higher mark so that the
+    /// rule does not take its packets. The new mark must be higher because every mark up to the highest one in use
+    /// identifies a captured connection.
     pub fn assign(&mut self, mask: MarkMask, services: &BTreeSet<ServiceId>) {
         self.by_service.retain(|id, mark| services.contains(id) && mask.services().contains(mark));
         let mut taken: BTreeSet<u32> = self.by_service.values().copied().collect();
@@ -254,16 +257,16 @@ impl Marks {
     }
 }
 
-/// What kernel and engines shall hold, and what is wrong with each service.
+/// The state that the kernel and the engines should have, and the problems of each service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Compiled {
     pub ruleset: Ruleset,
     pub forwarding: Forwarding,
-    /// Services of which the local peer is source or target, with the version that was compiled.
+    /// The compiled version of each service for which this peer is the source or the target.
     pub versions: BTreeMap<ServiceId, u64>,
-    /// Outgoing services, which are those with rules here.
+    /// The services whose source is this peer. Only they have capture rules on this host.
     pub outgoing: BTreeSet<ServiceId>,
-    /// Why a service, or a part of it, is left out; by the reconciler that leaves it out.
+    /// The reason why a service, or part of it, is not applied, keyed by the service and the reconciler that skips it.
     pub skipped: BTreeMap<(ServiceId, Reconciler), Skipped>,
 }
 
@@ -294,7 +297,8 @@ impl Skipped {
     }
 }
 
-/// Pure: the same input gives the same output, but for `marks`, which remembers.
+/// Compiles the desired state into firewall rules and engine configuration. The function is pure except that it updates
+/// `marks`.
 pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
     let local = |peer| Some(peer) == desired.local;
     let ours = |s: &&Service| local(s.body.source_peer_id) || local(s.body.target_peer_id);
@@ -345,12 +349,12 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
     let guarded = || involved.iter().copied().filter(|s| s.body.fail_closed && outgoing.contains(&s.id));
     if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
-        // What is passed on into an inactive fail-closed service meets its guard.
+        // Include inactive fail-closed services, so that traffic passed on to one of them is dropped by its guard.
         let own = carried.iter().copied().filter(|s| outgoing.contains(&s.id)).chain(guarded());
         forwarding.onward = Onward::new(local, own, &desired.services);
     }
     let captures: Vec<_> = forwarding.routes().iter().filter_map(|route| capture(route, marks)).collect();
-    for (id, reason) in unheard(&captures, intercept) {
+    for (id, reason) in without_listener(&captures, intercept) {
         skipped.insert((id, Reconciler::Firewall), reason);
     }
     let own_networks = desired.own_networks.clone();
@@ -371,13 +375,14 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     }
 }
 
-/// Whether this peer dials with the addresses of clients for some service (dataplane.md §4).
+/// Returns whether this peer is the target of a fully transparent service, and so connects from client addresses
+/// (dataplane.md §4).
 pub(super) fn has_transparent_exit(desired: &Desired) -> bool {
     let here = |s: &&Service| s.body.fully_transparent && Some(s.body.target_peer_id) == desired.local;
     desired.services.iter().filter(here).any(|s| obstacle(desired, s).is_none())
 }
 
-/// Why nothing of a service of this peer can be carried.
+/// Returns the reason why none of a service's traffic can be carried, if there is one.
 fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
     let body = &service.body;
     let is_outgoing = Some(body.source_peer_id) == desired.local;
@@ -461,15 +466,15 @@ fn marked(route: &CompiledRoute, mark: u32) -> Capture {
     }
 }
 
-/// Services with routes of a family in which no listener takes captured connections.
-pub(super) fn unheard(captures: &[Capture], intercept: Intercept) -> BTreeMap<ServiceId, Skipped> {
-    let deaf = |family| intercept.of(family).is_none();
+/// Finds the services that have a route in an address family for which the TCP proxy has no listener.
+pub(super) fn without_listener(captures: &[Capture], intercept: Intercept) -> BTreeMap<ServiceId, Skipped> {
+    let no_listener = |family| intercept.of(family).is_none();
     let mut found = BTreeMap::new();
     for capture in captures {
         let family = capture.source.or(capture.dest).map(|net| Family::of(net.addr()));
         let name = match family {
-            Some(f) if deaf(f) => f.name(),
-            None if Family::BOTH.into_iter().all(deaf) => "IPv4 or IPv6",
+            Some(f) if no_listener(f) => f.name(),
+            None if Family::BOTH.into_iter().all(no_listener) => "IPv4 or IPv6",
             _ => continue,
         };
         let message = format!("the TCP proxy has no listener for {name}, so route {capture} captures nothing");
@@ -478,7 +483,7 @@ pub(super) fn unheard(captures: &[Capture], intercept: Intercept) -> BTreeMap<Se
     found
 }
 
-/// API and data ports of every endpoint whose address is known (dataplane.md §8).
+/// Returns the API and data ports of every peer endpoint whose address is known (dataplane.md §8).
 fn peer_sockets(desired: &Desired) -> BTreeSet<PeerSocket> {
     let mut sockets = BTreeSet::new();
     for path in desired.peers.values() {

@@ -1,5 +1,6 @@
-//! `routes explain`: what kernel and engines do with a packet that opens a connection, told without asking them. The
-//! rules that the kernel holds are another rendering of the same order; a property test keeps the two equal.
+//! Implements `routes explain`, which predicts what the kernel and the engines do with the first packet of a
+//! connection, without querying them. The nftables rules implement the same order separately, and a property test
+//! checks that the two agree.
 
 use super::{desired::TARGET_UNREACHABLE, status::Status};
 use arctic_core::{
@@ -11,37 +12,37 @@ use arctic_host::kernel::{DHCP_PORTS, Family, HostFacts, HostView, Ruleset};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// A packet that opens a connection.
+/// The first packet of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstPacket {
     pub source: IpAddr,
-    /// Of the same family.
+    /// The destination address, which has the same family as `source`.
     pub dest: IpAddr,
     pub protocol: u8,
     pub dest_port: Option<u16>,
-    /// By which it enters; none: it starts on this host.
+    /// The interface on which the packet arrives, or `None` if it originates on this host.
     pub interface: Option<String>,
 }
 
-/// What carries it.
+/// The part of the data plane that carries a packet: the TCP proxy or the IP tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plane {
     Tproxy,
     Iptun,
 }
 
-/// Why a candidate stands where it does.
+/// The reason why a candidate route wins or loses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
     Wins,
     Mismatch(Mismatch),
-    /// Another one that matches comes first, by this.
+    /// The given route also matches, and takes precedence by the given criterion.
     LessPreferred(CompiledRoute, Criterion),
-    /// Its rules are not in the kernel, and why.
+    /// The route's rules are not installed in the kernel, for the given reason.
     Inactive(String),
-    /// It would win, but the packet is never captured.
+    /// The route would win, but the packet is of a kind that is never captured.
     Excluded,
-    /// It would win, but nothing carries such packets.
+    /// The route would win, but no engine carries this kind of packet.
     NotCarried,
 }
 
@@ -53,12 +54,12 @@ pub struct Candidate {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CaptureVerdict {
-    /// By the candidate with [`Reason::Wins`]; the mark is shifted into the mask.
+    /// The candidate with [`Reason::Wins`] captures the packet. `mark` is already shifted into the fwmark mask.
     Captured {
         plane: Plane,
         mark: u32,
     },
-    /// Never captured, whatever the routes say; why.
+    /// The packet is never captured, regardless of the routes, for the given reason.
     Excluded(String),
     NotCaptured(String),
 }
@@ -66,9 +67,9 @@ pub enum CaptureVerdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     pub outcome: CaptureVerdict,
-    /// In evaluation order.
+    /// The candidate routes in evaluation order.
     pub candidates: Vec<Candidate>,
-    /// What keeps a captured packet from arriving.
+    /// A problem that would keep the captured packet from reaching its destination.
     pub trouble: Option<String>,
 }
 
@@ -78,7 +79,7 @@ impl Explanation {
     }
 }
 
-/// What becomes of `flow` on this host, whose outgoing services are `services`.
+/// Explains what this host does with `flow`, given its outgoing `services`.
 pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &FirstPacket) -> Explanation {
     let counted = services.iter().flat_map(|s| CompiledRoute::of(s).into_iter().filter(|r| counts(r, s, flow)));
     let mut routes: Vec<CompiledRoute> = counted.collect();
@@ -104,13 +105,14 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
     Explanation { trouble, outcome, ..explanation }
 }
 
-/// A route of a service with an interface stands twice in the order. The one that decides is told.
+/// Returns whether a compiled route applies to this packet. A service with an interface compiles each route twice, with
+/// and without the interface, and only the applicable one is reported.
 fn counts(route: &CompiledRoute, service: &Service, flow: &FirstPacket) -> bool {
     let entered = service.body.requires_interface && flow.interface == Some(interface_name(service.id));
     route.route.is_none() || route.interface.is_some() == entered
 }
 
-/// `routes`: most preferred first.
+/// Evaluates `routes`, which must be sorted with the most preferred first, against the packet.
 fn judge(
     routes: Vec<CompiledRoute>,
     ruleset: &Ruleset,
@@ -177,11 +179,11 @@ fn plane(ruleset: &Ruleset, flow: &FirstPacket) -> Result<Plane, String> {
         return Err(format!("the kernel has no nftables expression `{}`, so TCP is not captured", expression.text()));
     }
     let family = Family::of(flow.dest);
-    let deaf = || format!("the TCP proxy has no listener for {}", family.name());
-    ruleset.intercept.of(family).map(|_| Plane::Tproxy).ok_or_else(deaf)
+    let no_listener = || format!("the TCP proxy has no listener for {}", family.name());
+    ruleset.intercept.of(family).map(|_| Plane::Tproxy).ok_or_else(no_listener)
 }
 
-/// Why such a packet is never captured (dataplane.md §8).
+/// Returns the reason why this packet is never captured, if there is one (dataplane.md §8).
 fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<String> {
     let dest = flow.dest;
     if host.not_forwarded.contains(&dest) {
@@ -203,7 +205,8 @@ fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<S
     (flow.protocol == UDP && DHCP_PORTS.contains(&port)).then(|| "DHCP is never captured".to_owned())
 }
 
-/// What rules ask the host. Not forwarded: addresses at which it is meant itself, and broadcast addresses of its networks.
+/// Collects the host facts that the rules depend on. Packets to the host's own addresses and to the broadcast addresses
+/// of its networks are not forwarded.
 fn view(host: &HostFacts) -> HostView {
     let nets = host.links.values().flat_map(|link| link.addresses.iter());
     let broadcast = |net: &IpNet| match net {
@@ -215,7 +218,7 @@ fn view(host: &HostFacts) -> HostView {
     HostView { not_forwarded, bridges, ..HostView::default() }
 }
 
-/// What the conditions say of a service whose rules are not in the kernel.
+/// Uses a service's conditions to describe why its rules are not installed.
 fn inactive(status: &Status, service: ServiceId) -> String {
     let conditions = status.conditions.get(&service).map_or(&[][..], Vec::as_slice);
     let obstacle = conditions.iter().find(|c| c.status != super::ConditionStatus::Applied);
@@ -259,7 +262,7 @@ mod tests {
         format!("{first}:{}::{}", rng.below(2), rng.below(2)).parse().unwrap()
     }
 
-    /// Routes that overlap much, of one family each.
+    /// Generates heavily overlapping routes, each within one address family.
     fn routes(rng: &mut Rng) -> Vec<CompiledRoute> {
         let services: Vec<ServiceId> = (0..4).map(|n| ServiceId::mint(UnixTime::from_ms(n), rng)).collect();
         let target = PeerId::mint(UnixTime::from_ms(1), rng);
@@ -321,7 +324,7 @@ mod tests {
         }
     }
 
-    /// What the compiled rules do.
+    /// Returns the verdict of the compiled nftables rules for `flow`.
     fn by_the_rules(ruleset: &Ruleset, shape: Shape, host: &HostView, flow: &FirstPacket) -> Verdict {
         let packet = Packet {
             arrival: match flow.interface.clone() {
@@ -360,26 +363,26 @@ mod tests {
             sort_routes(&mut routes);
             for _ in 0..5 {
                 let flow = flow(&mut rng);
-                let told = judge(routes.clone(), &ruleset, &host, &flow, |_| String::new());
+                let explained = judge(routes.clone(), &ruleset, &host, &flow, |_| String::new());
                 let done = by_the_rules(&ruleset, shape, &host, &flow);
-                match (&told.outcome, &done) {
+                match (&explained.outcome, &done) {
                     (CaptureVerdict::Captured { mark, .. }, Verdict::Captured { mark: set, comment }) => {
-                        let winner = told.winner().unwrap();
+                        let winner = explained.winner().unwrap();
                         prop_assert_eq!(mark, set);
                         prop_assert_eq!(&format!("{}/{}", winner.service, winner.route.unwrap()), comment);
                     }
-                    (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(told.winner().is_none()),
-                    (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(told.winner().is_none()),
-                    // What no route would take needs no rule against it.
+                    (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(explained.winner().is_none()),
+                    (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(explained.winner().is_none()),
+                    // An exclusion needs no rule if no route would capture the packet.
                     (CaptureVerdict::Excluded(_), Verdict::Plain)
-                        if told.candidates.iter().all(|c| matches!(c.reason, Reason::Mismatch(_) | Reason::Inactive(_))) => {}
-                    // Left alone as a network of the host, or for another reason too.
+                        if explained.candidates.iter().all(|c| matches!(c.reason, Reason::Mismatch(_) | Reason::Inactive(_))) => {}
+                    // The packet goes to a local network, and another exclusion may also apply to it.
                     (CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_), Verdict::Plain | Verdict::Excluded(_))
                         if network_of(&ruleset.own_networks, flow.dest).is_some() =>
                     {
-                        prop_assert!(told.winner().is_none());
+                        prop_assert!(explained.winner().is_none());
                     }
-                    _ => prop_assert!(false, "{:?} but {:?} for {:?} by {:?}", told.outcome, done, flow, ruleset),
+                    _ => prop_assert!(false, "{:?} but {:?} for {:?} by {:?}", explained.outcome, done, flow, ruleset),
                 }
             }
         }
@@ -426,10 +429,10 @@ mod tests {
             dest_port: Some(443),
             interface: None,
         };
-        let told = judge(routes, &ruleset, &HostView::default(), &flow, |_| "why".into());
+        let explained = judge(routes, &ruleset, &HostView::default(), &flow, |_| "why".into());
         let reasons: Vec<(u32, &Reason)> =
-            told.candidates.iter().map(|c| (c.route.route.unwrap(), &c.reason)).collect();
-        let first = told.winner().unwrap().clone();
+            explained.candidates.iter().map(|c| (c.route.route.unwrap(), &c.reason)).collect();
+        let first = explained.winner().unwrap().clone();
         let less = |criterion| Reason::LessPreferred(first.clone(), criterion);
         assert_eq!(
             reasons,

@@ -1,21 +1,22 @@
-//! `firewall`: the two tables and the policy routing.
+//! The `firewall` reconciler, which owns the two nftables tables and the policy routing.
 
 use super::neighbours;
 use arctic_host::kernel::{Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset};
 use std::collections::BTreeSet;
 
-/// What is to be done, in order. Every prefix leaves the old policy, the new one, or what both have in common.
+/// One step of a firewall update. Stopping after any step leaves the old rules, the new rules, or the rules that both
+/// share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FirewallStep {
-    /// Before the engines learn the new state: stop capturing what the new state no longer captures.
+    /// Removes the captures that the new state lacks. This runs before the engines get the new state.
     Shrink(Ruleset),
-    /// Marked packets get their way before any packet is marked.
+    /// Installs the policy routing, so that marked packets have a route before any packet is marked.
     Policy(PolicyRouting),
     Tables(Ruleset),
 }
 
-/// The steps from what was applied last, if anything, to `new`. A pass without a change rewrites the tables and asks
-/// for the policy, which is then found complete.
+/// Plans the steps from the last applied ruleset, if there is one, to `new`. Even without a change, the plan rewrites
+/// the tables and sets the policy routing, which then has nothing to add.
 pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
     let kept = applied.map(|old| common(old, new));
     let shrink = kept.filter(|kept| Some(kept) != applied).map(FirewallStep::Shrink);
@@ -23,7 +24,7 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
     shrink.into_iter().chain(rest).collect()
 }
 
-/// The old rules without captures that the new ones lack.
+/// Returns the old ruleset without the captures that the new one lacks.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
     let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.interface.clone(), c.mark);
     let wanted: BTreeSet<_> = new.captures.iter().map(key).collect();
@@ -31,18 +32,18 @@ fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
     Ruleset { captures, ..old.clone() }
 }
 
-/// What a pass did, for the log.
+/// A summary of the changes in one pass, for the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Applied {
     pub policy: PolicyChange,
     pub transactions: u32,
 }
 
-/// What is known of the kernel.
+/// The firewall state that this agent last wrote to the kernel.
 #[derive(Debug, Default)]
 pub struct Firewall {
     applied: Option<Ruleset>,
-    /// Of `applied`, once it was needed.
+    /// The fingerprint of `applied`, which is computed on first use.
     fingerprint: Option<Fingerprint>,
 }
 
@@ -51,7 +52,7 @@ impl Firewall {
         self.applied.as_ref()
     }
 
-    /// Does one step; after an error the kernel holds what the steps before it made.
+    /// Applies one step. After an error, the kernel keeps the result of the earlier steps.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,
@@ -75,7 +76,7 @@ impl Firewall {
         Ok(())
     }
 
-    /// In what our state in the kernel is not what was applied.
+    /// Returns a description of how the agent's kernel state differs from what was applied, or `None` if it does not.
     pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<&'static str>, KernelError> {
         let Some(applied) = &self.applied else { return Ok(None) };
         let owned = kernel.read_owned().await?;
@@ -83,13 +84,14 @@ impl Firewall {
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 
-    /// Whether what was applied still fits to what others have on the host.
+    /// Returns whether the applied rules still suit the configuration of other software on the host.
     pub async fn fits(&self, kernel: &dyn Kernel) -> Result<bool, KernelError> {
         let Some(applied) = &self.applied else { return Ok(true) };
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes everything except the guards of fail-closed services (`ON_STOP=clear`). Captures go before the policy rules.
+    /// Removes everything except the guards of fail-closed services (`ON_STOP=clear`). Captures are removed before the
+    /// policy rules.
     pub async fn clear(&mut self, kernel: &dyn Kernel) -> Result<(), KernelError> {
         let tables = match std::mem::take(self).applied.and_then(|applied| applied.guards_alone()) {
             Some(guards) => kernel.replace_tables(&guards).await,

@@ -1,4 +1,5 @@
-//! `iptun`: the IP tunnel's part of rules and policy, and whether the host forwards packets for it.
+//! The `iptun` reconciler, which adds the IP tunnel to the rules and the policy routing, and enables IP forwarding for
+//! it.
 
 use super::{
     desired::{Compiled, Desired, Skipped},
@@ -10,7 +11,7 @@ use arctic_host::{
     kernel::{Kernel, Tunnel},
 };
 
-/// Puts the tunnel into what was compiled, if the license includes it, it runs, and some service needs it.
+/// Adds the tunnel to the compiled state if the license includes it, it is running, and a service needs it.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &TunnelState) {
     let allowed = desired.features.allows(IP_TUNNEL);
     compiled.forwarding.ip_tunnel = allowed;
@@ -23,8 +24,8 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
             compiled.ruleset.tunnel = Some(Tunnel { device: device.clone(), index: *index });
             for (id, service) in &compiled.forwarding.services {
                 let at = [service.source, service.target].iter().find_map(|end| silent.get(end));
-                let unheard = |at| format!("no response from {at}/udp, so UDP and ICMP are being dropped");
-                let skipped = at.map(|at| Skipped::failed(PEER_UNREACHABLE, unheard(at)));
+                let message = |at| format!("no response from {at}/udp, so UDP and ICMP are being dropped");
+                let skipped = at.map(|at| Skipped::failed(PEER_UNREACHABLE, message(at)));
                 compiled.skipped.extend(skipped.map(|skipped| ((*id, Reconciler::Iptun), skipped)));
             }
         }
@@ -36,25 +37,25 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
     }
 }
 
-/// What the last pass made of the tunnel.
+/// The tunnel state after the last pass.
 #[derive(Debug, Default)]
 pub(super) struct IpTunnel {
     applied: Option<Tunnel>,
-    /// The device of before, while the tunnel is down against our will.
+    /// The previous tunnel device, which is remembered while the tunnel is unexpectedly down.
     lost: Option<Tunnel>,
 }
 
-/// What changed, for the log.
+/// How a pass changed the tunnel, for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TunnelChange {
     Unchanged,
     Applied,
-    /// The device is another one: the former was removed by someone.
+    /// Something else removed the tunnel device, and a new one has replaced it.
     Repaired,
 }
 
 impl IpTunnel {
-    /// Lets the host forward while there is a tunnel, or one is made again.
+    /// Keeps IP forwarding enabled while the tunnel exists or is being recreated.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_host_forwards_from_the_first_service_to_the_last_and_a_lost_device_is_told() {
+    async fn forwarding_is_on_while_a_service_exists_and_a_lost_device_is_reported() {
         let (kernel, mut applied) = (FakeKernel::new(), IpTunnel::default());
         let failed = TunnelState::Failed("gone".into());
         let steps = [

@@ -1,4 +1,5 @@
-//! Leases of interfaces without a desired address: one task each drives the client of `dhcp`.
+//! DHCP leases for service interfaces that have no configured address. Each interface has a task that drives a `dhcp`
+//! client.
 
 use super::{desired::change_of, report::log, status::Reconciler::Network};
 use arctic_core::{
@@ -23,18 +24,19 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Before a link that cannot be listened on is tried again.
+/// The delay before retrying a link on which no packet socket could be opened.
 const PORT_RETRY: Duration = Duration::from_secs(1);
-/// The timers of a machine stand while it sleeps: so often its clocks are compared, and this apart they tell of it.
+/// The interval at which the wall clock is compared with the monotonic clock. Timers stop while a machine is suspended,
+/// so a difference of more than `SLEPT_MIN` reveals a suspend.
 const WAKE_CHECK: Duration = Duration::from_secs(60);
 const SLEPT_MIN: Duration = Duration::from_secs(30);
-/// To give an address back.
+/// How long to wait for a client to release its lease.
 const RELEASE_MAX: Duration = Duration::from_secs(1);
 
-/// Addresses by service.
+/// The leased address of each service.
 pub type Leased = BTreeMap<ServiceId, Ipv4Net>;
 
-/// The clients that run.
+/// The running DHCP clients.
 pub struct Leases {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
@@ -46,7 +48,7 @@ pub struct Leases {
 struct Running {
     stop: CancellationToken,
     task: JoinHandle<()>,
-    /// What somebody else has.
+    /// A leased address that another device turned out to be using.
     declined: watch::Sender<Option<Ipv4Addr>>,
 }
 
@@ -55,7 +57,7 @@ impl Leases {
         Self { kernel, clock, rng, leased: watch::Sender::default(), running: BTreeMap::new() }
     }
 
-    /// Changes with each address that is leased or lost.
+    /// Returns a watch that changes whenever an address is leased or lost.
     pub fn watch(&self) -> watch::Receiver<Leased> {
         self.leased.subscribe()
     }
@@ -64,31 +66,31 @@ impl Leases {
         self.leased.borrow().get(&service).copied().map(IpNet::V4)
     }
 
-    /// Gives back what is leased for others than these; their interfaces are still there.
+    /// Releases the leases of all services except `wanted`. Call it while their interfaces still exist.
     pub async fn keep(&mut self, wanted: &BTreeSet<ServiceId>) {
         let ended: Vec<ServiceId> = self.running.keys().filter(|id| !wanted.contains(id)).copied().collect();
         for service in ended {
             if let Some(Running { stop, task, .. }) = self.running.remove(&service) {
                 stop.cancel();
-                // One that does not end in time ends with its interface.
+                // A client that does not stop in time ends when its interface is removed.
                 drop(timeout(RELEASE_MAX, task).await);
             }
         }
     }
 
-    /// Somebody else has what was leased.
+    /// Tells a service's DHCP client that another device is using the leased address.
     pub fn decline(&self, service: ServiceId, address: IpAddr) {
         if let (Some(running), IpAddr::V4(v4)) = (self.running.get(&service), address) {
             running.declined.send_replace(Some(v4));
         }
     }
 
-    /// Begins to ask for those that are new.
+    /// Starts a DHCP client for each service in `wanted` that does not have one yet.
     pub fn begin(&mut self, wanted: &BTreeSet<ServiceId>) {
         for service in wanted {
             if !self.running.contains_key(service) {
                 let stop = CancellationToken::new();
-                let run = Lessee {
+                let run = LeaseTask {
                     service: *service,
                     kernel: self.kernel.clone(),
                     clock: self.clock.clone(),
@@ -109,8 +111,8 @@ impl Drop for Leases {
     }
 }
 
-/// One client and what it needs.
-struct Lessee {
+/// The state of the task that runs one DHCP client.
+struct LeaseTask {
     service: ServiceId,
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
@@ -118,46 +120,46 @@ struct Lessee {
     leased: watch::Sender<Leased>,
 }
 
-enum Heard {
+enum Event {
     Frame(std::io::Result<Vec<u8>>),
-    /// Somebody else has the address.
+    /// Another device is using the leased address.
     Conflict,
     Time,
 }
 
-impl Lessee {
+impl LeaseTask {
     async fn run(mut self, stop: CancellationToken, mut declined: watch::Receiver<Option<Ipv4Addr>>) {
         let mut before = (self.clock.mono(), self.clock.unix());
         let mut client = Client::new(Mac::of_service(self.service).0, self.clock.mono());
         let mut port = self.open().await;
         loop {
             let wait = client.poll_timeout().saturating_since(self.clock.mono());
-            let heard = tokio::select! {
+            let event = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                frame = receive(&mut port) => Heard::Frame(frame),
-                () = change_of(&mut declined) => Heard::Conflict,
-                () = sleep(wait.min(WAKE_CHECK)), if port.is_some() => Heard::Time,
+                frame = receive(&mut port) => Event::Frame(frame),
+                () = change_of(&mut declined) => Event::Conflict,
+                () = sleep(wait.min(WAKE_CHECK)), if port.is_some() => Event::Time,
             };
             let (now, unix) = (self.clock.mono(), self.clock.unix());
             if unix.saturating_since(before.1) > now.saturating_since(before.0) + SLEPT_MIN {
                 client.handle_wake(now, &mut self.rng);
             }
             before = (now, unix);
-            match heard {
-                Heard::Frame(Ok(frame)) => {
+            match event {
+                Event::Frame(Ok(frame)) => {
                     if let Err(reason) = client.handle_frame(now, &frame, &mut self.rng) {
                         log!(debug, Network, "ignored a DHCP frame", service = %self.service, %reason);
                     }
                 }
-                // The link is down or went away; after a pause it may be back, as another one.
-                Heard::Frame(Err(_)) if port.is_some() => port = None,
-                Heard::Frame(Err(_)) => port = self.open().await,
-                Heard::Conflict => {
+                // The link is down or was removed. Reopen it after a pause, because it may come back as a new device.
+                Event::Frame(Err(_)) if port.is_some() => port = None,
+                Event::Frame(Err(_)) => port = self.open().await,
+                Event::Conflict => {
                     let address = *declined.borrow_and_update();
                     address.into_iter().for_each(|ip| client.handle_conflict(ip, now, &mut self.rng));
                 }
-                Heard::Time => client.handle_timeout(now, &mut self.rng),
+                Event::Time => client.handle_timeout(now, &mut self.rng),
             }
             if !send(&mut client, &mut port) {
                 client.handle_unsent(now);
@@ -194,7 +196,7 @@ async fn receive(port: &mut Option<Box<dyn FramePort>>) -> std::io::Result<Vec<u
     }
 }
 
-/// Whether all was sent.
+/// Sends the client's pending frames, and returns whether all of them were sent.
 fn send(client: &mut Client, port: &mut Option<Box<dyn FramePort>>) -> bool {
     let mut all = true;
     while let Some(frame) = client.poll_frame() {
@@ -222,7 +224,7 @@ mod tests {
     use tokio::task::yield_now;
 
     #[tokio::test(start_paused = true)]
-    async fn a_link_that_is_down_is_looked_at_again_after_a_pause() {
+    async fn retries_a_link_that_is_down_after_a_pause() {
         let service = ServiceId::mint(UnixTime::from_ms(1), &mut Rng::from_seed([1; 32]));
         let kernel = Arc::new(FakeKernel::new());
         kernel.set_link(2, Some(Link { name: interface_name(service), up: false, ..Link::default() }));

@@ -1,14 +1,19 @@
-//! From the store to the kernel and the engines: level-triggered, idempotent, owning only our own (operations.md §2).
+//! The reconcilers, which apply the store's contents to the kernel and the engines. They are level-triggered and
+//! idempotent, and they touch only kernel objects that Arctic owns (operations.md §2).
 //!
 //! ```text
 //! store revision | license | kernel hint | 60 s ──> Desired ──compile──> Compiled ──plan──> steps ──apply──> kernel
 //!                                                     (pure)             (pure)            engines (Forwarding)
 //! ```
 //!
-//! `network` owns the interfaces of services and what the host must do for them, `tproxy` publishes what the engines
-//! need, `firewall` owns the two tables and the policy routing, `neighbours` fits them to what others have, `iptun` puts
-//! the tunnel's device into them and lets the host forward. One loop (`run`) runs them all in one pass (`run/pass`),
-//! because their order matters: an engine knows a service before packets reach it, and until no packet reaches it.
+//! - `network` owns the service interfaces and the host settings that they need.
+//! - `tproxy` publishes the configuration that the engines read.
+//! - `firewall` owns the two nftables tables and the policy routing.
+//! - `neighbours` adapts the firewall rules to other software on the host.
+//! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
+//!
+//! One loop (`run`) runs them all in a single pass (`run/pass`), because their order matters. An engine must know a
+//! service before its first packet arrives and until its last packet has arrived.
 
 mod bindings;
 mod conditions;

@@ -1,7 +1,7 @@
-//! Fits the rules to what others on the host leave them, and says who stands in the way of what.
+//! Adapts the rules to the kernel's features and to other software on the host, and reports any conflicts.
 
 use super::{
-    desired::{Compiled, Skipped, unheard},
+    desired::{Compiled, Skipped, without_listener},
     status::Reconciler,
 };
 use arctic_core::model::{Finding, PeerId, ServiceId};
@@ -12,7 +12,7 @@ use arctic_host::kernel::{
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
-/// Puts what is found on the host into what was compiled; what the operator should know of it.
+/// Adapts the compiled state to what was found on the host, and returns the findings for the operator.
 pub(super) async fn complete(
     compiled: &mut Compiled,
     found: &Neighbours,
@@ -25,11 +25,11 @@ pub(super) async fn complete(
     (ruleset.foreign_marks, ruleset.is_v6_off) = (found.marks(ruleset.mask), found.is_v6_off);
     if found.is_v6_off {
         ruleset.intercept.v6 = None;
-        for (id, reason) in unheard(&ruleset.captures, ruleset.intercept) {
+        for (id, reason) in without_listener(&ruleset.captures, ruleset.intercept) {
             compiled.skipped.entry((id, Reconciler::Firewall)).or_insert(reason);
         }
     }
-    let mut findings: Vec<Finding> = before.map(|rule| led_away(compiled, rule)).into_iter().collect();
+    let mut findings: Vec<Finding> = before.map(|rule| preempting_rule(compiled, rule)).into_iter().collect();
     findings.extend(found.lacks.iter().map(|expression| without(compiled, *expression, local)));
     if !found.bridged.is_empty() && !compiled.ruleset.captures.is_empty() {
         findings.extend(hidden_by_bridges(compiled, &kernel.read_host().await?));
@@ -37,14 +37,14 @@ pub(super) async fn complete(
     Ok(findings)
 }
 
-/// Whether rules that were applied are still those for this host.
+/// Returns whether an applied ruleset still matches what was found on the host.
 pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
     let (place, _) = place_before(&found.rules, ruleset.mask);
     (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)
         && (&ruleset.foreign_marks, ruleset.is_v6_off) == (&found.marks(ruleset.mask), found.is_v6_off)
 }
 
-fn led_away(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
+fn preempting_rule(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
     let cause =
         format!("policy rule `{rule}` of {} diverts captured packets before they reach Arctic's rules", rule.owner());
     let services: Vec<ServiceId> = compiled.ruleset.captures.iter().map(|capture| capture.service).collect();
@@ -55,7 +55,7 @@ fn led_away(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
     Finding::new("rule.before", cause, fix)
 }
 
-/// What a kernel without it cannot do.
+/// Returns the finding that describes what does not work on a kernel that lacks `expression`.
 pub fn lacking(expression: Expression) -> Finding {
     let loss = match expression {
         Expression::Socket | Expression::Tproxy => "TCP is not captured",
@@ -86,7 +86,8 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
     finding
 }
 
-/// TCP that enters by a bridge is left alone where br_netfilter is on, as it would be lost.
+/// Reports TCP traffic that arrives on a bridge while br_netfilter is enabled. Such traffic is not captured, because it
+/// would be lost.
 fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Finding> {
     let bridged = compiled.ruleset.bridged.clone();
     let is_bridged = |net: &IpNet| bridged.contains(&Family::of(net.addr()));

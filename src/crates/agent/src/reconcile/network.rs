@@ -1,9 +1,10 @@
-//! `network`: the MACVLANs of services whose source is this peer (dataplane.md §5).
+//! The `network` reconciler, which manages the MACVLAN interfaces of services whose source is this peer
+//! (dataplane.md §5).
 
 use super::{
     desired::{Desired, Skipped, has_transparent_exit, lacks_feature},
     lease::Leases,
-    probe::{ProbeResult, Probes, Question},
+    probe::{ProbeRequest, ProbeResult, Probes},
     status::InterfaceFacts,
 };
 use arctic_core::{
@@ -19,20 +20,20 @@ use std::{
     net::IpAddr,
 };
 
-/// A service that is to have an interface here.
+/// The requirements for one service's interface on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterfaceSpec {
     pub service: ServiceId,
-    /// While nothing may be carried it is kept, and down.
+    /// Whether the interface should be up. While no traffic may be carried, the interface is kept but is down.
     pub up: bool,
     pub addresses: BTreeSet<IpNet>,
-    /// Its address is to be leased.
+    /// Whether the interface gets its address from DHCP.
     pub leases: bool,
 }
 
 impl InterfaceSpec {
-    /// What is missing of the interface though nothing is wrong.
-    pub(super) fn shortfall(&self, worked: &Worked) -> Option<Skipped> {
+    /// Returns a pending condition if the interface is not ready yet although nothing has failed.
+    pub(super) fn shortfall(&self, worked: &InterfaceOutcome) -> Option<Skipped> {
         let (reason, message) = match worked.facts.get(&self.service) {
             None => ("NOT_CREATED", "the service's interface has not been created yet"),
             Some(_) if !self.up => (
@@ -53,10 +54,10 @@ impl InterfaceSpec {
     }
 }
 
-/// What to do, in order; each step concerns one interface.
+/// One step of an interface plan. Steps run in order, and each concerns one interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InterfaceStep {
-    /// By name.
+    /// Removes the interface with this name.
     Remove(String),
     Set(Interface),
 }
@@ -64,16 +65,16 @@ pub enum InterfaceStep {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InterfacePlan {
     pub steps: Vec<InterfaceStep>,
-    /// What the host shall hold when they are done.
+    /// The interfaces that the host should have after all steps have run.
     pub wanted: BTreeMap<ServiceId, Interface>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
 }
 
-/// The interfaces that `desired` asks for, and those that it must not have.
+/// Returns the interfaces that `desired` requires, and the services whose interface the license does not allow.
 pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<ServiceId, Skipped>) {
     let here = |s: &&Service| s.body.requires_interface && Some(s.body.source_peer_id) == desired.local;
     let here = desired.services.iter().filter(here);
-    // While no license runs, interfaces are kept.
+    // Interfaces are kept while the license is suspended or missing.
     if desired.data_plane_runs && !desired.features.allows(MACVLAN) {
         let unlicensed = || lacks_feature("the license does not include the feature macvlan".to_owned());
         return (vec![], here.map(|service| (service.id, unlicensed())).collect());
@@ -87,7 +88,8 @@ pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<Servi
     (here.map(spec).collect(), BTreeMap::new())
 }
 
-/// The steps from what `host` has to what `specs` ask for. `parent`: `PARENT_INTERFACE`; `default_link`: see `Kernel`.
+/// Plans the steps that change the interfaces of `host` to match `specs`. `parent` is the `PARENT_INTERFACE` setting,
+/// and `default_link` is the index of the link that has the default route.
 pub fn plan_interfaces(
     specs: &[InterfaceSpec],
     host: &HostFacts,
@@ -117,7 +119,7 @@ fn steps(wanted: &BTreeMap<ServiceId, Interface>, host: &HostFacts) -> Vec<Inter
     removed.chain(missing.cloned().map(InterfaceStep::Set)).collect()
 }
 
-/// An address alone, as a network.
+/// Returns the address of `net` as a single-address network.
 fn host_net(net: &IpNet) -> IpNet {
     IpNet::from(net.addr())
 }
@@ -212,30 +214,30 @@ fn nets(spec: &InterfaceSpec) -> String {
     if nets.is_empty() { "the service".to_owned() } else { nets.join(" or ") }
 }
 
-/// What one look at the interfaces did.
+/// The outcome of one reconciliation of the interfaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Worked {
-    /// For the log, one line each.
+pub struct InterfaceOutcome {
+    /// One log line for each change that was made.
     pub lines: Vec<String>,
-    /// Own state had been changed by someone else, and is put back.
+    /// The interfaces that were restored after something else had changed them.
     pub repaired: Vec<String>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
     pub facts: BTreeMap<ServiceId, InterfaceFacts>,
-    /// Of the host, covered by a route among others.
+    /// The local networks that a broader route covers without naming them.
     pub own_networks: BTreeSet<IpNet>,
     pub findings: Vec<Finding>,
-    /// The first that the kernel refused.
+    /// The first error that the kernel returned.
     pub failure: Option<String>,
 }
 
-/// What is known of the interfaces.
+/// The interfaces that this agent last applied.
 #[derive(Debug, Default)]
 pub struct Network {
     applied: BTreeMap<ServiceId, Interface>,
 }
 
 impl Network {
-    /// Makes the interfaces what they should be. What the kernel refuses of one does not hold up the others.
+    /// Brings the interfaces to their desired state. A kernel error for one interface does not block the others.
     pub async fn work(
         &mut self,
         kernel: &dyn Kernel,
@@ -243,24 +245,24 @@ impl Network {
         probes: &mut Probes,
         desired: &Desired,
         parent: Option<&str>,
-    ) -> Result<Worked, KernelError> {
+    ) -> Result<InterfaceOutcome, KernelError> {
         let (mut specs, unlicensed) = interface_specs(desired);
         for spec in specs.iter_mut().filter(|spec| spec.leases) {
             spec.addresses.extend(leases.address_of(spec.service));
         }
         let host = kernel.read_host().await?;
-        // Only where it may decide: a host can have very many routes.
+        // Look up the default route only if it is needed, because a host can have a very large routing table.
         let default_route = match !specs.is_empty() || takes_everything(desired) {
             true => kernel.default_route().await?,
             false => None,
         };
         let mut plan = plan_interfaces(&specs, &host, default_route.map(|route| route.link), parent);
-        let mut worked = Worked { skipped: unlicensed, ..Worked::default() };
+        let mut worked = InterfaceOutcome { skipped: unlicensed, ..InterfaceOutcome::default() };
         worked.own_networks = own_networks(desired, &host, default_route.and_then(|route| route.gateway));
         worked.skipped.extend(std::mem::take(&mut plan.skipped));
-        let questions = questions(&plan, &host, default_route);
-        let answers = questions.iter().map(|(id, question)| (*id, probes.answer(*id, question))).collect();
-        hold_back(&mut plan, &host, &answers);
+        let requests = requests(&plan, &host, default_route);
+        let probe_results = requests.iter().map(|(id, request)| (*id, probes.result(*id, request))).collect();
+        hold_back(&mut plan, &host, &probe_results);
         let leasing = |spec: &&InterfaceSpec| spec.leases && spec.up && plan.wanted.contains_key(&spec.service);
         let leasing: BTreeSet<ServiceId> = specs.iter().filter(leasing).map(|spec| spec.service).collect();
         leases.keep(&leasing).await;
@@ -269,7 +271,7 @@ impl Network {
         }
         self.applied.retain(|service, _| plan.wanted.contains_key(service));
         leases.begin(&leasing);
-        probes.ask(questions.into_iter().filter(|(id, _)| !worked.skipped.contains_key(id)).collect());
+        probes.ask(requests.into_iter().filter(|(id, _)| !worked.skipped.contains_key(id)).collect());
         let settings = needed_settings(desired, &plan.wanted, &host);
         for (service, interface) in plan.wanted {
             if !worked.skipped.contains_key(&service) {
@@ -285,11 +287,11 @@ impl Network {
         }
         let host = if plan.steps.is_empty() { host } else { kernel.read_host().await? };
         worked.facts = self.applied.keys().filter_map(|id| Some((*id, facts(*id, &host)?))).collect();
-        for (service, answer) in answers {
-            for (address, _) in answer.held.iter().filter(|_| leasing.contains(&service)) {
+        for (service, probe_result) in probe_results {
+            for (address, _) in probe_result.held.iter().filter(|_| leasing.contains(&service)) {
                 leases.decline(service, *address);
             }
-            if let Some((obstacle, finding)) = obstacle(service, &answer, &self.applied, &host) {
+            if let Some((obstacle, finding)) = obstacle(service, &probe_result, &self.applied, &host) {
                 worked.skipped.entry(service).or_insert(obstacle);
                 worked.findings.extend(finding);
             }
@@ -302,7 +304,7 @@ impl Network {
         kernel: &dyn Kernel,
         step: &InterfaceStep,
         wanted: &BTreeMap<ServiceId, Interface>,
-        worked: &mut Worked,
+        worked: &mut InterfaceOutcome,
     ) {
         match step {
             InterfaceStep::Remove(name) => match kernel.remove_interface(name).await {
@@ -326,7 +328,7 @@ impl Network {
         }
     }
 
-    /// Removes every interface of ours (`ON_STOP=clear`).
+    /// Removes every interface that Arctic owns and restores the host settings (`ON_STOP=clear`).
     pub async fn clear(
         &mut self,
         kernel: &dyn Kernel,
@@ -341,7 +343,7 @@ impl Network {
     }
 }
 
-/// Whether a route leads all destinations away, among them the gateway of this host.
+/// Returns whether a route of this peer matches every destination, which includes this host's gateway.
 fn takes_everything(desired: &Desired) -> bool {
     own_routes(desired).any(|route| route.dest_cidr.is_none_or(|dest| dest.prefix_len() == 0))
 }
@@ -350,7 +352,8 @@ fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
     desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
 }
 
-/// The networks of the host that a route covers among others, and its gateway where it is in none of them.
+/// Returns the local networks that a broader route covers without naming them. The gateway counts as a local network if
+/// it lies outside all of the others.
 fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) -> BTreeSet<IpNet> {
     let mut networks = host.networks();
     networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));
@@ -358,40 +361,41 @@ fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) ->
     networks.into_iter().filter(covered).collect()
 }
 
-/// What there is to ask for interfaces that are up.
-fn questions(
+/// Builds a probe request for each interface that should be up.
+fn requests(
     plan: &InterfacePlan,
     host: &HostFacts,
     default_route: Option<DefaultRoute>,
-) -> BTreeMap<ServiceId, Question> {
-    let question = |wanted: &Interface| {
+) -> BTreeMap<ServiceId, ProbeRequest> {
+    let request = |wanted: &Interface| {
         let parent = host.links.get(&wanted.parent)?.name.clone();
         let gateway = default_route.filter(|route| route.link == wanted.parent).and_then(|route| route.gateway);
         let addresses = wanted.addresses.iter().map(IpNet::addr).collect();
-        Some(Question { interface: wanted.name(), parent, addresses, gateway })
+        Some(ProbeRequest { interface: wanted.name(), parent, addresses, gateway })
     };
     let up = plan.wanted.iter().filter(|(_, wanted)| wanted.up);
-    up.filter_map(|(service, wanted)| Some((*service, question(wanted)?))).collect()
+    up.filter_map(|(service, wanted)| Some((*service, request(wanted)?))).collect()
 }
 
-/// An address is given when nobody else has it; one that an interface has already it keeps meanwhile.
-fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, answers: &BTreeMap<ServiceId, ProbeResult>) {
+/// Removes addresses from the plan until a probe has found them free. An interface keeps an address that it already
+/// has, unless a probe finds a conflict.
+fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, probe_results: &BTreeMap<ServiceId, ProbeResult>) {
     for (service, wanted) in plan.wanted.iter_mut().filter(|(_, wanted)| wanted.up) {
         let link = host.links.values().find(|link| link.is_of(*service) && link.parent == wanted.carrier);
-        let answer = answers.get(service);
+        let probe_result = probe_results.get(service);
         wanted.addresses.retain(|net| {
-            let held = answer.is_some_and(|answer| answer.held.contains_key(&net.addr()));
-            let free = answer.is_some_and(|answer| answer.free.contains(&net.addr()));
+            let held = probe_result.is_some_and(|probe_result| probe_result.held.contains_key(&net.addr()));
+            let free = probe_result.is_some_and(|probe_result| probe_result.free.contains(&net.addr()));
             free || !held && link.is_some_and(|link| link.addresses.contains(net))
         });
     }
     plan.steps = steps(&plan.wanted, host);
 }
 
-/// What a network said that keeps a service from its traffic.
+/// Converts a probe result that blocks a service's traffic into a condition and, unless it is only pending, a finding.
 fn obstacle(
     service: ServiceId,
-    answer: &ProbeResult,
+    probe_result: &ProbeResult,
     applied: &BTreeMap<ServiceId, Interface>,
     host: &HostFacts,
 ) -> Option<(Skipped, Option<Finding>)> {
@@ -399,13 +403,13 @@ fn obstacle(
     let found = |reason, id, cause: String, fix: String| {
         (Skipped::failed(reason, cause.clone()), Some(Finding::new(id, format!("service {service}: {cause}"), fix)))
     };
-    if let Some((address, mac)) = answer.held.first_key_value() {
+    if let Some((address, mac)) = probe_result.held.first_key_value() {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let cause = format!("{address} is already used by the device {mac} on the network of {parent}");
         let fix = format!("arctic services update {service} --desired-{family} ADDRESS/LENGTH");
         return Some(found("ADDRESS_IN_USE", "address.in_use", cause, fix));
     }
-    if let Some(gateway) = answer.one_mac {
+    if let Some(gateway) = probe_result.one_mac {
         let cause = format!(
             "the network of {parent} allows only one MAC address: {gateway} responds to {parent} but not to \
                  the service's interface"
@@ -418,10 +422,11 @@ fn obstacle(
     }
     let unknown =
         |e: &KernelError| format!("cannot check yet whether another device uses the interface's address: {e}");
-    answer.failure.as_ref().map(|e| (Skipped::pending("NO_ADDRESS", unknown(e)), None))
+    probe_result.failure.as_ref().map(|e| (Skipped::pending("NO_ADDRESS", unknown(e)), None))
 }
 
-/// What the host must do, or not do, while there are these interfaces and while this peer dials with clients' addresses.
+/// Returns the sysctl settings that the host needs for the `wanted` interfaces, for capturing, and for connecting from
+/// client addresses.
 fn needed_settings(
     desired: &Desired,
     wanted: &BTreeMap<ServiceId, Interface>,
@@ -441,7 +446,7 @@ fn needed_settings(
     needed
 }
 
-/// Removes every interface of ours.
+/// Removes every interface that Arctic owns.
 pub async fn remove_interfaces(kernel: &dyn Kernel) -> Result<(), KernelError> {
     let host = kernel.read_host().await?;
     let mut result = Ok(());

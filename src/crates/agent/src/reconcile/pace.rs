@@ -1,24 +1,25 @@
-//! When the reconcilers act, and how much of it.
+//! The timing and rate limits of the reconciler loop.
 
 use super::desired::Change;
 use arctic_host::kernel::LIVENESS_REFRESH;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Passes that follow upon changes take at most one part in four of the time.
+/// After a pass that a change triggered, the loop rests this many times as long as the pass took. Such passes therefore
+/// use at most a quarter of the time.
 const REST_FACTOR: u32 = 3;
 
-/// When the loop acts (operations.md §2).
+/// The timers of the reconciler loop (operations.md §2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
-    /// A burst of changes is one change.
+    /// How long to wait for further changes, so that a burst is handled in one pass.
     pub coalesce: Duration,
-    /// After a pass, further changes wait [`REST_FACTOR`] times as long as it took, at most this: so a long burst of
-    /// changes of many rules leaves the host its time, and a change that comes alone acts at once.
+    /// The upper limit of the rest after a pass, which is otherwise [`REST_FACTOR`] times the duration of the pass. The
+    /// rest keeps a long burst of large changes from overloading the host, while an isolated change is applied at once.
     pub rest_longest: Duration,
-    /// Between two looks at the interfaces because links changed.
+    /// The minimum interval between interface checks that link changes trigger.
     pub links: Duration,
-    /// A full pass without any change.
+    /// The interval between full passes when nothing changes.
     pub resync: Duration,
     pub liveness: Duration,
     pub retry_first: Duration,
@@ -46,15 +47,15 @@ impl Pace {
     }
 }
 
-/// Whether a pass writes tables that are, as far as is known, in the kernel already.
+/// Whether a pass rewrites tables that are believed to be in the kernel already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rewrite {
     Always,
-    /// Only if the rules are others, or the kernel is known to differ.
+    /// Rewrites the tables only if the rules have changed or the kernel is known to differ.
     IfChanged,
 }
 
-/// Changes that are to be acted upon, and when.
+/// The pending change and the time at which to act on it.
 #[derive(Default)]
 pub(super) struct Changes {
     due: Option<(Instant, Change)>,
@@ -71,24 +72,25 @@ impl Changes {
     pub fn due_at(&self) -> Option<Instant> {
         self.due.map(|(at, _)| at)
     }
-    /// What is due, if anything.
+    /// Takes the pending change, if there is one.
     pub fn take(&mut self) -> Option<Change> {
         self.due.take().map(|(_, change)| change)
     }
-    /// A pass that followed upon changes is over.
+    /// Starts the rest period after a pass that a change triggered.
     pub fn passed(&mut self, took: Duration, longest: Duration, now: Instant) {
         self.resting_until = Some(now + took.saturating_mul(REST_FACTOR).min(longest));
     }
 }
 
-/// When to look at the interfaces because links changed: soon, but seldom, since our own work changes links too.
+/// Schedules interface checks after link changes. The checks are prompt but rate-limited, because the agent's own work
+/// also changes links.
 #[derive(Default)]
-pub(super) struct Looks {
+pub(super) struct LinkChecks {
     last: Option<Instant>,
     pub due: Option<Instant>,
 }
 
-impl Looks {
+impl LinkChecks {
     pub fn ask(&mut self, apart: Duration) {
         let soonest = self.last.map_or_else(Instant::now, |last| Instant::now().max(last + apart));
         self.due.get_or_insert(soonest);
@@ -103,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_alone_acts_at_once_and_a_burst_waits_for_what_the_last_pass_took() {
+    fn a_single_change_is_applied_at_once_and_a_burst_is_rate_limited() {
         let ms = Duration::from_millis;
         let (mut changes, mut now) = (Changes::default(), Instant::now());
         changes.note(Change::State, ms(50), now);

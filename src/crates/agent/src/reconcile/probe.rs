@@ -1,5 +1,6 @@
-//! What the networks of interfaces say before these use their addresses: who has one already (RFC 5227 §2.1, RFC 4862 §5.4),
-//! and whether a second MAC on the parent is delivered to at all. One task a service asks.
+//! Probes the network before a service interface uses its addresses. One task per service checks whether another device
+//! already has an address (RFC 5227 §2.1, RFC 4862 §5.4), and whether the network delivers frames to a second MAC
+//! address on the parent interface.
 
 use arctic_core::model::ServiceId;
 use arctic_host::kernel::{Kernel, KernelError, Mac};
@@ -15,19 +16,19 @@ use tokio::{
     time::sleep,
 };
 
-/// Before what stands in the way is looked at again.
-const ASK_AGAIN: Duration = Duration::from_secs(30);
-/// Before a network is asked that could not be.
+/// The delay before probing again after a conflict was found.
+const REPROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The delay before probing again after a probe could not be sent.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What there is to ask for an interface.
+/// The addresses and the gateway to probe for one interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
-    /// By their names.
+pub struct ProbeRequest {
+    /// The name of the service's interface.
     pub interface: String,
     pub parent: String,
     pub addresses: BTreeSet<IpAddr>,
-    /// That of the host, if it is behind the parent.
+    /// The host's default gateway, if it is reached via the parent interface.
     pub gateway: Option<IpAddr>,
 }
 
@@ -35,56 +36,56 @@ pub struct Question {
 pub struct ProbeResult {
     pub free: BTreeSet<IpAddr>,
     pub held: BTreeMap<IpAddr, Mac>,
-    /// The gateway, where it answers the parent and not the interface.
+    /// The gateway's address, if the gateway responds to the parent but not to the service's interface.
     pub one_mac: Option<IpAddr>,
-    /// Why the network could not be asked.
+    /// The error that prevented the probe.
     pub failure: Option<KernelError>,
 }
 
-pub type Answers = BTreeMap<ServiceId, (Question, ProbeResult)>;
+pub type ProbeResults = BTreeMap<ServiceId, (ProbeRequest, ProbeResult)>;
 
 pub struct Probes {
     kernel: Arc<dyn Kernel>,
-    answers: watch::Sender<Answers>,
-    running: BTreeMap<ServiceId, (Question, JoinHandle<()>)>,
+    results: watch::Sender<ProbeResults>,
+    running: BTreeMap<ServiceId, (ProbeRequest, JoinHandle<()>)>,
 }
 
 impl Probes {
     pub fn new(kernel: Arc<dyn Kernel>) -> Self {
-        Self { kernel, answers: watch::Sender::default(), running: BTreeMap::new() }
+        Self { kernel, results: watch::Sender::default(), running: BTreeMap::new() }
     }
 
-    /// Changes with each answer.
-    pub fn watch(&self) -> watch::Receiver<Answers> {
-        self.answers.subscribe()
+    /// Returns a watch that changes with every new probe result.
+    pub fn watch(&self) -> watch::Receiver<ProbeResults> {
+        self.results.subscribe()
     }
 
-    /// What was heard of exactly this question.
-    pub fn answer(&self, service: ServiceId, question: &Question) -> ProbeResult {
-        let answers = self.answers.borrow();
-        answers
+    /// Returns the result for exactly this request, or an empty result if there is none yet.
+    pub fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
+        let results = self.results.borrow();
+        results
             .get(&service)
-            .filter(|(asked, _)| asked == question)
-            .map(|(_, answer)| answer.clone())
+            .filter(|(probed, _)| probed == request)
+            .map(|(_, result)| result.clone())
             .unwrap_or_default()
     }
 
-    /// Asks these questions, and no others any more.
-    pub fn ask(&mut self, questions: BTreeMap<ServiceId, Question>) {
+    /// Starts the given probes and cancels all others.
+    pub fn ask(&mut self, requests: BTreeMap<ServiceId, ProbeRequest>) {
         self.running.retain(|service, (running, task)| {
-            let goes_on = questions.get(service) == Some(running);
+            let goes_on = requests.get(service) == Some(running);
             if !goes_on {
                 task.abort();
             }
             goes_on
         });
-        self.answers.send_if_modified(|answers| {
-            answers.retain(|service, _| questions.contains_key(service));
+        self.results.send_if_modified(|results| {
+            results.retain(|service, _| requests.contains_key(service));
             false
         });
-        for (service, question) in questions {
-            let (kernel, answers) = (self.kernel.clone(), self.answers.clone());
-            let begin = || (question.clone(), tokio::spawn(ask(kernel, service, question, answers)));
+        for (service, request) in requests {
+            let (kernel, results) = (self.kernel.clone(), self.results.clone());
+            let begin = || (request.clone(), tokio::spawn(ask(kernel, service, request, results)));
             self.running.entry(service).or_insert_with(begin);
         }
     }
@@ -96,53 +97,53 @@ impl Drop for Probes {
     }
 }
 
-/// Until nothing stands in the way.
-async fn ask(kernel: Arc<dyn Kernel>, service: ServiceId, question: Question, answers: watch::Sender<Answers>) {
-    let mut answer = ProbeResult::default();
+/// Probes repeatedly and publishes each result, until no conflict or error remains.
+async fn ask(kernel: Arc<dyn Kernel>, service: ServiceId, request: ProbeRequest, results: watch::Sender<ProbeResults>) {
+    let mut result = ProbeResult::default();
     loop {
-        let tell = |answer: &ProbeResult| {
-            let now = (question.clone(), answer.clone());
-            answers.send_if_modified(|all| all.insert(service, now.clone()) != Some(now));
+        let publish = |result: &ProbeResult| {
+            let now = (request.clone(), result.clone());
+            results.send_if_modified(|all| all.insert(service, now.clone()) != Some(now));
         };
-        answer.failure = ask_for_addresses(&kernel, &question, &mut answer).await.err();
-        tell(&answer);
-        answer.one_mac = is_left_out(&*kernel, &question).await;
-        tell(&answer);
-        if answer.held.is_empty() && answer.one_mac.is_none() && answer.failure.is_none() {
+        result.failure = probe_addresses(&kernel, &request, &mut result).await.err();
+        publish(&result);
+        result.one_mac = is_left_out(&*kernel, &request).await;
+        publish(&result);
+        if result.held.is_empty() && result.one_mac.is_none() && result.failure.is_none() {
             return;
         }
-        sleep(if answer.failure.is_some() { RETRY } else { ASK_AGAIN }).await;
+        sleep(if result.failure.is_some() { RETRY } else { REPROBE_INTERVAL }).await;
     }
 }
 
-/// All at once; one that was found free is ours.
-async fn ask_for_addresses(
+/// Probes the addresses concurrently. An address that was once found free belongs to the service and is not probed
+/// again.
+async fn probe_addresses(
     kernel: &Arc<dyn Kernel>,
-    question: &Question,
-    answer: &mut ProbeResult,
+    request: &ProbeRequest,
+    result: &mut ProbeResult,
 ) -> Result<(), KernelError> {
-    let mut asked = JoinSet::new();
-    for address in question.addresses.difference(&answer.free).copied() {
-        let (kernel, interface) = (kernel.clone(), question.interface.clone());
-        asked.spawn(async move { (address, kernel.who_has(&interface, address).await) });
+    let mut probed = JoinSet::new();
+    for address in request.addresses.difference(&result.free).copied() {
+        let (kernel, interface) = (kernel.clone(), request.interface.clone());
+        probed.spawn(async move { (address, kernel.who_has(&interface, address).await) });
     }
     let mut outcome = Ok(());
-    while let Some(Ok((address, found))) = asked.join_next().await {
-        answer.held.remove(&address);
+    while let Some(Ok((address, found))) = probed.join_next().await {
+        result.held.remove(&address);
         match found {
-            Ok(Some(mac)) => drop(answer.held.insert(address, mac)),
-            Ok(None) => drop(answer.free.insert(address)),
+            Ok(Some(mac)) => drop(result.held.insert(address, mac)),
+            Ok(None) => drop(result.free.insert(address)),
             Err(e) => outcome = Err(e),
         }
     }
     outcome
 }
 
-/// The gateway, if it answers the parent's MAC and not that of the interface.
-async fn is_left_out(kernel: &dyn Kernel, question: &Question) -> Option<IpAddr> {
-    let gateway = question.gateway?;
-    let reached = kernel.who_has(&question.interface, gateway).await;
-    let left_out =
-        matches!(reached, Ok(None)) && matches!(kernel.who_has(&question.parent, gateway).await, Ok(Some(_)));
+/// Returns the gateway if it responds to the parent's MAC address but not to that of the service's interface.
+async fn is_left_out(kernel: &dyn Kernel, request: &ProbeRequest) -> Option<IpAddr> {
+    let gateway = request.gateway?;
+    let reached = kernel.who_has(&request.interface, gateway).await;
+    let left_out = matches!(reached, Ok(None)) && matches!(kernel.who_has(&request.parent, gateway).await, Ok(Some(_)));
     left_out.then_some(gateway)
 }

@@ -1,11 +1,12 @@
-//! How a reconciler does: its figures, and its log. Every line holds `component=… reconciler=…` in its message and as
-//! fields (operations.md §3).
+//! The counters and the log output of a reconciler. Every line has `component=… reconciler=…` both in its message and
+//! as fields (operations.md §3).
 
 use super::status::{Reconciler, ReconcilerStatus};
 use arctic_core::model::UnixTime;
 use std::collections::BTreeMap;
 
-/// One line of a reconciler: level, reconciler, text, and further fields as `tracing` takes them.
+/// Logs one line for a reconciler. The arguments are the level, the reconciler, the text and any further `tracing`
+/// fields.
 macro_rules! log {
     ($level:ident, $reconciler:expr, $text:expr $(, $($field:tt)+)?) => {{
         let (component, reconciler) = ($reconciler.component(), $reconciler.text());
@@ -14,7 +15,7 @@ macro_rules! log {
 }
 pub(super) use log;
 
-/// Says each thing once per change.
+/// The status of one reconciler. It logs each failure or skipped object only when its reason changes.
 #[derive(Debug)]
 pub struct Report {
     reconciler: Reconciler,
@@ -39,7 +40,7 @@ impl Report {
         log!(warn, self.reconciler, text);
     }
 
-    /// What others had changed is again as it was applied.
+    /// Counts and logs the repair of state that something else had changed.
     pub fn repaired(&mut self, text: &str) {
         self.status.drift_repairs += 1;
         let event = "drift.repaired";
@@ -53,7 +54,7 @@ impl Report {
         }
     }
 
-    /// A pass is over.
+    /// Records the outcome of a finished pass.
     pub fn passed(&mut self, outcome: Result<(), &str>, at: UnixTime, took_ms: u64) {
         self.status.passes += 1;
         self.status.last_pass_ms = took_ms;
@@ -67,7 +68,7 @@ impl Report {
         }
     }
 
-    /// All objects that are left out now, with the reason of each.
+    /// Replaces the set of skipped objects and their reasons, and logs the differences.
     pub fn skipped(&mut self, now: BTreeMap<String, String>) {
         for (object, reason) in &now {
             if self.skipped.get(object) != Some(reason) {
@@ -104,7 +105,7 @@ mod tests {
 
     // accepts: 001-20, 001-70, 001-73, 002-56
     #[test]
-    fn every_line_names_its_reconciler_and_a_failure_is_said_once_per_reason() {
+    fn every_line_names_its_reconciler_and_a_repeated_failure_is_logged_once() {
         let lines = Lines::default();
         let writer = lines.clone();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();

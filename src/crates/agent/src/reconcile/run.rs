@@ -1,4 +1,4 @@
-//! The loop: what wakes the reconcilers, and what each waking leads to.
+//! The reconciler loop: the events that wake it, and its reaction to each.
 
 mod pass;
 
@@ -9,8 +9,8 @@ use super::{
     iptun::IpTunnel,
     lease::{Leased, Leases},
     network::Network,
-    pace::{Changes, Looks, Pace, Rewrite},
-    probe::{Answers, Probes},
+    pace::{Changes, LinkChecks, Pace, Rewrite},
+    probe::{ProbeResults, Probes},
     report::Report,
     status::{Reconciler, Status},
     tproxy::{EngineState, Publisher, publish},
@@ -40,25 +40,27 @@ const MARKS_KEPT_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub mask: MarkMask,
-    /// `PARENT_INTERFACE`.
+    /// The `PARENT_INTERFACE` setting.
     pub parent_interface: Option<String>,
-    /// For the leases of interfaces.
+    /// The random number generator for the DHCP clients.
     pub lease_rng: Rng,
-    /// `ON_STOP=clear`: a clean stop removes tables, rules and routes.
+    /// Whether a clean shutdown removes the tables, rules and routes (`ON_STOP=clear`).
     pub clear_on_stop: bool,
-    /// The engines are about to start: what an agent before this one has left in the kernel stays until they have, or have
-    /// not. Its rules are for connections that go on.
+    /// Whether the engines are about to start. If so, the kernel state of the previous agent process stays until they
+    /// have started or failed, because open connections still depend on its rules.
     pub awaits_engines: bool,
-    /// Cancelled before a stop after which another agent takes over at once: it finds everything as it is.
+    /// A token that is cancelled before a reload. The loop then stops without changing the kernel state, which the new
+    /// process takes over.
     pub hands_over: CancellationToken,
-    /// Where the reconcilers tell what stands in their way.
+    /// The place where the reconcilers report problems for `doctor`.
     pub findings: Findings,
-    /// Where they tell how they are doing.
+    /// The watch on which the reconcilers publish their status.
     pub status: Arc<watch::Sender<Status>>,
-    /// What the engines read.
+    /// The watch on which the engines get their configuration.
     pub forwarding: Publisher,
     pub tunnel: watch::Receiver<TunnelState>,
-    /// Whether clients are answered by the engine (`Ruleset::engine_answers`); read when the engines have changed.
+    /// Whether the engine decides when a client gets its SYN-ACK (`Ruleset::engine_answers`). It is read when the
+    /// engine state changes.
     pub engine_answers: watch::Receiver<bool>,
     pub pace: Pace,
 }
@@ -82,28 +84,28 @@ impl Default for Settings {
     }
 }
 
-/// The reconcilers of one host, before they run.
+/// The reconcilers of one host. Call `run` to start them.
 pub struct Reconcile<S> {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
     source: S,
     settings: Settings,
     marks: Marks,
-    /// Those that the next start will find.
+    /// The fwmarks that are saved in the store for the next start.
     kept_marks: BTreeMap<u32, ServiceId>,
     network: Network,
     leases: Leases,
     leased: watch::Receiver<Leased>,
     probes: Probes,
-    answers: watch::Receiver<Answers>,
+    probe_results: watch::Receiver<ProbeResults>,
     own_networks: BTreeSet<IpNet>,
     firewall: Firewall,
     tunnel: IpTunnel,
     reports: Reports,
     failures_in_a_row: u32,
-    /// The routes have changed since NAT bindings were last checked against them.
+    /// Whether the routes have changed since the NAT bindings were last checked against them.
     has_stale_bindings: bool,
-    /// The input of the last pass, if that succeeded.
+    /// The input of the last pass, if that pass succeeded.
     settled: Option<Desired>,
 }
 
@@ -127,12 +129,12 @@ enum Wake {
     Links,
     Engines,
     Changed(Change),
-    /// Changes are to be acted upon.
+    /// The pending changes are due to be applied.
     Act,
     Hint,
 }
 
-/// What happens at a time, and when.
+/// The deadlines of the loop's timers.
 struct Due {
     pass: Instant,
     liveness: Instant,
@@ -148,7 +150,7 @@ impl<S: Source> Reconcile<S> {
         Self {
             leased: leases.watch(),
             leases,
-            answers: probes.watch(),
+            probe_results: probes.watch(),
             probes,
             own_networks: BTreeSet::new(),
             kernel,
@@ -172,21 +174,23 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// What the engines read. Start them with it, and tell `run` where they listen.
+    /// Returns the configuration watch for the engines. Start the engines with it, and tell `run` where they listen.
     pub fn forwarding(&self) -> watch::Receiver<Arc<Forwarding>> {
         self.settings.forwarding.subscribe()
     }
 
-    /// Runs until `stop`; then the kernel state is removed or left, as set. Not cancel-safe otherwise.
+    /// Runs the loop until `stop` is cancelled, and then removes or keeps the kernel state according to the settings.
+    /// Dropping the future instead is not cancel-safe.
     pub async fn run(mut self, mut engines: watch::Receiver<EngineState>, stop: CancellationToken) {
         self.reports.network.info("started");
         self.reports.tproxy.info("started");
         self.reports.iptun.info("started");
         self.reports.firewall.info(&format!("started, marks {}", self.settings.mask));
         if self.settings.awaits_engines {
-            // They trust the right peers from the moment in which they listen.
+            // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
             if let Ok(desired) = self.source.desired() {
-                // None is given for good before it is known which ones others look for.
+                // Use a copy, because no mark may be assigned permanently until the marks of other programs' rules are
+                // known.
                 let mut marks = self.marks.clone();
                 let compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
                 publish(&self.settings.forwarding, &compiled.forwarding);
@@ -201,7 +205,7 @@ impl<S: Source> Reconcile<S> {
         let mut seen = *hints.borrow_and_update();
         let mut next_pass = Instant::now();
         let mut next_liveness = Instant::now() + self.settings.pace.liveness;
-        let mut links = Looks::default();
+        let mut links = LinkChecks::default();
         let mut changes = Changes::default();
         loop {
             let due = Due { pass: next_pass, liveness: next_liveness, links: links.due, changes: changes.due_at() };
@@ -221,10 +225,10 @@ impl<S: Source> Reconcile<S> {
                 }
                 Wake::Links => {
                     links.done();
-                    // To read what is desired is to have seen its change.
+                    // Reading the desired state consumes its change notification, so a change must be applied here.
                     if !self.is_settled() {
                         next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await;
-                    } else if !self.look_at_links().await {
+                    } else if !self.check_links().await {
                         next_pass = next_pass.min(Instant::now() + self.settings.pace.retry_first);
                     } else if self.settled.as_ref().is_some_and(|done| done.own_networks != self.own_networks) {
                         next_pass = Instant::now();
@@ -238,7 +242,7 @@ impl<S: Source> Reconcile<S> {
                         let rewrite = if asked { Rewrite::Always } else { Rewrite::IfChanged };
                         let began = Instant::now();
                         let again = self.repairing_pass(&engines, Ok(None), rewrite).await;
-                        // A pass that may have left the tables alone does not put off the one that writes them.
+                        // A pass that may have skipped writing the tables must not postpone the next full pass.
                         next_pass = if asked { again } else { next_pass.min(again) };
                         changes.passed(began.elapsed(), self.settings.pace.rest_longest, Instant::now());
                     }
@@ -280,7 +284,7 @@ impl<S: Source> Reconcile<S> {
             () = sleep_until(due.links.unwrap_or(due.pass)), if due.links.is_some() => Wake::Links,
             () = sleep_until(due.changes.unwrap_or(due.pass)), if due.changes.is_some() => Wake::Act,
             () = change_of(&mut self.leased) => Wake::Links,
-            () = change_of(&mut self.answers) => Wake::Links,
+            () = change_of(&mut self.probe_results) => Wake::Links,
             () = change_of(engines) => Wake::Engines,
             () = change_of(&mut self.settings.tunnel) => Wake::Engines,
             change = self.source.changed() => Wake::Changed(change),
@@ -288,8 +292,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Whether the last pass succeeded with the very input that there is now, so that only the revision is new. Most
-    /// commits are about other things, as the status of peers.
+    /// Returns whether the last pass succeeded with the current input, apart from the revision number. Most commits
+    /// concern unrelated data, such as the status of peers.
     fn is_settled(&mut self) -> bool {
         let (Ok(now), Some(settled)) = (self.source.desired(), &self.settled) else { return false };
         let revision = now.revision;
@@ -301,7 +305,8 @@ impl<S: Source> Reconcile<S> {
         same
     }
 
-    /// Before a packet has them, unless the disk does not answer.
+    /// Saves the services' fwmarks before any packet is marked. Continues without saving if the write fails or times
+    /// out.
     async fn keep_marks(&mut self) {
         let marks = self.marks.by_mark();
         if marks == self.kept_marks {
@@ -328,7 +333,8 @@ impl<S: Source> Reconcile<S> {
         });
     }
 
-    /// Only while something is captured: the base tables need no liveness.
+    /// Refreshes the liveness entry in the kernel. This is needed only while something is captured, because the base
+    /// tables do not depend on it.
     async fn feed_liveness(&mut self) -> Result<(), KernelError> {
         if self.firewall.applied().is_none_or(|ruleset| ruleset.captures.is_empty()) {
             return Ok(());
@@ -340,7 +346,8 @@ impl<S: Source> Reconcile<S> {
         fed
     }
 
-    /// The kernel does not say when someone changes them.
+    /// Restores the host's sysctl settings if they were changed. They must be polled, because the kernel sends no
+    /// notification.
     async fn hold_settings(&mut self) {
         let change = match self.kernel.hold_host_settings().await {
             Ok(change) => change,
@@ -355,7 +362,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// This reads the whole connection tracking table, so it runs at the liveness tick instead of in every pass.
+    /// Deletes stale NAT bindings. This reads the whole conntrack table, so it runs at the liveness tick instead of in
+    /// every pass.
     async fn delete_stale_bindings(&mut self) {
         if std::mem::take(&mut self.has_stale_bindings) {
             let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());

@@ -1,4 +1,4 @@
-//! How the reconcilers are doing, as data: for `/readyz`, conditions of services, metrics.
+//! The status of the reconcilers, for `/readyz`, service conditions and metrics.
 
 use arctic_core::model::{PeerId, ServiceId, UnixTime, json_words};
 use arctic_host::kernel::{IpForwarding, Mac, Ruleset};
@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc};
 
 json_words! {
-    /// In the order in which they start.
+    /// The reconcilers, in the order in which they start.
     pub enum Reconciler {
         Network, "network";
         Firewall, "firewall";
@@ -17,7 +17,7 @@ json_words! {
 }
 
 impl Reconciler {
-    /// The name of its part in the log (operations.md §2).
+    /// Returns the value of the `component` field in this reconciler's log lines (operations.md §2).
     pub const fn component(self) -> &'static str {
         match self {
             Reconciler::Network => "netmgr",
@@ -36,25 +36,25 @@ json_words! {
     }
 }
 
-/// What one reconciler says of one service (api.md §5).
+/// The status of one service in one reconciler (api.md §5).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Condition {
     pub reconciler: Reconciler,
     pub status: ConditionStatus,
-    /// One word for programs, as `APPLIED` or `TRANSPORT_UNAVAILABLE`.
+    /// A machine-readable reason, such as `APPLIED` or `TRANSPORT_UNAVAILABLE`.
     pub reason: String,
     pub message: String,
-    /// Version of the service that this is about.
+    /// The version of the service that this condition describes.
     pub observed_version: u64,
-    /// Since when it is so.
+    /// The time at which this condition last changed.
     pub at: UnixTime,
 }
 
-/// The reason of a condition about a peer that does not answer.
+/// The condition reason for a peer that does not respond.
 pub const PEER_UNREACHABLE: &str = "PEER_UNREACHABLE";
 
 impl Condition {
-    /// Whether this host has applied the service, also where its peer then does not answer.
+    /// Returns whether this host has applied the service, even if the other peer does not respond.
     pub fn is_applied(&self) -> bool {
         self.status == ConditionStatus::Applied || self.reason == PEER_UNREACHABLE
     }
@@ -62,9 +62,9 @@ impl Condition {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReconcilerStatus {
-    /// Absent before the first pass has succeeded.
+    /// The time of the last successful pass, or `None` if no pass has succeeded yet.
     pub last_success: Option<UnixTime>,
-    /// Why the last pass failed; absent after a success.
+    /// The reason why the last pass failed, or `None` if it succeeded.
     pub failure: Option<String>,
     pub passes: u64,
     pub failures: u64,
@@ -72,12 +72,12 @@ pub struct ReconcilerStatus {
     pub last_pass_ms: u64,
 }
 
-/// The interface of a service as it is in the kernel.
+/// The actual state of a service's interface in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InterfaceFacts {
     pub mac: Mac,
     pub up: bool,
-    /// The first address of each family.
+    /// The interface's first IPv4 address.
     pub ipv4: Option<IpNet>,
     pub ipv6: Option<IpNet>,
 }
@@ -88,24 +88,24 @@ pub struct Status {
     pub firewall: ReconcilerStatus,
     pub tproxy: ReconcilerStatus,
     pub iptun: ReconcilerStatus,
-    /// Services of which the local peer is source or target.
+    /// The conditions of each service for which this peer is the source or the target.
     pub conditions: BTreeMap<ServiceId, Vec<Condition>>,
-    /// Of outgoing services, those that exist.
+    /// The existing interfaces of outgoing services.
     pub interfaces: BTreeMap<ServiceId, InterfaceFacts>,
-    /// Packet marks of outgoing services, shifted into the mask.
+    /// The fwmarks of outgoing services, shifted into the mask.
     pub fwmarks: BTreeMap<ServiceId, u32>,
-    /// Where outgoing services lead now.
+    /// The active target peer of each outgoing service.
     pub targets: BTreeMap<ServiceId, PeerId>,
-    /// Store revision of the last pass that succeeded in every reconciler.
+    /// The store revision of the last pass that succeeded in every reconciler.
     pub applied_revision: u64,
-    /// What the tables do now.
+    /// The ruleset that is currently installed in the nftables tables.
     pub ruleset: Arc<Ruleset>,
-    /// As the last pass left it.
+    /// The host's IP forwarding settings after the last pass.
     pub ip_forwarding: IpForwarding,
 }
 
 impl Status {
-    /// In the order in which they start.
+    /// Returns the status of each reconciler, in the order in which they start.
     pub fn reconcilers(&self) -> [(Reconciler, &ReconcilerStatus); 4] {
         [
             (Reconciler::Network, &self.network),
@@ -115,7 +115,7 @@ impl Status {
         ]
     }
 
-    /// Puts a condition in its place; one that says nothing new keeps its time.
+    /// Adds or replaces a service's condition. An unchanged condition keeps its timestamp.
     pub(super) fn set_condition(&mut self, service: ServiceId, new: Condition) {
         let conditions = self.conditions.entry(service).or_default();
         let Some(old) = conditions.iter_mut().find(|c| c.reconciler == new.reconciler) else {
@@ -128,7 +128,7 @@ impl Status {
         }
     }
 
-    /// A reconciler that has nothing to say of a service.
+    /// Removes the condition that one reconciler had set for a service.
     pub(super) fn drop_condition(&mut self, service: ServiceId, reconciler: Reconciler) {
         if let Some(conditions) = self.conditions.get_mut(&service) {
             conditions.retain(|c| c.reconciler != reconciler);

@@ -1,4 +1,4 @@
-//! The rules agree with the routes; the loop keeps its promises on a kernel that fails.
+//! Tests that the rules agree with the routes, and that the loop behaves correctly when the kernel fails.
 //!
 //! The loop runs on a paused clock, so every duration in these tests is virtual time.
 
@@ -124,7 +124,7 @@ fn packet(source: &str, dest: &str) -> Packet {
     }
 }
 
-// Few bits, so that networks nest and tie.
+// Addresses vary in only a few bits, so that networks often nest and tie.
 fn any_ip(v4: bool) -> impl Strategy<Value = IpAddr> {
     (0u8..4, 0u8..4, 0u8..4).prop_map(move |(a, b, c)| match v4 {
         true => IpAddr::from([10, a, b, c]),
@@ -183,7 +183,7 @@ proptest! {
     }
 
     #[test]
-    fn every_prefix_of_a_plan_captures_by_old_or_new_rules(old in any_services(), new in any_services()) {
+    fn every_step_of_a_plan_captures_only_by_old_or_new_rules(old in any_services(), new in any_services()) {
         let (old, new) = (compiled(&desired(old)).ruleset, compiled(&desired(new)).ruleset);
         let steps = plan(Some(&old), &new);
         for step in &steps {
@@ -218,7 +218,7 @@ proptest! {
 }
 
 #[test]
-fn marks_run_out_without_harm() {
+fn services_beyond_the_available_marks_get_none() {
     let mask = MarkMask::new(0xff).unwrap();
     let services: BTreeSet<_> = (1..=200).map(service_id).collect();
     let mut marks = Marks::default();
@@ -228,7 +228,7 @@ fn marks_run_out_without_harm() {
 }
 
 #[test]
-fn what_cannot_be_carried_has_a_reason_and_no_rules() {
+fn a_service_that_cannot_be_carried_has_a_reason_and_no_rules() {
     let kcp = |mut s: Service| {
         s.body.transport_type = Transport::Kcp;
         (s.body.requires_interface, s.body.fully_transparent) = (true, true);
@@ -255,12 +255,12 @@ fn what_cannot_be_carried_has_a_reason_and_no_rules() {
 }
 
 #[test]
-fn a_service_whose_target_is_silent_says_so_and_keeps_its_rules() {
+fn a_service_with_an_unreachable_target_reports_it_and_keeps_its_rules() {
     let input = desired(vec![outgoing(10, "10.1.0.0/16"), service(11, peer_id(THERE), peer_id(HERE), vec![])]);
     let works = compiled(&input);
     let silent = compiled(&Desired { paths: Paths::from([(peer_id(THERE), PathState::Down)]), ..input });
-    let told: Vec<_> = silent.skipped.iter().map(|((id, by), skipped)| (*id, *by, skipped.reason)).collect();
-    assert_eq!(told, [(service_id(10), Reconciler::Tproxy, TARGET_UNREACHABLE)]);
+    let actual: Vec<_> = silent.skipped.iter().map(|((id, by), skipped)| (*id, *by, skipped.reason)).collect();
+    assert_eq!(actual, [(service_id(10), Reconciler::Tproxy, TARGET_UNREACHABLE)]);
     let mut expected = works.forwarding;
     expected.unreachable.insert(peer_id(THERE));
     assert_eq!((silent.ruleset, silent.forwarding), (works.ruleset, expected));
@@ -281,7 +281,7 @@ fn the_target_captures_nothing_and_unshaped_peers_have_no_limit() {
     assert_eq!(limits(&compiled(&input)), [5, 0]);
 }
 
-// ---- the loop ----
+// Tests of the reconciler loop.
 
 type KeptMarks = Arc<Mutex<BTreeMap<u32, ServiceId>>>;
 
@@ -413,7 +413,7 @@ async fn a_change_reaches_engine_and_kernel_and_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mark_stays_with_its_service_when_the_agent_starts_anew_though_older_services_are_gone() {
+async fn a_service_keeps_its_mark_across_a_restart_even_if_a_lower_one_is_free() {
     let kept = KeptMarks::default();
     let start = |first| Running::start_with(first, Duration::from_secs(60), true, kept.clone());
     let (older, used) = (outgoing(10, "10.1.0.0/16"), outgoing(11, "10.2.0.0/16"));
@@ -456,14 +456,15 @@ async fn a_resync_without_change_writes_only_the_two_tables() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_commit_about_other_things_writes_nothing_to_the_kernel() {
+async fn a_commit_that_does_not_change_the_rules_does_not_rewrite_the_tables() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
     running.kernel.take_operations();
     let mut service = outgoing(10, "10.1.0.0/16");
     (service.version, service.body.bandwidth_limit_mbps) = (2, 7);
-    // Another status of a peer; a service that the engines shape otherwise, with the rules that it has.
+    // First only the revision changes, as for a peer's status. Then a bandwidth limit changes, which needs no new
+    // rules.
     for next in [Desired { revision: 2, ..first }, at_revision(3, vec![service])] {
         running.set(&next);
         running.in_sync(&next).await;
@@ -494,7 +495,7 @@ async fn a_failure_keeps_the_last_good_state_and_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreadable_store_changes_nothing_and_says_so() {
+async fn an_unreadable_store_is_reported_and_changes_nothing() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
@@ -520,7 +521,7 @@ async fn drift_is_repaired_and_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_notification_is_healed_by_the_resync_and_vanished_tables_by_the_next_feed() {
+async fn resync_repairs_a_missed_change_and_liveness_refresh_restores_lost_tables() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::start(first.clone(), Duration::from_millis(200), true);
     running.in_sync(&first).await;
@@ -533,15 +534,15 @@ async fn a_lost_notification_is_healed_by_the_resync_and_vanished_tables_by_the_
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_engines_there_are_base_tables_and_failed_conditions_until_they_start() {
+async fn only_base_tables_are_installed_until_the_engines_start() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
     running.engines.send_replace(EngineState::Failed("port 61000/tcp is taken".into()));
     running.wait("the failure", |s| s.tproxy.failure.as_deref() == Some("port 61000/tcp is taken")).await;
-    let deaf = compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).ruleset;
+    let no_listener = compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).ruleset;
     let owned = running.kernel.read_owned().await.unwrap();
-    assert_eq!(owned.tables, Some(running.kernel.fingerprint(&deaf)));
+    assert_eq!(owned.tables, Some(running.kernel.fingerprint(&no_listener)));
     assert!(owned.policy.is_empty(), "nothing is marked, so no policy routing is needed");
     for reconciler in [Reconciler::Firewall, Reconciler::Tproxy] {
         let (status, reason, _) = running.reason(10, reconciler).unwrap();
@@ -554,7 +555,7 @@ async fn without_engines_there_are_base_tables_and_failed_conditions_until_they_
 }
 
 #[test]
-fn a_peer_that_does_not_answer_the_tunnel_is_named_with_address_and_port() {
+fn an_unreachable_tunnel_peer_is_reported_with_address_and_port() {
     let (silent, other) = (outgoing(10, "10.1.0.0/16"), service(11, peer_id(3), peer_id(HERE), vec![]));
     let mut desired = desired(vec![silent.clone(), other.clone()]);
     desired.peers.insert(peer_id(3), path("192.0.2.3"));
@@ -584,7 +585,7 @@ async fn a_family_without_a_listener_needs_no_policy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn liveness_is_fed_only_while_something_is_captured() {
+async fn liveness_is_refreshed_only_while_something_is_captured() {
     let first = at_revision(1, vec![]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
@@ -604,7 +605,7 @@ async fn liveness_is_fed_only_while_something_is_captured() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_removes_all_or_keeps_all_as_set() {
+async fn a_shutdown_removes_or_keeps_the_kernel_state_as_configured() {
     for clear in [true, false] {
         let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
         let mut running = Running::start(first.clone(), Duration::from_secs(60), clear);

@@ -1,24 +1,25 @@
-//! `tproxy`: what the TCP engine reads.
+//! The `tproxy` reconciler, which publishes the configuration that the TCP engine reads.
 
 use arctic_core::routing::Forwarding;
 use arctic_host::kernel::Intercept;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Whether the engines run.
+/// Whether the data plane engines are running.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum EngineState {
-    /// They are not to run yet: the host belongs to no cluster.
+    /// The engines should not run yet, because the host is not in a cluster.
     #[default]
     Off,
-    /// They do not start, and why.
+    /// The engines failed to start, for the given reason.
     Failed(String),
-    /// They run and listen there.
+    /// The engines are running and listen on the given addresses.
     Ready(Intercept),
 }
 
 impl EngineState {
-    /// Where captured connections go; nowhere unless the engines run.
+    /// Returns the addresses to which captured connections are redirected. There are none unless the engines are
+    /// running.
     pub fn intercept(&self) -> Intercept {
         match self {
             Self::Ready(intercept) => *intercept,
@@ -27,10 +28,10 @@ impl EngineState {
     }
 }
 
-/// The snapshot that the engines watch. It outlives the reconcilers where the engines do.
+/// The sender of the configuration snapshot that the engines watch. It outlives the reconcilers if the engines do.
 pub type Publisher = Arc<watch::Sender<Arc<Forwarding>>>;
 
-/// How many services a publication concerned, for the log.
+/// The numbers of services that a new snapshot added, changed and removed, for the log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Published {
     pub added: usize,
@@ -38,7 +39,7 @@ pub(super) struct Published {
     pub removed: usize,
 }
 
-/// Gives the engines a new snapshot, if it differs in more than its revision.
+/// Publishes a new snapshot to the engines, unless only its revision has changed.
 pub(super) fn publish(engines: &Publisher, new: &Forwarding) -> Option<Published> {
     let old = engines.borrow().clone();
     let mut next = new.clone();

@@ -1,9 +1,9 @@
-//! A backup: one SQLite file with the whole database of a host, its identity, and the other files that belong to it.
+//! Host backups. A backup is one SQLite file that contains a host's whole database, its identity and its related files.
 
 use super::{
     StoreError, Tx, View, compat,
     disk::copy_into_memory,
-    files::{force, remove_if_present, remove_journals, with_suffix},
+    files::{remove_if_present, remove_journals, sync_to_disk, with_suffix},
     integrity::{self, Flaw},
     log, migrate,
     services::ParsedServices,
@@ -33,16 +33,17 @@ pub enum BackupError {
     Store(#[from] StoreError),
 }
 
-/// What a backup holds from outside the data directory. Older backups have none of it.
+/// The files that a backup includes from outside the data directory. Older backups have none of them.
 #[derive(Clone, Default)]
 pub struct HostFiles {
-    /// The key that renews a self-made license. It is saved only if it signed the license of this host.
+    /// The key that renews a self-issued license. It is saved only if it signed this host's license.
     pub license_key: Option<SigningKey>,
-    /// The text of the service's settings file.
+    /// The contents of the systemd service's settings file.
     pub settings: Option<String>,
 }
 
-/// What a backup holds, found whole and sound. It lives in memory: the file is not needed any more.
+/// The contents of a backup that has passed its integrity check. They are held in memory, so the file is no longer
+/// needed.
 pub struct Backup {
     content: Connection,
     identity: Zeroizing<String>,
@@ -51,15 +52,15 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// The first bytes of every SQLite database, and so of every backup.
+    /// The first bytes of every SQLite database, and therefore of every backup.
     pub const MAGIC: &[u8] = b"SQLite format 3\0";
 
-    /// [`Backup::save_with`] without files from outside the data directory.
+    /// Works like [`Backup::save_with`], but includes no files from outside the data directory.
     pub fn save(database: &Path, identity: &str, now: UnixTime, to: &Path) -> Result<(), BackupError> {
         Self::save_with(database, identity, &HostFiles::default(), now, to)
     }
 
-    /// Writes a new file that only its owner may read. The agent of the database may run, or not.
+    /// Writes a backup to a new file that only its owner can read. The agent may be running while this happens.
     pub fn save_with(
         database: &Path,
         identity: &str,
@@ -67,7 +68,7 @@ impl Backup {
         now: UnixTime,
         to: &Path,
     ) -> Result<(), BackupError> {
-        // SQLite makes it readable for all, unless it is there and empty.
+        // Create the file first, because SQLite would create it world-readable. SQLite accepts an existing empty file.
         let made = fs::File::options().write(true).create_new(true).mode(0o600).open(to);
         made.map_err(|source| match source.kind() {
             ErrorKind::AlreadyExists => BackupError::Exists { path: to.to_owned() },
@@ -78,14 +79,15 @@ impl Backup {
             let owner = license_in(&copy)?.and_then(|license| license.owner_key());
             let key = files.license_key.as_ref().filter(|key| Some(key.public()) == owner);
             let seed = key.map(SigningKey::seed);
-            // All in one table: every version drops this table when it restores, so no secret stays in a database.
+            // Use a single table, because every version drops it on restore, so no secret is left in the restored
+            // database.
             copy.execute_batch(
                 "CREATE TABLE backup (identity TEXT NOT NULL, saved_at TEXT NOT NULL, license_key BLOB, settings TEXT)",
             )?;
             let values = params![identity, now.to_string(), seed, files.settings];
             copy.execute("INSERT INTO backup VALUES (?1, ?2, ?3, ?4)", values)?;
             drop(copy);
-            force(to)
+            sync_to_disk(to)
         });
         if saved.is_err() {
             remove_if_present(to)?;
@@ -143,18 +145,18 @@ impl Backup {
         license_in(&self.content)
     }
 
-    /// Changes the copy in memory. The file stays as it is.
+    /// Changes the in-memory copy of the backup. The backup file is not modified.
     pub fn write<T>(&self, f: impl FnOnce(&Tx<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
         f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
     }
 
-    /// Writes the database alone to a file of its own, and forces it to disk.
+    /// Writes the database, without the identity and host files, to `path` and syncs it to disk.
     pub fn write_database(&self, path: &Path) -> Result<(), StoreError> {
         remove_if_present(path)?;
         remove_if_present(&with_suffix(path, "-journal"))?;
         self.content.execute_batch("DROP TABLE IF EXISTS backup")?;
         self.content.execute("VACUUM INTO ?1", [path.to_string_lossy()])?;
-        force(path)
+        sync_to_disk(path)
     }
 }
 
@@ -173,12 +175,13 @@ fn license_in(connection: &Connection) -> Result<Option<LicenseDocument>, StoreE
     stored.map(|value| LicenseDocument::from_value(&value).map_err(|e| StoreError::corrupt("license", e))).transpose()
 }
 
-/// The license in the database at `path`. It changes no file, and its signature is not checked.
+/// Reads the license from the database at `path` without changing any file. The license's signature is not verified.
 pub fn stored_license(path: &Path) -> Result<Option<LicenseDocument>, StoreError> {
     license_in(&copy_into_memory(path)?)
 }
 
-/// Removes a database that no agent uses. The log goes last: the database without it would be an older state.
+/// Removes a database that no agent is using. The write-ahead log is removed last, because a database without its log
+/// would look like an older state.
 pub fn remove_database(path: &Path) -> Result<(), StoreError> {
     remove_if_present(path)?;
     remove_journals(path)
@@ -191,7 +194,8 @@ fn copy(database: &Path, to: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// For a database whose agent does not run: the next start would do the same.
+/// Deletes a write-ahead log that belongs to a different database, as the next start would. The agent must not be
+/// running.
 pub fn drop_foreign_log(database: &Path) -> Result<(), StoreError> {
     log::drop_foreign(database)
 }

@@ -1,4 +1,4 @@
-//! API credentials as records of the peers that issued them.
+//! API credentials, which are stored as records of the peers that issued them.
 
 use super::{StoreError, View};
 use arctic_cluster::membership;
@@ -8,7 +8,7 @@ use arctic_core::{
 };
 
 impl View<'_> {
-    /// Live credentials with the peer that issued each, ordered by client id.
+    /// Returns the valid credentials, each with the peer that issued it, ordered by client id.
     pub fn credentials(&self) -> Result<Vec<(PeerId, CredentialBody)>, StoreError> {
         let trusted = self.trusted_peers()?;
         let revoked = membership::revoked_clients(self)?;

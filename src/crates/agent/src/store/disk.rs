@@ -1,5 +1,5 @@
-//! The database on a disk that may refuse writes. Opening it for writing takes some space already: where that fails, what
-//! it holds is read into memory and served from there, until the disk takes writes again.
+//! Handles a disk that may reject writes. Even opening the database for writing needs some free space. If that fails,
+//! the database is copied into memory and reads are served from the copy until the disk accepts writes again.
 
 use super::{
     Reader, StoreError,
@@ -15,17 +15,18 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Who looks for findings here.
-const LOOKER: &str = "database";
+/// The name under which this module reports its findings.
+const FINDING_SOURCE: &str = "database";
 
 pub(super) struct Disk {
     path: PathBuf,
-    /// None while it cannot be opened for writing; every write tries again.
+    /// The write connection, or `None` while the database cannot be opened for writing. Every write tries to open it
+    /// again.
     writer: Option<Connection>,
     reader: Arc<Mutex<Reader>>,
     findings: Findings,
     refuses: bool,
-    /// A longer log is emptied.
+    /// The size in bytes above which the write-ahead log is checkpointed and truncated.
     log_limit: u64,
 }
 
@@ -47,7 +48,8 @@ impl Disk {
         Ok(disk)
     }
 
-    /// SQLite goes on without a log where the file system cannot share memory, and says so only if asked.
+    /// Reports a finding if WAL mode is off. SQLite silently runs without a write-ahead log if the file system does not
+    /// support shared memory.
     fn check_journal(&self) {
         let mode = |c: &Connection| c.pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));
         if let Some(Ok(mode)) = self.writer.as_ref().map(mode)
@@ -71,26 +73,27 @@ impl Disk {
         self.refuses
     }
 
-    /// Runs a write; whether it changed anything. What comes of it is also what is known of the disk.
+    /// Runs a write and returns whether it changed anything. The outcome also updates the findings about the disk.
     pub fn write(&mut self, f: impl FnOnce(&mut Connection) -> rusqlite::Result<bool>) -> Result<bool, StoreError> {
         let written = match self.writer() {
             Ok(writer) => f(writer).map_err(|e| {
                 if e.sqlite_error_code() == Some(ErrorCode::ReadOnly) {
-                    self.withdraw();
+                    self.fall_back_to_memory();
                 }
                 StoreError::commit(&e)
             }),
             Err(e) => Err(e),
         };
-        // What changed nothing says nothing.
+        // A write that changed nothing did not touch the disk, so it says nothing about the disk's health.
         if !matches!(written, Ok(false)) {
-            self.tell(written.as_ref().err());
+            self.update_findings(written.as_ref().err());
             self.keep_log_short();
         }
         written
     }
 
-    /// SQLite would begin a long log anew without its number.
+    /// Checkpoints the write-ahead log once it is too long. SQLite's automatic checkpoint would restart the log without
+    /// the application id that ties it to the database.
     fn keep_log_short(&mut self) {
         let length = log::length(&self.path);
         if length > self.log_limit {
@@ -99,15 +102,16 @@ impl Disk {
         }
     }
 
-    /// Connections that once found the disk read-only would find it so for ever.
-    fn withdraw(&mut self) {
+    /// Closes the connections and serves reads from a copy in memory. A connection that has once found the disk
+    /// read-only never recovers.
+    fn fall_back_to_memory(&mut self) {
         if let Ok(copy) = read_into_memory(&self.path) {
             *lock(&self.reader) = copy.into();
             self.writer = None;
         }
     }
 
-    /// The connection that writes, opened where it is not yet.
+    /// Returns the write connection, and opens it first if necessary.
     fn writer(&mut self) -> Result<&mut Connection, StoreError> {
         let opened = match self.writer.take() {
             Some(writer) => writer,
@@ -117,7 +121,7 @@ impl Disk {
     }
 
     fn open_again(&self) -> Result<Connection, StoreError> {
-        // What SQLite says of a disk that does not let it open a database names no cause.
+        // Write a probe file first, because SQLite's error for a database that it cannot open does not name the cause.
         let probe = with_suffix(&self.path, "-probe");
         let taken = fs::write(&probe, [0; 4096]);
         drop(fs::remove_file(&probe));
@@ -128,16 +132,17 @@ impl Disk {
         Ok(writer)
     }
 
-    /// Empties the log, which is also how a disk shows that it takes writes again. Whether that was done.
+    /// Checkpoints and truncates the write-ahead log, and returns whether that succeeded. This also detects that a disk
+    /// accepts writes again.
     pub fn settle(&mut self) -> bool {
         matches!(self.write(|writer| log::empty(writer)), Ok(true))
     }
 
-    fn tell(&mut self, failure: Option<&StoreError>) {
+    fn update_findings(&mut self, failure: Option<&StoreError>) {
         let refused = failure.and_then(|e| self.finding(e));
         if self.refuses || refused.is_some() {
             self.refuses = refused.is_some();
-            self.findings.set(LOOKER, refused.into_iter().collect());
+            self.findings.set(FINDING_SOURCE, refused.into_iter().collect());
         }
     }
 
@@ -160,26 +165,27 @@ impl Disk {
     }
 }
 
-/// What the database holds, its log included, read without a lock, an index file or anything else that would be written.
+/// Copies the database, including its write-ahead log, into memory, and then migrates and verifies the copy. The copy
+/// is made without locks, an index file or any other write to the disk.
 fn read_into_memory(path: &Path) -> Result<Connection, StoreError> {
     let mut copy = copy_into_memory(path)?;
     migrate::upgrade(&mut copy, path)?;
     match integrity::check(&copy) {
         Ok(()) => Ok(copy),
-        Err(Flaw::Damaged(reason)) => Err(integrity::put_aside(path, reason)),
+        Err(Flaw::Damaged(reason)) => Err(integrity::quarantine(path, reason)),
         Err(Flaw::Unread(e)) => Err(e),
     }
 }
 
-/// As it is, sound or not.
+/// Copies the database into memory without checking its integrity.
 pub(super) fn copy_into_memory(path: &Path) -> Result<Connection, StoreError> {
-    let way = if log::is_own(path) { "vfs=unix-none" } else { "immutable=1" };
+    let options = if log::is_own(path) { "vfs=unix-none" } else { "immutable=1" };
     let name = path.to_string_lossy().replace('%', "%25").replace('?', "%3f").replace('#', "%23");
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let read = || {
-        let source = Connection::open_with_flags(format!("file:{name}?{way}"), flags)?;
+        let source = Connection::open_with_flags(format!("file:{name}?{options}"), flags)?;
         source.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        // The index of the log is then in memory, too.
+        // In exclusive mode, SQLite keeps the WAL index in memory instead of in a file.
         source.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
         integrity::in_memory(&source)
     };
@@ -204,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_opened_for_writing_is_served_until_it_can() {
+    async fn serves_reads_from_memory_until_the_database_can_be_opened_for_writing() {
         let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path = life.path().join("arctic.db");
         let before = Store::open(&path).unwrap();
@@ -213,7 +219,7 @@ mod tests {
         for suffix in ["", "-wal"] {
             fs::copy(with_suffix(&path, suffix), with_suffix(&killed, suffix)).unwrap();
         }
-        // As on a full disk: the index of the log cannot be made.
+        // Simulate a full disk, on which the WAL index file cannot be created.
         let obstacle = with_suffix(&killed, "-shm");
         fs::create_dir(&obstacle).unwrap();
         let findings = Findings::default();
@@ -229,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_that_another_program_holds_up_says_so() {
+    async fn reports_a_write_that_is_blocked_by_another_program() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("arctic.db");
         let findings = Findings::default();
@@ -245,9 +251,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_system_without_shared_memory_is_named_and_used() {
+    async fn reports_a_file_system_without_shared_memory_but_still_uses_it() {
         let directory = tempfile::tempdir().unwrap();
-        // SQLite's own name for such a one.
+        // SQLite's `unix-dotfile` VFS behaves like a file system without shared memory.
         let path = PathBuf::from(format!("file:{}/arctic.db?vfs=unix-dotfile", directory.path().display()));
         let findings = Findings::default();
         let store = Store::open_telling(&path, findings.clone()).unwrap();

@@ -1,4 +1,4 @@
-//! The files of a database.
+//! Helpers for the files that make up a database.
 
 use super::StoreError;
 use std::{
@@ -14,14 +14,15 @@ pub(super) fn remove_if_present(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// A write-ahead log without its database would be replayed into the new one (operations.md §1).
+/// Removes the write-ahead log and its index. SQLite would replay a leftover log into a new database
+/// (operations.md §1).
 pub(super) fn remove_journals(database: &Path) -> Result<(), StoreError> {
     remove_if_present(&with_suffix(database, "-wal"))?;
     remove_if_present(&with_suffix(database, "-shm"))
 }
 
-/// Forces a file that was made, and its name.
-pub(super) fn force(path: &Path) -> Result<(), StoreError> {
+/// Syncs a newly created file and its directory entry to disk.
+pub(super) fn sync_to_disk(path: &Path) -> Result<(), StoreError> {
     let forced = || -> io::Result<()> {
         File::open(path)?.sync_all()?;
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());

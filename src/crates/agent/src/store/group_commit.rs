@@ -1,9 +1,9 @@
-//! Group commit: whoever writes first takes the others along, so that one sync to disk serves all who wait.
+//! Group commit, which lets concurrent writes share one sync to disk.
 //!
-//! A write is submitted to a queue. One submitter at a time leads: it runs what is queued, each in a savepoint of its
-//! own, commits once, tells everyone, and gives the lead to the first that still waits. So each leads one commit, with its
-//! own write in it, and has its answer then, however many come after. Alone, a write runs on the thread of its caller, in
-//! order.
+//! Every write is submitted to a queue. One submitter at a time is the leader. It runs the queued writes, each in its
+//! own savepoint, commits once, notifies their submitters, and passes the lead to the first submitter that is still
+//! waiting. A leader therefore runs one commit, which includes its own write, and gets its result no matter how many
+//! writes arrive later. Without contention, writes run in order on their callers' threads.
 
 use super::{Revision, Store, StoreError, Tx, View, disk::Disk, services::ParsedServices};
 use arctic_core::model::lock;
@@ -15,14 +15,15 @@ use std::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// Writes in one commit; more wait for the next, so that the first are not kept waiting.
+/// The maximum number of writes in one commit. The rest wait for the next commit, which bounds the latency of the
+/// first.
 const BATCH_MAX_WRITES: usize = 256;
 
-/// Tells a submitter how the commit went.
-type Tell = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
-/// A queued write: runs in a savepoint, or not at all where there is no transaction; whether what it did stays, and how
-/// to tell.
-type Job = Box<dyn FnOnce(Option<&Tx<'_>>) -> (bool, Tell) + Send>;
+/// A callback that reports the result of the commit to a submitter.
+type Notify = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
+/// A queued write. It runs in a savepoint, or is skipped if it is given no transaction. It returns whether to keep its
+/// changes, and the callback that notifies its submitter.
+type Job = Box<dyn FnOnce(Option<&Tx<'_>>) -> (bool, Notify) + Send>;
 
 pub(super) struct GroupCommit {
     disk: Mutex<Disk>,
@@ -34,18 +35,18 @@ pub(super) struct GroupCommit {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// Somebody has the lead; otherwise nothing waits.
+    /// Whether a submitter holds the lead. If none does, the queue is empty.
     is_led: bool,
 }
 
 struct Waiting {
     job: Job,
-    /// How its submitter is given the lead, once.
+    /// The channel that hands the lead to this write's submitter.
     lead: Option<oneshot::Sender<Lead>>,
 }
 
-/// The right and the duty to commit what is queued. Dropped, it passes to the first submitter that still waits; where all
-/// of them have gone away, what they queued is committed first.
+/// The right and the duty to commit the queued writes. When it is dropped, it passes to the first submitter that is
+/// still waiting. If all submitters have gone, their writes are committed first.
 struct Lead(Option<Arc<GroupCommit>>);
 
 impl Lead {
@@ -67,16 +68,16 @@ impl Drop for Lead {
 }
 
 impl Store {
-    /// Runs `f` in a transaction that is on disk when this returns; an error undoes what `f` did. Writes that come while
-    /// another one is on its way to the disk share the next commit.
+    /// Runs `f` in a transaction that is durable when this function returns. If `f` returns an error, its changes are
+    /// rolled back. Writes that arrive during a commit share the next commit.
     pub async fn write<T, E, F>(&self, f: F) -> Result<T, E>
     where
         T: Send + 'static,
         E: From<StoreError> + Send + 'static,
         F: FnOnce(&Tx<'_>) -> Result<T, E> + Send + 'static,
     {
-        let (tell, mut told) = oneshot::channel();
-        let job = move |tx: Option<&Tx<'_>>| -> (bool, Tell) {
+        let (notify, mut notified) = oneshot::channel();
+        let job = move |tx: Option<&Tx<'_>>| -> (bool, Notify) {
             let result = tx.map(f);
             let stays = matches!(result, Some(Ok(_)));
             let answer = move |commit: Result<(), Arc<StoreError>>| {
@@ -86,8 +87,8 @@ impl Store {
                     (_, Err(error)) => Err(error.for_each_writer().into()),
                     (None, Ok(())) => Err(StoreError::Commit("the write was not run".into()).into()),
                 };
-                // A caller that has gone away wants no answer.
-                drop(tell.send(outcome));
+                // The send fails if the caller has gone, and then nobody needs the result.
+                drop(notify.send(outcome));
             };
             (stays, Box::new(answer))
         };
@@ -97,10 +98,10 @@ impl Store {
         }
         let outcome = tokio::select! {
             biased;
-            outcome = &mut told => outcome,
+            outcome = &mut notified => outcome,
             Ok(lead) = &mut lead => {
                 lead.commit();
-                told.await
+                notified.await
             }
         };
         outcome.expect("a write that panicked has no result")
@@ -113,7 +114,7 @@ impl GroupCommit {
         Self { disk: Mutex::new(disk), parsed: ParsedServices::default(), queue, revision }
     }
 
-    /// Queues a write; gives the lead if nobody has it.
+    /// Queues a write, and returns the lead if nobody holds it.
     fn submit(self: &Arc<Self>, job: Job, give: oneshot::Sender<Lead>) -> Option<Lead> {
         let mut queue = self.queue();
         queue.waiting.push_back(Waiting { job, lead: Some(give) });
@@ -121,7 +122,7 @@ impl GroupCommit {
         (!is_led).then(|| Lead(Some(self.clone())))
     }
 
-    /// Commits the first of what is queued.
+    /// Commits one batch from the front of the queue.
     fn commit_batch(&self) {
         let (batch, unled): (Vec<Job>, Vec<_>) = {
             let waiting = &mut self.queue().waiting;
@@ -129,11 +130,13 @@ impl GroupCommit {
             waiting.drain(..count).map(|waiting| (waiting.job, waiting.lead)).unzip()
         };
         allowed_to_block(|| self.run(&mut self.disk(), batch));
-        // Not before they are told: it would wake each of them once more.
+        // Drop the lead channels only after the submitters are notified. Dropping them earlier would wake each
+        // submitter twice.
         drop(unled);
     }
 
-    /// Gives the lead away, or up where nothing waits; false where nobody is left to lead what waits.
+    /// Passes the lead to a waiting submitter, or releases it if the queue is empty. Returns false if writes are queued
+    /// but all of their submitters have gone.
     fn pass_on_lead(self: &Arc<Self>) -> bool {
         let mut queue = self.queue();
         if queue.waiting.is_empty() {
@@ -149,19 +152,19 @@ impl GroupCommit {
         false
     }
 
-    /// Runs one batch and commits it.
+    /// Runs one batch of writes, commits it and notifies the submitters.
     fn run(&self, disk: &mut Disk, batch: Vec<Job>) {
-        let mut tells = Vec::with_capacity(batch.len());
+        let mut notifiers = Vec::with_capacity(batch.len());
         let mut jobs = batch.into_iter();
-        let committed = disk.write(|connection| commit(connection, &self.parsed, &mut jobs, &mut tells));
+        let committed = disk.write(|connection| commit(connection, &self.parsed, &mut jobs, &mut notifiers));
         let outcome = committed.map_err(Arc::new);
         if let Ok(true) = outcome {
             self.revision.send_modify(|r| r.0 += 1);
         }
-        // After an error the rest of the batch is not run, only told.
-        tells.extend(jobs.map(|job| job(None).1));
-        for tell in tells {
-            tell(outcome.clone().map(drop));
+        // After an error, the remaining writes of the batch are not run, but their submitters are still notified.
+        notifiers.extend(jobs.map(|job| job(None).1));
+        for notify in notifiers {
+            notify(outcome.clone().map(drop));
         }
     }
 
@@ -174,7 +177,8 @@ impl GroupCommit {
     }
 }
 
-/// Lets the runtime move other tasks away while this thread waits for the disk; a runtime of one thread cannot.
+/// Runs `f`, which may block on the disk, and lets a multi-threaded runtime move other tasks off this thread meanwhile.
+/// A single-threaded runtime cannot do that.
 pub(crate) fn allowed_to_block<T>(f: impl FnOnce() -> T) -> T {
     let flavor = tokio::runtime::Handle::try_current().map(|handle| handle.runtime_flavor());
     match flavor {
@@ -187,7 +191,7 @@ fn commit(
     connection: &mut Connection,
     parsed: &ParsedServices,
     jobs: &mut impl Iterator<Item = Job>,
-    tells: &mut Vec<Tell>,
+    notifiers: &mut Vec<Notify>,
 ) -> rusqlite::Result<bool> {
     let mut transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let mut changed = false;
@@ -198,8 +202,8 @@ fn commit(
         let view = View { connection: &savepoint, parsed, kept: None };
         let done = catch_unwind(AssertUnwindSafe(|| job(Some(&Tx { view }))));
         let stays = done.as_ref().is_ok_and(|(stays, _)| *stays);
-        tells.extend(done.into_iter().map(|(_, tell)| tell));
-        // Dropping a savepoint undoes it.
+        notifiers.extend(done.into_iter().map(|(_, notify)| notify));
+        // A savepoint that is dropped without a commit is rolled back.
         if stays {
             changed |= savepoint.total_changes() != before;
             savepoint.commit()?;
@@ -224,7 +228,8 @@ mod tests {
 
     const LOAD: u64 = 300;
 
-    /// Writes, and sees to it that the next write is queued before this one has ended; how many had run by its answer.
+    /// Starts a chain of writes in which each queues the next before it finishes. Returns how many writes had run when
+    /// the first one returned.
     fn one_after_another(store: Store, ran: Arc<AtomicU64>) -> Pin<Box<dyn Future<Output = u64> + Send>> {
         Box::pin(async move {
             let (next, counted) = (store.clone(), ran.clone());
@@ -243,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn who_leads_is_answered_after_its_own_commit_however_many_more_are_queued() {
+    async fn the_leader_returns_after_its_own_commit_even_if_more_writes_are_queued() {
         let (_dir, store) = open();
         let ran = Arc::<AtomicU64>::default();
         let ran_by_the_first_answer = one_after_another(store, ran.clone()).await;
@@ -265,7 +270,7 @@ mod tests {
         Box::pin(async move { store.write(|tx| tx.set_own_version(tx.own_version()? + 1)).await })
     }
 
-    /// Leads a commit, during which another write is queued; gives that one.
+    /// Leads a commit during which another write is queued, and returns that queued write.
     async fn queued_behind_a_write(store: &Store) -> Write {
         let (other, place) = (store.clone(), Arc::new(Mutex::new(None)));
         let kept = place.clone();
@@ -284,7 +289,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn who_has_the_answer_to_a_write_sees_its_revision() {
+    async fn the_revision_changes_before_a_write_returns() {
         let (_dir, store) = open();
         let writers = (0..8).map(|_| {
             let store = store.clone();
@@ -302,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_lead_goes_to_who_waits() {
+    async fn the_lead_passes_to_a_waiting_submitter() {
         let (_dir, store) = open();
         let waiting = queued_behind_a_write(&store).await;
         assert_eq!(counted(&store), 1);
@@ -311,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_whose_caller_has_gone_away_with_the_lead_is_carried_out_and_holds_nobody_up() {
+    async fn an_abandoned_write_is_still_committed_and_blocks_no_other_write() {
         let (_dir, store) = open();
         let abandoned = queued_behind_a_write(&store).await;
         let mut waiting = count_up(&store);

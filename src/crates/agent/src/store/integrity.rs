@@ -1,4 +1,4 @@
-//! Whether a database is what was written: damage is found at the start, and a damaged file is put aside, never served.
+//! Database integrity checks. Damage is detected at startup, and a damaged file is moved aside and never served.
 
 use super::{
     StoreError, View,
@@ -13,19 +13,19 @@ use rusqlite::{
 };
 use std::{io::ErrorKind, path::Path};
 
-/// Damaged databases that are kept; one more takes the place of the last.
+/// The maximum number of damaged databases to keep. Each further one replaces the most recent.
 const KEPT_MAX: usize = 5;
 
-/// Whether SQLite says that the file itself is not in order, as opposed to: cannot be reached now.
+/// Returns whether an SQLite error means that the file is corrupt, rather than temporarily inaccessible.
 pub(super) fn is_damage(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
 }
 
-/// Why a database is not used.
+/// The reason why a database cannot be used.
 pub(super) enum Flaw {
-    /// It is not what was written.
+    /// The database is corrupt.
     Damaged(String),
-    /// It may be: it cannot be read now, or not by this version.
+    /// The database may be intact, but it cannot be read at the moment or by this version.
     Unread(StoreError),
 }
 
@@ -39,7 +39,7 @@ impl From<StoreError> for Flaw {
     }
 }
 
-/// Whether the failure says nothing about the file.
+/// Returns whether an error is transient, which means that it says nothing about the file's integrity.
 fn is_passing(error: &rusqlite::Error) -> bool {
     use ErrorCode::{
         CannotOpen, DatabaseBusy, DatabaseLocked, DiskFull, OutOfMemory, PermissionDenied, SystemIoFailure,
@@ -48,16 +48,17 @@ fn is_passing(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code().is_some_and(|code| passing.contains(&code))
 }
 
-/// Reads all of it once: structure, indices, and every row as the agent would.
+/// Verifies the whole database: its structure, its indexes, and every row as the agent would read it.
 pub(super) fn check(connection: &Connection) -> Result<(), Flaw> {
-    match look(connection) {
-        // A page that the disk did not give looks damaged as well. In memory only what the pages hold counts.
-        Err(Flaw::Damaged(_)) => look(&in_memory(connection).map_err(StoreError::from)?),
-        looked => looked,
+    match verify(connection) {
+        // A page that the disk failed to deliver also looks corrupt. Check a copy in memory, where only the content
+        // matters.
+        Err(Flaw::Damaged(_)) => verify(&in_memory(connection).map_err(StoreError::from)?),
+        result => result,
     }
 }
 
-fn look(connection: &Connection) -> Result<(), Flaw> {
+fn verify(connection: &Connection) -> Result<(), Flaw> {
     let found: String =
         connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0)).map_err(StoreError::from)?;
     if found != "ok" {
@@ -69,7 +70,7 @@ fn look(connection: &Connection) -> Result<(), Flaw> {
     Ok(ledger::check_hashes(&view)?)
 }
 
-/// A copy of all pages as they are, sound or not.
+/// Copies all pages of a database into memory, whether or not they are intact.
 pub(super) fn in_memory(from: &Connection) -> rusqlite::Result<Connection> {
     let mut copy = Connection::open_in_memory()?;
     let step = Backup::new(from, &mut copy)?.step(-1)?;
@@ -79,8 +80,8 @@ pub(super) fn in_memory(from: &Connection) -> rusqlite::Result<Connection> {
     }
 }
 
-/// Moves the database and its log aside, for whoever wants to look at them; the error to report.
-pub(super) fn put_aside(path: &Path, reason: String) -> StoreError {
+/// Moves a damaged database and its write-ahead log aside for later inspection, and returns the error to report.
+pub(super) fn quarantine(path: &Path, reason: String) -> StoreError {
     let aside = |n: usize| with_suffix(path, &format!(".damaged-{n}"));
     let kept = (1..KEPT_MAX).map(aside).find(|p| !p.exists()).unwrap_or_else(|| aside(KEPT_MAX));
     match moved(path, &kept) {
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_100_damaged_databases_none_is_served_and_each_is_kept_aside() {
+    async fn damaged_databases_are_never_served_and_are_moved_aside() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("arctic.db");
         fill(&path).await;
@@ -161,7 +162,7 @@ mod tests {
                     detected += 1;
                 }
                 Err(e) => panic!("{e}"),
-                // An empty file is a new database; bytes that mean nothing may flip.
+                // An empty file counts as a new database, and flipping unused bytes is harmless.
                 Ok(found) if bytes.is_empty() => assert_eq!(found, "[]"),
                 Ok(found) => {
                     assert_eq!(found, sound_content, "damage {n} was served");
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fact_of_a_form_not_known_is_no_damage() {
+    async fn metadata_in_an_unknown_format_does_not_count_as_damage() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("arctic.db");
         fill(&path).await;
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_message_says_where_it_was_put_and_what_to_do() {
+    async fn the_error_says_where_the_damaged_file_is_and_how_to_recover() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("arctic.db");
         fs::write(&path, vec![7; 8192]).unwrap();

@@ -1,5 +1,6 @@
-//! The database as the ledger that membership is decided over: signed records, peers, and facts that go with them. The
-//! methods are there without the traits, too; only `services` is another one there, which keeps what it has read.
+//! Implements the membership ledger on the database: signed records, peers and the related metadata. The methods can
+//! also be called without importing the traits. The only one that differs is the inherent `services`, which caches its
+//! result.
 
 use super::{StoreError, Tx, View, meta};
 use arctic_cluster::{
@@ -17,7 +18,7 @@ use std::collections::BTreeSet;
 
 const COLUMNS: &str = "kind, id, owner, version, deleted, body, signature";
 
-/// A transaction reads as a view does.
+/// Implements `LedgerView`, so that `View` and `Tx` share the same read methods.
 macro_rules! reads {
     ($reader:ty) => {
         #[inherent]
@@ -26,7 +27,7 @@ macro_rules! reads {
 
             pub fn peers(&self) -> Result<Vec<PeerRow>, StoreError> {
                 let read = || Ok(self.select_peers("ORDER BY peer_id", [])?.into());
-                self.kept_or_read(|lists| &mut lists.peers, read).map(|peers| peers.to_vec())
+                self.cached_or_read(|lists| &mut lists.peers, read).map(|peers| peers.to_vec())
             }
             pub fn peer(&self, id: PeerId) -> Result<Option<PeerRow>, StoreError> {
                 Ok(self.select_peers("WHERE peer_id = ?1", [id.to_string()])?.pop())
@@ -178,7 +179,7 @@ impl View<'_> {
         rows.map(|row| row?).collect()
     }
 
-    /// Heads of the live records of one kind, ordered by id and owner.
+    /// Returns the heads of the undeleted records of one kind, ordered by id and owner.
     pub(super) fn live_heads(&self, kind: &str) -> Result<Vec<(RecordKey, RecordHead)>, StoreError> {
         let mut statement = self.connection.prepare_cached(
             "SELECT id, owner, version, hash FROM records WHERE kind = ?1 AND deleted = 0 ORDER BY id, owner",
@@ -195,7 +196,7 @@ impl View<'_> {
     }
 }
 
-/// Whether each record is the one that was stored: its content has the hash beside it.
+/// Checks that the content of every record matches its stored hash.
 pub(super) fn check_hashes(view: &View<'_>) -> Result<(), StoreError> {
     let mut statement = view.connection.prepare(&format!("SELECT {COLUMNS}, hash FROM records"))?;
     let mut rows = statement.query([])?;

@@ -1,6 +1,6 @@
-//! The write-ahead log, and which database it goes on from. SQLite knows a log by its name alone: what is put in place of
-//! the database of a killed agent would have the log of that one replayed into it. So the database gets a new number, its
-//! application id, each time its log is emptied, and the log begins with it.
+//! Ties the write-ahead log to its database. SQLite matches a log to a database by file name only. If the database of a
+//! killed agent is replaced, SQLite would replay the old log into the replacement. To detect that, the database gets a
+//! new random application id whenever the log is emptied, and the log begins with the same id.
 
 use super::{
     StoreError,
@@ -14,15 +14,15 @@ use std::{
     path::Path,
 };
 
-/// Once it is longer it is emptied, also between two writes.
+/// The size in bytes above which the write-ahead log is emptied, even while writes keep arriving.
 pub(super) const MAX_BYTES: u64 = 4 << 20;
-/// Of a database, and of its first page in the log: the number ends there, big-endian.
+/// The length of the start of a database's first page, up to and including the big-endian application id.
 const HEAD_BYTES: usize = 72;
-/// Of the log (sqlite.org/fileformat2.html#walformat).
+/// The size of the write-ahead log's header (sqlite.org/fileformat2.html#walformat).
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 
-/// Whether there is a log, and it goes on from the database that is there.
+/// Returns whether a write-ahead log exists and belongs to the database at `path`.
 pub(super) fn is_own(path: &Path) -> bool {
     length(path) > 0 && !is_foreign(path).unwrap_or(false)
 }
@@ -31,7 +31,7 @@ pub(super) fn length(path: &Path) -> u64 {
     fs::metadata(with_suffix(path, "-wal")).map_or(0, |log| log.len())
 }
 
-/// Drops the log of another database than the one that is there.
+/// Deletes the write-ahead log if it belongs to a different database than the one at `path`.
 pub(super) fn drop_foreign(path: &Path) -> Result<(), StoreError> {
     if length(path) > 0 && is_foreign(path).unwrap_or(false) {
         tracing::warn!(database = %path.display(), "the database file was replaced; deleting the write-ahead log of the previous database");
@@ -40,11 +40,11 @@ pub(super) fn drop_foreign(path: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Brings what the log holds into the database, empties it and numbers both anew. False where somebody is in the way, who is
-/// not waited for.
+/// Checkpoints and truncates the write-ahead log, and gives the log and the database a new application id. Returns
+/// false without waiting if another connection blocks the checkpoint.
 pub(super) fn empty(connection: &Connection) -> rusqlite::Result<bool> {
     connection.busy_timeout(std::time::Duration::ZERO)?;
-    let emptied = number_anew(connection);
+    let emptied = checkpoint_with_new_id(connection);
     connection.busy_timeout(BUSY_TIMEOUT)?;
     match emptied {
         Err(e) if e.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => Ok(false),
@@ -52,18 +52,19 @@ pub(super) fn empty(connection: &Connection) -> rusqlite::Result<bool> {
     }
 }
 
-fn number_anew(connection: &Connection) -> rusqlite::Result<bool> {
+fn checkpoint_with_new_id(connection: &Connection) -> rusqlite::Result<bool> {
     let number: u32 = connection.query_row("SELECT 1 + abs(random() % 2147483646)", [], |row| row.get(0))?;
     connection.pragma_update(None, "application_id", number)?;
     let was_busy: bool = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
     if !was_busy {
-        // The same again, for the log.
+        // Write the id again so that the new log starts with it.
         connection.pragma_update(None, "application_id", number)?;
     }
     Ok(!was_busy)
 }
 
-/// A log without any number, as release 963e031 leaves it, counts as that of the database.
+/// Returns whether the write-ahead log belongs to a different database. A log without any application id, as release
+/// 963e031 writes it, is assumed to belong to this database.
 fn is_foreign(path: &Path) -> io::Result<bool> {
     let mut head = [0; HEAD_BYTES];
     File::open(path)?.read_exact(&mut head)?;
@@ -79,7 +80,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     bytes[at..at + 4].iter().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
-/// Those that the first page had while the log was written.
+/// Returns every application id that appears in the log's copies of the first page.
 fn numbers_in(log: &Path) -> io::Result<Vec<u32>> {
     let mut log = BufReader::new(File::open(log)?);
     let mut header = [0; HEADER_BYTES];
@@ -87,7 +88,7 @@ fn numbers_in(log: &Path) -> io::Result<Vec<u32>> {
     let (page_bytes, salt) = (u32_at(&header, 8), &header[16..24]);
     let mut numbers = Vec::new();
     let mut frame = [0; FRAME_HEADER_BYTES];
-    // Behind the last frame may be older ones, which have another salt.
+    // Stale frames may follow the last valid frame. They have a different salt.
     while log.read_exact(&mut frame).is_ok() && frame[8..16] == *salt {
         let mut read_bytes = 0;
         if u32_at(&frame, 0) == 1 {
@@ -115,7 +116,7 @@ mod tests {
         Store::open(path).unwrap().read::<_, StoreError>(|v| v.own_version()).unwrap()
     }
 
-    /// The files of a database as they are after its agent was killed.
+    /// Copies the files of a database in the state in which a killed agent would leave them.
     fn killed(path: &Path, into: &Path) -> PathBuf {
         for suffix in ["", "-wal"] {
             let from = with_suffix(path, suffix);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_in_place_of_a_killed_agents_database_is_what_the_next_start_finds() {
+    async fn a_backup_copied_over_a_killed_agents_database_ignores_the_old_log() {
         let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (path, backup) = (life.path().join("arctic.db"), life.path().join("backup.db"));
         write(&Store::open(&path).unwrap(), 1).await;
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_same_holds_for_a_backup_of_the_running_agent_once_it_was_quiet() {
+    async fn an_online_backup_ignores_a_log_that_was_started_after_it() {
         let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (path, backup) = (life.path().join("arctic.db"), life.path().join("backup.db"));
         let store = Store::open(&path).unwrap();
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_reads_an_old_state_is_not_waited_for() {
+    async fn a_checkpoint_does_not_wait_for_a_reader() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("arctic.db");
         let store = Store::open(&path).unwrap();
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_old_database_that_comes_with_its_log_is_whole() {
+    async fn an_old_database_restored_with_its_own_log_is_complete() {
         let (life, kept, after) =
             (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path = life.path().join("arctic.db");
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_does_not_grow_for_ever() {
+    async fn the_log_size_is_bounded() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("arctic.db");
         let store = Store::open(&path).unwrap();
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_log_of_the_database_that_is_there_is_kept() {
+    async fn keeps_a_log_that_belongs_to_the_database() {
         let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path = life.path().join("arctic.db");
         let store = Store::open(&path).unwrap();

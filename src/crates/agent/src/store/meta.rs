@@ -1,4 +1,4 @@
-//! Facts of this host: cluster, license, counters.
+//! This host's own metadata, such as its cluster, its license and its counters.
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::{PendingConfirm, Places};
@@ -36,7 +36,7 @@ impl View<'_> {
         text.map(read).transpose()
     }
 
-    /// Whether every fact can be read.
+    /// Checks that the metadata entries for the cluster, the license and the counters can be parsed.
     pub(super) fn check_facts(&self) -> Result<(), StoreError> {
         self.cluster()?;
         self.license()?;
@@ -45,42 +45,44 @@ impl View<'_> {
         self.own_version().map(drop)
     }
 
-    /// The license document as it was given.
+    /// Returns the license document exactly as it was supplied.
     pub fn license(&self) -> Result<Option<Value>, StoreError> {
         self.meta(LICENSE)
     }
 
-    /// The persisted state of the license clock.
+    /// Returns the persisted state of the license clock.
     pub fn license_clock<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
         self.meta(LICENSE_CLOCK)
     }
 
-    /// Whether this peer has said that it leaves the cluster, and has yet to forget it.
+    /// Returns whether this peer has announced that it is leaving the cluster but has not cleared its state yet.
     pub fn is_leaving(&self) -> Result<bool, StoreError> {
         Ok(self.meta(LEAVING)?.unwrap_or(false))
     }
 
-    /// What is undone unless it is confirmed (compose.md §5).
+    /// Returns the change that will be rolled back unless it is confirmed (compose.md §5).
     pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
     }
 
-    /// When the backup was saved from which this database comes, until the database has caught up with the cluster.
+    /// Returns the time of the backup from which this database was restored, or `None` once it has caught up with the
+    /// cluster.
     pub fn restored_from(&self) -> Result<Option<UnixTime>, StoreError> {
         Ok(self.meta::<Option<UnixTime>>(RESTORED_FROM)?.flatten())
     }
 
-    /// Refuses a change that starts from the content of an own record while peers may hold a newer version of it.
+    /// Fails while a restored database is behind the cluster. Call it before changing one of this peer's records,
+    /// because other peers may have a newer version of that record.
     pub fn check_caught_up(&self) -> Result<(), StoreError> {
         self.restored_from()?.map_or(Ok(()), |saved_at| Err(StoreError::Behind { saved_at }))
     }
 
-    /// Where this host is and was, as far as that is known.
+    /// Returns what is known about the current and previous addresses of this host.
     pub fn places(&self) -> Result<Places, StoreError> {
         Ok(self.meta(PLACES)?.unwrap_or_default())
     }
 
-    /// Which service of this host has which mark on packets.
+    /// Returns the saved assignment of fwmarks to this host's services.
     pub fn marks(&self) -> Result<BTreeMap<u32, ServiceId>, StoreError> {
         Ok(self.meta(MARKS)?.unwrap_or_default())
     }
@@ -106,8 +108,8 @@ impl Tx<'_> {
         self.set_meta(LICENSE_CLOCK, snapshot)
     }
 
-    /// Counts starts of the agent on this database (cluster.md §7); returns the new count. Whether another copy lives,
-    /// each start finds out anew.
+    /// Increments and returns the number of agent starts on this database (cluster.md §7). It also clears the identity
+    /// conflict flag, because each start detects a duplicate agent again.
     pub fn count_start(&self) -> Result<u64, StoreError> {
         let count = self.starts()? + 1;
         self.set_meta(START_COUNTER, &count)?;
@@ -117,13 +119,13 @@ impl Tx<'_> {
         Ok(count)
     }
 
-    /// From here on this peer is no member any more, whatever happens to the process.
+    /// Records that this peer is leaving the cluster. The decision holds even if the process dies afterwards.
     pub fn set_leaving(&self) -> Result<(), StoreError> {
         self.set_meta(LEAVING, &true)
     }
 
-    /// Empties the database, so that the peer is not bootstrapped. What it counts goes on: a record that it writes as a
-    /// member again is newer than all before.
+    /// Empties the database, so that the agent is no longer bootstrapped. The counters are kept, so that any record
+    /// that the agent writes after rejoining is newer than its earlier records.
     pub fn clear_membership(&self) -> Result<(), StoreError> {
         let tables: Vec<String> = self
             .connection

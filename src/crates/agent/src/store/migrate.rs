@@ -1,9 +1,10 @@
-//! Opening and schema migration: forward only, one transaction each, a copy of the file kept before each upgrade.
+//! Opens the database and migrates its schema. Migrations only go forward, each runs in one transaction, and a copy of
+//! the file is saved before an upgrade.
 
 use super::{
     Store, StoreError, View,
     disk::copy_into_memory,
-    files::{force, remove_if_present, remove_journals, with_suffix},
+    files::{remove_if_present, remove_journals, sync_to_disk, with_suffix},
     integrity::{self, Flaw},
     log,
     services::ParsedServices,
@@ -11,29 +12,29 @@ use super::{
 use rusqlite::{Connection, OpenFlags, config::DbConfig};
 use std::{path::Path, time::Duration};
 
-/// In order; the schema version is the number of migrations applied.
+/// The migrations in order. The schema version is the number of migrations that have been applied.
 pub(super) const MIGRATIONS: &[&str] = &[
     include_str!("../../../../../migrations/0001_init.sql"),
     include_str!("../../../../../migrations/0002_taken.sql"),
 ];
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens it, finds it sound and brings it to the newest schema. A damaged one is put aside.
+/// Opens the database, migrates it to the newest schema and checks its integrity. A damaged database is moved aside.
 pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     if path.exists() {
         log::drop_foreign(path)?
     } else {
         remove_journals(path)?
     }
-    match open_sound(path) {
+    match open_verified(path) {
         Err(StoreError::Open { source, .. }) if integrity::is_damage(&source) => {
-            Err(integrity::put_aside(path, source.to_string()))
+            Err(integrity::quarantine(path, source.to_string()))
         }
         opened => opened,
     }
 }
 
-fn open_sound(path: &Path) -> Result<Connection, StoreError> {
+fn open_verified(path: &Path) -> Result<Connection, StoreError> {
     let failed = |action| StoreError::opening(path, action);
     let mut connection = Connection::open(path).map_err(failed("cannot be opened"))?;
     configure(&connection).map_err(failed("cannot be configured"))?;
@@ -45,7 +46,7 @@ fn open_sound(path: &Path) -> Result<Connection, StoreError> {
         Ok(()) => Ok(connection),
         Err(Flaw::Damaged(reason)) => {
             drop(connection);
-            Err(integrity::put_aside(path, reason))
+            Err(integrity::quarantine(path, reason))
         }
         Err(Flaw::Unread(StoreError::Sql(source))) => {
             Err(failed("cannot be read at the moment; the file was left in place")(source))
@@ -55,12 +56,12 @@ fn open_sound(path: &Path) -> Result<Connection, StoreError> {
 }
 
 fn configure(connection: &Connection) -> rusqlite::Result<()> {
-    // Or SQLite plans a kept statement again for each other value that it is given.
+    // Without the query planner stability guarantee, SQLite replans a cached statement whenever its parameters change.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     connection.busy_timeout(BUSY_TIMEOUT)
 }
 
-/// A second connection to an open database, that cannot write.
+/// Opens a second, read-only connection to a database that is already open.
 pub(super) fn open_reader(path: &Path) -> Result<Connection, StoreError> {
     let failed = |action| StoreError::opening(path, action);
     let connection = Connection::open(path).map_err(failed("cannot be opened for reading"))?;
@@ -70,9 +71,9 @@ pub(super) fn open_reader(path: &Path) -> Result<Connection, StoreError> {
 }
 
 impl Store {
-    /// Runs `f` on a database that an agent may have open, without migrating it or creating a file beside it.
+    /// Runs `f` on a database that an agent may have open, without migrating the database or creating any files.
     pub fn peek<T>(path: &Path, f: impl FnOnce(&View<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        // A running agent has an index of the write-ahead log, through which a reader gets a consistent state.
+        // A running agent has a WAL index, through which a reader gets a consistent snapshot.
         let connection = if with_suffix(path, "-shm").exists() {
             let opened = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY);
             opened.map_err(StoreError::opening(path, "cannot be opened for reading"))?
@@ -98,7 +99,7 @@ fn schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreError> {
     found.map_err(StoreError::opening(path, "has no readable schema version"))
 }
 
-/// Fails for a schema that a later version wrote.
+/// Returns the schema version, and fails if a newer release wrote the database.
 fn known_schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreError> {
     let found = schema_of(connection, path)?;
     let known = u32::try_from(MIGRATIONS.len()).expect("the number of migrations fits in a u32");
@@ -108,7 +109,7 @@ fn known_schema_of(connection: &Connection, path: &Path) -> Result<u32, StoreErr
     Ok(found)
 }
 
-/// Brings it to the newest schema.
+/// Applies the migrations that the database is missing.
 pub(super) fn upgrade(connection: &mut Connection, path: &Path) -> Result<(), StoreError> {
     let failed = |action| StoreError::opening(path, action);
     let found = known_schema_of(connection, path)?;
@@ -126,8 +127,8 @@ fn keep_copy(connection: &Connection, path: &Path, version: u32) -> Result<(), S
     remove_if_present(&copy)?;
     let written = connection.execute("VACUUM INTO ?1", [copy.to_string_lossy()]);
     written.map_err(StoreError::opening(&copy, "cannot be written before the migration"))?;
-    // SQLite leaves that to whoever asks for a copy.
-    force(&copy)
+    // `VACUUM INTO` does not sync the copy to disk.
+    sync_to_disk(&copy)
 }
 
 #[cfg(test)]
@@ -140,7 +141,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_newer_schema_is_refused_and_left_alone() {
+    fn rejects_a_newer_schema_and_leaves_it_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("arctic.db");
         let connection = open(&path).unwrap();
@@ -149,9 +150,9 @@ mod tests {
         assert!(matches!(open(&path), Err(StoreError::NewerSchema { found: 999, .. })));
     }
 
-    /// With facts that only those versions read.
+    /// The old databases also contain metadata keys that only earlier releases use.
     #[test]
-    fn what_any_earlier_version_stored_opens_whole() {
+    fn opens_a_database_of_every_earlier_schema_without_data_loss() {
         for version in 1..=MIGRATIONS.len() {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("arctic.db");

@@ -1,5 +1,6 @@
-//! The store: one SQLite file with the signed records and the facts of this host. Every commit that changed something
-//! gives a new [`Revision`]; whoever watches it reads again. No clock and no randomness: times and ids are arguments.
+//! The store, which is one SQLite file with the signed records and this host's metadata. Every commit that changes
+//! something produces a new [`Revision`], which tells watchers to read again. The store uses no clock and no
+//! randomness: times and ids are arguments.
 
 mod backup;
 mod compat;
@@ -8,12 +9,12 @@ mod disk;
 mod files;
 mod group_commit;
 mod integrity;
-mod kept;
 mod ledger;
 mod log;
 mod meta;
 mod migrate;
 mod peers;
+mod read_cache;
 mod services;
 
 pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
@@ -25,7 +26,7 @@ use arctic_cluster::membership::IdentityConflict;
 use arctic_core::model::{Code, Findings, Refused, UnixTime, lock};
 use disk::Disk;
 use group_commit::GroupCommit;
-use kept::Kept;
+use read_cache::ReadCache;
 use rusqlite::{Connection, ErrorCode};
 use services::ParsedServices;
 use std::{
@@ -35,11 +36,11 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// What an operator can do while a restored database is behind the cluster (operations.md §6).
+/// The hint for an operator whose restored database has not caught up with the cluster (operations.md §6).
 pub const BEHIND_HINT: &str = "Check that another peer is running and reachable. If none is, and nothing has changed since the backup, \
      restore the backup again with --allow-changes.";
 
-/// Counts commits of this process; starts at 0 with each open.
+/// The number of commits that have changed the store since it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Revision(pub u64);
 
@@ -64,7 +65,7 @@ pub enum StoreError {
     Commit(String),
     #[error("cannot commit to the database: another program has locked it")]
     Locked,
-    /// The disk refused, as opposed to the database: full, or failing.
+    /// The disk is full or failing. The database itself is not at fault.
     #[error("cannot commit to the database: the disk rejected the write: {0}")]
     Disk(String),
     #[error("a database query failed")]
@@ -83,7 +84,7 @@ pub enum StoreError {
              change could overwrite newer changes"
     )]
     Behind { saved_at: UnixTime },
-    /// Not yet, or not any more.
+    /// The agent has not joined a cluster yet, or has left it.
     #[error("agent is not bootstrapped")]
     NotAMember,
     #[error("cannot store a record")]
@@ -95,36 +96,36 @@ impl StoreError {
         Self::Corrupt { what, text: text.to_string() }
     }
 
-    /// Why a database cannot be opened.
+    /// Returns a function that wraps an SQLite error from opening the database at `path`.
     fn opening(path: &Path, action: &'static str) -> impl FnOnce(rusqlite::Error) -> Self {
         move |source| Self::Open { path: path.to_owned(), action, source }
     }
 
-    /// What the disk said, where it is the disk that failed.
+    /// Returns the disk's error message if the disk caused this error.
     fn disk_refused(&self) -> Option<String> {
         match self {
             Self::Disk(reason) => Some(reason.clone()),
-            Self::Sql(e) | Self::Open { source: e, .. } if is_of_disk(e) => Some(e.to_string()),
+            Self::Sql(e) | Self::Open { source: e, .. } if is_disk_error(e) => Some(e.to_string()),
             Self::Files { source, .. } => Some(source.to_string()),
             _ => None,
         }
     }
 
-    /// Whether the database is in order and takes no writes now.
+    /// Returns whether the error is transient: the database is intact but cannot be written at the moment.
     pub fn is_passing(&self) -> bool {
         matches!(self, Self::Locked) || self.disk_refused().is_some()
     }
 
-    /// Why a commit failed.
+    /// Classifies the SQLite error of a failed commit.
     fn commit(error: &rusqlite::Error) -> Self {
         match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Self::Locked,
-            _ if is_of_disk(error) => Self::Disk(error.to_string()),
+            _ if is_disk_error(error) => Self::Disk(error.to_string()),
             _ => Self::Commit(error.to_string()),
         }
     }
 
-    /// The same for each whose write was in it.
+    /// Copies a commit error, so that every write in the failed batch can return it.
     fn for_each_writer(&self) -> Self {
         match self.disk_refused() {
             Some(reason) => Self::Disk(reason),
@@ -157,40 +158,40 @@ impl From<StoreError> for Refused {
     }
 }
 
-/// Whether a failure is the disk's.
-fn is_of_disk(error: &rusqlite::Error) -> bool {
+/// Returns whether an SQLite error was caused by the disk.
+fn is_disk_error(error: &rusqlite::Error) -> bool {
     use ErrorCode::{CannotOpen, DiskFull, ReadOnly, SystemIoFailure};
     matches!(error.sqlite_error_code(), Some(DiskFull | SystemIoFailure | CannotOpen | ReadOnly))
 }
 
-/// A handle; clones share one pair of connections.
+/// A handle to the store. All clones share one write connection and one read connection.
 #[derive(Clone)]
 pub struct Store {
     writer: Arc<GroupCommit>,
     reader: Arc<Mutex<Reader>>,
 }
 
-/// A connection that only reads.
+/// The read-only connection and its cache.
 struct Reader {
     connection: Connection,
-    kept: Kept,
+    kept: ReadCache,
 }
 
 impl From<Connection> for Reader {
     fn from(connection: Connection) -> Self {
-        Self { connection, kept: Kept::default() }
+        Self { connection, kept: ReadCache::default() }
     }
 }
 
-/// Reading access to one consistent state.
+/// Read access to one consistent snapshot of the store.
 pub struct View<'a> {
     connection: &'a Connection,
     parsed: &'a ParsedServices,
-    /// None while writing.
-    kept: Option<&'a Kept>,
+    /// The read cache, which is `None` inside a write transaction.
+    kept: Option<&'a ReadCache>,
 }
 
-/// Writing access within one transaction; reads see the writes before them.
+/// Write access within one transaction. Reads see the transaction's earlier writes.
 pub struct Tx<'a> {
     view: View<'a>,
 }
@@ -203,35 +204,37 @@ impl<'a> Deref for Tx<'a> {
 }
 
 impl Store {
-    /// Opens or creates the database at `path` and brings it to the newest schema.
+    /// Opens or creates the database at `path` and migrates it to the newest schema.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         Self::open_telling(path, Findings::default())
     }
 
-    /// The same, for who wants to know when its disk refuses. What it holds is served then, too.
+    /// Works like [`Store::open`], and reports disk problems to `findings`. Reads keep working while the disk rejects
+    /// writes.
     pub fn open_telling(path: &Path, findings: Findings) -> Result<Self, StoreError> {
         let disk = Disk::open(path, findings)?;
         Ok(Self { reader: disk.reader(), writer: Arc::new(GroupCommit::new(disk)) })
     }
 
-    /// For when nothing was written for a while: leaves little behind that a killed agent needs beside the database, and
-    /// finds out whether a disk that refused takes writes again. False where a reader or the disk is in the way.
+    /// Checkpoints the write-ahead log; call it after a period without writes. A killed agent then leaves little data
+    /// outside the database file, and the store notices if a failed disk accepts writes again. Returns false if a
+    /// reader or the disk prevented the checkpoint.
     pub fn settle(&self) -> bool {
         allowed_to_block(|| self.writer.disk().settle())
     }
 
-    /// Whether the last write was refused by the disk, or by another program.
+    /// Returns whether the last write failed because of the disk or because another program locked the database.
     pub fn is_refused(&self) -> bool {
         allowed_to_block(|| self.writer.disk().refuses())
     }
 
-    /// Changes whenever a commit changed something, before those who wrote are told.
+    /// Returns a watch that changes after every commit that changed something, before the writers get their results.
     pub fn revision(&self) -> watch::Receiver<Revision> {
         self.writer.revision.subscribe()
     }
 
-    /// [`Store::write`] for what only a member of a cluster writes: refused as soon as the word that this peer leaves is
-    /// written, for nobody would hear of it, and it must not be found by whoever bootstraps this agent next.
+    /// Works like [`Store::write`], but fails unless this agent is a member of a cluster and is not leaving it. Once
+    /// the agent is leaving, no peer would receive the write, and it must not survive into the next bootstrap.
     pub async fn write_as_member<T, E, F>(&self, f: F) -> Result<T, E>
     where
         T: Send + 'static,
@@ -247,10 +250,10 @@ impl Store {
         write.await
     }
 
-    /// Runs `f` on the last committed state.
+    /// Runs `f` on the most recently committed state.
     pub fn read<T, E: From<StoreError>>(&self, f: impl FnOnce(&View<'_>) -> Result<T, E>) -> Result<T, E> {
         let reader = lock(&self.reader);
-        // One transaction, so that all that `f` reads is of one state.
+        // Use one transaction so that everything that `f` reads comes from the same snapshot.
         let state = reader.connection.unchecked_transaction().map_err(StoreError::from)?;
         f(&View { connection: &state, parsed: &self.writer.parsed, kept: Some(&reader.kept) })
     }

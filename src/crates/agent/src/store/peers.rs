@@ -1,4 +1,4 @@
-//! The local view of peers: held keys, trust, local names.
+//! This agent's local view of its peers: their stored keys, trust and local names.
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::PeerRow;
@@ -21,7 +21,7 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Sets the local view of a peer; false when it is unknown.
+    /// Sets this agent's name and QoS setting for a peer. Returns false if the peer is unknown.
     pub fn set_peer_view(&self, id: PeerId, local_name: Option<&str>, qos: Option<bool>) -> Result<bool, StoreError> {
         let changed = self
             .connection
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peers_that_were_read_before_are_those_of_the_database() {
+    async fn cached_peers_follow_changes_to_the_database() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(&dir.path().join("arctic.db")).unwrap();
         let names = || -> Vec<String> {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_readmits_itself_and_no_removed_peer_readmits_another() {
+    async fn a_peer_cannot_readmit_itself_and_a_removed_peer_cannot_readmit_another() {
         let (a, b, c) = (author(1), author(2), author(3));
         let identity = |who: &Author| (who.peer_id, who.key.public());
         let of_c = revocation(&a, &c, 1);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_readmission_answers_what_an_earlier_one_answered() {
+    fn a_second_readmission_also_covers_the_revocations_that_the_first_covered() {
         let (a, b, c) = (author(1), author(2), author(3));
         let of_c = revocation(&b, &c, 3);
         let first = readmission(&a, &c, 5, &[&of_c]);
@@ -145,7 +145,7 @@ mod tests {
         let held = Revocations::of([&of_c, &first, &again]);
         let against = held.against(c.peer_id, &c.key.public());
         assert_eq!(against.len(), 2);
-        // It takes the place of the first, which has the same kind, id and owner.
+        // The second readmission replaces the first, because both have the same kind, id and owner.
         let second = readmission(&a, &c, 8, &[&of_c, &again]);
         assert_eq!(second.key, first.key);
         let answers = second.body_as::<ReadmissionBody>().unwrap().answers;

@@ -1,4 +1,4 @@
-//! Services as records of their source peers.
+//! Services, which are stored as records of their source peers.
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::{Author, LedgerView, read_service};
@@ -11,21 +11,22 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Services as they were last read from their records. A record whose head is the one that was read is not read again;
-/// so whoever looks, in a transaction or beside it, finds what the database says.
+/// A cache of parsed services. A record is parsed again only if its head has changed, so every reader, inside or
+/// outside a transaction, sees what the database contains.
 #[derive(Default)]
 pub(super) struct ParsedServices(Mutex<BTreeMap<RecordKey, Parsed>>);
 
 struct Parsed {
     head: RecordHead,
-    /// None: the record is no service of its owner.
+    /// The parsed service, or `None` if the record is not a valid service of its owner.
     service: Option<Arc<Service>>,
 }
 
 impl View<'_> {
-    /// Live services, ordered by id. A record whose owner is not trusted, or is not its service's source, is no service.
+    /// Returns the existing services, ordered by id. A record is ignored if its owner is not trusted or is not the
+    /// service's source peer.
     pub fn services(&self) -> Result<Arc<[Service]>, StoreError> {
-        self.kept_or_read(|lists| &mut lists.services, || self.read_services())
+        self.cached_or_read(|lists| &mut lists.services, || self.read_services())
     }
 
     fn read_services(&self) -> Result<Arc<[Service]>, StoreError> {
@@ -52,7 +53,7 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Writes a service of which the author is the source.
+    /// Writes a service whose source peer is `author`.
     pub fn put_service(&self, author: &Author, id: ServiceId, body: &ServiceBody) -> Result<Service, StoreError> {
         self.check_caught_up()?;
         let record = self.put_own(author, kind::SERVICE, &id.to_string(), body)?;
@@ -74,10 +75,9 @@ mod tests {
 
     const NOW: UnixTime = UnixTime::from_secs(1_800_000_000);
 
-    /// What is read again and again is what a fresh look at the database says: after writes, deletions, and what a
-    /// transaction wrote and undid.
+    /// Compares cached reads with a freshly opened database after writes, deletions and rolled-back transactions.
     #[tokio::test]
-    async fn services_that_were_read_before_are_those_of_the_database() {
+    async fn cached_services_always_match_the_database() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("arctic.db");
         let store = Store::open(&path).unwrap();

@@ -23,7 +23,7 @@ async fn count_up(store: &Store) -> Result<(), StoreError> {
 }
 
 #[tokio::test]
-async fn a_failed_write_leaves_no_trace_and_no_revision() {
+async fn a_failed_write_changes_neither_the_data_nor_the_revision() {
     let (_dir, store) = open();
     let revision = store.revision();
     let failed: Result<(), StoreError> = store
@@ -41,7 +41,7 @@ async fn a_failed_write_leaves_no_trace_and_no_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn writes_at_once_all_stay_and_those_that_fail_undo_only_themselves() {
+async fn concurrent_writes_all_commit_and_a_failed_one_rolls_back_only_itself() {
     const WRITES: u64 = 400;
     let (_dir, store) = open();
     let tasks: Vec<_> = (0..WRITES)
@@ -67,7 +67,7 @@ async fn writes_at_once_all_stay_and_those_that_fail_undo_only_themselves() {
 }
 
 #[tokio::test]
-async fn a_panicking_write_harms_no_other() {
+async fn a_panicking_write_does_not_affect_other_writes() {
     let (_dir, store) = open();
     let other = store.clone();
     let panicked = tokio::spawn(async move {
@@ -83,7 +83,7 @@ async fn a_panicking_write_harms_no_other() {
 }
 
 #[tokio::test]
-async fn what_was_answered_is_there_after_a_reopen() {
+async fn an_acknowledged_write_survives_a_reopen() {
     let (dir, store) = open();
     store.write::<_, StoreError, _>(|tx| tx.set_cluster(&facts(3))).await.unwrap();
     drop(store);
@@ -91,9 +91,10 @@ async fn what_was_answered_is_there_after_a_reopen() {
     assert_eq!(again.read::<_, StoreError>(|v| v.cluster()).unwrap(), Some(facts(3)));
 }
 
-/// SQLite would plan again for other values, and takes a statement that was put back for one with other values.
+/// By default SQLite replans a statement when its parameters change, and reusing a cached statement counts as such a
+/// change.
 #[tokio::test]
-async fn a_kept_statement_is_planned_once() {
+async fn a_cached_statement_is_planned_only_once() {
     let (_dir, store) = open();
     let plans = |view: &View<'_>| -> Result<i32, StoreError> {
         let mut planned_again = 0;

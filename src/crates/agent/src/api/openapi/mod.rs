@@ -1,4 +1,4 @@
-//! `GET /v1/openapi.json`: made from the table of endpoints and `schemas`.
+//! Generates the document for `GET /v1/openapi.json` from the endpoint table and `schemas`.
 
 mod schemas;
 
@@ -77,7 +77,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
             "The version that you expect to change. The request fails with CONFLICT if the current version differs.";
         parameters.push(header("If-Match", json!({"type": "string", "pattern": "^(\"?[0-9]{1,18}\"?|\\*)$"}), text));
     }
-    if endpoint.is_locked_out() {
+    if endpoint.is_blocked_by_lock() {
         let text = "The token of the cluster lock. It is required while the lock is held.";
         parameters.push(header("X-Arctic-Lock", json!({"type": "string"}), text));
     }
@@ -152,9 +152,9 @@ fn description(status: u16) -> &'static str {
     }
 }
 
-/// The codes that an endpoint answers with.
+/// Returns every error code that an endpoint can respond with.
 fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
-    // A wrong recovery token is refused wherever it is sent; what is too large, too.
+    // Every endpoint rejects a wrong recovery token and an oversized body.
     let mut codes = BTreeSet::from([
         Code::InvalidRequest,
         Code::PayloadTooLarge,
@@ -172,13 +172,13 @@ fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
     if !endpoint.before_bootstrap {
         codes.insert(Code::NotBootstrapped);
     }
-    if endpoint.is_operators() {
+    if endpoint.is_for_operators() {
         codes.extend([Code::TokenExpired, Code::Forbidden, Code::ApiAccessInternal]);
     }
     if endpoint.is_proxied() {
         codes.extend([Code::Forbidden, Code::NotFound, Code::Conflict, Code::PeerUnreachable, Code::TokenExpired]);
     }
-    if endpoint.is_locked_out() {
+    if endpoint.is_blocked_by_lock() {
         codes.extend([Code::ClusterLocked, Code::IdentityConflict]);
     }
     codes
@@ -200,13 +200,13 @@ mod tests {
             let takes = endpoint.query.contains(&"dry_run");
             assert_eq!(
                 takes,
-                (endpoint.is_write() && !endpoint.path.ends_with("/sync")) || endpoint.is_first(),
+                (endpoint.is_write() && !endpoint.path.ends_with("/sync")) || endpoint.is_bootstrap(),
                 "{name}"
             );
         }
     }
 
-    /// JSON behind `start`, each value on one line where it fits in 120 columns.
+    /// Formats `value` as JSON after the prefix `start`, keeping each value on one line if it fits in 120 columns.
     fn laid_out(start: &str, value: &Value) -> String {
         let line = format!("{start}{value}");
         let indent = " ".repeat(start.len() - start.trim_start().len());
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_leads_somewhere_and_every_schema_is_used() {
+    fn every_reference_resolves_and_every_schema_is_used() {
         let document = document(&endpoints()).to_string();
         let schemas = schemas::all();
         let references: BTreeSet<&str> = document

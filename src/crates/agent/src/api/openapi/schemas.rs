@@ -1,4 +1,4 @@
-//! The shapes of api.md as JSON Schema 2020-12.
+//! The request and response formats of api.md as JSON Schema 2020-12.
 
 use crate::{
     api::{
@@ -17,7 +17,7 @@ use arctic_core::{
 };
 use serde_json::{Value, json};
 
-/// One parameter of a query.
+/// Returns the schema and description of a query parameter.
 pub(super) fn parameter(name: &str) -> Value {
     let (schema, description) = match name {
         "dry_run" => (flag(), "Validate the request without changing anything."),
@@ -63,13 +63,13 @@ fn event_patterns() -> Vec<String> {
     all
 }
 
-/// A request: no other fields, and those that are `required`.
+/// Returns the schema of a request body that allows only `fields` and must contain those in `required`.
 fn request(required: &[&str], fields: impl IntoIterator<Item = (impl Into<String>, Value)>) -> Value {
     let properties = Value::from_iter(fields);
     json!({"type": "object", "required": required, "properties": properties, "additionalProperties": false})
 }
 
-/// Adds the fields of `More` to a schema as optional ones.
+/// Adds the fields of `More` to a schema as optional fields.
 fn extended<More: Schema>(mut schema: Value) -> Value {
     for (name, field) in More::schema()["properties"].as_object().into_iter().flatten() {
         schema["properties"][name] = field.clone();
@@ -79,7 +79,7 @@ fn extended<More: Schema>(mut schema: Value) -> Value {
 
 type Schemas = Vec<(&'static str, Value)>;
 
-/// Every schema, by name.
+/// Returns all schemas, keyed by name.
 pub(super) fn all() -> Value {
     let all = [any(), health(), peers(), services(), routes(), credentials(), cluster(), confirm(), license()];
     all.into_iter().flatten().collect()

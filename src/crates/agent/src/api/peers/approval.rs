@@ -37,7 +37,7 @@ pub(in crate::api) async fn set_mode(r: Request) -> ApiResult {
     ApiAnswer::ok(&shown(&r, state.await?)?)
 }
 
-/// What `cluster status` tells about admission: the mode, and the warnings.
+/// Returns the admission mode and its warnings, for `cluster status`.
 pub(in crate::api) fn summary(r: &Request) -> Result<(AdmissionMode, Vec<String>), Refused> {
     let state = r.node().store().read(|v| State::read(v))?;
     Ok((state.mode(), state.warnings(count_waiting(r)?)))

@@ -1,4 +1,4 @@
-//! Errors, tokens, credentials, the bootstrap and the license.
+//! The response types for errors, tokens, credentials, the bootstrap and the license.
 
 use super::view;
 use crate::api::schema::constant;
@@ -7,12 +7,12 @@ use arctic_core::model::{ClientId, ClusterId, Code, LicenseId, PeerId, PublicKey
 use serde_json::Value;
 
 view! {
-    /// The body of every refusal.
+    /// The body of every error response.
     pub struct ErrorView => ErrorBody {
         error: String,
         code: Code,
         ;
-        /// The message, where OAuth 2.0 requires a fixed word in `error`
+        /// The error message, for OAuth 2.0 responses, in which `error` must be a fixed code
         error_description: String,
         hint: String,
         details: Value,
@@ -22,25 +22,25 @@ view! {
     pub struct TokenView => Token {
         access_token: String,
         token_type: &'static str = constant("Bearer"),
-        /// Lifetime in seconds
+        /// Lifetime of the token in seconds
         expires_in: u64,
         scope: String,
     }
 
     pub struct CredentialView => Credential {
-        /// Unique id, the user name of its client
+        /// Unique id, which the client uses as its user name
         client_id: ClientId,
-        /// What it permits
+        /// Permissions that the credential grants
         scopes: ScopeSet,
-        /// What it is for
+        /// Free text that says what the credential is for
         description: String,
-        /// Peer that made it
+        /// Peer that issued the credential
         issuer_peer_id: PeerId,
-        /// License under which it was made
+        /// License under which the credential was issued
         license_id: LicenseId,
-        /// When it was made
+        /// Time when the credential was created
         created_at: UnixTime,
-        /// When the called agent saw it last, since its start
+        /// Time when the credential was last used on this agent, since the agent started
         last_used_at: Option<UnixTime>,
     }
 
@@ -48,7 +48,7 @@ view! {
         credentials: Vec<CredentialView>,
     }
 
-    /// A dry run has neither an id nor a secret.
+    /// A newly created credential. In a dry run, it has neither an id nor a secret.
     pub struct NewCredentialView => NewCredential {
         client_id: Option<ClientId>,
         client_secret: Option<String>,
@@ -71,7 +71,7 @@ view! {
         old_valid_until: UnixTime,
     }
 
-    /// A dry run has only the fields that come from the license.
+    /// The result of a bootstrap. In a dry run, only the fields that come from the license are set.
     pub struct BootstrappedView => Bootstrapped {
         peer_id: Option<PeerId>,
         peer_public_key: Option<PublicKey>,
@@ -101,7 +101,7 @@ view! {
         warnings: Vec<String>,
     }
 
-    /// How much of a limit of the license is used.
+    /// The current usage and the maximum of one license limit.
     pub struct UsageView => Usage {
         used: usize,
         max: u32,

@@ -1,4 +1,4 @@
-//! Health, the state of the cluster, its lock, pending confirmations, the audit log and events.
+//! The response types for health checks, cluster status, the cluster lock, pending changes, the audit log and events.
 
 use super::{Field, view};
 use crate::api::schema::{constant, list, nullable, one_of, refer};
@@ -11,13 +11,13 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 view! {
-    /// The order of the fields is part of the contract.
+    /// The response of `/livez`. The order of its fields is part of the compatibility contract.
     pub struct LivenessView => Liveness {
         status: &'static str = one_of(["ok", "fail"]),
         timestamp: UnixTime,
     }
 
-    /// The order of the fields is part of the contract.
+    /// The response of `/readyz`. The order of its fields is part of the compatibility contract.
     pub struct ReadinessView => Readiness {
         status: &'static str = one_of(["ok", "fail"]),
         timestamp: UnixTime,
@@ -30,7 +30,7 @@ view! {
         message: String,
     }
 
-    /// Ids that do not exist yet are empty.
+    /// An agent's public identity. Ids that do not exist yet are empty strings.
     pub struct IdentityView => Identity {
         peer_id: String,
         public_key: String,
@@ -100,7 +100,7 @@ view! {
         ttl_s: u32,
         expires_at: UnixTime,
         ;
-        /// Sent only to the holder, and null in a dry run
+        /// The lock token, which is sent only to the holder and is null in a dry run
         token: Option<String>,
     }
 
@@ -112,7 +112,7 @@ view! {
         cleared: Option<ClusterLockView> = nullable(refer("Lock")),
     }
 
-    /// A change that one peer undoes at the deadline unless it is confirmed.
+    /// A change that one peer rolls back at the deadline unless it is confirmed.
     pub struct PendingChangeView => PendingChange {
         id: String,
         peer_id: PeerId,

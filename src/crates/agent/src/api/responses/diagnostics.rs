@@ -18,7 +18,7 @@ view! {
         fix: Option<String>,
     }
 
-    /// The worst result comes first.
+    /// The results of the `doctor` checks, worst first.
     pub struct CheckListView => CheckList {
         checks: Vec<CheckView>,
     }
@@ -69,7 +69,7 @@ view! {
         reason: Option<String>,
     }
 
-    /// What the called agent does with a packet, and why.
+    /// An explanation of what this agent would do with a packet, and why.
     pub struct ExplanationView => Explanation {
         result: &'static str = one_of(["captured", "excluded", "not_captured"]),
         message: String,

@@ -1,6 +1,6 @@
 //! The responses of the API, each defined once for the agent that sends it and for the clients that read it.
 //!
-//! One `view!` definition makes two structs with the same field names:
+//! One `view!` definition generates two structs with the same field names:
 //!
 //! | struct | used by | fields |
 //! |---|---|---|
@@ -11,7 +11,7 @@
 //! as a column of a table, gets it from [`key!`], which the compiler checks as well.
 //!
 //! A response may come from an older or a newer agent. A field that is missing or null reads as its default value. Ids
-//! and enum words read as strings, so unknown ones are accepted. Unknown fields stay in `json`. Only a value of the
+//! and enum values read as strings, so unknown ones are accepted. Unknown fields stay in `json`. Only a value of the
 //! wrong JSON type is an error.
 
 mod access;
@@ -31,7 +31,7 @@ pub use services::*;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// The JSON key of a field, as in `key!(Service.name)`. It does not compile if the response has no such field.
+/// Returns the JSON key of a field, as in `key!(Service.name)`. It does not compile if the response has no such field.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! response_key {
@@ -43,18 +43,18 @@ macro_rules! response_key {
 #[doc(inline)]
 pub use response_key as key;
 
-/// A view with its keys in alphabetical order, which is how most endpoints send them. A view that is serialized directly
-/// has its keys in the order of its definition.
+/// Serializes a view with its keys in alphabetical order, which is how most endpoints send them. A view that is
+/// serialized directly has its keys in the order of its definition.
 pub(super) fn sorted(view: &impl Serialize) -> Value {
     json!(view)
 }
 
-/// A view as a client would read it.
+/// Converts a view to the response type that a client would read from it.
 pub(super) fn received<V: Serialize + Field>(view: &V) -> V::Read {
     FromJson::read(&sorted(view)).expect("a view serializes each field as the type that its response reads")
 }
 
-/// The schema of a field: the given one, or else that of its type.
+/// Expands to a field's explicit schema if it has one, and otherwise to the schema of its type.
 macro_rules! schema_of {
     ($type:ty) => {
         <$type as $crate::api::schema::Schema>::schema()
@@ -89,9 +89,9 @@ macro_rules! view {
         }
 
         impl $view {
-            /// The fields that are always there, in reading order.
+            /// The keys of the fields that are always present, in the order of their definition.
             pub const KEYS: &'static [&'static str] = &[$(super::json_key(stringify!($field))),*];
-            /// What each field means, for `arctic explain`.
+            /// The description of each field, for `arctic explain`.
             pub const ABOUT: &'static [(&'static str, &'static str)] = &[
                 $($((stringify!($field), $about),)?)*
                 $($($((stringify!($more), $more_about),)?)*)?
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_and_enum_words_are_kept() {
+    fn unknown_fields_and_enum_values_are_kept() {
         let sent = json!({"transport_type": "quic", "colour": "blue", "routes": [{"id": 7, "weight": 3}]});
         let service = Service::read(&sent).unwrap();
         assert_eq!((service.transport_type.as_str(), &service.json), ("quic", &sent));

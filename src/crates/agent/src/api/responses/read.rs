@@ -17,10 +17,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// A response holds a value of the wrong JSON type.
+/// The error for a response that contains a value of the wrong JSON type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Malformed {
-    /// The place of the value, such as `.services[1].name`. It is empty for the body itself.
+    /// The path to the value, such as `.services[1].name`. It is empty for the body itself.
     path: String,
     expected: &'static str,
 }
@@ -46,35 +46,35 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// A response, or the value of one of its fields.
+/// A type that can be read from JSON: a response or the value of one of its fields.
 pub trait FromJson: Default {
     /// Reads a value that is not null.
     fn from_json(json: &Value) -> Result<Self, Malformed>;
 
-    /// Reads any value. Null gives the default.
+    /// Reads a value, and returns the default if it is null.
     fn read(json: &Value) -> Result<Self, Malformed> {
         if json.is_null() { Ok(Self::default()) } else { Self::from_json(json) }
     }
 }
 
-/// An object that keeps the JSON from which it was read.
+/// A response object that keeps the JSON from which it was read.
 pub trait Response: FromJson {
     fn json(&self) -> &Value;
     fn json_mut(&mut self) -> &mut Value;
 
-    /// Whether the agent sent a value for this key, for the few fields whose default would mislead.
+    /// Returns whether the agent sent a value for `key`. This matters for the few fields whose default would mislead.
     fn has(&self, key: &str) -> bool {
         !self.json()[key].is_null()
     }
 }
 
-/// A type that a view can hold.
+/// A type that can be a field of a view.
 pub trait Field {
-    /// The type that the response has in its place.
+    /// The type of the corresponding field in the client's response struct.
     type Read: FromJson;
 }
 
-/// The JSON key of a field's identifier, which differs only for a raw identifier such as `r#type`.
+/// Returns the JSON key for a field name. The two differ only for a raw identifier such as `r#type`.
 pub const fn json_key(identifier: &'static str) -> &'static str {
     match identifier.as_bytes() {
         [b'r', b'#', ..] => identifier.split_at(2).1,
@@ -91,7 +91,7 @@ pub(super) fn field<T: FromJson>(object: &Map<String, Value>, identifier: &'stat
     T::read(object.get(key).unwrap_or(&Value::Null)).map_err(|e| e.inside(format_args!(".{key}")))
 }
 
-/// Types that are sent and read as themselves.
+/// Implements `Field` for types that a client reads as the same type that the agent sent.
 macro_rules! primitives {
     ($($($type:ty),+: $expected:literal = $read:expr;)*) => {$($(
         impl FromJson for $type {
@@ -113,7 +113,8 @@ primitives! {
     u16, u32, u64, usize, i64: "a whole number in the allowed range" = |json| json.as_number()?.as_i128()?.try_into().ok();
 }
 
-/// Types that are read as strings, so that the words and the ids of another release are accepted.
+/// Implements `Field` for types that a client reads as strings, so that it accepts the enum values and ids of other
+/// releases.
 macro_rules! strings {
     ($($type:ty),* $(,)?) => { $(impl Field for $type { type Read = String; })* };
 }

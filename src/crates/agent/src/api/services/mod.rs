@@ -1,4 +1,5 @@
-//! Services (api.md §5). Reads come from the local copy; writes go to the owner, the source peer.
+//! The service endpoints (api.md §5). Reads use the local copy, and writes are forwarded to the owner, which is the
+//! source peer.
 
 mod names;
 mod request;
@@ -6,7 +7,7 @@ mod view;
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    applied::{Left, settled},
+    applied::{WrittenService, wait_until_applied},
     forward,
     request::{PREFER, Request},
     responses::{NoticesView, ServiceListView, sorted},
@@ -25,9 +26,9 @@ use hyper::{
 };
 use names::{default_name, mint_id};
 pub(super) use request::ServiceRequest;
-use request::{asked_anew, changed, read_change};
+use request::{changed, newly_requested, read_change};
 use serde_json::Value;
-pub(super) use view::{Surroundings, in_order};
+pub(super) use view::{ViewContext, in_order};
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let peer = |name: &str| -> Result<Option<PeerId>, Refused> {
@@ -45,13 +46,13 @@ pub(super) async fn list(r: Request) -> ApiResult {
             && interface.is_none_or(|i| i == s.body.requires_interface)
     };
     let whole = wants_whole(&r);
-    Surroundings::with(&r, |surroundings| {
-        let show = |s| if whole { surroundings.show_whole(s) } else { surroundings.show_in_list(s) };
+    ViewContext::with(&r, |context| {
+        let show = |s| if whole { context.show_whole(s) } else { context.show_in_list(s) };
         ApiAnswer::ok(&ServiceListView { services: services.iter().filter(wanted).map(show).collect() })
     })
 }
 
-/// Whether the caller prefers (RFC 7240) a list of whole objects, not of their outlines.
+/// Returns whether the `Prefer` header (RFC 7240) asks for full services with their routes instead of summaries.
 fn wants_whole(r: &Request) -> bool {
     let preferences = r.headers.get_all(PREFER).iter().filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(','));
     preferences.into_iter().any(|preference| preference.trim().eq_ignore_ascii_case("return=representation"))
@@ -62,15 +63,15 @@ pub(super) async fn get(r: Request) -> ApiResult {
     tagged(ApiAnswer::ok(&whole(&r, &service)?)?, &service)
 }
 
-/// With the version as the tag that `If-Match` takes.
+/// Adds the service's version as the `ETag`, which a client can send back in `If-Match`.
 fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
     let tag = HeaderValue::try_from(format!("\"{}\"", service.version)).map_err(Refused::internal)?;
     Ok(answer.with(ETAG, tag))
 }
 
-/// A service with its routes.
+/// Returns the JSON view of a service, including its routes.
 fn whole(r: &Request, service: &Service) -> Result<Value, Refused> {
-    Surroundings::with(r, |surroundings| Ok(sorted(&surroundings.show_whole(service))))
+    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service))))
 }
 
 pub(super) async fn create(r: Request) -> ApiResult {
@@ -111,7 +112,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
     finish(&r, answer, &made).await
 }
 
-/// Each service that begins at a host needs a packet mark of its own there (dataplane.md §7).
+/// Checks that the source host has a free fwmark, because each of its services needs its own (dataplane.md §7).
 fn check_mark_is_left(services: &[Service], source: PeerId, mask: MarkMask) -> Result<(), Refused> {
     let marks = *mask.services().end() as usize;
     if services.iter().filter(|s| s.body.source_peer_id == source).count() < marks {
@@ -151,7 +152,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         if body.name != current.body.name {
             check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &body.name)?;
         }
-        entitlement.document.check_features_of(&asked_anew(&current.body, &body))?;
+        entitlement.document.check_features_of(&newly_requested(&current.body, &body))?;
         body.updated_at = now;
         Ok(tx.put_service(&author, current.id, &body)?)
     });
@@ -160,22 +161,24 @@ pub(super) async fn update(r: Request) -> ApiResult {
     finish(&r, answer, &updated).await
 }
 
-/// The source, and the target: of several the one in use, as far as it is known here.
+/// Returns the source peer and the target peer of a service. If it has fallback peers, the target is the one in use, as
+/// far as this agent knows.
 fn ends(r: &Request, service: &Service) -> (PeerId, PeerId) {
     let used = r.node().find_in_reconcile_status(|status| status.targets.get(&service.id).copied());
     let used = service.body.targets().find(|target| Some(*target) == used);
     (service.body.source_peer_id, used.unwrap_or(service.body.target_peer_id))
 }
 
-/// The answer to a write that has left an own service so.
+/// Completes the response to a write of a service that this agent owns. It waits for `?wait=applied`, and names the
+/// written record if a peer forwarded the write.
 pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
-    let left = Left { service: service.id, version: Some(service.version), source, target };
-    let answer = settled(r, answer, left).await?;
+    let written_service = WrittenService { service: service.id, version: Some(service.version), source, target };
+    let answer = wait_until_applied(r, answer, written_service).await?;
     forward::name_written(r, answer, kind::SERVICE, &service.id.to_string())
 }
 
-/// The owner's answer to a write of what a service holds.
+/// Forwards a write of a service or its routes to the source peer, and returns that peer's response.
 pub(super) async fn to_source(r: &Request, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     if !r.node().store().read(|v| v.peer(source))?.is_some_and(|p| p.trusted) {
@@ -195,8 +198,8 @@ async fn forwarded(
     let id = written.as_ref().and_then(|w| w.id.parse().ok());
     let (Some(written), Some(service)) = (written, id) else { return Ok(answer) };
     let deletes = r.method == Method::DELETE && r.param("rid").is_empty();
-    let left = Left { service, version: (!deletes).then_some(written.version), source, target };
-    settled(r, answer, left).await
+    let written_service = WrittenService { service, version: (!deletes).then_some(written.version), source, target };
+    wait_until_applied(r, answer, written_service).await
 }
 
 fn body_of(tx: &Tx<'_>, request: &ServiceRequest, source: PeerId, now: UnixTime) -> Result<ServiceBody, Refused> {
@@ -216,7 +219,8 @@ fn check_targets(view: &View<'_>, body: &ServiceBody) -> Result<(), Refused> {
     targets.iter().try_for_each(|target| trusted(view, &target.to_string(), "target").map(drop))
 }
 
-/// A peer that may be the `end` of a service: trusted, not merely discovered.
+/// Finds the peer for one end of a service, which must be trusted and not merely discovered. `end` is "source" or
+/// "target", for the error message.
 fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow, Refused> {
     let unknown = || not_found(format!("{end} peer not found: `{}`", clip(text)));
     let id: PeerId = text.parse().map_err(|_| unknown())?;
@@ -245,12 +249,13 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     } else {
         delete_of_departed(&r, if_match, service).await?;
     }
-    let left = Left { service: id, version: None, source, target };
-    let answer = settled(&r, ApiAnswer::no_content(), left).await?;
+    let written_service = WrittenService { service: id, version: None, source, target };
+    let answer = wait_until_applied(&r, ApiAnswer::no_content(), written_service).await?;
     forward::name_written(&r, answer, kind::SERVICE, &id.to_string())
 }
 
-/// The owner has left the cluster, so any peer deletes for it, on the word of an administrator (cluster.md §5).
+/// Deletes a service whose owner has left the cluster. Any peer may do that if the caller has the admin scope
+/// (cluster.md §5).
 async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) -> Result<(), Refused> {
     if !r.caller.scopes().grants(Scope::Admin) {
         let text = format!(
@@ -270,7 +275,7 @@ async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) 
     if r.dry_run { Ok(()) } else { r.node().tell_of_tombstone(&tombstone) }
 }
 
-/// The version in `If-Match`, plain or quoted; `*` stands for any.
+/// Parses the plain or quoted version in `If-Match`. Returns `None` if the header is absent or `*`.
 pub(super) fn if_match(r: &Request) -> Result<Option<u64>, Refused> {
     let Some(value) = r.headers.get(IF_MATCH).filter(|value| *value != "*") else { return Ok(None) };
     let version = value.to_str().ok().and_then(|t| t.trim().trim_matches('"').parse().ok());
@@ -290,7 +295,7 @@ fn unknown(text: &str) -> Refused {
     not_found(format!("service `{}` not found", clip(text)))
 }
 
-/// The service that the path names.
+/// Finds the service that the request path names.
 pub(super) fn find(r: &Request) -> Result<Service, Refused> {
     let text = r.param("sid");
     let id: ServiceId = text.parse().map_err(|_| unknown(text))?;

@@ -1,16 +1,17 @@
-//! Names and ids of new services.
+//! Generates names and ids for new services.
 
 use crate::store::{PeerRow, Tx};
 use arctic_core::model::{Code, PeerId, Refused, Rng, Service, ServiceId, UnixTime, interface_name, looks_like_id};
 use std::{collections::BTreeSet, time::Duration};
 
-/// Characters of each peer's name in a default service name.
+/// The maximum number of characters that each peer's name contributes to a default service name.
 const LABEL_MAX_CHARS: usize = 24;
-/// One character of those that name an interface is random, 32 values; after as many tries the next millisecond is used.
+/// The number of ids to try before moving on to the next millisecond. An interface name includes only one random
+/// character of the id, which has 32 possible values.
 const ID_TRIES_PER_MS: u64 = 32;
 const ID_TRIES_MAX: u64 = 4096;
 
-/// `<source>-to-<target>`, with a number where that is taken.
+/// Returns `<source>-to-<target>`, with a number appended if that name is taken.
 pub(super) fn default_name(tx: &Tx<'_>, source: PeerId, target: &PeerRow) -> Result<String, Refused> {
     let source_label = tx.peer(source)?.map_or_else(|| id_label(source), |row| label(&row));
     let base = format!("{source_label}-to-{}", label(target));
@@ -20,7 +21,7 @@ pub(super) fn default_name(tx: &Tx<'_>, source: PeerId, target: &PeerRow) -> Res
     Ok(std::iter::once(base.clone()).chain(numbered).find(free).unwrap_or(base))
 }
 
-/// A peer's name in the letters that service names may have.
+/// Converts a peer's name to the characters that are allowed in a service name.
 fn label(peer: &PeerRow) -> String {
     let name = peer.display_name();
     if looks_like_id(&name) {
@@ -30,13 +31,13 @@ fn label(peer: &PeerRow) -> String {
     name.chars().map(allowed).take(LABEL_MAX_CHARS).collect()
 }
 
-/// The end of an id, which differs between peers made in the same second.
+/// Builds a label from the end of a peer id, which differs even between peers created in the same second.
 fn id_label(id: PeerId) -> String {
     let text = id.to_string().to_ascii_lowercase();
     format!("p{}", text.get(text.len() - 6..).unwrap_or_default())
 }
 
-/// A new id whose interface name no other service has.
+/// Generates a service id whose interface name no other service uses.
 pub(super) fn mint_id(services: &[Service], now: UnixTime, rng: &mut Rng) -> Result<ServiceId, Refused> {
     let names: BTreeSet<String> = services.iter().map(|s| interface_name(s.id)).collect();
     let taken = |id: &ServiceId| names.contains(&interface_name(*id));
@@ -55,7 +56,7 @@ mod tests {
     use arctic_core::model::ServiceBody;
 
     #[test]
-    fn ids_made_at_one_moment_name_different_interfaces() {
+    fn ids_created_at_the_same_time_have_different_interface_names() {
         let (now, mut rng) = (UnixTime::from_secs(1_800_000_000), Rng::from_seed([1; 32]));
         let peer = PeerId::mint(now, &mut rng);
         let mut services: Vec<Service> = Vec::new();

@@ -1,4 +1,4 @@
-//! What a request asks of a service: every rule checked that needs no store.
+//! Parses requests to create or update a service, and runs every check that does not need the store.
 
 use super::super::{
     answer::invalid,
@@ -7,7 +7,7 @@ use super::super::{
 };
 use arctic_core::model::{Refused, ServiceBody, ServiceSettings, Transport, check_ends};
 
-/// A new service.
+/// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::api) struct ServiceRequest {
     pub(super) target: String,
@@ -39,7 +39,7 @@ pub(super) fn read_change(body: &[u8]) -> Result<ServiceSettings, Refused> {
     ServiceSettings::read(&fields.only(ServiceSettings::KEYS)?)
 }
 
-/// The service as it is to be.
+/// Returns the service with `settings` applied, and fails if the resulting fields contradict each other.
 pub(super) fn changed(old: &ServiceBody, settings: &ServiceSettings) -> Result<ServiceBody, Refused> {
     let new = settings.change(old);
     check_together(&ServiceSettings::of(&new))?;
@@ -50,8 +50,9 @@ fn check_together(settings: &ServiceSettings) -> Result<(), Refused> {
     settings.contradictions().next().map_or(Ok(()), |contradiction| Err(invalid(contradiction.to_string())))
 }
 
-/// The service that `new` would be if it asked only for the features that `old` does not ask for.
-pub(super) fn asked_anew(old: &ServiceBody, new: &ServiceBody) -> ServiceBody {
+/// Returns a copy of `new` without the licensed features that `old` already uses, so that only newly requested features
+/// are checked against the license.
+pub(super) fn newly_requested(old: &ServiceBody, new: &ServiceBody) -> ServiceBody {
     let kcp_stays = old.transport_type == Transport::Kcp;
     ServiceBody {
         transport_type: if kcp_stays { Transport::default() } else { new.transport_type },
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_alone_is_enough() {
+    fn only_the_target_peer_is_required() {
         let r = request(r#"{"target_peer_id":"x"}"#).unwrap();
         assert_eq!((r.source, r.settings), (None, ServiceSettings::default()));
         assert_eq!(changed(&service(), &ServiceSettings::default()), Ok(service()));
@@ -87,7 +88,7 @@ mod tests {
 
     // accepts: 002-11
     #[test]
-    fn fields_that_contradict_each_other_are_refused() {
+    fn rejects_invalid_or_contradictory_fields() {
         let code = |rest: &str| request(&format!(r#"{{"target_peer_id":"x",{rest}}}"#)).unwrap_err().0;
         assert_eq!(code(r#""fully_transparent":true"#), Code::InvalidRequest);
         assert_eq!(
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_five_fields_go_together() {
+    fn accepts_target_transport_interface_address_and_limit_together() {
         let r = request(
             r#"{"target_peer_id":"x","transport_type":"tcp","requires_interface":true,
                 "desired_ipv4_cidr":"192.168.100.10/24","bandwidth_limit_mbps":1000}"#,
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_judged_together_with_what_it_leaves_alone() {
+    fn an_update_is_validated_together_with_the_unchanged_fields() {
         let plain = service();
         let transparent = json!({"requires_interface": true, "fully_transparent": true});
         assert_eq!(patched(&plain, &json!({"fully_transparent": true})), Err(Code::InvalidRequest));
@@ -162,11 +163,11 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_asked_for_anew_needs_its_feature() {
+    fn only_newly_requested_features_must_be_licensed() {
         let mut old = service();
         (old.transport_type, old.bandwidth_limit_mbps) = (Transport::Kcp, 5);
         let features =
-            |new: &ServiceBody| arctic_cluster::license::features_of(&asked_anew(&old, new)).collect::<Vec<_>>();
+            |new: &ServiceBody| arctic_cluster::license::features_of(&newly_requested(&old, new)).collect::<Vec<_>>();
         assert!(features(&ServiceBody { name: "renamed".into(), ..old.clone() }).is_empty());
         assert!(features(&ServiceBody { bandwidth_limit_mbps: 0, ..old.clone() }).is_empty());
         assert_eq!(features(&ServiceBody { bandwidth_limit_mbps: 9, ..old.clone() }), ["qos"]);
@@ -174,9 +175,8 @@ mod tests {
     }
 
     proptest! {
-        /// One field set, all others as they were.
         #[test]
-        fn an_update_changes_the_fields_that_it_names_and_no_other(
+        fn an_update_changes_only_the_fields_that_it_names(
             name in "[a-z]{1,8}", mbps in 0u32..400_000, interface: bool, which in 0usize..3,
         ) {
             let old = service();

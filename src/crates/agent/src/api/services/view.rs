@@ -1,4 +1,4 @@
-//! A service as it is answered.
+//! Builds the API view of a service.
 
 use super::super::{
     request::Request,
@@ -16,7 +16,7 @@ use arctic_core::{
 use arctic_host::env::{Choice, Traffic};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Routes of a service, most preferred first (dataplane.md §6).
+/// Returns the routes of a service, most preferred first (dataplane.md §6).
 pub(in crate::api) fn in_order(service: &Service) -> Vec<RouteView> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
@@ -24,9 +24,9 @@ pub(in crate::api) fn in_order(service: &Service) -> Vec<RouteView> {
     compiled.iter().filter_map(|c| by_id.get(&c.route?).copied().map(RouteView::of)).collect()
 }
 
-/// What else the answer about a service is made from.
-pub(in crate::api) struct Surroundings<'a> {
-    /// Names of trusted peers.
+/// The state, besides the service itself, that is needed to build a service's view.
+pub(in crate::api) struct ViewContext<'a> {
+    /// The names of the trusted peers.
     names: BTreeMap<PeerId, String>,
     entitlement: Arc<Entitlement>,
     status: &'a Status,
@@ -35,35 +35,37 @@ pub(in crate::api) struct Surroundings<'a> {
     traffic: Traffic,
 }
 
-impl Surroundings<'_> {
-    /// What `f` makes of them. They hold the status of the reconcilers, of which a copy takes longer than most answers.
+impl ViewContext<'_> {
+    /// Calls `f` with the current context. The context borrows the reconciler status, because copying that status takes
+    /// longer than serving most requests.
     pub(in crate::api) fn with<T>(
         r: &Request,
-        f: impl FnOnce(&Surroundings<'_>) -> Result<T, Refused>,
+        f: impl FnOnce(&ViewContext<'_>) -> Result<T, Refused>,
     ) -> Result<T, Refused> {
         let node = r.node();
         let peers = node.store().read(|v| v.trusted_peers())?;
         let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect();
         let (entitlement, own_id, traffic) = (r.entitlement()?, r.identity()?.peer_id, node.traffic());
-        node.find_in_reconcile_status(|status| f(&Surroundings { names, entitlement, status, node, own_id, traffic }))
+        node.find_in_reconcile_status(|status| f(&ViewContext { names, entitlement, status, node, own_id, traffic }))
     }
 
-    /// With the number of its routes.
+    /// Builds the view for a list, which has the number of routes instead of the routes.
     pub(super) fn show_in_list(&self, service: &Service) -> ServiceView {
         ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
     }
 
-    /// With its routes.
+    /// Builds the full view, which includes the routes.
     pub(super) fn show_whole(&self, service: &Service) -> ServiceView {
         ServiceView { routes: Some(in_order(service)), ..self.show(service) }
     }
 
-    /// The transport that new connections of a service use, as far as this agent knows.
+    /// Returns the transport that new connections of a service use, as far as this agent knows.
     pub(in crate::api) fn effective_transport(&self, service: &Service) -> Transport {
         self.choice(service).map_or(service.body.transport_type, |choice| choice.transport)
     }
 
-    /// What carries a service that leaves that to its source, where this is the source.
+    /// Returns the transport that `auto` has chosen. Returns `None` unless the service uses `auto` and this agent is
+    /// its source peer.
     fn choice(&self, service: &Service) -> Option<Choice> {
         let Service { id, body, .. } = service;
         let is_here = self.node.identity().is_some_and(|own| own.peer_id == body.source_peer_id);

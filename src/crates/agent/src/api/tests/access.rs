@@ -1,4 +1,5 @@
-//! Who may do what: tokens, scopes, license states, `api_access`, the recovery token, and the order of the checks.
+//! Tests for access control: tokens, scopes, license states, `api_access`, the recovery token and the order of the
+//! checks.
 
 use super::agent::{Agent, DEADLINE, RECOVERY, license, terms, token_form};
 use crate::api::{endpoint::Access, endpoints::endpoints, token::tests::Forge};
@@ -14,7 +15,7 @@ use tokio::{
 const JSON: (&str, &str) = ("content-type", "application/json");
 
 #[tokio::test]
-async fn errors_have_one_shape_and_every_answer_has_an_id() {
+async fn errors_share_one_format_and_every_response_has_a_request_id() {
     let agent = Agent::bootstrapped().await;
     let caller = &agent.caller;
     let big = "x".repeat(70_000);
@@ -46,15 +47,15 @@ async fn errors_have_one_shape_and_every_answer_has_an_id() {
     assert!(live.headers.contains_key("x-request-id"));
 }
 
-/// security.md row 15: what is too large is refused before it is held.
+/// Checks security.md row 15: an oversized request is rejected before it is buffered.
 #[tokio::test]
-async fn heads_and_bodies_are_bounded() {
+async fn header_and_body_sizes_are_limited() {
     let agent = Agent::new().await;
     let head = format!("GET /livez HTTP/1.1\r\nhost: x\r\nx-filler: {}\r\n\r\n", "a".repeat(20_000));
     assert!(raw(&agent, head.as_bytes()).await.starts_with("HTTP/1.1 431"));
     let many = (0..2_000).map(|n| format!("h{n}: 1\r\n")).collect::<String>();
     assert!(raw(&agent, format!("GET /livez HTTP/1.1\r\n{many}\r\n").as_bytes()).await.starts_with("HTTP/1.1 431"));
-    // No length is declared; the limit still holds.
+    // The limit also applies to a chunked body, which declares no length.
     let chunk = format!("{:x}\r\n{}\r\n", 60_000, "x".repeat(60_000));
     let head = "POST /v1/bootstrap HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
     let answer = raw(&agent, format!("{head}{chunk}{chunk}").as_bytes()).await;
@@ -69,10 +70,11 @@ async fn heads_and_bodies_are_bounded() {
     agent.caller.get("/livez").await.expect(200);
 }
 
-/// Sends bytes, and returns the beginning of the answer. It is empty if the agent closes the connection without one.
+/// Sends raw bytes and returns the start of the response, which is empty if the agent closes the connection without
+/// one.
 async fn raw(agent: &Agent, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
-    // An agent that has refused reads no further.
+    // The write may fail, because the agent stops reading once it has rejected the request.
     drop(stream.write_all(bytes).await);
     let mut answer = vec![0; 4096];
     let read = tokio::time::timeout(DEADLINE, stream.read(&mut answer)).await;
@@ -80,7 +82,8 @@ async fn raw(agent: &Agent, bytes: &[u8]) -> String {
     String::from_utf8_lossy(&answer[..length]).into_owned()
 }
 
-/// security.md row 16: a page in the operator's browser can send none of these without a preflight, which nothing answers.
+/// Checks security.md row 16: a web page cannot send an acceptable POST without a CORS preflight, which the agent
+/// rejects.
 #[tokio::test]
 async fn web_pages_cannot_post() {
     let agent = Agent::bootstrapped().await;
@@ -101,7 +104,7 @@ async fn web_pages_cannot_post() {
 }
 
 #[tokio::test]
-async fn every_endpoint_asks_for_its_proof() {
+async fn every_non_public_endpoint_requires_authentication() {
     let agent = Agent::bootstrapped().await;
     for endpoint in endpoints() {
         let path = endpoint.path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1");
@@ -116,7 +119,7 @@ async fn every_endpoint_asks_for_its_proof() {
 
 // accepts: 000-49, 002-01
 #[tokio::test]
-async fn a_token_does_what_its_scopes_allow() {
+async fn a_token_is_limited_to_its_scopes() {
     let mut agent = Agent::new().await;
     let made = agent.caller.bootstrap(license(terms(1))).await;
     let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
@@ -168,7 +171,7 @@ async fn forged_and_expired_tokens_are_401() {
 }
 
 #[tokio::test]
-async fn tokens_die_with_their_credential() {
+async fn a_token_stops_working_when_its_credential_is_deleted() {
     let agent = Agent::bootstrapped().await;
     let client = super::agent::client_of(agent.caller.token.as_deref().unwrap());
     let author = agent.node.identity().unwrap();
@@ -183,7 +186,7 @@ async fn tokens_die_with_their_credential() {
 
 // accepts: 003-14, 003-16
 #[tokio::test]
-async fn license_states_open_and_close_endpoints() {
+async fn the_license_state_decides_which_endpoints_are_allowed() {
     let wish = || json!({"target_peer_id": "peer_x"});
     let grace = Agent::expired_for(1).await;
     assert_eq!(grace.caller.post("/v1/services", wish()).await.refusal(), (404, "NOT_FOUND"));
@@ -212,16 +215,16 @@ async fn license_states_open_and_close_endpoints() {
     assert_eq!(suspended.caller.get("/readyz?exclude=network,firewall,tproxy,iptun").await.status, 503);
     let init = suspended.caller.post("/v1/handshake/init", json!({})).await;
     assert_eq!((init.refusal(), init.error()), ((403, "LICENSE_SUSPENDED"), "handshake failed: license suspended"));
-    // The recovery token opens everything but making and changing.
+    // The recovery token allows everything except creating and updating objects.
     let recovery = [("x-arctic-recovery", RECOVERY), JSON];
     let send = async |method, path, body: &'static str| suspended.caller.send(method, path, &recovery, body).await;
     send(Method::GET, "/v1/services", "").await.expect(200);
     assert_eq!(send(Method::POST, "/v1/services", "{}").await.refusal(), (403, "LICENSE_SUSPENDED"));
 }
 
-/// One request that everything is wrong with, mended step by step, meets the checks in the order of api.md §1.
+/// Starts with a request that fails every check and fixes one fault at a time, to confirm the order of api.md §1.
 #[tokio::test]
-async fn checks_come_in_order() {
+async fn checks_run_in_the_documented_order() {
     let suspended = Agent::expired_for(45).await;
     let path = "/v1/handshake/init";
     let (huge, form) = ("x".repeat(65_537), ("content-type", "text/plain"));
@@ -259,7 +262,7 @@ async fn checks_come_in_order() {
 }
 
 #[tokio::test]
-async fn bootstrap_needs_the_recovery_token_unless_the_settings_admit_the_caller() {
+async fn bootstrap_needs_the_recovery_token_unless_the_settings_allow_the_caller() {
     let body = json!({"license": license(terms(1))});
     let internal = Agent::with(|c| c.api_access = ApiAccess::Internal).await;
     for path in ["/v1/bootstrap", "/v1/bootstrap?dry_run=true"] {
@@ -284,7 +287,7 @@ async fn bootstrap_needs_the_recovery_token_unless_the_settings_admit_the_caller
 }
 
 #[tokio::test]
-async fn an_internal_agent_takes_only_the_recovery_token() {
+async fn an_internal_agent_accepts_only_the_recovery_token() {
     let agent = Agent::with(|c| c.api_access = ApiAccess::Internal).await;
     let made = agent.caller.bootstrap_with_recovery_token(RECOVERY, license(terms(1))).await.expect(201);
     let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());

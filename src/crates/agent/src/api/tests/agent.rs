@@ -1,4 +1,5 @@
-//! An agent on loopback: the production node and API, an in-memory kernel, a clock that the test moves.
+//! A test agent on loopback, with the production `Node` and API, an in-memory kernel and a clock that the test
+//! controls.
 
 use super::conformance;
 use crate::{
@@ -45,7 +46,7 @@ pub(super) fn vendor() -> SigningKey {
     SigningKey::from_seed([42; 32])
 }
 
-/// A license of `customer` that is valid for a year from now.
+/// Returns the terms of a license for `customer` that is valid for a year from `START`.
 pub(super) fn terms(customer: u8) -> Terms {
     terms_at(START, customer)
 }
@@ -67,7 +68,7 @@ pub(super) fn license(terms: Terms) -> Value {
     LicenseDocument::issue(&vendor(), terms).unwrap().as_value().clone()
 }
 
-/// Both clocks stand still until moved.
+/// A monotonic clock and a wall clock that move only when the test moves them.
 pub(super) struct TestClock(Mutex<(Mono, UnixTime)>);
 
 impl TestClock {
@@ -80,12 +81,12 @@ impl TestClock {
         *now = (now.0 + by, now.1.plus(by));
     }
 
-    /// Somebody sets the wall clock.
+    /// Sets the wall clock without changing the monotonic clock.
     pub(super) fn set_unix(&self, to: UnixTime) {
         self.0.lock().unwrap().1 = to;
     }
 
-    /// Somebody sets the wall clock ahead.
+    /// Moves the wall clock forward without changing the monotonic clock.
     pub(super) fn jump(&self, by: Duration) {
         let mut now = self.0.lock().unwrap();
         now.1 = now.1.plus(by);
@@ -155,7 +156,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// Not bootstrapped.
+    /// Starts an agent that is not bootstrapped.
     pub(super) async fn new() -> Self {
         Self::with(|_| {}).await
     }
@@ -164,13 +165,13 @@ impl Agent {
         Self::on(TestClock::at(START), Arc::new(tempfile::tempdir().unwrap()), change).await
     }
 
-    /// The same host after a restart.
+    /// Restarts the agent on the same data directory.
     pub(super) async fn restarted(self, change: impl FnOnce(&mut Config)) -> Self {
         self.stop.cancel();
         Self::on(self.clock.clone(), self.dir.clone(), change).await
     }
 
-    /// Why a restart with a build that trusts `vendor` fails.
+    /// Restarts the agent as a build that trusts only `vendor`, and returns the expected startup error.
     pub(super) async fn refused_restart(&self, vendor: &SigningKey) -> StartError {
         try_start(self.clock.clone(), self.dir.path(), 1, vendor, |_| {}).await.err().expect("the agent must not start")
     }
@@ -194,12 +195,13 @@ impl Agent {
         agent
     }
 
-    /// The agent of `bootstrapped` when its license has been expired for `days`.
+    /// Returns a bootstrapped agent whose license expired `days` days ago.
     pub(super) async fn expired_for(days: u32) -> Self {
         Self::bootstrapped().await.later((365 + days) * DAY).await
     }
 
-    /// After so much time and a restart, with a new admin token; the clock is beyond doubt.
+    /// Advances the clock and restarts the agent with a new admin token. The license clock is saved first, so that the
+    /// agent does not suspect a clock jump.
     pub(super) async fn later(self, by: Duration) -> Self {
         self.clock.advance(by);
         let snapshot = EffectiveClock::start(self.clock.unix(), self.clock.mono()).snapshot();
@@ -210,7 +212,7 @@ impl Agent {
         agent
     }
 
-    /// Of now.
+    /// Issues an admin token at the current test time.
     pub(super) fn admin_token(&self) -> String {
         let author = self.node.identity().unwrap();
         let read =
@@ -227,7 +229,7 @@ impl Drop for Agent {
     }
 }
 
-/// Nobody listens there, and no other test will: each gets another address.
+/// Returns an unused loopback address. Each call gets a different IP address, so no other test will listen on it.
 pub(super) fn own_address() -> SocketAddr {
     static GIVEN: AtomicU16 = AtomicU16::new(0);
     let [high, low] = GIVEN.fetch_add(1, Ordering::Relaxed).to_be_bytes();
@@ -235,7 +237,7 @@ pub(super) fn own_address() -> SocketAddr {
     free.local_addr().unwrap()
 }
 
-/// A whole agent in real time: API, gossip, reconcilers.
+/// A complete agent that runs its API, gossip and reconcilers in real time.
 pub(super) struct LiveAgent {
     pub(super) caller: Caller,
     pub(super) node: Node,
@@ -285,13 +287,13 @@ impl LiveAgent {
         Self { caller, node, running, stop, dir, seed }
     }
 
-    /// It ends without a word.
+    /// Aborts the agent without a clean shutdown, so its peers are not notified.
     pub(super) async fn kill(mut self) {
         self.running.abort();
         assert!((&mut self.running).await.is_err_and(|ended| ended.is_cancelled()));
     }
 
-    /// The same host after a stop and a start.
+    /// Stops the agent and starts it again with the same address and data directory.
     pub(super) async fn restarted(self) -> Self {
         self.restarted_with(Arc::new(SystemClock::new())).await
     }
@@ -326,12 +328,12 @@ pub(super) struct Reply {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
     pub(super) text: String,
-    /// Null where the text is not JSON.
+    /// The parsed body, which is null if the text is not JSON.
     pub(super) body: Value,
 }
 
 impl Reply {
-    /// Status and code of an error.
+    /// Returns the HTTP status and the error code.
     pub(super) fn refusal(&self) -> (u16, &str) {
         (self.status, self.body["code"].as_str().unwrap_or("none"))
     }
@@ -345,7 +347,7 @@ impl Reply {
     }
 }
 
-/// Calls an agent, with a token if there is one.
+/// An HTTP client for one agent, which sends the token if it has one.
 #[derive(Debug, Clone)]
 pub(super) struct Caller {
     pub(super) addr: SocketAddr,
@@ -369,7 +371,7 @@ impl Caller {
         }
         let response = sender.send_request(request.body(Full::new(body.into())).unwrap()).await.unwrap();
         let (parts, body) = response.into_parts();
-        // A stream of events does not end.
+        // Do not read the body of an event stream, because it never ends.
         let streams = parts.headers.get("content-type").is_some_and(|v| v == "text/event-stream");
         let bytes = if streams { Bytes::new() } else { body.collect().await.unwrap().to_bytes() };
         let text = String::from_utf8(bytes.to_vec()).unwrap();
@@ -411,7 +413,7 @@ impl Caller {
         self.send(Method::POST, path, &headers, form.to_owned()).await
     }
 
-    /// Bootstraps with an admin token for what follows; gives the answer.
+    /// Bootstraps the agent, stores an admin token for later requests, and returns the bootstrap response.
     pub(super) async fn bootstrap(&mut self, license: Value) -> Value {
         let made = self.post("/v1/bootstrap", json!({ "license": license })).await.expect(201);
         let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());

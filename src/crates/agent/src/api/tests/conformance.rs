@@ -1,12 +1,12 @@
-//! Every answer that any test of the API gets is compared with the OpenAPI document: its status is documented, and its
-//! body has the documented shape.
+//! Compares every response in the API tests with the OpenAPI document. The status must be documented, and the body must
+//! match the documented schema.
 
 use crate::api::{endpoints::endpoints, openapi::document};
 use hyper::Method;
 use serde_json::Value;
 use std::sync::OnceLock;
 
-/// Panics if an answer is not as documented. Paths that are not served are not looked at.
+/// Panics if a response does not match the OpenAPI document. Paths that the API does not serve are ignored.
 #[track_caller]
 pub(super) fn check(method: &Method, path: &str, status: u16, media: &str, text: &str) {
     static DOCUMENT: OnceLock<Value> = OnceLock::new();
@@ -29,7 +29,7 @@ pub(super) fn check(method: &Method, path: &str, status: u16, media: &str, text:
     }
 }
 
-/// The operation whose path fits; literal segments before parameters.
+/// Finds the operation that matches a path. Literal segments take precedence over parameters.
 fn find<'a>(document: &'a Value, method: &Method, path: &str) -> Option<&'a Value> {
     let segments: Vec<&str> = path.split('/').collect();
     let fits = |template: &str| {
@@ -43,7 +43,7 @@ fn find<'a>(document: &'a Value, method: &Method, path: &str) -> Option<&'a Valu
     fitting.iter().find_map(|(_, operations)| operations.get(&method))
 }
 
-/// The part of JSON Schema that `schemas` uses.
+/// Validates `value` against the subset of JSON Schema that `schemas` uses.
 fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let pointer = reference.trim_start_matches('#');
@@ -85,7 +85,7 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), Strin
             None if schema["additionalProperties"].is_object() => {
                 conforms(document, &schema["additionalProperties"], field).map_err(|e| format!("{name}: {e}"))?;
             }
-            // What is answered is described, unless nothing of it is.
+            // Every field of a response must be documented, unless the schema lists no properties at all.
             None if schema["properties"].is_object() => return Err(format!("field {name} is not described")),
             None => {}
         }

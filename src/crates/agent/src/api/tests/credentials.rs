@@ -1,9 +1,9 @@
-//! Credentials: who makes, revokes and rotates them, and what dies with them.
+//! Tests for creating, revoking and rotating credentials, and for the effect on their tokens.
 
 use super::{
     agent::{Agent, Caller, DAY, LiveAgent, RECOVERY, client_of, license, terms, token_form},
-    objects::know_peer,
-    peers_only::until,
+    objects::add_peer_to_store,
+    peer_requests::until,
 };
 use crate::{
     api::credentials::rotate_own,
@@ -27,13 +27,13 @@ fn form_of(made: &Value) -> String {
     token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap())
 }
 
-/// The caller with a token of the credential that was just made.
+/// Returns a caller with a token for the newly created credential `made`.
 async fn with(caller: &Caller, made: &Value) -> Caller {
     Caller { token: Some(caller.token_for(&form_of(made)).await), ..caller.clone() }
 }
 
 #[tokio::test]
-async fn a_credential_lives_until_it_is_revoked_and_its_tokens_no_longer() {
+async fn a_credential_and_its_tokens_work_until_it_is_revoked() {
     let agent = Agent::bootstrapped().await;
     let first = client_of(agent.caller.token.as_deref().unwrap());
     let wish = json!({"scopes": ["services.read", "urn:tillered:arctic:peers.write"], "description": "monitoring"});
@@ -83,7 +83,7 @@ async fn a_credential_lives_until_it_is_revoked_and_its_tokens_no_longer() {
 }
 
 #[tokio::test]
-async fn nobody_gives_more_scopes_than_they_have() {
+async fn a_caller_cannot_grant_more_scopes_than_it_has() {
     let agent = Agent::bootstrapped().await;
     let wish = json!({"scopes": ["credentials.write", "services.write"]});
     let made = agent.caller.post("/v1/credentials", wish).await.expect(201);
@@ -99,7 +99,7 @@ async fn nobody_gives_more_scopes_than_they_have() {
     let narrow = Caller { token: Some(narrowed), ..agent.caller.clone() };
     let refused = narrow.post("/v1/credentials", json!({"scopes": ["services.read"]})).await;
     assert_eq!(refused.refusal(), (403, "FORBIDDEN"), "the token's narrower scopes apply");
-    // The shared credential is an administrator's.
+    // The shared credential has the admin scope, so this caller may not rotate it.
     let rotate = clerk
         .send(Method::POST, ROTATE, &[("authorization", &format!("Bearer {}", clerk.token.as_deref().unwrap()))], "")
         .await;
@@ -119,7 +119,7 @@ async fn nobody_gives_more_scopes_than_they_have() {
 }
 
 #[tokio::test]
-async fn a_rotation_leaves_the_old_secret_a_day() {
+async fn the_old_secret_stays_valid_for_a_day_after_a_rotation() {
     let mut agent = Agent::new().await;
     let made = agent.caller.bootstrap(license(terms(1))).await;
     let before = agent.caller.get("/v1/cluster/credentials").await.expect(200);
@@ -153,7 +153,7 @@ async fn a_rotation_leaves_the_old_secret_a_day() {
 }
 
 #[tokio::test]
-async fn the_recovery_token_mints_a_credential_where_none_is_left() {
+async fn the_recovery_token_can_create_a_credential_if_none_is_left() {
     let suspended = Agent::expired_for(45).await;
     let mint = async |agent: &Agent| agent.caller.send(Method::POST, "/v1/credentials", &[RESCUE, JSON], "{}").await;
     let made = mint(&suspended).await.expect(201);
@@ -205,19 +205,20 @@ async fn a_credential_is_revoked_and_rotated_from_any_agent() {
     for caller in rotated {
         let rotated = caller.post(ROTATE, json!({})).await.expect(200);
         assert_eq!(rotated["client_id"], shared["client_id"]);
-        // Its caller reads what it wrote, also where another peer owns it.
+        // The caller can read its own write, even if another peer owns the credential.
         assert_eq!(caller.get("/v1/cluster/credentials").await.expect(200)["version"], rotated["version"]);
         caller.token_for(&form_of(&rotated)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_credential_of_an_agent_that_is_away_is_revoked_all_the_same() {
+async fn a_credential_can_be_revoked_while_its_issuer_is_unreachable() {
     let (a, b) = pair().await;
     let made = a.caller.post("/v1/credentials", json!({"scopes": ["services.read"]})).await.expect(201);
     let id: ClientId = made["client_id"].as_str().unwrap().parse().unwrap();
     until(|| b.node.store().read(|v| v.credential(id)).unwrap().is_some()).await;
-    // As b writes it when it cannot reach a: a takes it over when it hears of it.
+    // Write the revocation that b writes if it cannot reach a. Agent a deletes the credential once it receives the
+    // revocation.
     let (author, issuer, now) = (b.node.identity().unwrap(), a.id(), b.node.env().clock.unix());
     let write = b.node.store().write(move |tx| membership::revoke_credential(tx, &author, issuer, id, now));
     write.await.map_err(|e: StoreError| e).unwrap();
@@ -239,9 +240,10 @@ async fn a_credential_of_an_agent_that_is_away_is_revoked_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_rotation_goes_by_whose_credential_it_is_and_what_it_grants_when_it_is_written() {
+async fn a_rotation_checks_the_issuer_and_scopes_inside_its_transaction() {
     let agent = Agent::bootstrapped().await;
-    let (other, now, own) = (know_peer(&agent, 9, true).await, agent.clock.unix(), agent.node.identity().unwrap());
+    let (other, now, own) =
+        (add_peer_to_store(&agent, 9, true).await, agent.clock.unix(), agent.node.identity().unwrap());
     let rotate = async |held: ScopeSet| {
         let own = own.clone();
         let secret = Secret::mint(&mut Rng::from_seed([3; 32]));
@@ -251,7 +253,7 @@ async fn a_rotation_goes_by_whose_credential_it_is_and_what_it_grants_when_it_is
     assert_eq!(rotate(narrow).await.unwrap_err().code, Code::Forbidden);
     assert_eq!(rotate(ScopeSet::admin()).await.unwrap().issuer, own.peer_id);
 
-    // What a merge commits between a caller's question and the write.
+    // Simulate a cluster merge that commits between the caller's request and the write.
     let issuer = Author { peer_id: other, key: SigningKey::from_seed([9; 32]) };
     let at = UnixTime::from_secs(1);
     let mut rng = Rng::from_seed([4; 32]);

@@ -1,8 +1,9 @@
-//! Bad input, field by field, made from the schemas of the API document: a clear refusal, and nothing changes.
+//! Tests every field with bad input that is derived from the OpenAPI schemas. The request must get a clear error and
+//! change nothing.
 
 use super::{
     agent::{Agent, DEADLINE, license, terms},
-    objects::{know_peer, service},
+    objects::{add_peer_to_store, service},
 };
 use crate::{
     api::{endpoints::endpoints, openapi::document},
@@ -19,11 +20,11 @@ use tokio::{
 async fn agent() -> (Agent, Map<String, Value>) {
     let mut agent = Agent::new().await;
     agent.caller.bootstrap(license(Terms { features: Features::every(), max_services: 9, ..terms(1) })).await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let made = service(&agent, json!({"target_peer_id": target, "name": "one"})).await.expect(201);
     let routes = format!("/v1/services/{}/routes", made["id"].as_str().unwrap());
     agent.caller.post(&routes, json!({"routes": [{"dest_cidr": "10.0.0.0/8"}]})).await.expect(201);
-    // What a right body has, by field.
+    // A valid value for each required field.
     let right = json!({
         "target_peer_id": target, "endpoints": ["127.0.0.1:1"], "routes": [{"dest_cidr": "10.1.0.0/16"}],
         "src": "10.0.0.1", "dst": "10.0.0.2", "proto": "tcp", "within_s": 5, "services": ["one"], "purpose": "test",
@@ -35,11 +36,11 @@ async fn agent() -> (Agent, Map<String, Value>) {
     (agent, right)
 }
 
-/// Method, path and schema of the body of every write that operators make.
+/// Returns the method, path and body schema of every operator endpoint that takes a body.
 fn writes(right: &Map<String, Value>) -> Vec<(Method, String, Value)> {
     let document = document(&endpoints());
     let mut found = Vec::new();
-    for endpoint in endpoints().into_iter().filter(|e| e.is_operators()) {
+    for endpoint in endpoints().into_iter().filter(|e| e.is_for_operators()) {
         let Some(name) = endpoint.request else { continue };
         let text = |key: &str| right[key].as_str().unwrap().to_owned();
         let path = endpoint.path.replace("{sid}", &text("sid")).replace("{rid}", "1").replace("{id}", &text("peer"));
@@ -56,7 +57,7 @@ fn right_body(schema: &Value, right: &Map<String, Value>) -> Value {
     required.iter().map(|name| (name.as_str().unwrap().to_owned(), right[name.as_str().unwrap()].clone())).collect()
 }
 
-/// The JSON types that a schema takes.
+/// Returns the JSON types that a schema accepts.
 fn types(schema: &Value) -> Vec<String> {
     if let Some(any) = schema["anyOf"].as_array() {
         return any.iter().flat_map(types).collect();
@@ -77,7 +78,7 @@ fn type_of(value: &Value) -> &'static str {
 }
 
 #[tokio::test]
-async fn wrong_types_unknown_fields_and_huge_numbers_are_refused_by_name() {
+async fn rejects_wrong_types_unknown_fields_and_huge_numbers_and_names_the_field() {
     let (agent, right) = agent().await;
     let state = || agent.node.store().read(|v| Ok::<_, StoreError>((v.all_records()?, v.peers()?))).unwrap();
     let before = state();
@@ -93,14 +94,15 @@ async fn wrong_types_unknown_fields_and_huge_numbers_are_refused_by_name() {
             continue;
         };
         let body = right_body(&schema, &right);
-        // What stands beside `endpoints` in `address` does not count.
+        // Skip `address`, because it is ignored if `endpoints` is present.
         for (field, described) in fields.iter().filter(|(field, _)| *field != "address") {
             for bad in corpus.iter().filter(|bad| !types(described).contains(&type_of(bad).to_owned())) {
                 let mut body = body.clone();
                 body[field] = bad.clone();
                 let reply = send(&method, &path, &body).await;
                 assert_eq!(reply.status, 400, "{method} {path} {body}: {}", reply.text);
-                // The one field that counts only where another one is missing, or one of a list.
+                // The error may instead name `endpoints`, for which `address` is the fallback, or the enclosing
+                // `routes` list.
                 let named = [field.as_str(), "endpoints", "routes"].iter().any(|name| reply.error().contains(name));
                 assert!(named, "{method} {path} {body}: {}", reply.text);
             }
@@ -134,7 +136,7 @@ async fn wrong_types_unknown_fields_and_huge_numbers_are_refused_by_name() {
 }
 
 #[tokio::test]
-async fn hostile_text_in_any_field_changes_nothing_but_data() {
+async fn hostile_text_in_any_field_is_treated_as_data() {
     let (agent, right) = agent().await;
     let state = || agent.node.store().read(|v| Ok::<_, StoreError>((v.all_records()?, v.peers()?))).unwrap();
     let before = state();
@@ -189,12 +191,12 @@ async fn hostile_text_in_any_field_changes_nothing_but_data() {
     assert_eq!(state(), before);
 }
 
-/// A request that has not ended is refused with `status`, which none of the agent's timeouts gives.
+/// Asserts that an unfinished request is rejected with `status`, which none of the agent's timeouts would produce.
 async fn assert_cut_off(agent: &Agent, unfinished: &[u8], status: u16) {
     let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
     let mut answer = [0; 12];
     let exchange = async {
-        // The agent may hang up before all is written; what it said before is still there to read.
+        // The agent may close the connection before everything is written, but its response can still be read.
         drop(stream.write_all(unfinished).await);
         stream.read_exact(&mut answer).await
     };
@@ -202,7 +204,7 @@ async fn assert_cut_off(agent: &Agent, unfinished: &[u8], status: u16) {
     assert_eq!(String::from_utf8_lossy(&answer), format!("HTTP/1.1 {status}"));
 }
 
-/// security.md row 15: none of these holds memory or a connection for long.
+/// Checks security.md row 15: header floods, slow senders and huge bodies cannot hold memory or a connection for long.
 #[tokio::test]
 async fn floods_of_headers_and_slow_senders_are_cut_off() {
     let agent = Agent::bootstrapped().await;
@@ -212,14 +214,14 @@ async fn floods_of_headers_and_slow_senders_are_cut_off() {
     }
     assert_cut_off(&agent, &sent, 431).await;
 
-    // A head that never ends is given up after ten seconds.
+    // The agent gives up on incomplete headers after ten seconds.
     let mut slow = TcpStream::connect(agent.caller.addr).await.unwrap();
     slow.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.unwrap();
     let mut rest = Vec::new();
     let ended = tokio::time::timeout(DEADLINE, slow.read_to_end(&mut rest)).await;
     assert!(ended.is_ok(), "the connection is still open");
 
-    // A gigabyte that is announced is refused unread; one that is not, at the limit.
+    // A declared size of one gigabyte is rejected before the body is read. A chunked body is rejected at the limit.
     let token = agent.caller.token.clone().unwrap();
     let head = format!(
         "POST /v1/services HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\ncontent-type: application/json\r\n"

@@ -1,8 +1,9 @@
-//! Every endpoint in every state of the license, for every caller, against a table written by hand (licensing.md §3).
+//! Checks every endpoint, in every license state and for every caller, against an independently written table
+//! (licensing.md §3).
 
 use super::{
     agent::{Agent, RECOVERY, Reply},
-    peers_only::{Peer, post},
+    peer_requests::{Peer, post},
 };
 use crate::api::endpoints::endpoints;
 use arctic_cluster::license::{Entitlement, RENEWAL_COMMAND, State};
@@ -10,20 +11,22 @@ use arctic_host::env::Clock;
 use hyper::Method;
 use std::collections::BTreeSet;
 
-/// A row of the allow-lists, as far as requests have one.
+/// The license states in which a request is allowed, according to the allow-lists.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Allowed {
     Always,
-    /// And in suspended for the recovery token.
+    /// Allowed until the license is suspended, and afterwards only with the recovery token.
     UntilSuspended,
-    /// Then for the recovery token.
+    /// Allowed until the license is read-only, and afterwards only with the recovery token.
     UntilReadOnly,
-    /// Then for nobody: what makes or changes peers, services and routes.
+    /// Allowed until the license is read-only, and afterwards for nobody. This covers creating and changing peers,
+    /// services and routes.
     UntilReadOnlyForAll,
-    /// For nobody in suspended, where the text is that of a handshake; messages between peers carry no token.
+    /// Allowed until the license is suspended, and afterwards for nobody, because messages between peers carry no
+    /// token. `HandshakesUntilSuspended` differs only in the text of the error.
     PeersUntilSuspended,
     HandshakesUntilSuspended,
-    /// As the last, but from read-only on.
+    /// Like `HandshakesUntilSuspended`, but rejected as soon as the license is read-only.
     HandshakesUntilReadOnly,
 }
 
@@ -32,15 +35,15 @@ use Allowed::{
     UntilSuspended,
 };
 
-/// What the license permits is answered so; the request is made to do no harm.
+/// A harmless request to one endpoint, and the statuses that it gets if the license allows it.
 struct Row {
     method: &'static str,
     path: &'static str,
     allowed: Allowed,
-    /// After the path.
+    /// The query string to append to the path.
     query: &'static str,
     body: &'static str,
-    /// Without a token, with one of an admin, with the recovery token.
+    /// The expected status without a token, with an admin token, and with the recovery token.
     answers: [u16; 3],
 }
 
@@ -58,7 +61,7 @@ const LICENSE: &str = "/v1/license";
 const SERVICES: &str = "/v1/services";
 const ROUTES: &str = "/v1/services/{sid}/routes";
 
-/// A new endpoint needs a row here. Its column `allowed` is copied from licensing.md §3, not from `endpoints.rs`.
+/// Every endpoint needs a row here. Copy its `allowed` column from licensing.md §3, not from `endpoints.rs`.
 const ROWS: &[Row] = &[
     row("GET", "/livez", Always, [200; 3]),
     Row { query: "?exclude=license,network,firewall,tproxy,iptun", ..row("GET", "/readyz", Always, [200; 3]) },
@@ -172,7 +175,7 @@ impl Row {
         agent.caller.send(method, &format!("{path}{}", self.query), &headers, self.body).await
     }
 
-    /// State, since when, and the way out.
+    /// Asserts that the error names the license state, when that state began, and how to renew the license.
     fn assert_refused(&self, reply: &Reply, license: &Entitlement, what: &str) {
         let (code, spoken) = match license.state {
             State::ReadOnly => ("LICENSE_READ_ONLY", "read-only"),
@@ -186,7 +189,7 @@ impl Row {
             _ => format!("license {spoken} since {since}; renew it with `{RENEWAL_COMMAND}`"),
         };
         assert_eq!(reply.error(), text, "{what}");
-        let hint = format!("the license is {spoken} since {since}; renew it: {RENEWAL_COMMAND}");
+        let hint = format!("the license has been {spoken} since {since}; renew it: {RENEWAL_COMMAND}");
         assert_eq!(reply.body["hint"], hint, "{what}");
     }
 
@@ -196,12 +199,12 @@ impl Row {
         assert_eq!(reply.status, expected, "{what}: {}", reply.text);
         let authenticated = self.answers[0] == 401 && reply.status != 401;
         let shown = reply.headers.get("x-arctic-license-state").map(|v| v.to_str().unwrap().to_owned());
-        let told = authenticated && license.state != State::Valid;
-        assert_eq!(shown, told.then(|| license.state.to_string()), "{what}");
+        let is_reported = authenticated && license.state != State::Valid;
+        assert_eq!(shown, is_reported.then(|| license.state.to_string()), "{what}");
     }
 }
 
-/// The row of an endpoint.
+/// Returns the license states in which an endpoint is allowed.
 pub(super) fn allowed(method: &Method, path: &str) -> Allowed {
     let row = ROWS.iter().find(|r| r.method == method.as_str() && r.path == path);
     row.unwrap_or_else(|| panic!("{method} {path} has no row")).allowed
@@ -261,7 +264,7 @@ async fn the_allow_lists_hold_for_every_endpoint_in_every_state_and_for_every_ca
 }
 
 #[tokio::test]
-async fn gossip_of_a_trusted_peer_is_taken_until_suspended() {
+async fn accepts_gossip_from_a_trusted_peer_until_the_license_is_suspended() {
     for (days, state) in moments() {
         let agent = agent_in(days, state).await;
         let mut peer = Peer::trusted_by(&agent).await;
@@ -272,14 +275,14 @@ async fn gossip_of_a_trusted_peer_is_taken_until_suspended() {
             if state == State::Suspended {
                 assert_eq!(reply.refusal(), (403, "LICENSE_SUSPENDED"));
             } else {
-                // Authentic and licensed: the message itself is wrong, or no machine runs here that takes it.
+                // Authentication and the license check passed. The message itself is invalid, or gossip is not running
+                // here.
                 assert!([400, 409].contains(&reply.status), "{path} in {state}: {}", reply.text);
             }
         }
     }
 }
 
-/// `/readyz` fails for the license only when it is suspended.
 #[tokio::test]
 async fn readiness_fails_for_the_license_only_when_suspended() {
     for (days, state) in moments() {

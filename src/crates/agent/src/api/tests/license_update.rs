@@ -1,8 +1,9 @@
-//! A license is replaced while the agent runs, and each state is resumed after a restart (licensing.md §3-5).
+//! Tests for replacing the license on a running agent, and for resuming each license state after a restart
+//! (licensing.md §3-5).
 
 use super::{
     agent::{Agent, DAY, DEADLINE, LiveAgent, RECOVERY, START, license, terms, terms_at, token_form, vendor},
-    peers_only::until,
+    peer_requests::until,
 };
 use crate::store::{PeerRow, StoreError};
 use arctic_cluster::license::{ClockSnapshot, Features, LicenseDocument, State, Terms};
@@ -12,7 +13,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Another issue for the customer of `terms`, for a year from the agent's now on.
+/// Returns the terms of a renewal for the same customer, valid for a year from the agent's current time.
 fn renewal(agent: &Agent) -> Terms {
     let now = agent.clock.unix();
     Terms {
@@ -37,7 +38,7 @@ async fn target(agent: &Agent, seed: u8) -> String {
 
 // accepts: 001-44, 003-22, 003-23, 003-24
 #[tokio::test]
-async fn a_renewal_counts_at_once_and_keeps_the_cluster() {
+async fn a_renewal_takes_effect_immediately_and_keeps_the_cluster() {
     for days in [0, 1, 15, 45] {
         let agent = Agent::expired_for(days).await;
         let identity = agent.caller.get("/v1/cluster/identity").await.expect(200);
@@ -74,7 +75,7 @@ async fn a_renewal_counts_at_once_and_keeps_the_cluster() {
 
 // accepts: 003-23
 #[tokio::test]
-async fn what_is_no_renewal_is_refused_and_changes_nothing() {
+async fn rejects_an_invalid_renewal_and_changes_nothing() {
     let agent = Agent::bootstrapped().await;
     let before = agent.caller.get("/v1/license").await.expect(200);
     let now = agent.clock.unix();
@@ -115,7 +116,7 @@ async fn what_is_no_renewal_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn an_update_is_for_admins_and_for_the_recovery_token() {
+async fn an_update_needs_the_admin_scope_or_the_recovery_token() {
     let mut agent = Agent::new().await;
     let made = agent.caller.bootstrap(license(terms(1))).await;
     let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
@@ -133,7 +134,7 @@ async fn an_update_is_for_admins_and_for_the_recovery_token() {
 }
 
 #[tokio::test]
-async fn a_dry_run_tells_what_would_be_and_changes_nothing() {
+async fn a_dry_run_returns_the_new_state_and_changes_nothing() {
     let agent = Agent::expired_for(45).await;
     let before = agent.caller.get("/v1/license").await.expect(200);
     let version = agent.node.store().read(|v| v.own_version()).unwrap();
@@ -149,7 +150,7 @@ async fn a_dry_run_tells_what_would_be_and_changes_nothing() {
 
 // accepts: 001-49, 002-22, 003-18, 003-19, 003-24
 #[tokio::test]
-async fn lower_limits_keep_what_exists_and_a_bigger_license_frees_a_slot() {
+async fn lower_limits_keep_existing_objects_and_higher_limits_allow_more() {
     let agent = Agent::bootstrapped().await;
     let (first, second) = (target(&agent, 9).await, target(&agent, 10).await);
     let create = async |to: &str| agent.caller.post("/v1/services", json!({ "target_peer_id": to })).await;
@@ -176,7 +177,7 @@ async fn lower_limits_keep_what_exists_and_a_bigger_license_frees_a_slot() {
 
 // accepts: 003-20
 #[tokio::test]
-async fn each_feature_is_asked_for_at_creation() {
+async fn creating_a_service_checks_each_licensed_feature() {
     let agent = Agent::bootstrapped().await;
     let to = target(&agent, 9).await;
     let asking = [
@@ -204,7 +205,7 @@ async fn each_feature_is_asked_for_at_creation() {
     }
 }
 
-/// Through reconcilers and gossip of two whole agents.
+/// Runs two complete agents, including their reconcilers and gossip.
 // accepts: 003-20, 003-24
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_is_gossiped_and_a_lost_feature_makes_its_services_inactive() {
@@ -250,7 +251,7 @@ async fn an_update_is_gossiped_and_a_lost_feature_makes_its_services_inactive() 
 
 // accepts: 001-49, 003-18
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bigger_license_lets_the_peer_in_that_was_one_too_many() {
+async fn a_higher_node_limit_admits_a_peer_that_was_rejected() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let c = LiveAgent::bootstrapped(3, 1).await;
     let allow = async |max_nodes: u32, seed: u8| {
@@ -267,9 +268,10 @@ async fn a_bigger_license_lets_the_peer_in_that_was_one_too_many() {
     until(|| b.node.store().read(|v| v.peer(c.id())).unwrap().is_some_and(|p| p.trusted)).await;
 }
 
-/// Each agent judges by its own license whom it takes in, and whom another member took in it does not refuse (cluster.md §3).
+/// Each agent applies its own license when it admits a peer, but accepts any peer that another member admitted
+/// (cluster.md §3).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_a_member_took_in_is_a_member_everywhere_also_over_the_limit() {
+async fn a_peer_admitted_elsewhere_is_trusted_even_over_the_node_limit() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let c = LiveAgent::bootstrapped(3, 1).await;
     let now = a.node.env().clock.unix();
@@ -283,9 +285,9 @@ async fn a_peer_that_a_member_took_in_is_a_member_everywhere_also_over_the_limit
     assert!(license["warnings"].to_string().contains("nodes"), "{license}");
 }
 
-/// As `license update --all` does it (api.md §2).
+/// This is how `license update --all` updates each peer (api.md §2).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_is_renewed_through_another() {
+async fn a_peers_license_can_be_updated_via_another_peer() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let client = super::agent::client_of(a.caller.token.as_deref().unwrap());
@@ -305,7 +307,7 @@ async fn a_peer_is_renewed_through_another() {
 
 // accepts: 003-09
 #[tokio::test]
-async fn every_state_is_resumed_after_a_restart_whatever_the_clock_says() {
+async fn every_license_state_survives_a_restart_even_if_the_clock_is_set_back() {
     for (days, state) in [
         (-31, State::Valid),
         (-1, State::Warning),
@@ -314,7 +316,7 @@ async fn every_state_is_resumed_after_a_restart_whatever_the_clock_says() {
         (45, State::Suspended),
     ] {
         let agent = Agent::bootstrapped().await;
-        // Uptime, so that nothing is doubted; a state that was reached is kept at once.
+        // Advance both clocks, so that the agent suspects no clock jump. A new state is saved as soon as it is reached.
         agent.clock.advance(u32::try_from(365 + days).unwrap() * DAY);
         agent.node.tick_license().await;
         assert_eq!(agent.node.entitlement().unwrap().state, state);
@@ -326,7 +328,7 @@ async fn every_state_is_resumed_after_a_restart_whatever_the_clock_says() {
 }
 
 #[tokio::test]
-async fn a_restart_resets_neither_the_doubt_nor_the_mark_nor_the_day_of_the_warning() {
+async fn a_restart_preserves_clock_suspicion_high_water_mark_and_warning_time() {
     let kept = |agent: &Agent| -> Value { agent.node.store().read(|v| v.license_clock()).unwrap().unwrap() };
     let agent = Agent::expired_for(1).await;
     agent.node.tick_license().await;
@@ -367,7 +369,7 @@ async fn a_restart_resets_neither_the_doubt_nor_the_mark_nor_the_day_of_the_warn
 }
 
 #[tokio::test]
-async fn doubt_about_the_clock_and_its_end_outlast_a_crash_right_behind_them() {
+async fn the_start_and_end_of_clock_suspicion_survive_an_immediate_crash() {
     let agent = Agent::bootstrapped().await;
     let in_doubt = |agent: &Agent| agent.node.entitlement().unwrap().clock_suspect;
     agent.clock.jump(100 * DAY);
@@ -388,7 +390,7 @@ async fn a_corrected_clock_restores_the_state_and_its_warning() {
     let before = agent.caller.get("/v1/license").await.expect(200);
     agent.clock.jump(3650 * DAY);
     agent.node.tick_license().await;
-    // The token is long expired by this clock.
+    // By this clock, the access token expired long ago.
     let recovery = [("x-arctic-recovery", RECOVERY)];
     let shown = agent.caller.send(Method::GET, "/v1/license", &recovery, "").await.expect(200);
     assert_eq!((&shown["state"], &shown["clock_suspect"]), (&json!("read_only"), &json!(true)));
@@ -399,12 +401,12 @@ async fn a_corrected_clock_restores_the_state_and_its_warning() {
 }
 
 #[tokio::test]
-async fn a_renewal_is_not_of_this_build_without_its_key() {
+async fn rejects_a_renewal_signed_by_an_unknown_key() {
     let agent = Agent::bootstrapped().await;
     let mut unsigned = license(renewal(&agent));
     unsigned["key_id"] = json!(arctic_cluster::license::key_id(&SigningKey::from_seed([9; 32]).public()));
     let refused = agent.caller.put("/v1/license", unsigned).await;
     assert_eq!(refused.refusal(), (422, "LICENSE_INVALID"));
-    assert!(refused.error().contains("does not know"), "{}", refused.error());
+    assert!(refused.error().contains("does not trust"), "{}", refused.error());
     assert!(vendor().public() != SigningKey::from_seed([9; 32]).public());
 }

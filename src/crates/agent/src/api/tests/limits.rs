@@ -1,8 +1,9 @@
-//! Services that the host or the license limits: what is refused, and what is reported of the rest.
+//! Tests for services that exceed a limit of the host or the license: which are rejected, and how the others are
+//! reported.
 
 use super::{
     agent::{Agent, LiveAgent, license, terms},
-    objects::{know_peer, service},
+    objects::{add_peer_to_store, service},
 };
 use crate::{
     node::{Config, Node},
@@ -14,12 +15,12 @@ use arctic_host::{env::SystemClock, kernel::MarkMask};
 use serde_json::json;
 use std::sync::Arc;
 
-/// Leaves marks for 125 services.
+/// Sets an fwmark mask that allows 125 services.
 fn narrow_mask(config: &mut Config) {
     config.fwmark_mask = MarkMask::new(0xff00_0000).unwrap();
 }
 
-/// Stores services without asking the API, as an earlier release or a wider mask may have left them.
+/// Stores services directly, bypassing the API's checks, as an earlier release or a wider mask may have done.
 async fn store_services(node: &Node, target: PeerId, count: usize) {
     let (author, now) = (node.identity().unwrap(), node.env().clock.unix());
     let stored = node.store().write(move |tx| -> Result<(), StoreError> {
@@ -34,10 +35,10 @@ async fn store_services(node: &Node, target: PeerId, count: usize) {
 }
 
 #[tokio::test]
-async fn a_service_for_which_no_mark_is_left_is_refused() {
+async fn rejects_a_service_if_no_fwmark_is_free() {
     let mut agent = Agent::with(narrow_mask).await;
     agent.caller.bootstrap(license(Terms { max_services: 1000, ..terms(1) })).await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     store_services(&agent.node, target, 124).await;
     service(&agent, json!({ "target_peer_id": target })).await.expect(201);
     let refused = service(&agent, json!({ "target_peer_id": target })).await;
@@ -51,7 +52,7 @@ async fn a_stored_service_without_a_mark_is_inactive() {
     let b = LiveAgent::bootstrapped(2, 1).await;
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     store_services(&a.node, b.id(), 126).await;
-    super::peers_only::until(|| a.node.reconcile_status().conditions.len() == 126).await;
+    super::peer_requests::until(|| a.node.reconcile_status().conditions.len() == 126).await;
     let listed = a.caller.get("/v1/services").await.expect(200);
     let inactive: Vec<_> = listed["services"].as_array().unwrap().iter().filter(|s| s["state"] == "inactive").collect();
     assert_eq!(inactive.len(), 1);
@@ -59,9 +60,9 @@ async fn a_stored_service_without_a_mark_is_inactive() {
 }
 
 #[tokio::test]
-async fn the_metric_of_the_effective_transport_says_what_the_api_says() {
+async fn the_effective_transport_metric_matches_the_api() {
     let agent = Agent::bootstrapped().await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let made = service(&agent, json!({ "target_peer_id": target, "transport_type": "auto" })).await.expect(201);
     assert_eq!(made["effective_transport"], "tcp", "the license does not include kcp");
     let page = agent.caller.get("/metrics").await.text;

@@ -1,4 +1,4 @@
-//! Every endpoint for every kind of caller in every state of the license, made from the table of endpoints.
+//! Checks every endpoint of the endpoint table for every kind of caller in every license state.
 
 use super::{
     agent::{Agent, RECOVERY, client_of},
@@ -17,11 +17,11 @@ use arctic_core::model::{Rng, Scope, ScopeSet, Secret};
 use arctic_host::env::Clock;
 use std::{collections::BTreeSet, time::Duration};
 
-/// Who calls, and what they may be taken for.
+/// A test caller and the permissions that the agent should give it.
 struct Caller {
     name: String,
     headers: Vec<(&'static str, String)>,
-    /// None: their proof is none.
+    /// The caller's scopes, or `None` if its authentication should fail.
     scopes: Option<ScopeSet>,
     recovery: bool,
 }
@@ -72,16 +72,17 @@ async fn callers(agent: &Agent) -> Vec<Caller> {
     all
 }
 
-/// 401, 403 FORBIDDEN, or let through.
+/// The result of the access checks: 401, 403 FORBIDDEN, or allowed.
 #[derive(Debug, PartialEq)]
 enum Verdict {
-    Unproven,
+    Unauthenticated,
     Forbidden,
-    Through,
+    Allowed,
 }
 
-/// Who may call what, as api.md has it: a scope, several of which one is enough, or another word.
-const ASKED: &[(&str, &[&str])] = &[
+/// The access rule of each endpoint according to api.md. A rule is `anyone`, `peer`, `client`, or a list of scopes of
+/// which one is enough.
+const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("anyone", &["GET /livez", "GET /readyz", "GET /v1/cluster/identity", "GET /metrics", "GET /v1/openapi.json"]),
     ("anyone", &["GET /ui", "GET /ui/", "GET /ui/{file}"]),
     ("anyone", &["POST /v1/bootstrap", "POST /v1/oauth/token", "POST /v1/handshake/init", "POST /v1/handshake/finish"]),
@@ -118,24 +119,24 @@ const ASKED: &[(&str, &[&str])] = &[
 
 fn expected(endpoint: &Endpoint, caller: &Caller) -> Verdict {
     let name = format!("{} {}", endpoint.method, endpoint.path);
-    let row = ASKED.iter().find(|(_, endpoints)| endpoints.contains(&name.as_str()));
-    let (asked, _) = row.unwrap_or_else(|| panic!("{name} has no row in ASKED"));
-    let wanted: Vec<Scope> = match *asked {
-        "anyone" => return Verdict::Through,
-        "peer" => return Verdict::Unproven,
+    let row = ACCESS_RULES.iter().find(|(_, endpoints)| endpoints.contains(&name.as_str()));
+    let (rule, _) = row.unwrap_or_else(|| panic!("{name} has no row in ASKED"));
+    let wanted: Vec<Scope> = match *rule {
+        "anyone" => return Verdict::Allowed,
+        "peer" => return Verdict::Unauthenticated,
         "client" => vec![],
         scopes => scopes.split(' ').map(|scope| scope.parse().unwrap()).collect(),
     };
     match &caller.scopes {
-        None => Verdict::Unproven,
-        Some(held) if wanted.is_empty() || wanted.iter().any(|scope| held.grants(*scope)) => Verdict::Through,
+        None => Verdict::Unauthenticated,
+        Some(held) if wanted.is_empty() || wanted.iter().any(|scope| held.grants(*scope)) => Verdict::Allowed,
         Some(_) => Verdict::Forbidden,
     }
 }
 
 // accepts: 000-37
 #[tokio::test]
-async fn every_endpoint_judges_every_caller_in_every_state_of_the_license() {
+async fn every_endpoint_authorizes_every_caller_correctly_in_every_license_state() {
     for (days, state) in moments() {
         let agent = agent_in(days, state).await;
         for caller in callers(&agent).await {
@@ -144,7 +145,7 @@ async fn every_endpoint_judges_every_caller_in_every_state_of_the_license() {
                 let media = endpoint.media_type().unwrap_or("application/json");
                 let mut headers: Vec<(&str, &str)> = caller.headers.iter().map(|(k, v)| (*k, v.as_str())).collect();
                 headers.push(("content-type", media));
-                // A parameter that no write knows, so that nothing happens.
+                // Add a parameter that no write accepts, so that the request changes nothing.
                 let path = format!("{}?harmless=1", path_of(&endpoint));
                 let reply = agent.caller.send(endpoint.method.clone(), &path, &headers, "{}").await;
                 let (status, code) = reply.refusal();
@@ -154,14 +155,14 @@ async fn every_endpoint_judges_every_caller_in_every_state_of_the_license() {
                     continue;
                 }
                 let verdict = match (status, code) {
-                    (401, _) => Verdict::Unproven,
+                    (401, _) => Verdict::Unauthenticated,
                     (403, "FORBIDDEN") => Verdict::Forbidden,
-                    (200..=499, _) => Verdict::Through,
+                    (200..=499, _) => Verdict::Allowed,
                     _ => panic!("{what}: {}", reply.text),
                 };
                 assert_eq!(verdict, expected(&endpoint, &caller), "{what}: {}", reply.text);
             }
-            // Handshakes and bootstraps of one address are counted.
+            // Advance the clock, because handshakes and bootstraps are rate-limited per address.
             agent.clock.advance(Duration::from_secs(1));
         }
     }

@@ -1,30 +1,30 @@
-//! The API over loopback HTTP, with the production node behind it.
+//! Tests of the API over loopback HTTP, with the production `Node` behind it.
 
 mod access;
 pub(crate) mod agent;
-mod anew;
-mod approving;
-mod confirming;
+mod approval;
+mod bootstrap;
+mod cluster_lock;
 mod conformance;
 mod credentials;
-mod crowding;
 mod dashboard;
-mod detours;
-mod enduring;
-mod explaining;
-mod hanging_up;
+mod disconnects;
+mod explain;
+mod fairness;
+mod force_init;
 mod hostile;
-mod inviting;
-mod joining;
-mod leaving;
+mod invitations;
 mod license_table;
 mod license_update;
 mod limits;
-mod locking;
 mod matrix;
+mod monitoring;
 mod objects;
-mod peers_only;
+mod peer_requests;
+mod pending_confirm;
 mod proxying;
-mod starting;
+mod relays;
+mod remove_self;
+mod resilience;
+mod startup;
 mod updates;
-mod watching;

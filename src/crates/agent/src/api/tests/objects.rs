@@ -1,4 +1,4 @@
-//! Peers, services, routes, cluster and license of one agent.
+//! Tests for the peer, service, route, cluster and license endpoints of a single agent.
 
 use super::agent::{Agent, Reply, license, terms};
 use crate::store::{PeerRow, StoreError};
@@ -8,8 +8,8 @@ use arctic_host::env::Clock;
 use hyper::Method;
 use serde_json::{Value, json};
 
-/// Another peer in the books of `agent`.
-pub(super) async fn know_peer(agent: &Agent, seed: u8, trusted: bool) -> PeerId {
+/// Adds another peer directly to the store of `agent`.
+pub(super) async fn add_peer_to_store(agent: &Agent, seed: u8, trusted: bool) -> PeerId {
     let now = agent.clock.unix();
     let id = PeerId::mint(now, &mut Rng::from_seed([seed; 32]));
     let endpoint = format!("tokyo-{seed}").parse().unwrap();
@@ -22,9 +22,9 @@ pub(super) async fn know_peer(agent: &Agent, seed: u8, trusted: bool) -> PeerId 
 
 // accepts: 000-23, 000-24, 000-48
 #[tokio::test]
-async fn peers_are_listed_and_the_local_one_stays() {
+async fn lists_peers_and_refuses_to_delete_the_local_peer() {
     let agent = Agent::bootstrapped().await;
-    let other = know_peer(&agent, 9, false).await;
+    let other = add_peer_to_store(&agent, 9, false).await;
     let own_id = agent.node.identity().unwrap().peer_id.to_string();
     let all = agent.caller.get("/v1/peers").await.expect(200);
     assert_eq!(all["peers"].as_array().unwrap().len(), 2);
@@ -51,7 +51,7 @@ async fn peers_are_listed_and_the_local_one_stays() {
 }
 
 #[tokio::test]
-async fn peers_add_refuses_bad_input_and_itself() {
+async fn peers_add_rejects_bad_input_and_the_agents_own_address() {
     let agent = Agent::with(|c| {
         c.advertise_endpoints = vec!["london.example:8080".parse().unwrap()];
         c.api_bind.set_port(8081);
@@ -79,10 +79,10 @@ pub(super) async fn service(agent: &Agent, body: Value) -> Reply {
 
 // accepts: 002-03, 002-04, 002-18, 002-20, 002-21, 002-23, 002-65, 002-66, 002-69
 #[tokio::test]
-async fn services_live_and_die() {
+async fn creates_lists_and_deletes_services() {
     let agent = Agent::bootstrapped().await;
     let own_id = agent.node.identity().unwrap().peer_id.to_string();
-    let (target, discovered) = (know_peer(&agent, 9, true).await, know_peer(&agent, 10, false).await);
+    let (target, discovered) = (add_peer_to_store(&agent, 9, true).await, add_peer_to_store(&agent, 10, false).await);
     let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
     let id = made["id"].as_str().unwrap().to_owned();
     for (field, value) in [
@@ -144,9 +144,9 @@ async fn services_live_and_die() {
 }
 
 #[tokio::test]
-async fn a_list_gives_each_service_as_if_it_was_asked_for_where_that_is_preferred() {
+async fn the_prefer_header_makes_the_list_return_full_services() {
     let agent = Agent::bootstrapped().await;
-    let made = service(&agent, json!({ "target_peer_id": know_peer(&agent, 9, true).await })).await.expect(201);
+    let made = service(&agent, json!({ "target_peer_id": add_peer_to_store(&agent, 9, true).await })).await.expect(201);
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
     let routes = json!([{"dest_cidr": "10.0.0.0/8"}, {"dest_cidr": "10.1.0.0/16"}]);
     agent.caller.post(&format!("{path}/routes"), json!({ "routes": routes })).await.expect(201);
@@ -163,9 +163,9 @@ async fn a_list_gives_each_service_as_if_it_was_asked_for_where_that_is_preferre
 
 // accepts: 002-17
 #[tokio::test]
-async fn features_are_those_of_the_license() {
+async fn a_service_can_use_only_licensed_features() {
     let agent = Agent::bootstrapped().await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     for (field, value) in [("transport_type", json!("kcp")), ("bandwidth_limit_mbps", json!(5))] {
         let refused = service(&agent, json!({"target_peer_id": target, field: value})).await;
         assert_eq!(refused.refusal(), (422, "LICENSE_FEATURE_DISABLED"), "{field}");
@@ -176,7 +176,7 @@ async fn features_are_those_of_the_license() {
     let mut agent = Agent::new().await;
     let every = arctic_cluster::license::Terms { features: Features::every(), ..terms(1) };
     agent.caller.bootstrap(license(every)).await;
-    assert_eq!(know_peer(&agent, 9, true).await, target);
+    assert_eq!(add_peer_to_store(&agent, 9, true).await, target);
     let made = service(&agent, transparent).await.expect(201);
     assert_eq!(made["fully_transparent"], true);
     agent.caller.delete(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await;
@@ -194,7 +194,7 @@ async fn features_are_those_of_the_license() {
 #[tokio::test]
 async fn routes_are_added_all_or_none_and_deleted_one_by_one() {
     let agent = Agent::bootstrapped().await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
     let path = format!("/v1/services/{}/routes", made["id"].as_str().unwrap());
     let add = async |routes: Value| agent.caller.post(&path, json!({ "routes": routes })).await;
@@ -232,7 +232,7 @@ async fn routes_are_added_all_or_none_and_deleted_one_by_one() {
 
 // accepts: 001-68
 #[tokio::test]
-async fn status_sync_and_license_have_their_shapes() {
+async fn status_sync_and_license_responses_have_the_documented_fields() {
     let agent = Agent::bootstrapped().await;
     let status = agent.caller.get("/v1/cluster/status").await.expect(200);
     assert_eq!(status["local_peer_id"], agent.node.identity().unwrap().peer_id.to_string());
@@ -249,11 +249,11 @@ async fn status_sync_and_license_have_their_shapes() {
     assert_eq!(shown["services"], json!({"used": 0, "max": 2}));
 }
 
-/// security.md row 21: none of these reaches SQL, a rule or a log line as anything but data.
+/// Checks security.md row 21: hostile strings reach SQL, firewall rules and log lines only as data.
 #[tokio::test]
-async fn hostile_strings_are_data() {
+async fn hostile_strings_are_treated_as_data() {
     let agent = Agent::bootstrapped().await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let strings = [
         "'; DROP TABLE peers; --",
         "\" OR 1=1",

@@ -1,8 +1,9 @@
-//! First-peer proxying (api.md §2) and what an internal agent takes (cluster.md §10).
+//! Tests for proxying requests to another peer (api.md §2), and for the requests that an internal agent accepts
+//! (cluster.md §10).
 
 use super::{
     agent::{LiveAgent, RECOVERY, Reply, client_of},
-    peers_only::until,
+    peer_requests::until,
 };
 use crate::api::{
     endpoint::{Access, Endpoint},
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 const JSON: (&str, &str) = ("content-type", "application/json");
 const RESCUE: (&str, &str) = ("x-arctic-recovery", RECOVERY);
 
-/// Two agents of one cluster that know each other's credentials.
+/// Joins two agents into one cluster, and waits until `b` has the credential of `a`.
 async fn joined(a: LiveAgent, b: LiveAgent) -> (LiveAgent, LiveAgent) {
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let client = client_of(a.caller.token.as_deref().unwrap());
@@ -26,7 +27,7 @@ async fn public_pair() -> (LiveAgent, LiveAgent) {
     joined(LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await).await
 }
 
-/// Asks `first` for what `target` is to do, with the token of `first`.
+/// Sends a request to `first`, with the token of `first`, to be proxied to `target`.
 async fn through(first: &LiveAgent, target: &str, method: Method, path: &str, body: Value) -> Reply {
     through_with(first, target, (method, path), &[], body).await
 }
@@ -46,7 +47,7 @@ async fn through_with(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_peer_brings_the_answer_of_the_named_one_unchanged() {
+async fn returns_the_target_peers_response_unchanged() {
     let (a, b) = public_pair().await;
     let (a_id, b_id) = (a.id().to_string(), b.id().to_string());
     let status = through(&a, &b_id, Method::GET, "/v1/cluster/status", Value::Null).await;
@@ -58,7 +59,7 @@ async fn the_first_peer_brings_the_answer_of_the_named_one_unchanged() {
         assert_eq!((probe.status, &probe.headers["x-arctic-peer"]), (200, &b_id.parse().unwrap()), "{path}");
     }
 
-    // The called agent is the source by default, and here that is the target.
+    // The source peer defaults to the agent that serves the request, which here is the proxy target.
     let made = through(&a, &b_id, Method::POST, "/v1/services", json!({ "target_peer_id": a_id })).await.expect(201);
     assert_eq!(made["source_peer_id"], b_id);
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
@@ -76,7 +77,7 @@ async fn the_first_peer_brings_the_answer_of_the_named_one_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_travels_one_hop_and_only_where_it_may() {
+async fn a_request_is_proxied_for_one_hop_and_only_if_authorized() {
     let (a, b) = public_pair().await;
     let (a_id, b_id) = (a.id().to_string(), b.id().to_string());
     let get = async |target: &str, more: &[(&str, &str)]| {
@@ -98,7 +99,7 @@ async fn a_request_travels_one_hop_and_only_where_it_may() {
     let plain = a.caller.send(Method::POST, "/v1/services", &plain, "{}").await;
     assert_eq!(plain.status, 415, "web pages cannot post through an agent either: {}", plain.text);
 
-    // An object of the first peer, asked of the second: a second hop would lead back.
+    // Ask the second peer to change an object of the first. That would need a second hop, back to the first peer.
     let made = a.caller.post("/v1/services", json!({ "target_peer_id": b_id })).await.expect(201);
     let id: arctic_core::model::ServiceId = made["id"].as_str().unwrap().parse().unwrap();
     until(|| b.node.store().read(|v| v.service(id)).unwrap().is_some()).await;
@@ -112,22 +113,22 @@ async fn a_request_travels_one_hop_and_only_where_it_may() {
     assert_eq!(get(&b_id, &[]).await.refusal(), (422, "PEER_UNREACHABLE"));
 }
 
-/// An endpoint with ids that look right, and a body that is wrong.
+/// Returns the path of an endpoint with its parameters replaced by plausible but unknown ids.
 pub(super) fn path_of(endpoint: &Endpoint) -> String {
     endpoint.path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1").replace("{cid}", "cli_x")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_operator_endpoint_is_proxied_and_nothing_else() {
+async fn only_operator_endpoints_and_probes_are_proxied() {
     let (a, b) = public_pair().await;
     let b_id = b.id().to_string();
     for endpoint in endpoints() {
         let name = format!("{} {}", endpoint.method, endpoint.path);
         if ["/v1/peers/self", "/v1/cluster/init"].contains(&endpoint.path) {
-            continue; // These end the pair.
+            continue; // These requests would break up the cluster.
         }
         let reply = through(&a, &b_id, endpoint.method.clone(), &path_of(&endpoint), json!({"no": 1})).await;
-        let operators = endpoint.is_operators();
+        let operators = endpoint.is_for_operators();
         let probes = ["/livez", "/readyz", "/v1/cluster/identity"].contains(&endpoint.path);
         assert_eq!(reply.headers.contains_key("x-arctic-via"), operators || probes, "{name}: {}", reply.text);
         if !operators && !probes {
@@ -137,9 +138,9 @@ async fn every_operator_endpoint_is_proxied_and_nothing_else() {
     }
 }
 
-/// cluster.md §10, for every endpoint of the table and every way to it.
+/// Checks cluster.md §10 for every endpoint, called directly, via a proxy and with the recovery token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_internal_agent_serves_peers_and_refuses_operators_by_every_way() {
+async fn an_internal_agent_serves_peers_but_rejects_direct_and_proxied_operators() {
     let (a, b) = joined(LiveAgent::bootstrapped(1, 1).await, LiveAgent::internal(2, 1).await).await;
     let b_id = b.id().to_string();
     let token_of_a = format!("Bearer {}", a.caller.token.as_deref().unwrap());
@@ -164,11 +165,11 @@ async fn an_internal_agent_serves_peers_and_refuses_operators_by_every_way() {
             assert!(rescued.status == 200 || rescued.status == 404, "recovery {name}: {}", rescued.text);
         }
     }
-    // The recovery token opens writes as well.
+    // The recovery token also allows writes.
     let rescued = b.caller.send(Method::POST, "/v1/services", &[RESCUE, JSON], "{}").await;
     assert_eq!(rescued.refusal(), (400, "MISSING_FIELD"));
 
-    // What peers need of it works: the write of an object that it owns, and gossip, which brings the copy back.
+    // Requests from peers still work: a forwarded write to an object that b owns, and the gossip that returns the copy.
     let wish = json!({"target_peer_id": a.id(), "source_peer_id": b.id()});
     let made = a.caller.post("/v1/services", wish).await.expect(201);
     let id = made["id"].as_str().unwrap();
@@ -179,7 +180,7 @@ async fn an_internal_agent_serves_peers_and_refuses_operators_by_every_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_of_the_owner_carries_the_id_of_the_answer_that_brings_it() {
+async fn an_error_from_the_owner_carries_the_forwarding_agents_request_id() {
     let (a, b) = public_pair().await;
     let wish = json!({"target_peer_id": b.id(), "source_peer_id": b.id()});
     let refused = a.caller.post("/v1/services", wish).await;

@@ -1,9 +1,9 @@
-//! Updates: what is left out stays; conditions, dry runs, and waiting until both ends have applied a change.
+//! Tests for partial updates, `If-Match`, dry runs, and waiting until both peers have applied a change.
 
 use super::{
     agent::{Agent, LiveAgent, Reply, client_of, license, terms},
-    objects::{know_peer, service},
-    peers_only::until,
+    objects::{add_peer_to_store, service},
+    peer_requests::until,
 };
 use arctic_cluster::license::{Features, Terms};
 use hyper::Method;
@@ -23,9 +23,9 @@ async fn licensed(features: Features) -> Agent {
 
 // accepts: 002-51
 #[tokio::test]
-async fn an_update_of_a_service_changes_what_it_names() {
+async fn a_service_update_changes_only_the_given_fields() {
     let agent = licensed(Features::every()).await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
     for limit in [100, 1000, 10_000, 500, 0] {
@@ -64,7 +64,7 @@ async fn an_update_of_a_service_changes_what_it_names() {
 #[tokio::test]
 async fn a_stale_version_changes_nothing_and_neither_does_a_dry_run() {
     let agent = licensed(Features::every()).await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
     let version = made["version"].to_string();
@@ -102,7 +102,7 @@ async fn a_stale_version_changes_nothing_and_neither_does_a_dry_run() {
     assert_eq!(agent.caller.get(&routes).await.expect(200), listed);
     conditional(&agent, Method::PUT, &route, &version, patch).await.expect(200);
 
-    // What has no version takes no condition.
+    // `If-Match` is rejected for objects that have no version.
     let peer = format!("/v1/peers/{target}");
     assert_eq!(conditional(&agent, Method::PUT, &peer, "1", json!({})).await.refusal(), (400, "INVALID_REQUEST"));
     assert_eq!(conditional(&agent, Method::DELETE, &peer, "1", json!({})).await.refusal(), (400, "INVALID_REQUEST"));
@@ -110,9 +110,9 @@ async fn a_stale_version_changes_nothing_and_neither_does_a_dry_run() {
 
 // accepts: 002-37
 #[tokio::test]
-async fn an_update_of_a_route_changes_what_it_names() {
+async fn a_route_update_changes_only_the_given_fields() {
     let agent = Agent::bootstrapped().await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
     let routes = format!("/v1/services/{}/routes", made["id"].as_str().unwrap());
     let two = json!([{"source_cidr": "10.0.0.0/8", "dest_cidr": "192.168.100.0/24"}, {"dest_cidr": "10.9.0.0/16"}]);
@@ -145,9 +145,9 @@ async fn an_update_of_a_route_changes_what_it_names() {
 
 // accepts: 000-41, 000-42, 000-45
 #[tokio::test]
-async fn an_update_of_a_peer_is_of_name_and_qos_only() {
+async fn a_peer_update_can_change_only_name_and_qos() {
     let agent = Agent::bootstrapped().await;
-    let peer = know_peer(&agent, 9, true).await;
+    let peer = add_peer_to_store(&agent, 9, true).await;
     let path = format!("/v1/peers/{peer}");
     let before = agent.caller.get(&path).await.expect(200);
     let both = json!({"name": "prod-svr-1", "qos_enabled": false});
@@ -179,9 +179,9 @@ async fn an_update_of_a_peer_is_of_name_and_qos_only() {
 }
 
 #[tokio::test]
-async fn the_metric_of_a_limit_tells_the_one_that_acts() {
+async fn the_limit_metric_reports_the_effective_limit() {
     let agent = licensed(Features::every()).await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     service(&agent, json!({"target_peer_id": target, "bandwidth_limit_mbps": 5})).await.expect(201);
     let limit = async || {
         let page = agent.caller.get("/metrics").await.text;
@@ -202,7 +202,7 @@ async fn dry_runs_of_every_other_write_change_nothing() {
     assert!(agent.node.identity().is_none());
     let mut agent = agent;
     agent.caller.bootstrap(license(terms(1))).await;
-    let peer = know_peer(&agent, 9, true).await;
+    let peer = add_peer_to_store(&agent, 9, true).await;
     let state =
         || agent.node.store().read(|v| Ok::<_, crate::store::StoreError>((v.all_records()?, v.peers()?))).unwrap();
     let before = state();
@@ -220,7 +220,7 @@ async fn dry_runs_of_every_other_write_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_of_peers_add_asks_the_endpoint_who_it_is() {
+async fn a_dry_run_of_peers_add_fetches_the_identity_of_the_endpoint() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let wish = json!({"endpoints": [b.caller.addr.to_string()], "name": "b"});
     let would_be = a.caller.post("/v1/peers?dry_run=true", wish.clone()).await.expect(201);
@@ -232,7 +232,7 @@ async fn a_dry_run_of_peers_add_asks_the_endpoint_who_it_is() {
 
 // accepts: 000-47
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_waited_for_at_both_ends_also_when_another_peer_owns_it() {
+async fn wait_applied_covers_both_peers_even_for_a_forwarded_write() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let client = client_of(a.caller.token.as_deref().unwrap());
@@ -242,7 +242,7 @@ async fn a_write_is_waited_for_at_both_ends_also_when_another_peer_owns_it() {
     };
     let wait = "?wait=applied&timeout_s=60";
 
-    // The owner is the other peer.
+    // The other peer owns this service.
     let wish = json!({"target_peer_id": a.id(), "source_peer_id": b.id(), "name": "backwards"});
     let made = a.caller.post(&format!("/v1/services{wait}"), wish).await.expect(201);
     applied(&made);
@@ -270,7 +270,7 @@ async fn a_write_is_waited_for_at_both_ends_also_when_another_peer_owns_it() {
     let other_view = b.caller.get(&peer).await.expect(200);
     assert_eq!((&other_view["name"], &other_view["qos_enabled"]), (&json!("host-2"), &json!(true)));
 
-    // A target that is away is named.
+    // The response names a target peer that is unreachable.
     let made = a.caller.post("/v1/services", json!({ "target_peer_id": b.id() })).await.expect(201);
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
     let (b_id, b_addr) = (b.id(), b.caller.addr);

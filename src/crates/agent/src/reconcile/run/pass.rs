@@ -1,4 +1,4 @@
-//! One pass: what is desired, compiled and applied, and how that went.
+//! One reconciler pass, which reads the desired state, compiles it, applies it and reports the outcome.
 
 use super::Reconcile;
 use crate::reconcile::{
@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
 impl<S: Source> Reconcile<S> {
-    /// One pass, which also repairs drift; when the next one is due.
+    /// Runs one pass, which also repairs any drift, and returns the time at which the next pass is due.
     pub(super) async fn repairing_pass(
         &mut self,
         engines: &watch::Receiver<EngineState>,
@@ -38,7 +38,8 @@ impl<S: Source> Reconcile<S> {
         Instant::now() + if succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
     }
 
-    /// `intact`: the kernel is not known to differ from what was applied last.
+    /// Runs one pass and returns whether it succeeded. `intact` means that the kernel is not known to differ from the
+    /// last applied state.
     async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> bool {
         let started = self.clock.mono();
         self.settled = None;
@@ -65,7 +66,7 @@ impl<S: Source> Reconcile<S> {
             Ok(found) => neighbours::complete(&mut compiled, found, &*self.kernel, desired.local).await,
             Err(e) => Err(e.clone()),
         };
-        let looked = findings.map(|findings| self.settings.findings.set("firewall", findings));
+        let inspected = findings.map(|findings| self.settings.findings.set("firewall", findings));
         compiled.ruleset.engine_answers =
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
         let tunnel = self.tunnel.apply(&*self.kernel, compiled.ruleset.tunnel.as_ref(), &tunnel_state).await;
@@ -83,7 +84,7 @@ impl<S: Source> Reconcile<S> {
             if there && matches!(step, FirewallStep::Tables(_)) {
                 continue;
             }
-            // The engines change between the rules that both states share and the new rules.
+            // Update the engines after the obsolete captures are removed and before the new rules are installed.
             if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
                 published = Some(publish(&self.settings.forwarding, &compiled.forwarding));
             }
@@ -92,7 +93,7 @@ impl<S: Source> Reconcile<S> {
                 break;
             }
         }
-        // A rule that cannot be removed must not keep a revoked peer alive in the engines.
+        // Update the engines even if a firewall step failed, so that they stop trusting a revoked peer.
         let published = published.unwrap_or_else(|| publish(&self.settings.forwarding, &compiled.forwarding));
         let new = &compiled.ruleset;
         self.has_stale_bindings |= before.as_ref().is_none_or(|old| {
@@ -100,7 +101,7 @@ impl<S: Source> Reconcile<S> {
         });
         let changed = before.as_ref() != self.firewall.applied() || !done.policy.is_empty();
         self.report(&compiled, published, &done, changed && outcome.is_ok(), started);
-        let firewall = looked.and(outcome).map_err(|e| e.to_string());
+        let firewall = inspected.and(outcome).map_err(|e| e.to_string());
         self.report_tunnel(&compiled, &tunnel, started);
         let succeeded = firewall.is_ok() && network.is_ok();
         let tproxy = if let EngineState::Failed(reason) = engines { Err(reason.clone()) } else { Ok(()) };
@@ -112,8 +113,8 @@ impl<S: Source> Reconcile<S> {
         succeeded
     }
 
-    /// Because links changed, with nothing else to do; whether it went well.
-    pub(super) async fn look_at_links(&mut self) -> bool {
+    /// Reconciles only the interfaces after a link change, and returns whether that succeeded.
+    pub(super) async fn check_links(&mut self) -> bool {
         let started = self.clock.mono();
         let Some(desired) = self.settled.clone() else { return true };
         let outcome = self.work_on_interfaces(&desired).await;
@@ -124,7 +125,7 @@ impl<S: Source> Reconcile<S> {
     }
 
     async fn work_on_interfaces(&mut self, desired: &Desired) -> Result<(), String> {
-        // Before it sets what is needed now, so that what others changed is told.
+        // Restore the settings before applying new ones, so that changes by other programs are reported as drift.
         self.hold_settings().await;
         let parent = self.settings.parent_interface.clone();
         let (leases, probes) = (&mut self.leases, &mut self.probes);
@@ -194,16 +195,16 @@ impl<S: Source> Reconcile<S> {
         let took = self.clock.mono().saturating_since(started).as_millis();
         let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
         let revision = compiled.forwarding.revision;
-        let way = match &compiled.ruleset.tunnel {
+        let device_text = match &compiled.ruleset.tunnel {
             Some(tunnel) => format!("via {}", tunnel.device),
             None => "without a device".to_owned(),
         };
         report.info(&format!(
-            "applied tunnel config: {services} services, {peers} peers, {way}, in {took} ms, revision {revision}"
+            "applied tunnel config: {services} services, {peers} peers, {device_text}, in {took} ms, revision {revision}"
         ));
     }
 
-    /// Tells how the pass went: of each reconciler, in their order.
+    /// Records and publishes the result of a pass. `outcomes` has one entry per reconciler, in start order.
     fn finish(&mut self, started: Mono, compiled: Option<&Compiled>, outcomes: [Result<(), &str>; 4], intact: bool) {
         let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
         for (report, outcome) in self.reports.all().into_iter().zip(outcomes) {

@@ -1,4 +1,4 @@
-//! What no capture takes.
+//! Tests for the traffic that is never captured.
 
 use super::*;
 
@@ -69,7 +69,7 @@ fn exclusions_win_over_every_route() {
 }
 
 #[test]
-fn an_exclusion_has_a_rule_where_a_route_covers_it_and_only_there() {
+fn an_exclusion_has_a_rule_only_if_a_route_covers_it() {
     let (peer, discovery) = ("port of a peer", "neighbour discovery");
     let of_v4 = ["loopback", "link-local", "multicast", "broadcast", peer];
     for (source, dest, expected) in [
@@ -93,7 +93,7 @@ fn an_exclusion_has_a_rule_where_a_route_covers_it_and_only_there() {
 }
 
 #[test]
-fn a_route_for_everything_leaves_the_networks_of_the_host_alone_unless_a_route_names_them() {
+fn a_catch_all_route_skips_local_networks_unless_a_route_names_them() {
     let routes = vec![route(1, None, net("0.0.0.0/0"), 1), route(2, None, net("10.1.2.0/25"), 1)];
     let everything_of_one = vec![route(1, net("10.9.0.0/16"), None, 1)];
     let services = vec![
@@ -118,12 +118,12 @@ fn a_route_for_everything_leaves_the_networks_of_the_host_alone_unless_a_route_n
             let mut ruleset = compiled.ruleset.clone();
             ruleset.tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 });
             let packet = Packet { protocol, arrival, ..packet(source, dest) };
-            let told = match classify(&ruleset.tables(), &packet, &view()) {
+            let actual = match classify(&ruleset.tables(), &packet, &view()) {
                 Verdict::Captured { comment, .. } => Some(comment),
                 Verdict::Excluded(_) => None,
                 other => panic!("{other:?}"),
             };
-            assert_eq!(told, comment, "{source} to {dest}, {protocol}");
+            assert_eq!(actual, comment, "{source} to {dest}, {protocol}");
         }
     }
     let (opening, connection_mark) = (false, Some(MarkMask::default().service(1)));
@@ -133,12 +133,12 @@ fn a_route_for_everything_leaves_the_networks_of_the_host_alone_unless_a_route_n
         connection_mark,
         ..packet("10.8.0.1", "10.1.2.7")
     };
-    let deaf = classify(&compiled.ruleset.tables(), &later, &HostView { listener_v4: false, ..view() });
-    assert_eq!(deaf, Verdict::Dropped, "a captured connection must not continue unencrypted");
+    let no_listener = classify(&compiled.ruleset.tables(), &later, &HostView { listener_v4: false, ..view() });
+    assert_eq!(no_listener, Verdict::Dropped, "a captured connection must not continue unencrypted");
 }
 
 #[test]
-fn without_a_listener_a_forwarded_packet_is_plain() {
+fn without_a_listener_a_new_forwarded_connection_is_routed_normally() {
     let tables = compiled(&desired(vec![outgoing(10, "10.0.0.0/8")])).ruleset.tables();
     let packet = Packet { arrival: Arrival::Entered { interface: "lan0".into() }, ..packet("192.168.0.1", "10.0.0.1") };
     let verdict = classify(&tables, &packet, &HostView { listener_v4: false, ..view() });

@@ -1,4 +1,4 @@
-//! What a license lacks is not carried (licensing.md §3, §5).
+//! Tests that services are not carried if the license lacks their features (licensing.md §3, §5).
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn features(names: &[&str]) -> Features {
     Features::from_names(names.iter().copied()).unwrap()
 }
 
-/// One plain service, and one that asks for each feature by its fields.
+/// Returns one plain service and one service for each licensed feature, each with the feature that it needs.
 fn asking() -> Vec<(Service, Option<&'static str>)> {
     let with = |seed, change: fn(&mut ServiceBody)| {
         let mut service = outgoing(seed, &format!("10.{seed}.0.0/16"));
@@ -35,7 +35,7 @@ fn disabled(compiled: &Compiled, service: ServiceId, by: Reconciler) -> bool {
 
 // accepts: 003-20
 #[test]
-fn a_service_that_asks_for_a_feature_the_license_lacks_is_left_out_with_the_reason() {
+fn a_service_that_needs_an_unlicensed_feature_is_skipped_with_a_reason() {
     let all = ["kcp", "macvlan", "transparent_mode", "qos", "ip_tunnel"];
     let services: Vec<Service> = asking().into_iter().map(|(s, _)| s).collect();
     for missing in all {
@@ -43,7 +43,7 @@ fn a_service_that_asks_for_a_feature_the_license_lacks_is_left_out_with_the_reas
         let input = Desired { features: features(&licensed), ..desired(services.clone()) };
         let output = compiled(&input);
         for (service, feature) in asking() {
-            // The fully transparent one has an interface as well.
+            // The fully transparent service also needs an interface.
             let lacks = feature == Some(missing) || (missing == "macvlan" && service.body.requires_interface);
             for by in [Reconciler::Firewall, Reconciler::Tproxy] {
                 assert_eq!(disabled(&output, service.id, by), lacks, "{missing} {feature:?}");
@@ -59,7 +59,7 @@ fn a_service_that_asks_for_a_feature_the_license_lacks_is_left_out_with_the_reas
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_tunnel_condition_comes_and_goes_with_the_feature() {
+async fn the_tunnel_condition_fails_only_while_the_feature_is_unlicensed() {
     let without = Desired { features: features(&[]), ..at_revision(1, vec![outgoing(10, "10.1.0.0/16")]) };
     let mut running = Running::new(without.clone());
     running.in_sync(&without).await;
@@ -74,7 +74,7 @@ async fn the_tunnel_condition_comes_and_goes_with_the_feature() {
 
 // accepts: 003-15
 #[tokio::test(start_paused = true)]
-async fn a_suspended_license_empties_tables_and_engines_and_a_renewal_fills_them_again() {
+async fn a_suspended_license_clears_tables_and_engines_and_a_renewal_restores_them() {
     let running_license = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(running_license.clone());
     running.in_sync(&running_license).await;
@@ -116,8 +116,8 @@ fn a_fail_closed_service_drops_its_traffic_while_it_is_inactive_and_explain_says
             assert_eq!(verdict == Verdict::Dropped, is_dropped, "{packet:?}");
             let flow =
                 FirstPacket { source: packet.source, dest: packet.dest, protocol, dest_port: None, interface: None };
-            let told = explain(&services, &status, &arctic_host::kernel::HostFacts::default(), &flow).outcome;
-            assert_eq!(format!("{told:?}").contains("dropped"), is_dropped, "{told:?}");
+            let explained = explain(&services, &status, &arctic_host::kernel::HostFacts::default(), &flow).outcome;
+            assert_eq!(format!("{explained:?}").contains("dropped"), is_dropped, "{explained:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What others on the host, or its kernel, take from the rules.
+//! Tests for how other software on the host and missing kernel features restrict the rules.
 
 use super::{super::neighbours::complete, *};
 use arctic_core::model::Finding;
@@ -8,7 +8,8 @@ fn incoming(seed: u8) -> Service {
     service(seed, peer_id(THERE), peer_id(HERE), vec![route(1, None, net("10.9.0.0/16"), 100)])
 }
 
-/// What is compiled beside `found`, with a tunnel, and what is said of it.
+/// Compiles `services` with a tunnel for a host that has the neighbours `found`, and returns the result and the
+/// findings.
 async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) -> (Compiled, Vec<Finding>) {
     kernel.set_neighbours(found.clone());
     let mut compiled = compiled(&desired(services));
@@ -34,7 +35,7 @@ pub(super) fn rule(priority: u32) -> ForeignRule {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
+async fn a_missing_kernel_expression_disables_only_the_traffic_that_needs_it() {
     let (out, into) = (service_id(10), service_id(11));
     let firewall = (out, Reconciler::Firewall, "KERNEL_LACKS_EXPRESSION");
     let exit = (into, Reconciler::Iptun, "KERNEL_LACKS_EXPRESSION");
@@ -60,7 +61,7 @@ async fn an_expression_that_the_kernel_lacks_costs_only_what_needs_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn our_rules_go_before_those_of_others_and_a_rule_that_leaves_no_room_is_named() {
+async fn policy_rules_go_before_foreign_rules_or_the_conflict_is_reported() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
@@ -80,7 +81,7 @@ async fn our_rules_go_before_those_of_others_and_a_rule_that_leaves_no_room_is_n
 }
 
 #[test]
-fn no_service_is_given_a_mark_that_a_rule_of_others_looks_for() {
+fn no_service_gets_a_mark_that_a_foreign_rule_matches() {
     let mask = MarkMask::default();
     let of = |mark| ForeignRule { mark: (mark, mark), ..rule(99) };
     let found = Neighbours { rules: vec![rule(9999), of(0x0020_0000), of(0x8030_0000)], ..Neighbours::default() };
@@ -88,14 +89,14 @@ fn no_service_is_given_a_mark_that_a_rule_of_others_looks_for() {
     marks.avoid(found.marks(mask));
     marks.assign(mask, &(1..=3).map(service_id).collect());
     assert_eq!([1, 2, 3].map(|n| marks.of(service_id(n))), [Some(1), Some(4), Some(5)]);
-    // A rule that comes later moves a service, always upwards: its open connections stay known as captured.
+    // A new foreign rule always moves a service to a higher mark, so its open connections still count as captured.
     marks.avoid(Neighbours { rules: vec![of(0x0010_0000)], ..found }.marks(mask));
     marks.assign(mask, &(1..=3).map(service_id).collect());
     assert_eq!([1, 2, 3].map(|n| marks.of(service_id(n))), [Some(2), Some(4), Some(5)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_ipv6_is_off_all_else_is_captured() {
+async fn ipv4_is_still_captured_if_ipv6_is_disabled() {
     let v6 = service(11, peer_id(HERE), peer_id(THERE), vec![route(1, None, net("2001:db8:2::/48"), 100)]);
     let found = Neighbours { is_v6_off: true, ..Neighbours::default() };
     let (compiled, _) = beside(&FakeKernel::new(), found, vec![outgoing(10, "10.1.0.0/16"), v6]).await;
@@ -105,7 +106,7 @@ async fn where_ipv6_is_off_all_else_is_captured() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_br_netfilter_hides_is_left_alone_and_told() {
+async fn tcp_hidden_by_br_netfilter_is_reported_and_not_captured() {
     let kernel = FakeKernel::new();
     let bridge = |name: &str, net: &str| Link {
         name: name.into(),

@@ -1,4 +1,4 @@
-//! Interfaces: which parent, what stands in the way, and what the loop keeps.
+//! Tests for service interfaces: the choice of parent, conflicts, and repairs by the loop.
 
 use super::*;
 use arctic_host::kernel::{DefaultRoute, HostFacts, Interface, Link, MACVLAN, Mac};
@@ -53,7 +53,7 @@ fn parent_of(plan: &InterfacePlan) -> Option<u32> {
 }
 
 #[test]
-fn the_parent_is_the_named_one_else_that_with_the_network_else_that_of_the_default_route() {
+fn chooses_the_parent_by_setting_then_by_network_then_by_default_route() {
     let lo = Link { name: "lo".into(), addresses: ["127.0.0.1/8".parse().unwrap()].into(), ..Link::default() };
     let host = host(&[
         (1, lo),
@@ -79,7 +79,7 @@ fn the_parent_is_the_named_one_else_that_with_the_network_else_that_of_the_defau
 }
 
 #[test]
-fn a_macvlan_on_a_macvlan_is_on_the_link_below_and_none_is_on_a_station_of_a_wifi() {
+fn a_macvlan_parent_resolves_to_its_lower_link_and_wifi_is_rejected() {
     let eth0 = Link { kind: Some(MACVLAN.into()), parent: None, ..ethernet("eth0", &["192.0.2.2/24"]) };
     let below = Link { parent: Some(9), ..eth0.clone() };
     for parent in [eth0, below] {
@@ -113,7 +113,7 @@ fn foreign_devices_and_addresses_are_left_alone() {
 }
 
 #[test]
-fn what_is_there_is_left_and_what_nobody_wants_goes() {
+fn keeps_correct_interfaces_fixes_changed_ones_and_removes_unwanted_ones() {
     let eth0 = (2, ethernet("eth0", &["192.0.2.2/24"]));
     let specs = [spec(1, &["192.0.2.9/24"])];
     let wanted = plan_interfaces(&specs, &host(std::slice::from_ref(&eth0)), None, None).wanted[&service_id(1)].clone();
@@ -138,7 +138,7 @@ fn what_is_there_is_left_and_what_nobody_wants_goes() {
 }
 
 #[test]
-fn only_the_source_peer_of_a_licensed_service_with_an_interface_makes_one() {
+fn only_the_source_peer_creates_an_interface_and_only_if_licensed() {
     let mut incoming = with_interface(3, None);
     std::mem::swap(&mut incoming.body.source_peer_id, &mut incoming.body.target_peer_id);
     let input = desired(vec![with_interface(1, Some("192.0.2.9/24")), outgoing(2, "10.0.0.0/8"), incoming]);
@@ -164,7 +164,7 @@ fn interfaces(kernel: &FakeKernel) -> Vec<Link> {
 
 // accepts: 001-64, 002-59
 #[tokio::test(start_paused = true)]
-async fn an_interface_comes_with_its_service_and_goes_with_it() {
+async fn an_interface_is_created_and_removed_with_its_service() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = with_eth0(at_revision(1, vec![service.clone()]));
     running.wait("the interface", |s| s.interfaces.contains_key(&service.id) && is_ready(&s.network)).await;
@@ -193,7 +193,7 @@ fn has_reason(service: &Service, reason: &'static str) -> impl Fn(&Status) -> bo
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_address_that_somebody_has_is_left_to_them() {
+async fn does_not_assign_an_address_that_another_device_uses() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone()]));
     running.kernel.set_holder("192.0.2.9".parse().unwrap(), Some(Mac([2, 0, 0, 0, 0, 9])));
@@ -211,7 +211,7 @@ async fn an_address_that_somebody_has_is_left_to_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_network_that_delivers_to_one_mac_only_is_told() {
+async fn reports_a_network_that_allows_only_one_mac_address() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone()]));
     let gateway = "192.0.2.1".parse().unwrap();
@@ -224,14 +224,14 @@ async fn a_network_that_delivers_to_one_mac_only_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn networks_of_the_host_are_left_alone_as_they_come_and_go() {
+async fn excluded_local_networks_follow_changes_to_the_hosts_links() {
     let everything = outgoing(10, "0.0.0.0/0");
     let mut running = Running::new(at_revision(1, vec![everything]));
     let own = |s: &Status| s.ruleset.own_networks.iter().map(IpNet::to_string).collect::<Vec<_>>();
     running.wait("the route", |s| s.ruleset.captures.len() == 1).await;
     running.kernel.set_link(2, Some(ethernet("eth0", &["10.71.1.1/24", "fd71::1/64"])));
     running.wait("the link's network", |s| own(s) == ["10.71.1.0/24"]).await;
-    // A gateway may be in none of them.
+    // The gateway may lie outside all local networks.
     let gateway = Some("172.31.1.1".parse().unwrap());
     running.kernel.set_default_route(Some(DefaultRoute { link: 2, gateway }));
     running.wait("the gateway", |s| own(s) == ["10.71.1.0/24", "172.31.1.1/32"]).await;
@@ -241,7 +241,7 @@ async fn networks_of_the_host_are_left_alone_as_they_come_and_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deleted_interface_is_back_and_an_unwanted_one_is_not() {
+async fn a_deleted_interface_is_recreated_only_while_its_service_exists() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = with_eth0(at_revision(1, vec![service.clone()]));
     running.wait("the interface", |s| s.interfaces.get(&service.id).is_some_and(|i| i.ipv4.is_some())).await;
@@ -256,7 +256,7 @@ async fn a_deleted_interface_is_back_and_an_unwanted_one_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_parent_is_said_and_looked_for_at_each_change_of_links() {
+async fn a_missing_parent_is_reported_and_retried_when_links_change() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone(), outgoing(11, "10.9.0.0/16")]));
     running.wait("skipped", |s| s.condition(service.id, Reconciler::Network).is_some()).await;
@@ -269,7 +269,7 @@ async fn a_missing_parent_is_said_and_looked_for_at_each_change_of_links() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_kernel_refuses_is_tried_again_and_does_not_stop_the_firewall() {
+async fn a_failed_interface_is_retried_and_does_not_block_the_firewall() {
     let first = at_revision(1, vec![]);
     let mut running = with_eth0(first.clone());
     running.in_sync(&first).await;
@@ -282,7 +282,7 @@ async fn what_the_kernel_refuses_is_tried_again_and_does_not_stop_the_firewall()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_removes_interfaces_or_keeps_them_as_set() {
+async fn a_shutdown_removes_or_keeps_interfaces_as_configured() {
     for clear in [true, false] {
         let service = with_interface(10, Some("192.0.2.9/24"));
         let mut running = Running::start(at_revision(1, vec![service.clone()]), Duration::from_secs(60), clear);
@@ -294,9 +294,9 @@ async fn a_stop_removes_interfaces_or_keeps_them_as_set() {
     }
 }
 
-/// A look at the links once read the new state without applying it.
+/// Regression test: the interface check after a link change used to consume a state change without applying it.
 #[tokio::test(start_paused = true)]
-async fn a_change_of_state_beside_one_of_links_is_applied() {
+async fn applies_a_state_change_that_coincides_with_a_link_change() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = Running::new(at_revision(1, vec![service.clone()]));
     running.kernel.set_link(2, Some(ethernet("eth0", &["192.0.2.2/24"])));
@@ -314,9 +314,9 @@ async fn a_change_of_state_beside_one_of_links_is_applied() {
 }
 
 proptest! {
-    /// dataplane.md §6, rule 1.
+    /// Checks rule 1 of dataplane.md §6.
     #[test]
-    fn what_enters_by_an_interface_is_of_its_service_first(
+    fn traffic_from_a_service_interface_matches_that_service_first(
         services in any_services(),
         with in proptest::collection::vec(any::<bool>(), 6),
         pairs in proptest::collection::vec((any_ip(true), any_ip(true), 0usize..7), 1..20),
@@ -336,7 +336,7 @@ proptest! {
                 ..packet("10.0.0.1", "10.0.0.1")
             };
             let chosen = compiled.forwarding.select(source, dest, Some(&interface));
-            let told = match classify(&compiled.ruleset.tables(), &packet, &view()) {
+            let actual = match classify(&compiled.ruleset.tables(), &packet, &view()) {
                 Verdict::Captured { comment, .. } => Some(comment),
                 _ => None,
             };
@@ -344,7 +344,7 @@ proptest! {
                 Some(route) => format!("{}/{route}", r.service),
                 None => r.service.to_string(),
             };
-            prop_assert_eq!(told, chosen.map(name));
+            prop_assert_eq!(actual, chosen.map(name));
             if let Some((service, _)) = entered.filter(|(s, _)| s.body.requires_interface) {
                 let covers = |net: &Option<IpNet>, ip| net.is_none_or(|n: IpNet| n.contains(&ip));
                 let routes = &service.body.routes;
@@ -376,7 +376,7 @@ fn transparent(seed: u8, source: u8, target: u8) -> Service {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_host_is_set_for_transparent_exits_and_interfaces_only_while_there_are_some() {
+async fn host_settings_are_applied_only_while_a_service_needs_them() {
     use arctic_host::kernel::HostSetting::{Forwarding, LooseReversePath, OwnArpOnly, UnmarkedReversePath};
     let (eth0, tun0) = (|| "eth0".to_owned(), || "tun0".to_owned());
     let mut running = with_eth0(at_revision(1, vec![transparent(10, THERE, HERE)]));
@@ -408,7 +408,7 @@ async fn the_host_is_set_for_transparent_exits_and_interfaces_only_while_there_a
 }
 
 #[test]
-fn a_transparent_service_is_carried_over_tcp_with_an_interface_only() {
+fn a_transparent_service_needs_the_tcp_transport_and_an_interface() {
     let good = transparent(10, HERE, THERE);
     let (mut kcp, mut bare) = (transparent(11, HERE, THERE), transparent(12, HERE, THERE));
     kcp.body.transport_type = Transport::Kcp;

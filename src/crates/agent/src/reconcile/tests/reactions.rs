@@ -1,5 +1,5 @@
-//! How soon the loop reacts with the timers of a real agent. The bounds are far below the periodic resync, so these tests
-//! fail if a reaction comes from that timer and not from its event.
+//! Tests for how quickly the loop reacts with the timers of a real agent. The limits are far below the resync interval,
+//! so a test fails if the loop reacts to that timer instead of the event.
 
 use super::{
     neighbours::rule,
@@ -10,10 +10,10 @@ use arctic_core::model::interface_name;
 use arctic_host::kernel::{LIVENESS_REFRESH, Neighbours};
 use tokio::time::Instant;
 
-/// The loop waits 50 ms for more changes before it acts.
+/// The time limit for an immediate reaction. It allows for the 50 ms during which the loop coalesces changes.
 const AT_ONCE: Duration = Duration::from_millis(60);
 
-/// A loop with the default timers that has applied `first` and has nothing left to do.
+/// Starts a loop with the default timers, and waits until it has applied `first` and is idle.
 async fn settled(first: Desired) -> Running {
     let mut running = Running::at_pace(first.clone(), Pace::default(), true, KeptMarks::default());
     running.kernel.set_link(2, Some(ethernet("eth0", &["192.0.2.2/24"])));
@@ -60,14 +60,14 @@ async fn our_policy_rules_move_ahead_of_a_new_foreign_rule_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tables_that_vanish_without_a_notification_are_back_after_the_next_liveness_refresh() {
+async fn silently_deleted_tables_are_restored_at_the_next_liveness_refresh() {
     let mut running = settled(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])).await;
     running.kernel.push_fault(Fault::Vanished);
     assert_within(LIVENESS_REFRESH + AT_ONCE, &mut running, "the repair", |s| s.firewall.drift_repairs == 1).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deleted_interface_is_back_at_once_and_within_a_second_if_it_is_deleted_again() {
+async fn a_deleted_interface_is_recreated_at_once_and_again_within_a_second() {
     let service = with_interface(10, Some("192.0.2.9/24"));
     let mut running = settled(at_revision(1, vec![service.clone()])).await;
     for (repairs, limit) in [(1, AT_ONCE), (2, Duration::from_secs(1) + AT_ONCE)] {

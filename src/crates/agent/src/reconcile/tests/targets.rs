@@ -1,10 +1,10 @@
-//! Which target of a service is used.
+//! Tests for the choice among a service's target peers.
 
 use super::*;
 
 const OTHER: u8 = 3;
 
-/// A service from the first to the others.
+/// Returns a service from `source` with a primary and a fallback target peer.
 fn between(source: u8, targets: [u8; 2]) -> Service {
     let mut service = service(10, peer_id(source), peer_id(targets[0]), vec![route(1, None, net("10.1.0.0/16"), 1)]);
     service.body.fallback_peer_ids = vec![peer_id(targets[1])];
@@ -15,11 +15,11 @@ fn with_paths(service: Service, paths: &[(u8, PathState)]) -> Compiled {
     let mut input = desired(vec![service]);
     input.peers.insert(peer_id(OTHER), path("192.0.2.3"));
     input.paths = paths.iter().map(|(peer, state)| (peer_id(*peer), *state)).collect();
-    compiled(&input.led())
+    compiled(&input.with_active_targets())
 }
 
 #[test]
-fn the_source_uses_the_first_target_that_answers_for_streams_and_datagrams() {
+fn the_source_peer_uses_the_first_reachable_target() {
     let down = PathState::Down;
     for (paths, used, trouble) in [
         (&[][..], THERE, false),
@@ -37,14 +37,14 @@ fn the_source_uses_the_first_target_that_answers_for_streams_and_datagrams() {
 }
 
 #[test]
-fn a_target_that_is_not_trusted_here_is_passed_over() {
+fn skips_a_target_that_is_not_trusted() {
     let stranger = 9;
     let compiled = with_paths(between(HERE, [stranger, OTHER]), &[]);
     assert_eq!(compiled.forwarding.services[&service_id(10)].target, peer_id(OTHER));
 }
 
 #[test]
-fn each_target_is_an_exit() {
+fn both_primary_and_fallback_targets_accept_the_service() {
     for targets in [[HERE, OTHER], [OTHER, HERE]] {
         let compiled = with_paths(between(THERE, targets), &[]);
         assert_eq!(compiled.forwarding.services[&service_id(10)].target, peer_id(HERE));

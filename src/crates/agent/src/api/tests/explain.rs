@@ -1,4 +1,4 @@
-//! `routes explain` at a running agent: the routes that were applied, in their order.
+//! Tests `routes explain` on a running agent, which must report the applied routes in evaluation order.
 
 use super::agent::LiveAgent;
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 const PATH: &str = "/v1/routes/explain";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_packet_is_told_its_service_and_every_other_route_why_not() {
+async fn explain_names_the_winning_route_and_why_each_other_route_loses() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()], "name": "tokyo"})).await.expect(201);
     let made = a.caller.post("/v1/services", json!({"target_peer_id": b.id(), "name": "wide"})).await.expect(201);
@@ -20,13 +20,13 @@ async fn a_packet_is_told_its_service_and_every_other_route_why_not() {
     assert_eq!(added["applied"], false, "the fake engine has no listener for IPv6: {added}");
     assert!(added["waiting_for"].as_array().unwrap().iter().any(|w| w["peer_name"] == "host-1"), "{added}");
     let conditions = || a.node.reconcile_status().conditions.into_values().flatten();
-    super::peers_only::until(|| conditions().any(|condition| condition.reason == "ENGINE_UNAVAILABLE")).await;
+    super::peer_requests::until(|| conditions().any(|condition| condition.reason == "ENGINE_UNAVAILABLE")).await;
 
     let ask = async |src: &str, dst: &str, proto: &str| {
         let body = json!({"src": src, "dst": dst, "proto": proto, "dport": 443});
         a.caller.post(PATH, body).await.expect(200)
     };
-    let told = ask("10.1.2.3", "192.168.100.9", "tcp").await;
+    let explained = ask("10.1.2.3", "192.168.100.9", "tcp").await;
     for (field, value) in [
         ("result", json!("captured")),
         ("plane", json!("tproxy")),
@@ -39,17 +39,17 @@ async fn a_packet_is_told_its_service_and_every_other_route_why_not() {
         ("limit_mbps", json!(0)),
         ("candidates_total", json!(3)),
     ] {
-        assert_eq!(told[field], value, "{field}: {told}");
+        assert_eq!(explained[field], value, "{field}: {explained}");
     }
     let service = a.caller.get(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await.expect(200);
-    assert_eq!(told["mark"], service["fwmark"]);
-    let reasons = |told: &Value| -> Vec<(u64, String)> {
-        let candidates = told["candidates"].as_array().unwrap();
+    assert_eq!(explained["mark"], service["fwmark"]);
+    let reasons = |explained: &Value| -> Vec<(u64, String)> {
+        let candidates = explained["candidates"].as_array().unwrap();
         candidates.iter().map(|c| (c["route_id"].as_u64().unwrap(), c["reason"].as_str().unwrap().to_owned())).collect()
     };
     let expected = |list: [(u64, &str); 3]| list.map(|(id, reason)| (id, reason.to_owned())).to_vec();
-    assert_eq!(reasons(&told), expected([(2, "WINS"), (1, "LESS_PREFERRED"), (3, "OTHER_FAMILY")]));
-    let beaten = told["candidates"][1]["message"].as_str().unwrap();
+    assert_eq!(reasons(&explained), expected([(2, "WINS"), (1, "LESS_PREFERRED"), (3, "OTHER_FAMILY")]));
+    let beaten = explained["candidates"][1]["message"].as_str().unwrap();
     assert_eq!(beaten, "route 2 of wide takes precedence: its source prefix is longer (rule 3)");
 
     let wide = ask("10.2.0.1", "192.168.100.9", "tcp").await;
@@ -67,7 +67,7 @@ async fn a_packet_is_told_its_service_and_every_other_route_why_not() {
     let local = ask("10.1.2.3", "169.254.0.1", "tcp").await;
     assert_eq!(local["result"], "excluded");
     assert!(local["message"].as_str().unwrap().contains("link-local"), "{local}");
-    // The other end captures nothing for it.
+    // The target peer captures nothing for the service.
     let elsewhere = json!({"src": "10.1.2.3", "dst": "192.168.100.9", "proto": "tcp"});
     assert_eq!(b.caller.post(PATH, elsewhere).await.expect(200)["candidates"], json!([]));
 }

@@ -1,8 +1,8 @@
-//! Callers that do not stay for their answer: what has begun ends.
+//! Tests that a write runs to completion even if its client disconnects or its deadline passes.
 
 use super::{
     agent::{Agent, DEADLINE, RECOVERY, license, terms},
-    peers_only::until,
+    peer_requests::until,
 };
 use crate::{
     api::{
@@ -35,7 +35,7 @@ use tokio::{
 
 const BOOTSTRAP: &str = "/v1/bootstrap";
 
-/// No write of `agent` is committed before what this gives is dropped.
+/// Blocks all commits of `agent` until the returned sender is dropped.
 async fn hold_the_store(agent: &Agent) -> mpsc::Sender<()> {
     let (release, released) = mpsc::channel::<()>();
     let (enter, entered) = oneshot::channel();
@@ -54,7 +54,7 @@ async fn hold_the_store(agent: &Agent) -> mpsc::Sender<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_is_bootstrapped_by_a_caller_who_hangs_up_is_bootstrapped() {
+async fn a_bootstrap_completes_even_if_the_client_disconnects() {
     let agent = Agent::new().await;
     let held = hold_the_store(&agent).await;
     let body = json!({ "license": license(terms(1)) }).to_string();
@@ -62,7 +62,7 @@ async fn an_agent_that_is_bootstrapped_by_a_caller_who_hangs_up_is_bootstrapped(
     let head = format!("POST {BOOTSTRAP} HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n");
     let request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();
-    // It is written just before the database is.
+    // The key file is written just before the database.
     until(|| agent.data_dir().join("peer.key").exists()).await;
     stream.shutdown().await.unwrap();
     let mut answer = Vec::new();
@@ -84,7 +84,7 @@ async fn an_agent_that_is_bootstrapped_by_a_caller_who_hangs_up_is_bootstrapped(
     assert_eq!((&entry["object"], &entry["result"]), (&json!(BOOTSTRAP), &json!("ok")));
 }
 
-/// Calls `POST /v1/bootstrap` as if it were served by another handler.
+/// Serves `POST /v1/bootstrap` with the given handler and deadline, and returns the HTTP status.
 async fn call(agent: &Agent, deadline: Duration, handler: Handler) -> u16 {
     let endpoint = endpoints().into_iter().find(|e| e.path == BOOTSTRAP).unwrap();
     let endpoint = Arc::new(Endpoint { deadline, ..endpoint });
@@ -97,7 +97,7 @@ async fn call(agent: &Agent, deadline: Duration, handler: Handler) -> u16 {
 }
 
 #[tokio::test]
-async fn a_request_is_answered_at_its_deadline_and_carried_through() {
+async fn a_request_times_out_at_its_deadline_but_its_handler_still_finishes() {
     static GO_ON: Notify = Notify::const_new();
     static HAS_ENDED: AtomicBool = AtomicBool::new(false);
     let agent = Agent::new().await;
@@ -115,7 +115,7 @@ async fn a_request_is_answered_at_its_deadline_and_carried_through() {
 }
 
 #[tokio::test]
-async fn a_handler_that_panics_is_an_internal_error() {
+async fn a_panicking_handler_gives_an_internal_error() {
     let agent = Agent::new().await;
     let answered = call(&agent, Duration::from_secs(3600), |_| Box::pin(async { panic!("a defect") }));
     assert_eq!(tokio::time::timeout(DEADLINE, answered).await, Ok(500));

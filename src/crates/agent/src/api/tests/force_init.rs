@@ -1,6 +1,6 @@
-//! `POST /v1/cluster/init` with `force`: nothing of the old cluster gets into the new one.
+//! Tests that `POST /v1/cluster/init` with `force` carries no state of the old cluster into the new one.
 
-use super::{agent::Agent, objects::know_peer};
+use super::{agent::Agent, objects::add_peer_to_store};
 use crate::store::StoreError;
 use arctic_core::{
     model::{ClientId, ClusterId, PeerId, Rng, SigningKey, UnixTime},
@@ -14,20 +14,21 @@ use arctic_host::env::Clock;
 use hyper::Method;
 use serde_json::json;
 
-/// A peer that the running gossip machine trusts, too.
-async fn befriend(agent: &Agent, seed: u8) -> PeerId {
-    let (friend, other) = (know_peer(agent, seed, true).await, know_peer(agent, seed + 100, true).await);
+/// Adds a peer that both the store and the running gossip state machine trust.
+async fn add_trusted_peer(agent: &Agent, seed: u8) -> PeerId {
+    let (friend, other) =
+        (add_peer_to_store(agent, seed, true).await, add_peer_to_store(agent, seed + 100, true).await);
     agent.caller.delete(&format!("/v1/peers/{other}")).await.expect(204);
     friend
 }
 
-async fn begin_anew(agent: &mut Agent) -> ClusterId {
+async fn force_new_cluster(agent: &mut Agent) -> ClusterId {
     agent.caller.post("/v1/cluster/init", json!({"force": true})).await.expect(200);
     agent.caller.token = Some(agent.admin_token());
     agent.node.store().read::<_, StoreError>(|v| v.cluster()).unwrap().unwrap().cluster_id
 }
 
-/// A push of the peer whose key has this seed; the status of its answer.
+/// Sends a gossip push from the peer whose key has the given seed, and returns the HTTP status.
 async fn push(agent: &Agent, (sender, seed): (PeerId, u8), records: Vec<Record>) -> u16 {
     let [peers, services, credentials, revocations, cluster] = [Digest([0; 32]); 5];
     let digests = Digests { peers, services, credentials, revocations, cluster };
@@ -50,10 +51,10 @@ async fn push(agent: &Agent, (sender, seed): (PeerId, u8), records: Vec<Record>)
 }
 
 #[tokio::test]
-async fn what_gossip_had_yet_to_commit_does_not_get_into_the_new_cluster() {
+async fn uncommitted_gossip_records_do_not_reach_the_new_cluster() {
     let mut agent = Agent::bootstrapped().await;
-    begin_anew(&mut agent).await;
-    let (old, at, mut rng) = (befriend(&agent, 9).await, UnixTime::from_secs(1), Rng::from_seed([4; 32]));
+    force_new_cluster(&mut agent).await;
+    let (old, at, mut rng) = (add_trusted_peer(&agent, 9).await, UnixTime::from_secs(1), Rng::from_seed([4; 32]));
     let (cluster_id, client_id) = (ClusterId::mint(at, &mut rng), ClientId::mint(at, &mut rng));
     let body = ClusterBody { cluster_id, created_at: at, client_id, aliases: Vec::new() };
     let body = serde_json::to_value(body).unwrap();
@@ -68,8 +69,8 @@ async fn what_gossip_had_yet_to_commit_does_not_get_into_the_new_cluster() {
     raw.execute_batch("DROP TRIGGER refused").unwrap();
     agent.caller.delete(&format!("/v1/peers/{old}")).await.expect(204);
 
-    let new = begin_anew(&mut agent).await;
-    let friend = befriend(&agent, 11).await;
+    let new = force_new_cluster(&mut agent).await;
+    let friend = add_trusted_peer(&agent, 11).await;
     assert_eq!(push(&agent, (friend, 11), Vec::new()).await, 200);
     let (facts, records) =
         agent.node.store().read::<_, StoreError>(|v| Ok((v.cluster()?.unwrap(), v.all_records()?))).unwrap();
@@ -78,12 +79,12 @@ async fn what_gossip_had_yet_to_commit_does_not_get_into_the_new_cluster() {
 }
 
 #[tokio::test]
-async fn a_change_that_waits_for_its_confirmation_is_not_undone_in_a_new_cluster() {
+async fn a_new_cluster_discards_a_pending_rollback() {
     let mut agent = Agent::bootstrapped().await;
-    let other = know_peer(&agent, 9, true).await;
+    let other = add_peer_to_store(&agent, 9, true).await;
     agent.caller.post("/v1/services", json!({"target_peer_id": other, "name": "kept"})).await.expect(201);
     let begin = json!({"within_s": 60, "services": ["kept"], "id": "cfm_1"});
     agent.caller.post("/v1/cluster/pending-confirm", begin).await.expect(201);
-    begin_anew(&mut agent).await;
+    force_new_cluster(&mut agent).await;
     assert_eq!(agent.node.store().read::<_, StoreError>(|v| v.pending_confirm()).unwrap(), None);
 }

@@ -1,8 +1,8 @@
-//! Peer-signed requests, and calls between two whole agents.
+//! Tests for peer-signed requests, and for requests between two complete agents.
 
 use super::agent::{Agent, Caller, DEADLINE, LiveAgent, Reply, client_of};
 use crate::{
-    api::forward::held_here,
+    api::forward::wait_for_record,
     node::Node,
     store::{PeerRow, StoreError},
 };
@@ -24,7 +24,7 @@ use std::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// A peer that exists only as a key, trusted by `agent`.
+/// A fake peer that consists only of an id and a key, and that the test agent trusts.
 pub(super) struct Peer {
     pub(super) id: PeerId,
     pub(super) key: SigningKey,
@@ -77,7 +77,7 @@ pub(super) async fn post(
 }
 
 #[tokio::test]
-async fn gossip_is_for_trusted_peers_with_a_fresh_signature_for_us() {
+async fn gossip_needs_a_fresh_signature_of_a_trusted_peer_for_this_agent() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;
     let own_id = agent.node.identity().unwrap().peer_id;
@@ -87,7 +87,7 @@ async fn gossip_is_for_trusted_peers_with_a_fresh_signature_for_us() {
         assert_eq!(reply.refusal(), (401, "UNAUTHORIZED"), "{}", reply.text);
         reply.error().to_owned()
     };
-    // Authentic: what is wrong with the message itself is found only later.
+    // This request is authentic. Its invalid body is detected only after authentication.
     let good = peer.headers((path, body), own_id, now, None);
     assert_ne!(post(&agent.caller, path, &good, body).await.status, 401);
     assert!(refused(&good, path).await.contains("seen before"));
@@ -110,9 +110,9 @@ async fn gossip_is_for_trusted_peers_with_a_fresh_signature_for_us() {
     refused(&peer.headers((path, body), own_id, now, Some(&who)), path).await;
 }
 
-/// security.md row 15: ids of peers are public, so a claim to be one may not cost much memory.
+/// Checks security.md row 15: peer ids are public, so merely claiming to be a peer must not cost much memory.
 #[tokio::test]
-async fn large_bodies_of_unproven_senders_are_few() {
+async fn limits_concurrent_large_bodies_from_unverified_senders() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;
     let own_id = agent.node.identity().unwrap().peer_id;
@@ -144,7 +144,7 @@ async fn large_bodies_of_unproven_senders_are_few() {
 }
 
 #[tokio::test]
-async fn forwarded_calls_are_for_known_clients_and_never_for_more_than_they_may() {
+async fn a_forwarded_request_needs_a_known_client_with_sufficient_scopes() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;
     let own_id = agent.node.identity().unwrap().peer_id;
@@ -159,13 +159,13 @@ async fn forwarded_calls_are_for_known_clients_and_never_for_more_than_they_may(
     assert_eq!(call(known, "services.read", path).await.refusal(), (403, "FORBIDDEN"));
     let unknown = ClientId::mint(now, &mut Rng::from_seed([8; 32]));
     assert_eq!(call(unknown, "admin", path).await.refusal(), (401, "UNAUTHORIZED"));
-    // Peers are added where the operator is.
+    // A request to add a peer is never forwarded, because it runs on the agent that the operator chose.
     assert_eq!(call(known, "admin", "/v1/peers").await.refusal(), (401, "UNAUTHORIZED"));
 }
 
 // accepts: 000-03, 000-15, 000-32, 000-33
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_are_added_over_http_and_refused_with_the_fixed_texts() {
+async fn peers_add_works_over_http_and_fails_with_the_specified_messages() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let other = LiveAgent::bootstrapped(3, 2).await;
     let add = |addr: String| {
@@ -191,7 +191,7 @@ async fn peers_are_added_over_http_and_refused_with_the_fixed_texts() {
     assert_eq!((closed.refusal(), closed.error()), ((422, "HANDSHAKE_FAILED"), "handshake failed: connection refused"));
 }
 
-/// Answers every connection with a hundred KiB.
+/// Starts a server that sends a 100 KiB response on every connection.
 async fn talkative() -> std::net::SocketAddr {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -208,11 +208,11 @@ async fn talkative() -> std::net::SocketAddr {
 
 // accepts: 002-15
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_for_another_source_go_to_that_peer() {
+async fn a_write_for_another_source_peer_is_forwarded_to_that_peer() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let (a_id, b_id) = (a.node.identity().unwrap().peer_id, b.node.identity().unwrap().peer_id);
-    // b has to hear of a's credential first.
+    // Wait until b has received a's credential.
     let client = super::agent::client_of(a.caller.token.as_deref().unwrap());
     until(|| b.node.store().read(|v| v.credential(client)).unwrap().is_some()).await;
 
@@ -245,9 +245,9 @@ async fn writes_for_another_source_go_to_that_peer() {
     a.caller.get(&format!("/v1/services/{id}")).await.expect(200);
 }
 
-/// Other records of the owner that come first are not what the caller wrote.
+/// Other records of the owner may arrive first, and they must not end the wait.
 #[tokio::test]
-async fn a_forwarded_write_waits_for_the_very_version_that_was_written() {
+async fn a_forwarded_write_waits_for_the_exact_record_that_was_written() {
     let agent = Agent::bootstrapped().await;
     let owner = Peer::trusted_by(&agent).await;
     let record = |kind: &str, id: &str, version, body| {
@@ -256,7 +256,7 @@ async fn a_forwarded_write_waits_for_the_very_version_that_was_written() {
         async move { store.write(move |tx| tx.put_verified(&record).map(drop)).await.map_err(|e: StoreError| e).unwrap() }
     };
     let written = Written { kind: kind::SERVICE.into(), id: "svc_1".into(), version: 7 };
-    let wait = held_here(&agent.node, owner.id, &written);
+    let wait = wait_for_record(&agent.node, owner.id, &written);
     tokio::pin!(wait);
     let mut is_over = async || std::future::poll_fn(|cx| Poll::Ready(wait.as_mut().poll(cx).is_ready())).await;
     assert!(!is_over().await, "no record has arrived yet");
@@ -287,9 +287,9 @@ impl Clock for Stoppable {
     }
 }
 
-/// Of its own accord the owner tells others after some quiet, which never comes while its clock stands still.
+/// The owner normally gossips a write only after a quiet period, which never ends while its clock is stopped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forwarded_write_can_be_read_where_it_was_asked_for_without_waiting_for_quiet() {
+async fn a_forwarded_write_is_readable_at_once_on_the_forwarding_agent() {
     let clock = Arc::new(Stoppable::default());
     let (owner, called) = (LiveAgent::at(clock.clone()).await, LiveAgent::bootstrapped(2, 1).await);
     called.caller.post("/v1/peers", json!({"endpoints": [owner.caller.addr.to_string()]})).await.expect(201);
@@ -301,9 +301,9 @@ async fn a_forwarded_write_can_be_read_where_it_was_asked_for_without_waiting_fo
     called.caller.get(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await.expect(200);
 }
 
-/// The machine holds what it was pushed; the store has to come to it too.
+/// The gossip state machine keeps a pushed record, and the store must eventually get it too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_store_refused_is_committed_later() {
+async fn a_record_that_the_store_rejected_is_committed_later() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let disk = rusqlite::Connection::open(a.node.config().data_dir.join("arctic.db")).unwrap();
@@ -322,7 +322,7 @@ async fn what_the_store_refused_is_committed_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_forgot_us_is_called_again() {
+async fn handshakes_again_with_a_peer_that_has_forgotten_this_agent() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let a_id = a.node.identity().unwrap().peer_id;

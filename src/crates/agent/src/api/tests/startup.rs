@@ -1,4 +1,4 @@
-//! What a restart finds, and what it refuses to work with.
+//! Tests for the state that an agent finds at startup, and for the states in which it refuses to start.
 
 use super::agent::{Agent, license, terms, vendor};
 use crate::{
@@ -28,13 +28,13 @@ use tokio_util::sync::CancellationToken;
 
 // accepts: 003-07, 003-08
 #[tokio::test]
-async fn a_stored_license_that_is_not_genuine_stops_the_start() {
+async fn refuses_to_start_with_a_stored_license_that_fails_verification() {
     let agent = Agent::bootstrapped().await;
     let stored = license(terms(1));
     let (id, key) = (stored["license_id"].as_str().unwrap(), stored["key_id"].as_str().unwrap());
     let unknown = agent.refused_restart(&SigningKey::from_seed([43; 32])).await.to_string();
-    for part in [id, key, "does not know"] {
-        assert_eq!(unknown.matches("does not know").count(), 1, "{unknown}");
+    for part in [id, key, "does not trust"] {
+        assert_eq!(unknown.matches("does not trust").count(), 1, "{unknown}");
         assert!(unknown.contains(part), "{unknown}");
     }
     let mut changed = stored.clone();
@@ -46,7 +46,7 @@ async fn a_stored_license_that_is_not_genuine_stops_the_start() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_not_that_of_the_database_stops_the_start() {
+async fn refuses_to_start_with_a_key_that_does_not_match_the_database() {
     let (agent, other) = (Agent::bootstrapped().await, Agent::new().await);
     crate::node::mint_identity(other.data_dir(), agent.clock.unix(), &mut Rng::from_seed([9; 32])).unwrap();
     std::fs::copy(other.data_dir().join("peer.key"), agent.data_dir().join("peer.key")).unwrap();
@@ -55,7 +55,7 @@ async fn a_key_that_is_not_that_of_the_database_stops_the_start() {
 }
 
 #[tokio::test]
-async fn settings_of_a_start_are_published_in_the_peer_record() {
+async fn changed_settings_are_published_in_the_peer_record_at_startup() {
     let agent = Agent::bootstrapped().await;
     let own = |agent: &Agent| {
         let id: PeerId = agent.node.identity().unwrap().peer_id;
@@ -84,7 +84,7 @@ async fn settings_of_a_start_are_published_in_the_peer_record() {
 }
 
 #[tokio::test]
-async fn a_clock_in_doubt_is_persisted_at_once() {
+async fn a_suspected_clock_jump_is_saved_immediately() {
     let agent = Agent::bootstrapped().await;
     let kept = || {
         let snapshot: Option<ClockSnapshot> = agent.node.store().read::<_, StoreError>(|v| v.license_clock()).unwrap();
@@ -101,7 +101,7 @@ async fn a_clock_in_doubt_is_persisted_at_once() {
     assert!(agent.node.entitlement().unwrap().clock_suspect);
 }
 
-/// A host that tells which port an agent opens when.
+/// A fake host that records the order in which an agent opens its ports.
 #[derive(Clone)]
 struct Ports(mpsc::UnboundedSender<&'static str>);
 
@@ -139,7 +139,7 @@ impl Listener for Ports {
 }
 
 #[tokio::test]
-async fn the_port_of_the_tunnel_is_open_before_the_api_answers() {
+async fn opens_the_tunnel_port_before_the_api_accepts_connections() {
     let (opened, mut opens) = mpsc::unbounded_channel();
     let (ports, dir) = (Arc::new(Ports(opened)), tempfile::tempdir().unwrap());
     let (kernel, clock) = (Arc::new(FakeKernel::default()), Arc::new(SystemClock::new()));

@@ -1,9 +1,9 @@
-//! What goes wrong under a running agent neither ends it nor outlasts its cause.
+//! Tests that a running agent survives faults and recovers once their cause is gone.
 
 use super::{
     agent::{Agent, Caller, DEADLINE, LiveAgent, START, TestClock, own_address},
-    objects::know_peer,
-    peers_only::{Peer, Stoppable, post, until},
+    objects::add_peer_to_store,
+    peer_requests::{Peer, Stoppable, post, until},
 };
 use crate::{
     node::Node,
@@ -42,7 +42,7 @@ fn lease(holder: PeerId, acquired_at: UnixTime) -> LockBody {
 }
 
 #[tokio::test]
-async fn a_contested_copy_keeps_its_lost_lease_and_withdraws_it_when_it_is_heard_again() {
+async fn a_duplicate_agent_withdraws_its_lost_lease_only_after_the_conflict_ends() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let (author, now) = (agent.node.identity().unwrap(), agent.node.env().clock.unix());
     let (other, key) = (PeerId::mint(now, &mut Rng::from_seed([8; 32])), SigningKey::from_seed([8; 32]));
@@ -63,11 +63,11 @@ async fn a_contested_copy_keeps_its_lost_lease_and_withdraws_it_when_it_is_heard
 }
 
 #[tokio::test]
-async fn an_agent_that_cannot_read_its_store_goes_on_and_works_again_when_it_can() {
+async fn an_agent_survives_an_unreadable_store_and_recovers() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let own = agent.id().to_string();
     let raw = rusqlite::Connection::open(agent.node.config().data_dir.join("arctic.db")).unwrap();
-    // Each of the drivers reads one of them.
+    // Every background task reads at least one of these corrupt rows.
     for (kind, version) in [(kind::LOCK, 1000), (kind::SERVICE, 1001)] {
         raw.execute(
             "INSERT INTO records (kind, id, owner, version, deleted, hash, body, signature) \
@@ -81,7 +81,8 @@ async fn an_agent_that_cannot_read_its_store_goes_on_and_works_again_when_it_can
         let write = agent.node.store().write(move |tx| tx.set_license_clock(&json!({ "mark": n })));
         write.await.map_err(|e: StoreError| e).unwrap();
     };
-    // For as long as a retry takes: each change and each retry makes the drivers read, and none of that ends the agent.
+    // Keep going for one retry interval. Every change and every retry makes the tasks read, and none may stop the
+    // agent.
     for n in 0..10 {
         change(n).await;
         agent.caller.get("/livez").await.expect(200);
@@ -91,18 +92,18 @@ async fn an_agent_that_cannot_read_its_store_goes_on_and_works_again_when_it_can
     raw.execute("DELETE FROM meta WHERE key = 'pending_confirm'", []).unwrap();
     change(99).await;
     agent.caller.post("/v1/credentials", json!({"scopes": ["services.read"]})).await.expect(201);
-    let told = |kind| agent.node.events().after(0).iter().any(|e| e.entry.kind == kind);
-    until(|| told("credential.created")).await;
+    let has_event = |kind| agent.node.events().after(0).iter().any(|e| e.entry.kind == kind);
+    until(|| has_event("credential.created")).await;
     agent.caller.post("/v1/cluster/lock", json!({"purpose": "compose apply"})).await.expect(201);
-    until(|| told("cluster.locked")).await;
+    until(|| has_event("cluster.locked")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_is_silent_because_of_its_clock_is_shown_with_both_clocks() {
+async fn a_peer_rejected_for_clock_skew_is_shown_with_both_clocks() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let now = SystemClock::new().unix();
     let mut peer = Peer::trusted_at(&agent.node, now).await;
-    // From its start on it has not heard the peer.
+    // After the restart, the agent has received nothing from the peer.
     let agent = agent.restarted().await;
     let (path, body) = ("/v1/gossip/heartbeat", "{}");
     let [its, forged] = [3_600, 86_400].map(|seconds| now.minus(Duration::from_secs(seconds)));
@@ -115,11 +116,11 @@ async fn a_peer_that_is_silent_because_of_its_clock_is_shown_with_both_clocks() 
     let status = agent.caller.get("/v1/cluster/status").await.expect(200);
     let shown = status["peers"].as_array().unwrap().iter().find(|shown| shown["id"] == json!(peer.id)).unwrap();
     let reason = shown["reason"].as_str().unwrap();
-    assert!(reason.starts_with(&format!("its clock says {its}, and this one ")), "{reason}");
+    assert!(reason.starts_with(&format!("the peer's clock reads {its}, but this host's clock reads ")), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clocks_that_differ_are_named_before_requests_are_refused_for_it() {
+async fn doctor_warns_of_clock_skew_before_requests_are_rejected() {
     let agent = LiveAgent::at(TestClock::at(START)).await;
     let mut peer = Peer::trusted_at(&agent.node, START).await;
     let (path, body) = ("/v1/gossip/heartbeat", "{}");
@@ -134,10 +135,10 @@ async fn clocks_that_differ_are_named_before_requests_are_refused_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_not() {
+async fn doctor_reports_version_skew_but_not_a_peer_that_is_catching_up() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let mut peer = Peer::trusted_at(&agent.node, SystemClock::new().unix()).await;
-    // From its start on it talks with the peer.
+    // The agent starts to gossip with the peer after a restart.
     let agent = agent.restarted().await;
     until(|| !agent.node.cluster_view().registries.is_empty()).await;
     let path = "/v1/gossip/heartbeat";
@@ -150,7 +151,7 @@ async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_
             "digests": digests});
         let body = heartbeat.to_string();
         let headers = peer.headers((path, &body), agent.id(), now, None);
-        // It answers with its own.
+        // The agent responds with its own digests, which the next heartbeat echoes.
         digests = post(&agent.caller, path, &headers, body).await.expect(200)["digests"].take();
         let doctor = agent.caller.get("/v1/doctor").await.expect(200);
         let check = |id: &str| doctor["checks"].as_array().unwrap().iter().find(|check| check["id"] == id).unwrap();
@@ -165,7 +166,7 @@ async fn a_peer_of_another_version_is_named_and_one_that_is_just_catching_up_is_
 }
 
 #[tokio::test]
-async fn the_keys_of_a_handshake_that_nobody_finished_are_wiped_though_nobody_calls() {
+async fn the_keys_of_an_unfinished_handshake_are_wiped_on_a_timer() {
     let clock = TestClock::at(START);
     let agent = LiveAgent::at(clock.clone()).await;
     let mut rng = Rng::from_seed([9; 32]);
@@ -184,7 +185,7 @@ async fn the_keys_of_a_handshake_that_nobody_finished_are_wiped_though_nobody_ca
     };
     agent.caller.post("/v1/handshake/init", serde_json::to_value(init).unwrap()).await.expect(200);
     assert_eq!(agent.node.open_handshakes(), 1);
-    // The driver sets its alarm anew, which then goes off by itself.
+    // The sync makes the gossip task reset its timer, which then fires without a further request.
     let moment = Duration::from_millis(200);
     clock.advance(SESSION_LIFETIME - moment);
     agent.caller.post("/v1/cluster/sync", json!({})).await.expect(200);
@@ -194,11 +195,11 @@ async fn the_keys_of_a_handshake_that_nobody_finished_are_wiped_though_nobody_ca
 }
 
 #[tokio::test]
-async fn what_a_contested_copy_had_to_leave_it_does_at_the_next_start() {
+async fn a_revocation_deferred_by_an_identity_conflict_is_applied_at_the_next_start() {
     let agent = Agent::bootstrapped().await;
     let (own, now) = (agent.node.identity().unwrap().peer_id, agent.clock.unix());
     let client = agent.node.store().read::<_, StoreError>(|v| v.credentials()).unwrap()[0].1.client_id;
-    let other = know_peer(&agent, 9, true).await;
+    let other = add_peer_to_store(&agent, 9, true).await;
     let body = RevocationBody {
         peer_id: None,
         public_key: None,
@@ -219,7 +220,7 @@ async fn what_a_contested_copy_had_to_leave_it_does_at_the_next_start() {
     assert!(agent.node.store().read(|v| v.record(&credential)).unwrap().unwrap().deleted);
 }
 
-/// The word of a peer whose key has this seed.
+/// Builds a voucher record that is signed by the peer whose key has the given seed.
 fn voucher(by: PeerId, seed: u8, (about, subject_public_key): (PeerId, PublicKey), now: UnixTime) -> Record {
     let key = SigningKey::from_seed([seed; 32]);
     let mut voucher = Voucher {
@@ -238,9 +239,9 @@ fn voucher(by: PeerId, seed: u8, (about, subject_public_key): (PeerId, PublicKey
 }
 
 #[tokio::test]
-async fn whom_only_a_removed_peer_vouched_for_is_forgotten_with_it() {
+async fn removing_a_peer_forgets_the_peers_that_only_it_vouched_for() {
     let agent = Agent::bootstrapped().await;
-    let (issuer, other) = (know_peer(&agent, 9, true).await, know_peer(&agent, 10, true).await);
+    let (issuer, other) = (add_peer_to_store(&agent, 9, true).await, add_peer_to_store(&agent, 10, true).await);
     let now = agent.clock.unix();
     let candidates: Vec<PeerId> = (0..2).map(|n| PeerId::mint(now, &mut Rng::from_seed([20 + n; 32]))).collect();
     let wrong = SigningKey::from_seed([77; 32]).public();
@@ -259,7 +260,7 @@ async fn whom_only_a_removed_peer_vouched_for_is_forgotten_with_it() {
     agent.caller.get(&format!("/v1/peers/{}", candidates[1])).await.expect(200);
 }
 
-/// Brings a record as a trusted peer does.
+/// Pushes a record to the agent as a trusted peer would.
 async fn push(node: &Node, caller: &Caller, (sender, key): (PeerId, &SigningKey), record: Record) {
     let [peers, services, credentials, revocations, cluster] = [Digest([0; 32]); 5];
     let digests = Digests { peers, services, credentials, revocations, cluster };
@@ -282,13 +283,13 @@ async fn push(node: &Node, caller: &Caller, (sender, key): (PeerId, &SigningKey)
     assert_eq!(answer.status, 200, "{}", answer.text);
 }
 
-/// The machine is told of own writes by its driver, which runs only now and then; this agent has none.
+/// The gossip state machine learns of local writes only when its driver task runs, and this agent has no such task.
 #[tokio::test]
-async fn an_own_write_that_gossip_has_not_heard_of_outlives_what_comes_back_of_the_past() {
+async fn a_local_write_unknown_to_gossip_wins_over_an_old_record_from_a_peer() {
     let mut agent = Agent::bootstrapped().await;
     agent.caller.post("/v1/cluster/init", json!({"force": true})).await.expect(200);
     agent.caller.token = Some(agent.admin_token());
-    let (friend, other) = (know_peer(&agent, 9, true).await, know_peer(&agent, 10, true).await);
+    let (friend, other) = (add_peer_to_store(&agent, 9, true).await, add_peer_to_store(&agent, 10, true).await);
     agent.caller.delete(&format!("/v1/peers/{other}")).await.expect(204);
     let made = agent.caller.post("/v1/services", json!({"target_peer_id": friend, "name": "old"})).await.expect(201);
     let author = agent.node.identity().unwrap();
@@ -301,7 +302,7 @@ async fn an_own_write_that_gossip_has_not_heard_of_outlives_what_comes_back_of_t
 }
 
 #[tokio::test]
-async fn an_unreachable_peer_is_tried_at_the_endpoint_that_gossip_tells_of() {
+async fn an_unreachable_peer_is_retried_at_a_new_endpoint_from_gossip() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let now = agent.node.env().clock.unix();
     let peer = |seed: u8| (PeerId::mint(now, &mut Rng::from_seed([seed; 32])), SigningKey::from_seed([seed; 32]));
@@ -322,7 +323,7 @@ async fn an_unreachable_peer_is_tried_at_the_endpoint_that_gossip_tells_of() {
     let agent = agent.restarted_with(clock.clone()).await;
     let status = || agent.node.peer_health(away).status;
     until(|| status() == PeerStatus::Unreachable).await;
-    // From here on no retry becomes due, so only the new endpoint can cause a call.
+    // With the clock stopped no retry becomes due, so only the new endpoint can cause a connection.
     clock.stop();
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,8 +1,8 @@
-//! `DELETE /v1/peers/self`: who may, what it answers, what is left.
+//! Tests `DELETE /v1/peers/self`: who may call it, its response, and the state that remains.
 
 use super::{
     agent::{Agent, RECOVERY, Reply, license, terms, token_form},
-    objects::know_peer,
+    objects::add_peer_to_store,
 };
 use crate::store::StoreError;
 use arctic_cluster::membership;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 // accepts: 000-58, 000-59
 #[tokio::test]
-async fn an_administrator_takes_the_agent_out_and_gets_its_signed_word() {
+async fn remove_self_needs_the_admin_scope_and_returns_a_signed_announcement() {
     let mut agent = Agent::new().await;
     let made = agent.caller.bootstrap(license(terms(1))).await;
     let form = token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
@@ -43,7 +43,7 @@ async fn an_administrator_takes_the_agent_out_and_gets_its_signed_word() {
 }
 
 #[tokio::test]
-async fn an_agent_may_leave_in_every_state_of_its_license() {
+async fn an_agent_can_leave_in_every_license_state() {
     for days in [1, 15, 45] {
         let agent = Agent::expired_for(days).await;
         agent.caller.delete("/v1/peers/self").await.expect(200);
@@ -51,7 +51,7 @@ async fn an_agent_may_leave_in_every_state_of_its_license() {
 }
 
 #[tokio::test]
-async fn an_agent_that_is_stopped_while_it_leaves_has_left() {
+async fn an_interrupted_departure_is_completed_at_the_next_start() {
     let agent = Agent::bootstrapped().await;
     let (author, now) = (agent.node.identity().unwrap(), arctic_host::env::Clock::unix(&*agent.clock));
     let write = agent.node.store().write(move |tx| -> Result<(), StoreError> {
@@ -80,9 +80,9 @@ async fn write_with_recovery(agent: &Agent, (method, path, body): &(Method, Stri
 }
 
 #[tokio::test]
-async fn no_write_is_acknowledged_that_nobody_will_ever_hear_of() {
+async fn rejects_every_write_once_the_agent_is_leaving() {
     let agent = Agent::bootstrapped().await;
-    let other = know_peer(&agent, 9, true).await;
+    let other = add_peer_to_store(&agent, 9, true).await;
     let made = agent.caller.post("/v1/services", json!({"target_peer_id": other, "name": "kept"})).await.expect(201);
     let service = format!("/v1/services/{}", made["id"].as_str().unwrap());
     let routes = format!("{service}/routes");

@@ -1,8 +1,8 @@
-//! Who may become a member: the admission mode, waiting hosts, and the secrecy of the license.
+//! Tests for who may join the cluster: the admission mode, waiting hosts and the secrecy of the license.
 
 use super::{
     agent::{Agent, Caller, LiveAgent, Reply, token_form},
-    peers_only::until,
+    peer_requests::until,
 };
 use arctic_core::{
     model::{Invitation, SigningKey},
@@ -27,7 +27,7 @@ async fn decide(member: &LiveAgent, host: &LiveAgent, verb: &str) -> Reply {
     member.caller.post_text(&format!("/v1/admission/hosts/{}/{verb}", host.id()), "").await
 }
 
-/// The joins in the audit list as `verb name`, oldest first.
+/// Returns the join entries of the audit log as `verb name`, oldest first.
 fn joins(agent: &LiveAgent) -> Vec<String> {
     let entries = agent.node.audit_list().after(0);
     let joins = entries.iter().map(|kept| &kept.entry).filter(|entry| entry.verb.starts_with("join"));
@@ -45,7 +45,7 @@ async fn with_scopes(admin: &Caller, scopes: &[&str]) -> Caller {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_admin_scope_reads_the_signature_of_the_license_also_through_a_peer() {
+async fn only_the_admin_scope_can_read_the_license_signature_even_via_a_proxy() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let other = with_scopes(&a.caller, &["peers.write", "services.write", "credentials.read"]).await;
     add(&a, &b).await.expect(201);
@@ -64,7 +64,7 @@ async fn only_the_admin_scope_reads_the_signature_of_the_license_also_through_a_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_deletion_a_host_with_only_the_license_waits_for_an_operator() {
+async fn after_a_peer_is_deleted_a_host_with_only_the_license_needs_approval() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     assert_eq!(a.caller.get("/v1/admission").await.expect(200)["mode"], "license");
     add(&b, &a).await.expect(201);
@@ -134,7 +134,7 @@ async fn invitations_vouchers_and_peers_add_need_no_approval() {
 }
 
 #[tokio::test]
-async fn the_mode_is_checked_and_members_of_an_older_release_are_named() {
+async fn validates_the_mode_and_names_peers_that_run_an_older_release() {
     let agent = Agent::bootstrapped().await;
     let put = async |path: &str, body| agent.caller.put(path, body).await;
     assert_eq!(put("/v1/admission", json!({"mode": "open"})).await.refusal(), (400, "INVALID_REQUEST"));
@@ -143,7 +143,7 @@ async fn the_mode_is_checked_and_members_of_an_older_release_are_named() {
     assert_eq!(agent.caller.get("/v1/admission").await.expect(200)["mode"], "license");
     assert_eq!(put("/v1/admission", json!({"mode": "approval"})).await.expect(200)["warnings"], json!([]));
 
-    // The record as an older release writes it.
+    // Rewrite the peer record in the format of an older release.
     let author = agent.node.identity().unwrap();
     let id = author.peer_id;
     let write = agent.node.store().write(move |tx| {
@@ -179,7 +179,7 @@ async fn an_identity_conflict_counts_only_if_the_peer_signed_it_for_this_request
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_signed_answer_to_a_heartbeat_can_name_a_new_copy_of_a_peer() {
+async fn only_a_signed_heartbeat_response_can_announce_a_new_instance_of_a_peer() {
     use arctic_core::wire::{handshake::heartbeat_answer_transcript, request::HEADER_SIGNATURE};
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     add(&a, &b).await.expect(201);

@@ -1,8 +1,8 @@
-//! Commit-confirm: a change that nobody confirms is undone by its owner.
+//! Tests for commit-confirm, in which the owner of a service rolls back a change that nobody confirms.
 
 use super::{
     agent::{LiveAgent, TestClock, client_of},
-    peers_only::until,
+    peer_requests::until,
 };
 use arctic_core::model::ServiceId;
 use hyper::Method;
@@ -34,7 +34,7 @@ fn services(agent: &LiveAgent) -> Vec<(ServiceId, arctic_core::model::ServiceBod
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_confirms_becomes_what_it_was() {
+async fn an_unconfirmed_change_is_rolled_back() {
     let (a, b) = pair().await;
     let make = async |name: &str| a.caller.post("/v1/services", json!({"target_peer_id": b.id(), "name": name})).await;
     let changed = make("changed").await.expect(201);
@@ -65,7 +65,7 @@ async fn what_nobody_confirms_becomes_what_it_was() {
                 (new.0, &same_time) == (old.0, &old.1)
             })
     };
-    // The deadline comes near only now that all changes are made.
+    // Shorten the deadline only now that all changes have been made.
     a.caller.post(PATH, json!({"within_s": 5, "services": ["fresh"], "id": id})).await.expect(201);
     until(same).await;
     let left = a.caller.get(PATH).await.expect(200);
@@ -77,7 +77,7 @@ async fn what_nobody_confirms_becomes_what_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deadline_that_passes_while_the_agent_is_stopped_is_kept_at_its_start() {
+async fn a_deadline_that_passes_while_the_agent_is_stopped_rolls_back_at_startup() {
     let (a, b) = pair().await;
     let make = json!({"target_peer_id": b.id(), "name": "kept"});
     let made = a.caller.post("/v1/services", make).await.expect(201);
@@ -93,7 +93,7 @@ async fn a_deadline_that_passes_while_the_agent_is_stopped_is_kept_at_its_start(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_confirmed_stays_at_every_owner() {
+async fn a_confirmed_change_is_kept_by_every_owner() {
     let (a, b) = pair().await;
     let begun = a.caller.post(PATH, json!({"within_s": 3600, "services": ["fresh"]})).await.expect(201);
     let id = begun["pending"]["id"].clone();
@@ -113,7 +113,7 @@ async fn what_is_confirmed_stays_at_every_owner() {
     }
     assert_eq!(services(&a).len(), 1);
 
-    // Not of another owner, not without a deadline, not by a stranger.
+    // Reject a service that another peer owns, a missing or invalid deadline, and missing or unknown services.
     let id = services(&a)[0].0;
     until(|| !services(&b).is_empty()).await;
     let foreign = at(&a, &b, json!({"within_s": 5, "services": [id]})).await;

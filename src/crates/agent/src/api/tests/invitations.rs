@@ -1,4 +1,4 @@
-//! Invitations: made by a member, redeemed by a new host, refused with a reason.
+//! Tests for creating, redeeming and rejecting invitations.
 
 use super::agent::{Agent, LiveAgent, Reply};
 use arctic_cluster::handshake::Asking;
@@ -6,7 +6,7 @@ use arctic_core::model::{Invitation, Rng, SigningKey};
 use serde_json::json;
 use std::time::Duration;
 
-/// A member at an address of its own, in the time of `newcomer`.
+/// Starts a bootstrapped agent that has its own address and shares the clock of `newcomer`.
 async fn member(newcomer: &Agent) -> LiveAgent {
     LiveAgent::with(newcomer.clock.clone(), 2, 1, |_| {}).await
 }
@@ -21,7 +21,7 @@ async fn bootstrap(agent: &Agent, invitation: &str) -> Reply {
 }
 
 #[tokio::test]
-async fn an_invitation_brings_the_license_to_one_new_host() {
+async fn an_invitation_delivers_the_license_to_one_new_host() {
     let newcomer = Agent::new().await;
     let member = member(&newcomer).await;
     let invitation = invited(&member).await;
@@ -40,7 +40,7 @@ async fn an_invitation_brings_the_license_to_one_new_host() {
 }
 
 #[tokio::test]
-async fn an_invitation_that_is_not_good_any_more_leaves_the_agent_as_it_was() {
+async fn an_expired_or_unusable_invitation_leaves_the_agent_unchanged() {
     let newcomer = Agent::new().await;
     let member = member(&newcomer).await;
     let late = invited(&member).await;
@@ -51,7 +51,7 @@ async fn an_invitation_that_is_not_good_any_more_leaves_the_agent_as_it_was() {
     assert_eq!(bootstrap(&newcomer, &late[..late.len() - 3]).await.refusal(), (400, "INVALID_REQUEST"));
     assert_eq!(newcomer.caller.get("/v1/cluster/identity").await.expect(200)["peer_id"], "");
 
-    // The token of the caller has expired by now.
+    // Create the invitation directly, because the API token has expired by now.
     let invitation = member.node.invite(None).await.unwrap().invitation.reveal().to_string();
     drop(member);
     let unreached = bootstrap(&newcomer, &invitation).await;

@@ -1,8 +1,8 @@
-//! The cluster lock over HTTP (api.md §8): who takes it, what it keeps out, how it ends.
+//! Tests for the cluster lock over HTTP (api.md §8): who can take it, which requests it blocks, and how it is released.
 
 use super::{
     agent::{Agent, Caller, LiveAgent, RECOVERY, Reply, client_of, license, terms, token_form},
-    peers_only::until,
+    peer_requests::until,
 };
 use crate::store::StoreError;
 use arctic_core::wire::{
@@ -28,7 +28,7 @@ async fn with_token(caller: &Caller, method: Method, path: &str, token: &str, bo
 }
 
 #[tokio::test]
-async fn a_held_lock_keeps_writes_out_unless_they_carry_its_token() {
+async fn a_held_lock_blocks_writes_unless_they_carry_its_token() {
     let agent = Agent::bootstrapped().await;
     let caller = &agent.caller;
     assert_eq!(caller.get(PATH).await.expect(200), json!({"lock": null}));
@@ -99,7 +99,7 @@ async fn any_write_scope_takes_the_lock_and_no_other_client_releases_it() {
         writer.delete(PATH).await.expect(200);
     }
     let writer = scoped("services.write").await;
-    // An operator with the recovery token is another client.
+    // An operator with the recovery token counts as a different client.
     let rescue = [("x-arctic-recovery", RECOVERY), JSON];
     let taken = agent.caller.send(Method::POST, PATH, &rescue, r#"{"purpose": "repair"}"#).await.expect(201);
     assert_eq!(taken["lock"]["client_id"], Value::Null);
@@ -113,8 +113,8 @@ async fn any_write_scope_takes_the_lock_and_no_other_client_releases_it() {
     assert!(agent.caller.get(PATH).await.expect(200)["lock"].is_null());
 }
 
-/// Break-glass: the client that took the lock is gone, no credential is at hand, and the recovery token of the host
-/// both shows the lock and ends it; then writes work again.
+/// Tests break-glass access. The client that took the lock is gone and no credential is available, but the host's
+/// recovery token can show and clear the lock, after which writes work again.
 // accepts: 001-83
 #[tokio::test]
 async fn a_stuck_lock_is_cleared_with_the_recovery_token_alone() {
@@ -130,7 +130,7 @@ async fn a_stuck_lock_is_cleared_with_the_recovery_token_alone() {
     assert_eq!(agent.caller.post(PATH, json!({ "token": lost })).await.refusal(), (409, "CONFLICT"));
 }
 
-/// Of a copy that its peers refuse: it may write nothing, so nobody would ever hear of a lock.
+/// An agent with an identity conflict may not write records, so no peer would ever learn of its lock.
 #[tokio::test]
 async fn a_lock_that_could_not_be_published_is_not_held() {
     let agent = Agent::bootstrapped().await;
@@ -141,9 +141,9 @@ async fn a_lock_that_could_not_be_published_is_not_held() {
     assert_eq!(agent.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// The machine of this agent, which has no driver, hears of neither change of the record.
+/// This agent runs no driver task, so its lock state machine sees neither of the direct changes to the record.
 #[tokio::test]
-async fn a_lock_record_is_renewed_and_withdrawn_only_as_what_it_was_judged_to_be() {
+async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     let agent = Agent::bootstrapped().await;
     let author = agent.node.identity().unwrap();
     let key = RecordKey { kind: kind::LOCK.into(), id: LEASE_ID.into(), owner: author.peer_id };
@@ -162,9 +162,9 @@ async fn a_lock_record_is_renewed_and_withdrawn_only_as_what_it_was_judged_to_be
     assert!(!held().deleted, "a different lease is not released");
 }
 
-/// Its peer has died a moment ago and counts as healthy still, so the claim waits for it.
+/// The other peer has just died but still counts as healthy, so the lock request waits for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_that_is_cleared_while_it_waits_is_over_at_once() {
+async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let other = b.caller.addr;
     a.caller.post("/v1/peers", json!({"endpoints": [other.to_string()]})).await.expect(201);
@@ -180,9 +180,9 @@ async fn a_claim_that_is_cleared_while_it_waits_is_over_at_once() {
     assert_eq!(a.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// `cluster/init` beside the lock: both are about the whole cluster.
+/// `cluster/init` is tested with the lock because both affect the whole cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_names_the_cluster_and_makes_a_new_one_only_by_force_and_alone() {
+async fn init_creates_a_new_cluster_only_with_force_and_without_other_peers() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     until(|| a.node.store().read(|v| v.credentials()).unwrap().len() == 2).await;
@@ -195,7 +195,7 @@ async fn init_names_the_cluster_and_makes_a_new_one_only_by_force_and_alone() {
     assert_eq!(refused.refusal(), (409, "CONFLICT"));
     assert!(refused.body["hint"].as_str().unwrap().contains("arctic peers delete"), "{}", refused.text);
 
-    // Taken out by the other one, it is alone and may begin anew.
+    // Once b has removed it, a has no peers and may create a new cluster.
     assert_eq!(b.caller.delete(&format!("/v1/peers/{}", a.id())).await.status, 204);
     until(|| a.node.store().read(|v| v.trusted_peers()).unwrap().len() == 1).await;
     let made = a.caller.post("/v1/cluster/init", json!({"force": true})).await.expect(200);
@@ -205,7 +205,7 @@ async fn init_names_the_cluster_and_makes_a_new_one_only_by_force_and_alone() {
     let records = a.node.store().read(|v| v.all_records()).unwrap();
     assert!(records.iter().all(|r| r.key.owner == own), "no record of another peer remains");
     assert_eq!(a.node.store().read(|v| v.cluster()).unwrap().unwrap().cluster_id.to_string(), made["cluster_id"]);
-    // A token of the old cluster is for another one; the credential is not.
+    // The old token names the old cluster and is rejected, although its credential is still valid.
     assert_eq!(a.caller.get("/v1/services").await.refusal(), (401, "UNAUTHORIZED"));
 }
 
@@ -222,7 +222,7 @@ async fn a_restart_of_the_holder_ends_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lock_holds_at_every_peer_and_its_token_travels_with_forwarded_writes() {
+async fn the_lock_applies_on_every_peer_and_its_token_is_forwarded_with_writes() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()]})).await.expect(201);
     let clients = [&a, &b].map(|x| client_of(x.caller.token.as_deref().unwrap()));
@@ -230,7 +230,7 @@ async fn the_lock_holds_at_every_peer_and_its_token_travels_with_forwarded_write
     until(|| known(&a) && known(&b)).await;
 
     let token = take(&a.caller).await;
-    // The answer comes when every peer has acknowledged: no waiting here.
+    // No wait is needed, because the lock is granted only after every peer has acknowledged it.
     assert_eq!(b.caller.post("/v1/services", json!({})).await.refusal(), (409, "CLUSTER_LOCKED"));
     assert_eq!(b.caller.get(PATH).await.expect(200)["lock"]["holder_peer"], json!(a.id()));
     assert_eq!(b.caller.post(PATH, json!({"purpose": "x"})).await.refusal(), (409, "CLUSTER_LOCKED"));
@@ -241,14 +241,14 @@ async fn the_lock_holds_at_every_peer_and_its_token_travels_with_forwarded_write
     let made = with_token(&a.caller, Method::POST, "/v1/services", &token, wish).await.expect(201);
     assert_eq!(made["source_peer_id"], json!(b.id()), "forwarded to its owner, which checked the token too");
 
-    // Renewal and release through another agent go to the holder's.
+    // A renewal or release on another agent is forwarded to the holder's agent.
     until(|| b.node.lock_view().unwrap().is_some()).await;
     let elsewhere = Caller { addr: b.caller.addr, token: a.caller.token.clone() };
     elsewhere.post(PATH, json!({ "token": token })).await.expect(200);
     elsewhere.delete(PATH).await.expect(200);
     until(|| a.node.lock_view().unwrap().is_none() && b.node.lock_view().unwrap().is_none()).await;
 
-    // What only an operator can end is ended everywhere.
+    // A forced clear releases the lock on every peer.
     take(&a.caller).await;
     b.caller.delete(&format!("{PATH}?force=true")).await.expect(200);
     until(|| a.node.lock_view().unwrap().is_none() && b.node.lock_view().unwrap().is_none()).await;

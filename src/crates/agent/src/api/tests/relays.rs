@@ -1,8 +1,8 @@
-//! Connections that serve another purpose after a call (cluster.md §12; security.md row 26).
+//! Tests for connections that are upgraded to a relay or a reverse connection (cluster.md §12; security.md row 26).
 
 use super::{
     agent::Agent,
-    peers_only::{Peer, post},
+    peer_requests::{Peer, post},
 };
 use arctic_core::wire::detour::RELAY_PATH;
 use arctic_host::env::Clock;
@@ -10,7 +10,7 @@ use arctic_host::env::Clock;
 const SWITCH: [(&str, &str); 2] = [("connection", "upgrade"), ("upgrade", "arctic")];
 
 #[tokio::test]
-async fn a_member_relays_to_healthy_members_only_and_to_no_address() {
+async fn relays_only_to_healthy_peers_and_never_to_a_raw_address() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;
     let own_id = agent.node.identity().unwrap().peer_id;
@@ -29,7 +29,7 @@ async fn a_member_relays_to_healthy_members_only_and_to_no_address() {
 }
 
 #[tokio::test]
-async fn a_call_back_is_taken_for_a_handshake_that_is_under_way_only() {
+async fn accepts_a_reverse_connection_only_for_a_handshake_in_progress() {
     let agent = Agent::bootstrapped().await;
     let headers = SWITCH.map(|(name, value)| (name, value.to_owned()));
     let body = r#"{"session":"AAAAAAAAAAAAAAAAAAAAAA=="}"#;

@@ -1,5 +1,4 @@
-//! What a connection that only reads has read of one state of the database: who asks again before the next commit is
-//! answered from here.
+//! A cache of the lists that the read connection has loaded. It serves repeated reads until the next commit.
 
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
@@ -7,7 +6,7 @@ use arctic_core::model::Service;
 use std::{cell::RefCell, sync::Arc};
 
 #[derive(Default)]
-pub(super) struct Kept(RefCell<Lists>);
+pub(super) struct ReadCache(RefCell<Lists>);
 
 #[derive(Default)]
 pub(super) struct Lists {
@@ -17,14 +16,15 @@ pub(super) struct Lists {
 }
 
 impl View<'_> {
-    /// The list at `slot`, read only if it was not yet read of this state.
-    pub(super) fn kept_or_read<T>(
+    /// Returns the cached list at `slot`, or calls `read` if it has not been loaded since the last commit.
+    pub(super) fn cached_or_read<T>(
         &self,
         slot: impl Fn(&mut Lists) -> &mut Option<Arc<[T]>>,
         read: impl FnOnce() -> Result<Arc<[T]>, StoreError>,
     ) -> Result<Arc<[T]>, StoreError> {
         let Some(kept) = self.kept else { return read() };
-        // Another one after each commit of another connection, and as old as the transaction (sqlite.org/pragma.html).
+        // `data_version` changes when another connection commits, and is constant within a transaction
+        // (sqlite.org/pragma.html).
         let state = self.connection.prepare_cached("PRAGMA data_version")?.query_row([], |row| row.get(0))?;
         if kept.0.borrow().state != state {
             *kept.0.borrow_mut() = Lists { state, ..Lists::default() };

@@ -1,4 +1,4 @@
-//! `GET /v1/peers/{id}/ping` and `POST /v1/test` (api.md §4, §6): questions by the ways that services take.
+//! `GET /v1/peers/{id}/ping` and `POST /v1/test` (api.md §4, §6), which probe the transports that services use.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -37,7 +37,7 @@ pub(super) async fn ping(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&PingView { peer_id: peer.peer_id, peer_name: peer.display_name(), planes: planes.into() }))
 }
 
-/// The target by its name.
+/// Replaces the target peer's id in `message` with its name.
 fn with_name(message: &str, route: &ExplanationView) -> String {
     match (route.target_peer_id, &route.target_peer_name) {
         (Some(id), Some(name)) => message.replace(&id.to_string(), name),
@@ -45,11 +45,12 @@ fn with_name(message: &str, route: &ExplanationView) -> String {
     }
 }
 
-/// What a client at `src` would meet at `dest`; without `src` the agent's own host is the client.
+/// Tests a connection to `dest` as if a client at `src` had opened it. Without `src`, the client is the agent's own
+/// host.
 pub(super) async fn test(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["dest", "src"])?;
     let dest = fields.required_text("dest")?;
-    // A port is no matter of taste here.
+    // The port is required here, although other endpoint strings have a default port.
     let named = dest.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
     let dest = named.and_then(|_| Endpoint::typed(dest).ok()).ok_or_else(|| fields.wrong("dest", "HOST:PORT"))?;
     let source =
@@ -78,7 +79,7 @@ pub(super) async fn test(r: Request) -> ApiResult {
     let route = explain::explanation(&r, &flow).await?;
     let (client, dest) = (SocketAddr::new(source, 0), SocketAddr::new(ip, dest.port()));
     let dialled = if route.result == "captured" { r.node().dial_as_client(client, dest).await } else { None };
-    // The agent dials from inside the host, so the dial has not passed the firewall that a client's packets meet.
+    // The agent connects from inside the host, which bypasses the firewall that a client's packets must pass.
     let blocked = match route.service_id.filter(|_| dialled.is_some()) {
         Some(service) => r.node().firewall_against(service, source, dest).await,
         None => None,

@@ -1,9 +1,9 @@
-//! What an operator watches: events, the audit, figures, and the document of the API.
+//! Tests for monitoring: events, the audit log, metrics and the OpenAPI document.
 
 use super::{
     agent::{Agent, Caller, DEADLINE, LiveAgent, RECOVERY, client_of},
-    objects::{know_peer, service},
-    peers_only::until,
+    objects::{add_peer_to_store, service},
+    peer_requests::until,
 };
 use hyper::Method;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use tokio::{
     net::TcpStream,
 };
 
-/// A stream of events, event by event.
+/// A client that reads an event stream one event at a time.
 struct Listener {
     lines: tokio::io::Lines<BufReader<TcpStream>>,
 }
@@ -36,7 +36,7 @@ impl Listener {
         next.await.expect("timed out waiting for a line").ok().flatten()
     }
 
-    /// The next event; none at the end of the stream.
+    /// Returns the next event, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Value> {
         loop {
             let line = self.line().await?;
@@ -46,7 +46,7 @@ impl Listener {
         }
     }
 
-    /// Reads until an event of this type.
+    /// Skips ahead to the next event of type `kind` and returns it.
     async fn until(&mut self, kind: &str) -> Value {
         loop {
             let event = self.next().await.unwrap_or_else(|| panic!("the stream ended before {kind}"));
@@ -58,7 +58,7 @@ impl Listener {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_happens_is_told_at_every_agent_and_a_stream_resumes_without_a_gap() {
+async fn every_agent_publishes_events_and_a_stream_resumes_without_a_gap() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     let mut there = Listener::open(&b.caller, "", &[]).await;
     let mut here = Listener::open(&a.caller, "?since=0", &[]).await;
@@ -102,7 +102,7 @@ async fn what_happens_is_told_at_every_agent_and_a_stream_resumes_without_a_gap(
     a.caller.delete(&path).await;
     assert_eq!(there.until("service.deleted").await["name"], "uno");
 
-    // Resumed after an event, all that came after it comes, once and in order.
+    // A resumed stream delivers every later event exactly once and in order.
     let id = updated["id"].as_str().unwrap();
     let number = |event: &Value| event["id"].as_str().unwrap().split_once('-').unwrap().1.parse::<u64>().unwrap();
     let mut resumed = Listener::open(&a.caller, "", &[("Last-Event-ID", id)]).await;
@@ -124,7 +124,7 @@ async fn what_happens_is_told_at_every_agent_and_a_stream_resumes_without_a_gap(
     let mut peers = Listener::open(&a.caller, "?type=peer.*&since=0", &[]).await;
     assert_eq!(peers.next().await.unwrap()["type"], "peer.added");
 
-    // Through another agent, and to the end.
+    // Read a stream via another agent, and then check that a stream ends when its agent stops.
     let target = b.id().to_string();
     let mut proxied = Listener::open(&a.caller, "?since=0", &[("X-Arctic-Target-Peer", &target)]).await;
     assert_eq!(proxied.until("peer.added").await["peer_id"], json!(a.id()));
@@ -136,12 +136,12 @@ async fn what_happens_is_told_at_every_agent_and_a_stream_resumes_without_a_gap(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_listens_and_who_looks_back_misses_nothing_of_a_restart() {
+async fn events_and_the_audit_log_survive_a_restart() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     agent.caller.post("/v1/credentials", json!({"description": "one"})).await.expect(201);
-    let mut told = Listener::open(&agent.caller, "?since=0", &[]).await;
-    // After that of the bootstrap.
-    let [_, made] = [told.until("credential.created").await, told.until("credential.created").await];
+    let mut seen = Listener::open(&agent.caller, "?since=0", &[]).await;
+    // The first event is for the bootstrap's credential, so take the second.
+    let [_, made] = [seen.until("credential.created").await, seen.until("credential.created").await];
     assert_eq!((&made["description"], &made["issuer_peer_name"]), (&json!("one"), &json!("host-1")));
     let audit = agent.caller.get("/v1/audit").await.expect(200);
     let agent = agent.restarted().await;
@@ -159,7 +159,7 @@ async fn who_listens_and_who_looks_back_misses_nothing_of_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_ends_with_its_credential_and_takes_no_wrong_question() {
+async fn a_stream_ends_when_its_credential_is_revoked_and_rejects_bad_parameters() {
     let agent = LiveAgent::bootstrapped(1, 1).await;
     let made = agent.caller.post("/v1/credentials", json!({"scopes": ["peers.read"]})).await.expect(201);
     let form = super::agent::token_form(made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
@@ -173,9 +173,9 @@ async fn a_stream_ends_with_its_credential_and_takes_no_wrong_question() {
 }
 
 #[tokio::test]
-async fn every_write_leaves_one_entry_in_the_audit() {
+async fn every_write_creates_one_audit_entry() {
     let agent = Agent::bootstrapped().await;
-    let target = know_peer(&agent, 9, true).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
     let me = client_of(agent.caller.token.as_deref().unwrap()).to_string();
     let made = service(&agent, json!({ "target_peer_id": target })).await;
     let id = made.body["id"].as_str().unwrap().to_owned();
@@ -189,11 +189,11 @@ async fn every_write_leaves_one_entry_in_the_audit() {
     assert_eq!(deleted.status, 204);
     let audit = agent.caller.get("/v1/audit").await.expect(200);
     let entries = audit["entries"].as_array().unwrap();
-    let told: Vec<[&str; 4]> =
+    let seen: Vec<[&str; 4]> =
         entries.iter().map(|e| ["actor", "verb", "object", "result"].map(|field| e[field].as_str().unwrap())).collect();
     let object = format!("/v1/services/{id}");
     assert_eq!(
-        told,
+        seen,
         [
             ["recovery", "deleteService", &object, "ok"],
             [&me, "createService", "/v1/services", "MISSING_FIELD"],
@@ -202,7 +202,7 @@ async fn every_write_leaves_one_entry_in_the_audit() {
         ]
     );
     assert_eq!(entries[2]["request_id"], made.headers["x-request-id"].to_str().unwrap());
-    // Also of what is gone by now.
+    // The entries name the service even though it has been deleted.
     assert_eq!([&entries[0]["object_name"], &entries[2]["object_name"]], [&made.body["name"]; 2]);
     assert_eq!([&entries[0]["actor_name"], &entries[2]["actor_name"]], [&Value::Null; 2]);
     assert_eq!((&entries[0]["source"], &entries[0]["time"]), (&json!("127.0.0.1"), &json!("2027-01-15T08:00:00Z")));
@@ -212,11 +212,11 @@ async fn every_write_leaves_one_entry_in_the_audit() {
     }
 }
 
-/// Ids are taken without their prefix too, and then do not say of which kind they are.
+/// The API also accepts ids without their prefix, and such an id does not show what kind of object it names.
 #[tokio::test]
-async fn the_audit_names_what_a_bare_id_means() {
+async fn the_audit_log_resolves_the_name_of_an_id_without_a_prefix() {
     let agent = Agent::bootstrapped().await;
-    let peer = know_peer(&agent, 9, true).await.to_string();
+    let peer = add_peer_to_store(&agent, 9, true).await.to_string();
     let service = service(&agent, json!({ "target_peer_id": peer })).await.expect(201);
     let wanted = json!({"description": "backup", "scopes": ["services.read"]});
     let credential = agent.caller.post("/v1/credentials", wanted).await.expect(201);
@@ -233,7 +233,7 @@ async fn the_audit_names_what_a_bare_id_means() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn figures_have_the_names_of_the_specification() {
+async fn metrics_have_the_names_from_the_specification() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     a.caller.post("/v1/peers", json!({"endpoints": [b.caller.addr.to_string()], "name": "to\"kyo"})).await.expect(201);
     let made = a.caller.post("/v1/services?wait=applied", json!({ "target_peer_id": b.id() })).await.expect(201);
@@ -278,7 +278,7 @@ async fn figures_have_the_names_of_the_specification() {
 }
 
 #[tokio::test]
-async fn metrics_and_document_are_there_before_bootstrap_and_an_internal_agent_wants_a_token() {
+async fn metrics_and_openapi_work_before_bootstrap_and_internal_metrics_need_a_token() {
     let agent = Agent::new().await;
     assert!(agent.caller.get("/metrics").await.text.contains("arctic_build_info"));
     let document = agent.caller.get("/v1/openapi.json").await.expect(200);

@@ -1,8 +1,8 @@
-//! One address or one token cannot use up what the calls between agents need (api.md §2).
+//! Tests that one address or one token cannot exhaust the resources that requests between agents need (api.md §2).
 
 use super::{
     agent::{Agent, client_of},
-    peers_only::Peer,
+    peer_requests::Peer,
 };
 use crate::api::{
     Api,
@@ -34,7 +34,7 @@ impl Listener for Arrivals {
     }
 }
 
-/// The API of an agent on in-memory connections, whose source addresses the test chooses.
+/// An agent's API on in-memory connections, whose source addresses the test chooses.
 struct Port {
     arrivals: mpsc::UnboundedSender<(BoxStream, SocketAddr)>,
     _stop: DropGuard,
@@ -77,14 +77,14 @@ async fn an_address_that_holds_every_connection_locks_nobody_out() {
 }
 
 #[tokio::test]
-async fn an_address_that_stalls_large_bodies_does_not_block_those_of_a_peer() {
+async fn an_address_that_stalls_large_bodies_does_not_block_a_peer() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;
     let (port, own_id) = (Port::of(&agent), agent.node.identity().unwrap().peer_id);
     let (path, body) = ("/v1/gossip/push", " ".repeat(100_000));
     let headers = peer.headers((path, &body), own_id, agent.clock.unix(), None);
     let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-    // The agent answers `100 Continue` when it begins to read the body, and so holds a place for it.
+    // The agent sends `100 Continue` when it starts to read the body, which shows that the body holds a slot.
     let head =
         format!("POST {path} HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 100000\r\n{headers}\r\n");
     let mut stalled = Vec::new();
@@ -99,7 +99,7 @@ async fn an_address_that_stalls_large_bodies_does_not_block_those_of_a_peer() {
 }
 
 #[tokio::test]
-async fn calls_for_clients_never_crowd_out_the_own_calls_of_a_peer() {
+async fn proxied_requests_do_not_evict_the_nonces_of_a_peers_own_requests() {
     let agent = Agent::bootstrapped().await;
     let mut peer = Peer::trusted_by(&agent).await;
     let (own_id, start) = (agent.node.identity().unwrap().peer_id, agent.clock.unix());

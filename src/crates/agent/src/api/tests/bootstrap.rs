@@ -1,4 +1,4 @@
-//! Before and during bootstrap; tokens.
+//! Tests for the API before and during the bootstrap, and for token requests.
 
 use super::agent::{Agent, START, license, terms, token_form};
 use crate::api::endpoints::endpoints;
@@ -15,7 +15,7 @@ fn concrete(path: &str) -> String {
 
 // accepts: 000-10, 001-53
 #[tokio::test]
-async fn before_bootstrap_only_the_listed_endpoints_answer() {
+async fn before_bootstrap_only_the_listed_endpoints_work() {
     let agent = Agent::new().await;
     let live = agent.caller.get("/livez").await;
     assert!(live.status == 200 && live.text.starts_with(r#"{"status":"ok","timestamp":"#), "{}", live.text);
@@ -36,7 +36,7 @@ async fn before_bootstrap_only_the_listed_endpoints_answer() {
 
 // accepts: 000-06, 000-08, 000-14, 000-38, 001-54
 #[tokio::test]
-async fn bootstrap_gives_the_secret_once_and_only_one_call_wins() {
+async fn only_one_concurrent_bootstrap_succeeds_and_gets_the_secret() {
     let agent = Agent::new().await;
     let body = json!({"license": license(terms(1)), "name": "new-agent"});
     let mut calls = tokio::task::JoinSet::new();
@@ -66,7 +66,7 @@ async fn bootstrap_gives_the_secret_once_and_only_one_call_wins() {
 }
 
 #[tokio::test]
-async fn bad_licenses_do_not_bootstrap() {
+async fn bootstrap_rejects_bad_licenses() {
     let agent = Agent::new().await;
     let post = async |body| agent.caller.post("/v1/bootstrap", body).await;
     let mut changed = license(terms(1));
@@ -90,7 +90,7 @@ async fn bad_licenses_do_not_bootstrap() {
 
 // accepts: 000-13
 #[tokio::test]
-async fn a_token_comes_for_the_right_secret_only() {
+async fn a_token_is_issued_only_for_the_right_secret() {
     let mut agent = Agent::new().await;
     let made = agent.caller.bootstrap(license(terms(1))).await;
     let (id, secret) = (made["client_id"].as_str().unwrap(), made["client_secret"].as_str().unwrap());
@@ -114,7 +114,7 @@ async fn a_token_comes_for_the_right_secret_only() {
     assert_eq!(form(format!("client_id={id}&client_secret={secret}")).await.refusal(), (400, "MISSING_FIELD"));
     let grant = form(token_form(id, secret).replace("client_credentials", "password")).await;
     assert_eq!(grant.refusal(), (400, "INVALID_REQUEST"));
-    // What libraries of RFC 6749 read; the keys of every other error stand beside.
+    // OAuth libraries read the RFC 6749 fields. The usual error fields are present as well.
     for (reply, word) in [(&wrong, "invalid_client"), (&grant, "unsupported_grant_type")] {
         assert_eq!(reply.body["error"], word);
         assert!(reply.body["error_description"].is_string() && reply.body["request_id"].is_string());
@@ -134,14 +134,14 @@ async fn a_token_comes_for_the_right_secret_only() {
 }
 
 #[tokio::test]
-async fn a_token_that_is_refused_is_named_as_the_reason() {
+async fn the_challenge_header_reports_an_invalid_token() {
     let agent = Agent::bootstrapped().await;
     let reply = agent.caller.send(Method::GET, "/v1/peers", &[("authorization", "Bearer forged")], "").await;
     assert_eq!(reply.headers["www-authenticate"], "Bearer realm=\"arctic\", error=\"invalid_token\"");
 }
 
 #[tokio::test]
-async fn token_requests_are_counted_per_source() {
+async fn token_requests_are_rate_limited_per_source() {
     let agent = Agent::bootstrapped().await;
     agent.clock.advance(Duration::from_secs(60));
     for _ in 0..30 {
@@ -154,7 +154,7 @@ async fn token_requests_are_counted_per_source() {
 }
 
 #[tokio::test]
-async fn published_keys_are_those_of_trusted_peers() {
+async fn publishes_the_signing_keys_and_discovery_documents() {
     let agent = Agent::bootstrapped().await;
     let keys = agent.caller.get("/.well-known/jwks.json").await.expect(200);
     let key = &keys["keys"][0];
