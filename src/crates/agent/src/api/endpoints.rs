@@ -76,9 +76,11 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
     table! {
         "health" {
             GET "/livez", Probe, Public, health::live;
-                livez "Check whether the agent process is alive." [200 Json("Live"), 503 Json("Live")] before_bootstrap: true;
+                livez "Check whether the agent process is alive."
+                [200 Json("Live"), 503 Json("Live")] before_bootstrap: true;
             GET "/readyz", Probe, Public, health::ready;
-                readyz "Check whether the agent is ready, with the result of each readiness check." [200 Json("Ready"), 503 Json("Ready")]
+                readyz "Check whether the agent is ready, with the result of each readiness check."
+                [200 Json("Ready"), 503 Json("Ready")]
                 before_bootstrap: true, query: &["verbose", "exclude"];
             GET "/metrics", Published, PublicUnlessInternal, metrics::scrape;
                 metrics "Get metrics in the Prometheus text format." [200 Text(&["text/plain"])]
@@ -129,10 +131,12 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 cancel_on_disconnect: true, query: DRY, request: Some("TakeLock"),
                 codes: &[ClusterLocked, IdentityConflict];
             DELETE "/v1/cluster/lock", Read, WriterOrForwarded, lock::clear;
-                clearLock "Release the cluster lock. With force, release it even if someone else holds it." [200 Json("ClearedLock")]
+                clearLock "Release the cluster lock. With force, release it even if someone else holds it."
+                [200 Json("ClearedLock")]
                 query: &["dry_run", "force"], codes: &[ClusterLocked, IdentityConflict];
             GET "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::get;
-                getPendingConfirm "List the changes that will be rolled back unless they are confirmed." [200 Json("PendingList")]
+                getPendingConfirm "List the changes that will be rolled back unless they are confirmed."
+                [200 Json("PendingList")]
                 query: &["local"];
             POST "/v1/cluster/pending-confirm", Administer, ScopedOrForwarded(Admin), confirm::begin;
                 beginPendingConfirm
@@ -140,7 +144,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                      in time."
                 [201 Json("Pending")] query: DRY, request: Some("BeginConfirm"), codes: &[IdentityConflict];
             DELETE "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::confirm;
-                confirm "Confirm pending changes so that they are not rolled back." [200 Json("Confirmed")] query: &["dry_run", "local", "id"],
+                confirm "Confirm pending changes so that they are not rolled back."
+                [200 Json("Confirmed")] query: &["dry_run", "local", "id"],
                 failover: UnlessLocal;
             GET "/v1/events", Read, Scoped(PeersRead), events::listen;
                 listenToEvents "Stream this agent's events as server-sent events." [200 Text(&["text/event-stream"])]
@@ -149,7 +154,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 listenToLogs "Stream this agent's log as server-sent events." [200 Text(&["text/event-stream"])]
                 streams: true, query: &["level", "since"];
             GET "/v1/audit", Read, Scoped(Admin), audit::list;
-                listAudit "List the audit log of who changed what, newest first." [200 Json("AuditList")] query: &["limit"];
+                listAudit "List the audit log of who changed what, newest first."
+                [200 Json("AuditList")] query: &["limit"];
         }
         "credentials" {
             POST "/v1/oauth/token", Token, Login, oauth::token;
@@ -173,7 +179,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 revokeCredential "Revoke a credential. Its tokens stop working immediately." [200 Json("Deleted")]
                 query: DRY, codes: &[CannotRevokeCurrent], failover: Always;
             GET "/v1/cluster/credentials", Read, Scoped(Admin), credentials::shared;
-                getSharedCredential "Get the cluster's shared credential, without its secret." [200 Json("SharedCredential")];
+                getSharedCredential "Get the cluster's shared credential, without its secret."
+                [200 Json("SharedCredential")];
             POST "/v1/cluster/credentials/rotate", Administer, ScopedOrForwarded(CredentialsWrite), credentials::rotate;
                 rotateSharedCredential
                 "Rotate the secret of the shared credential. The old secret stays valid for 24 hours."
@@ -190,7 +197,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 handshakeReverse "Provide a reverse connection for the callback of a handshake." [101 Nothing]
                 rate: Some(RateClass::Handshake), codes: HANDSHAKE_CODES;
             POST REDEEM_PATH, HandshakeNewPeer, Public, invitations::redeem;
-                redeemInvitation "Redeem an invitation for the cluster's license, which is encrypted for the invited host." [200 Json("Anything")]
+                redeemInvitation "Redeem an invitation for the cluster's license, which is encrypted for the invited host."
+                [200 Json("Anything")]
                 rate: Some(RateClass::Handshake), codes: &[Forbidden, HandshakeFailed, NodeLimitExceeded];
             POST "/v1/gossip/heartbeat", Gossip, Peer, gossip::heartbeat;
                 gossipHeartbeat "Exchange heartbeats, which include the registry digests." [200 Json("Anything")]
@@ -211,7 +219,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST PERF_PATH, Gossip, Peer, perf::serve_peer;
                 gossipPerf "Upgrade this connection to run a throughput test." [101 Nothing] codes: &[Conflict];
             POST "/v1/gossip/lock", Gossip, Peer, lock::serve_peer;
-                gossipLock "Claim the cluster lock for the calling peer, or withdraw such a claim." [200 Json("Anything")] codes: GOSSIP_CODES;
+                gossipLock "Claim the cluster lock for the calling peer, or withdraw such a claim."
+                [200 Json("Anything")] codes: GOSSIP_CODES;
             POST "/v1/gossip/applied", Gossip, Peer, applied::serve_peer;
                 gossipApplied "Wait until this agent's reconcilers have applied a service." [200 Json("Anything")]
                 deadline: WAITING_DEADLINE, cancel_on_disconnect: true;
@@ -253,7 +262,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 setAdmission "Set the cluster's admission mode." [200 Json("Admission")]
                 query: DRY, request: Some("SetAdmission");
             GET "/v1/admission/hosts", Read, Scoped(PeersRead), approval::list;
-                listWaitingHosts "List the hosts that contacted this agent and need approval to join." [200 Json("WaitingHostList")];
+                listWaitingHosts "List the hosts that contacted this agent and need approval to join."
+                [200 Json("WaitingHostList")];
             POST "/v1/admission/hosts/{id}/approve", CreateOrUpdate, Scoped(PeersWrite), approval::approve;
                 approveHost "Approve a waiting host, and add it immediately if it is reachable."
                 [200 Json("WaitingHost")] deadline: LONG_DEADLINE, query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
@@ -306,14 +316,17 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 failover: Always;
             // This needs the admin scope because it makes the target peer open a connection for the caller.
             POST "/v1/test", Read, Scoped(Admin), connectivity::test;
-                testConnection "Open a test connection as a client would, and report where it is refused, if anywhere." [200 Json("Tested")]
+                testConnection "Open a test connection as a client would, and report where it is refused, if anywhere."
+                [200 Json("Tested")]
                 is_read_only: true, cancel_on_disconnect: true, request: Some("Test");
         }
         "license" {
             GET "/v1/license", License, Client, license::get;
-                getLicense "Get the license, its state and its usage. The signature is included only for the admin scope." [200 Json("LicenseState")];
+                getLicense "Get the license, its state and its usage. The signature is included only for the admin scope."
+                [200 Json("LicenseState")];
             PUT "/v1/license", License, Scoped(Admin), license::put;
-                updateLicense "Replace the license with another for the same customer. It takes effect immediately." [200 Json("LicenseState")]
+                updateLicense "Replace the license with another for the same customer. It takes effect immediately."
+                [200 Json("LicenseState")]
                 query: DRY, request: Some("UpdateLicense"),
                 codes: &[LicenseInvalid, LicenseExpired, LicenseMismatch, IdentityConflict];
         }
