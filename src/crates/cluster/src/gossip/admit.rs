@@ -1,4 +1,5 @@
-//! Which records come in: judged by owner, key and signature before they touch the index.
+//! Admission of received records. Each record's owner, key and signature are checked before the record enters the
+//! index.
 
 use super::{
     Event, Gossip,
@@ -18,38 +19,43 @@ use std::{
     sync::Arc,
 };
 
-/// Records of one owner, tombstones included. A member that goes over it is cut off there, and only its own records suffer.
+/// The most that is stored for one owner, tombstones included. If a peer exceeds this limit, only that peer's further
+/// records are rejected.
 const PER_OWNER_MAX: Load = Load { records: 65_536, bytes: 64 * 1024 * 1024 };
-/// The same for an owner that was removed: revocations, and services if it left by itself, deleted ones included.
+/// The most that is stored for an owner that was removed. Such an owner keeps its revocations and, if it left
+/// voluntarily, its services and their tombstones.
 const PER_REMOVED_OWNER_MAX: Load = Load { records: 8192, ..PER_OWNER_MAX };
-/// Records of all owners that are not trusted: revocations that outlive who issued them, and services of those who left.
-const LEFT_BEHIND_MAX: Load = Load { records: 131_072, bytes: 128 * 1024 * 1024 };
-/// Owners in all; beyond them only trusted peers get in.
+/// The most that is stored for all untrusted owners together. Their records are revocations that outlive their issuer,
+/// and the services of peers that left.
+const UNTRUSTED_LOAD_MAX: Load = Load { records: 131_072, bytes: 128 * 1024 * 1024 };
+/// The limit on the number of record owners in the index. Beyond it, only trusted peers can become new owners.
 const OWNERS_MAX: usize = 16_384;
-/// Peers remembered as discovered; a peer beyond them is announced again whenever its record passes by.
+/// The limit on remembered untrusted peers. A peer that does not fit is reported again each time its `peer` record
+/// arrives.
 const DISCOVERED_MAX_PEERS: usize = 1024;
 
-/// Why a record is refused.
+/// The reason why a received record was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
     Malformed,
     Oversize,
     BadSignature,
-    /// No handshake with the owner yet; normal while a cluster grows.
+    /// No handshake with the record's owner has completed yet. This is normal while a cluster grows.
     UntrustedOwner,
     RevokedOwner,
     OverOwnerLimit,
-    /// A tombstone that its owner has let go.
+    /// The record is a tombstone that its owner has already garbage-collected.
     Stale,
-    /// The owner or the sender gives more in a time than is taken.
+    /// The record's owner or sender has exceeded its rate limit.
     OverQuota,
 }
 
-/// Counters of this process.
+/// Counts of rejected and conflicting records since this process started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Drops {
     refused: BTreeMap<Refusal, u64>,
-    /// Not refused: two contents under one version, of which the larger hash won.
+    /// How often two different bodies were seen with the same key and version. This is not a rejection: the body with
+    /// the larger hash wins.
     pub equivocations: u64,
 }
 
@@ -67,31 +73,33 @@ impl Drops {
     }
 }
 
-/// Whose signature counts for a record.
+/// The keys that may sign a given record.
 enum Authority {
     Key(PublicKey),
-    /// Any of these: the owner is removed and only its revocations, or its listed services, remain.
+    /// Any of these keys may sign. This applies to a removed owner, of which only revocations and listed services
+    /// remain.
     AnyOf(Vec<PublicKey>),
-    /// The owner is not trusted; its `peer` record is worth a discovery.
-    Stranger,
+    /// The owner is not trusted. Only its `peer` record is used, to discover its endpoints.
+    Untrusted,
     Revoked,
 }
 
 impl Gossip {
-    /// Takes in what verifies and queues the events; gives the number of records refused and the keys that were new.
-    pub(super) fn absorb(&mut self, from: PeerId, records: &Records, now: Mono) -> (u32, Vec<RecordKey>) {
+    /// Merges the records that pass verification and queues the resulting events. Returns the number of rejected
+    /// records and the keys of the records that were new.
+    pub(super) fn merge_received(&mut self, from: PeerId, records: &Records, now: Mono) -> (u32, Vec<RecordKey>) {
         let refused_before = self.drops.all_refused();
         self.drops.count(Refusal::Malformed, records.unreadable.into());
-        // Revocations first: what they void then never counts as news.
+        // Revocations are merged first, so that the records they invalidate are never accepted as new.
         let (revoking, others): (Vec<_>, Vec<_>) =
             records.list.iter().partition(|r| Registry::of(&r.key.kind) == Registry::Revocations);
         let mut keys = self.admit_all(from, &revoking);
         if !keys.is_empty() {
-            self.settle_revocations(&keys, now);
+            self.apply_revocations(&keys, now);
         }
         keys.extend(self.admit_all(from, &others));
-        self.meet_readmitted(&keys);
-        self.index.settle_digests();
+        self.recheck_readmitted_vouchers(&keys);
+        self.index.refresh_digests();
         (u32::try_from(self.drops.all_refused() - refused_before).unwrap_or(u32::MAX), keys)
     }
 
@@ -109,17 +117,18 @@ impl Gossip {
         if !merged.is_empty() {
             self.events.push_back(Event::Merge(merged));
         }
-        self.let_go(&keys);
+        self.collect_tombstones_if_needed(&keys);
         self.events.extend(vouchers);
         keys
     }
 
-    /// Says whether the record was news. A head that is not above the held one is never verified again.
+    /// Checks one record, stores it, and returns whether it was new. A record that is not newer than the stored version
+    /// is skipped without verifying its signature.
     fn admit(&mut self, from: PeerId, record: &Arc<Record>) -> Result<bool, Refusal> {
         if record.version > VERSION_MAX {
             return Err(Refusal::Malformed);
         }
-        // Most of what a large cluster pushes comes several times.
+        // In a large cluster, most pushed records arrive several times.
         if self.index.get(&record.key).is_some_and(|held| held.record == *record) {
             return Ok(false);
         }
@@ -135,26 +144,26 @@ impl Gossip {
         }
         let owner = record.key.owner;
         let authority = self.authority(&record.key, record);
-        if held.is_none() && self.has_gone(record) {
-            self.walks.decline(&record.key, entry.head);
+        if held.is_none() && self.is_below_floor(record) {
+            self.comparisons.decline(&record.key, entry.head);
             return Err(Refusal::Stale);
         }
-        if !self.quotas.has_room(from, owner, entry.wire_bytes, self.now) {
+        if !self.quotas.has_capacity(from, owner, entry.wire_bytes, self.now) {
             return Err(Refusal::OverQuota);
         }
         let signers = match authority {
             Authority::Key(key) => vec![key],
             Authority::AnyOf(keys) => {
-                self.charge_stranger(from)?;
+                self.charge_untrusted(from)?;
                 keys
             }
             Authority::Revoked => {
-                self.walks.decline(&record.key, entry.head);
+                self.comparisons.decline(&record.key, entry.head);
                 return Err(Refusal::RevokedOwner);
             }
-            Authority::Stranger => {
-                self.walks.decline(&record.key, entry.head);
-                return self.meet_stranger(from, &entry).map(|()| false);
+            Authority::Untrusted => {
+                self.comparisons.decline(&record.key, entry.head);
+                return self.discover_untrusted(from, &entry).map(|()| false);
             }
         };
         self.verify(from, record, &signers)?;
@@ -163,20 +172,20 @@ impl Gossip {
                 self.own_version = record.version;
                 self.events.push_back(Event::AdoptOwnVersion(record.version));
             }
-            if self.wrote_later(record) {
+            if self.should_rewrite(record) {
                 self.events.push_back(Event::WriteAnew(record.key.clone()));
                 return Ok(false);
             }
         } else {
             let load = entry.load();
             let more = self.index.get(&record.key).map_or(load, |held| load.without(held.load()));
-            if !self.has_room_for(owner, more) {
-                self.walks.decline(&record.key, entry.head);
+            if !self.has_capacity_for(owner, more) {
+                self.comparisons.decline(&record.key, entry.head);
                 return Err(Refusal::OverOwnerLimit);
             }
             self.quotas.charge(owner, entry.wire_bytes, self.now);
             if !self.links.contains_key(&owner) {
-                self.left_behind = self.left_behind.with(more);
+                self.untrusted_load = self.untrusted_load.with(more);
             }
         }
         self.drops.equivocations += u64::from(held.is_some_and(|h| is_equivocation(h, entry.head)));
@@ -185,12 +194,13 @@ impl Gossip {
         Ok(is_taken)
     }
 
-    /// An own record came back from a lost database: whether this start wrote a later state of it. Once a record, or two
-    /// copies of an identity would outdo each other for ever.
-    fn wrote_later(&mut self, back: &Record) -> bool {
+    /// Returns whether the local version of a record must be rewritten above `back`, a copy that this agent wrote
+    /// before it lost its database. That is the case if this process has since written different content. It returns
+    /// true only once per record, because two agents with one identity would otherwise overwrite each other forever.
+    fn should_rewrite(&mut self, back: &Record) -> bool {
         let is_other = self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body);
-        let has_insisted = self.written.get_mut(&back.key).filter(|_| is_other);
-        has_insisted.is_some_and(|has_insisted| !std::mem::replace(has_insisted, true))
+        let was_rewritten = self.written.get_mut(&back.key).filter(|_| is_other);
+        was_rewritten.is_some_and(|was_rewritten| !std::mem::replace(was_rewritten, true))
     }
 
     fn verify(&mut self, sender: PeerId, record: &Record, signers: &[PublicKey]) -> Result<(), Refusal> {
@@ -201,19 +211,23 @@ impl Gossip {
         Err(Refusal::BadSignature)
     }
 
-    /// Anybody can sign for owners that nobody trusts, so what they cost is charged to who brings their records.
-    fn charge_stranger(&mut self, sender: PeerId) -> Result<(), Refusal> {
-        if self.quotas.charge_stranger(sender, self.now) { Ok(()) } else { Err(Refusal::OverQuota) }
+    /// Charges the sender for one record of an untrusted owner. Anybody can invent such owners, so the cost cannot be
+    /// charged to the owner.
+    fn charge_untrusted(&mut self, sender: PeerId) -> Result<(), Refusal> {
+        if self.quotas.charge_untrusted(sender, self.now) { Ok(()) } else { Err(Refusal::OverQuota) }
     }
 
-    /// A tombstone in the place of a record always has room.
-    fn has_room_for(&self, owner: PeerId, more: Load) -> bool {
+    /// Returns whether the storage limits allow `more` records and bytes for `owner`. A tombstone that replaces a
+    /// record always fits.
+    fn has_capacity_for(&self, owner: PeerId, more: Load) -> bool {
         let held = self.index.owned(owner);
         if self.links.contains_key(&owner) {
-            return held.has_room(more, PER_OWNER_MAX);
+            return held.has_capacity(more, PER_OWNER_MAX);
         }
         let is_known = held.records > 0 || self.index.owner_count() < OWNERS_MAX;
-        is_known && held.has_room(more, PER_REMOVED_OWNER_MAX) && self.left_behind.has_room(more, LEFT_BEHIND_MAX)
+        is_known
+            && held.has_capacity(more, PER_REMOVED_OWNER_MAX)
+            && self.untrusted_load.has_capacity(more, UNTRUSTED_LOAD_MAX)
     }
 
     fn authority(&self, key: &RecordKey, record: &Record) -> Authority {
@@ -226,9 +240,9 @@ impl Gossip {
         let held = self.links.get(&key.owner).map(|link| link.key);
         match (self.revocations.standing(key.owner, held.as_ref()), held) {
             (RevocationStatus::Clear, Some(held)) => Authority::Key(held),
-            (RevocationStatus::Clear, None) => match farewell_key(record) {
+            (RevocationStatus::Clear, None) => match self_revocation_key(record) {
                 Some(own) => Authority::AnyOf(vec![own]),
-                None => Authority::Stranger,
+                None => Authority::Untrusted,
             },
             (standing, _) if standing.keeps(&key.kind) => {
                 let mut keys: Vec<_> = self.revocations.keys_of(key.owner).copied().collect();
@@ -239,7 +253,8 @@ impl Gossip {
         }
     }
 
-    /// The keys of `by`, who deletes a service of a peer that has left (cluster.md §5); none where it may not.
+    /// Returns the keys of peer `by`, which signed a tombstone for a service of a departed peer (cluster.md §5). The
+    /// list is empty if `by` may not delete this record.
     fn keys_for_tombstone(&self, record: &Record, by: PeerId) -> Vec<PublicKey> {
         let left = self.revocations.left_at(record.key.owner).is_some_and(|version| record.version <= version);
         if !left || record.key.kind != kind::SERVICE {
@@ -247,12 +262,12 @@ impl Gossip {
         }
         let local = (by == self.local.peer_id).then_some(self.local.public_key);
         let held = self.links.get(&by).map(|link| link.key);
-        // A signer that was removed later: its deletions stay deletions.
+        // Tombstones stay valid even if their signer was removed later.
         local.into_iter().chain(held).chain(self.revocations.keys_of(by).copied()).collect()
     }
 
-    /// A self-signed `peer` record of an owner that is not trusted gives endpoints, and nothing else.
-    fn meet_stranger(&mut self, sender: PeerId, entry: &Entry) -> Result<(), Refusal> {
+    /// Reports the endpoints in the self-signed `peer` record of an untrusted owner. The record itself is not stored.
+    fn discover_untrusted(&mut self, sender: PeerId, entry: &Entry) -> Result<(), Refusal> {
         let record = &entry.record;
         let peer = record.key.owner;
         let body = match record.body_as::<PeerBody>() {
@@ -265,7 +280,7 @@ impl Gossip {
         if self.revocations.standing(peer, Some(&body.public_key)) != RevocationStatus::Clear {
             return Err(Refusal::RevokedOwner);
         }
-        self.charge_stranger(sender)?;
+        self.charge_untrusted(sender)?;
         self.verify(sender, record, &[body.public_key])?;
         if self.discovered.len() < DISCOVERED_MAX_PEERS || self.discovered.contains_key(&peer) {
             self.discovered.insert(peer, entry.head);
@@ -274,7 +289,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// What a trusted peer's voucher tells of a peer that is not trusted yet.
+    /// Returns an event if `record` is a trusted peer's valid voucher for a peer that is not trusted yet.
     fn vouched(&self, record: &Record) -> Option<Event> {
         if record.key.kind != kind::VOUCHER || record.deleted {
             return None;
@@ -282,37 +297,40 @@ impl Gossip {
         let issuer_key = &self.links.get(&record.key.owner)?.key;
         let voucher: Voucher = record.body_as().ok()?;
         let subject = voucher.subject_peer_id;
-        let is_news = subject != self.local.peer_id && !self.links.contains_key(&subject);
+        let is_unknown = subject != self.local.peer_id && !self.links.contains_key(&subject);
         let is_clear = self.revocations.standing(subject, Some(&voucher.subject_public_key)) == RevocationStatus::Clear;
         let is_genuine =
             voucher.issuer_peer_id == record.key.owner && voucher.transcript().verify(issuer_key, &voucher.signature);
-        (is_news && is_clear && is_genuine).then(|| Event::Vouched(Box::new(voucher)))
+        (is_unknown && is_clear && is_genuine).then(|| Event::Vouched(Box::new(voucher)))
     }
 
-    /// Vouchers for peers that these readmissions take back may have come before them, and told of nobody then.
-    fn meet_readmitted(&mut self, keys: &[RecordKey]) {
+    /// Rechecks the stored vouchers for the peers that these readmissions restore. A voucher that arrived before the
+    /// readmission was ignored at the time.
+    fn recheck_readmitted_vouchers(&mut self, keys: &[RecordKey]) {
         let readmitted: BTreeSet<&str> =
             keys.iter().filter(|key| key.kind == kind::READMISSION).map(|key| key.id.as_str()).collect();
         if !readmitted.is_empty() {
-            self.meet_vouched(|voucher| readmitted.contains(voucher.id.as_str()));
+            self.recheck_vouchers(|voucher| readmitted.contains(voucher.id.as_str()));
         }
     }
 
-    /// Reads vouchers that are held already once more: whom they introduce may be worth a handshake now.
-    pub(super) fn meet_vouched(&mut self, is_meant: impl Fn(&RecordKey) -> bool) {
+    /// Rechecks the stored vouchers that `is_meant` selects, because a handshake with their subjects may be possible
+    /// now.
+    pub(super) fn recheck_vouchers(&mut self, is_meant: impl Fn(&RecordKey) -> bool) {
         let held = self.index.of_registry(Registry::Peers).map(|entry| &entry.record);
         let vouchers = held.filter(|r| r.key.kind == kind::VOUCHER && is_meant(&r.key));
         let met: Vec<_> = vouchers.filter_map(|record| self.vouched(record)).collect();
         self.events.extend(met);
     }
 
-    /// After records of revocations and readmissions were taken: trust ends, and what the removed peer owned is void.
-    pub(super) fn settle_revocations(&mut self, taken: &[RecordKey], now: Mono) {
+    /// Applies newly stored revocations and readmissions: ends trust in revoked peers and drops the records that they
+    /// own.
+    pub(super) fn apply_revocations(&mut self, taken: &[RecordKey], now: Mono) {
         for entry in taken.iter().filter_map(|key| self.index.get(key)) {
             self.revocations.take(&entry.record);
         }
         self.revocations.validate();
-        self.walks.reconsider();
+        self.comparisons.reconsider();
         let mut revoked = BTreeSet::new();
         for link in self.links.values() {
             if self.revocations.standing(link.peer(), Some(&link.key)) != RevocationStatus::Clear {
@@ -328,7 +346,7 @@ impl Gossip {
             }
         }
         let mut void = self.index.keys_of_owners(&revoked);
-        void.retain(|key| !self.standing_of(key.owner).keeps(&key.kind));
+        void.retain(|key| !self.revocation_status_of(key.owner).keeps(&key.kind));
         for peer in revoked {
             let mine: Vec<_> = void.iter().filter(|key| key.owner == peer).cloned().collect();
             mine.iter().for_each(|key| drop(self.index.remove(key)));
@@ -339,25 +357,25 @@ impl Gossip {
                 self.events.push_back(Event::Revoked { peer, void: mine });
             }
         }
-        self.settle_local_standing(now);
-        self.count_left_behind();
-        self.index.settle_digests();
+        self.check_local_revocation(now);
+        self.recount_untrusted_load();
+        self.index.refresh_digests();
     }
 
-    /// Anew whenever trust begins or ends.
-    pub(super) fn count_left_behind(&mut self) {
+    /// Recomputes the total size of the records of untrusted owners. Call it whenever a peer gains or loses trust.
+    pub(super) fn recount_untrusted_load(&mut self) {
         let local = self.local.peer_id;
         let untrusted = self.index.owners().filter(|(owner, _)| *owner != local && !self.links.contains_key(owner));
-        self.left_behind = untrusted.map(|(_, owned)| owned).fold(Load::default(), Load::with);
+        self.untrusted_load = untrusted.map(|(_, owned)| owned).fold(Load::default(), Load::with);
     }
 
-    pub(super) fn standing_of(&self, peer: PeerId) -> RevocationStatus {
+    pub(super) fn revocation_status_of(&self, peer: PeerId) -> RevocationStatus {
         self.revocations.standing(peer, self.links.get(&peer).map(|link| &link.key))
     }
 
-    /// What a peer owns in which trust has ended though nobody removed it: nobody else takes it from here. Revocations
-    /// stay, and what a peer owned before it left by itself.
-    pub(super) fn forget_stranger(&mut self, owner: PeerId) {
+    /// Drops the records of a peer that lost trust without being removed, because no other peer would accept them from
+    /// this agent. Revocations stay, and so do the records of a peer that left voluntarily.
+    pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
         let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != RevocationStatus::Clear;
         if is_removed || self.revocations.left_at(owner).is_some() {
             return;
@@ -369,11 +387,12 @@ impl Gossip {
         if !gone.is_empty() {
             self.events.push_back(Event::Forgotten(gone));
         }
-        self.index.settle_digests();
+        self.index.refresh_digests();
     }
 
-    /// A peer that learns of its own revocation stays a cluster of one. A later handshake may give it peers again.
-    fn settle_local_standing(&mut self, now: Mono) {
+    /// Drops all peers when this agent first learns that it was revoked, which leaves it a cluster of one. A later
+    /// handshake can add peers again.
+    fn check_local_revocation(&mut self, now: Mono) {
         let standing = self.revocations.standing(self.local.peer_id, Some(&self.local.public_key));
         let newly = standing != RevocationStatus::Clear && !self.locally_revoked;
         self.locally_revoked = standing != RevocationStatus::Clear;
@@ -389,7 +408,8 @@ impl Gossip {
     }
 }
 
-/// A live record without a body would have the head of a tombstone; a revocation has no tombstone.
+/// Rejects malformed records. A live record needs a body, or its head would equal that of a tombstone. A revocation
+/// cannot be deleted.
 fn check_form(entry: &Entry) -> Result<(), Refusal> {
     let record = &entry.record;
     let is_sound = record.deleted == record.body.is_null() || record.deleted_by().is_some();
@@ -405,8 +425,9 @@ fn is_equivocation(held: RecordHead, offered: RecordHead) -> bool {
     held.version == offered.version && held.hash != offered.hash
 }
 
-/// The key in a peer's revocation of itself: it holds for peers that never met the one that left.
-fn farewell_key(record: &Record) -> Option<PublicKey> {
+/// Returns the public key in a peer's revocation of itself. Agents that never met the departed peer verify the record
+/// with this key.
+fn self_revocation_key(record: &Record) -> Option<PublicKey> {
     let body: RevocationBody = (record.key.kind == kind::REVOCATION).then(|| record.body_as().ok())??;
     body.public_key.filter(|_| body.peer_id == Some(record.key.owner))
 }

@@ -1,6 +1,8 @@
-//! Comparison of registries by ranges (cluster.md §6). The side that starts keeps a list of ranges that differ; each
-//! step tells digests or heads of some, the answer goes one digit further, and so two levels a round trip. The side that
-//! answers keeps nothing.
+//! Range-based comparison of registries (cluster.md §6).
+//!
+//! The initiator keeps a list of the key ranges that differ. Each request carries the digests or record heads of some
+//! ranges, and the response goes one digit deeper, so each round trip descends two levels of the trie. The responder
+//! keeps no state for the comparison.
 
 use super::{Gossip, Reject, Transmit, index::Entry, link::PendingCall};
 use arctic_core::{
@@ -20,45 +22,46 @@ use std::{
     time::Duration,
 };
 
-/// Steps of one comparison; a hundred thousand records take some hundred.
+/// The limit on request steps in one comparison. Comparing 100,000 records takes a few hundred steps.
 const STEPS_MAX: u32 = 4096;
-/// Steps in a row that move no record: an honest descent needs half as many as a path has digits.
+/// The limit on consecutive steps that transfer no record. An honest descent needs half as many steps as a trie path
+/// has digits.
 const IDLE_STEPS_MAX: u32 = 64;
-/// A step that brought only records that were refused counts for so many: a member that floods others holds up their
-/// comparisons with it for a few messages.
+/// The number of idle steps that a step counts as if all its records were rejected. A peer that floods this agent with
+/// such records can therefore prolong a comparison by only a few messages.
 const REFUSED_STEP_COST: u32 = 16;
-/// Ranges that wait; those beyond are left to the next comparison.
+/// The limit on ranges that wait to be compared. Further ranges are left to the next comparison.
 const TODO_MAX_RANGES: usize = 65_536;
-/// A comparison without progress for so long no longer keeps others from starting. One at a time, so that a peer that
-/// joins a large cluster does not load everything from each member.
+/// A comparison that makes no progress for this long no longer blocks other comparisons. Normally only one runs at a
+/// time, so that a peer that joins a large cluster does not download every record from every peer.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// Peers that wait for their comparison; others have to wait for the next heartbeat.
+/// The limit on peers that are queued for a comparison. Other peers must wait for their next heartbeat.
 const WAITING_MAX_PEERS: usize = 64;
-/// Heartbeats without a comparison after several that moved nothing.
+/// The most heartbeats for which comparisons with a peer are skipped after several comparisons transferred nothing.
 const SKIP_MAX_HEARTBEATS: u32 = 3;
-/// Heads remembered of records that were refused for their owner.
+/// The limit on remembered heads of records that were rejected because of their owner.
 const DECLINED_MAX_RECORDS: usize = 16_384;
 
-/// Where a comparison with the peer goes on.
+/// The progress of one comparison that this agent started with a peer.
 #[derive(Debug, Clone)]
-pub(super) struct Walk {
+pub(super) struct Comparison {
     registries: VecDeque<Registry>,
     salt: Salt,
-    /// Ranges that differ, the next one last.
+    /// The stack of ranges that differ. The last range is compared next.
     todo: Vec<Prefix>,
     wants: BTreeMap<Prefix, Vec<Short>>,
-    /// Records that the peer lacks.
+    /// The keys of the records that the peer lacks and that are still to be sent.
     owed: VecDeque<RecordKey>,
     steps: u32,
     idle_steps: u32,
     moved: bool,
 }
 
-/// What an answer may be about.
+/// The ranges of a pending comparison request. The response may cover only these ranges.
 #[derive(Debug, Clone)]
 pub(super) struct Step {
     registry: Registry,
-    /// In order.
+    /// The requested ranges, sorted by prefix.
     asked: Vec<(Prefix, Asked)>,
 }
 
@@ -94,21 +97,22 @@ impl Step {
     }
 }
 
-/// Which comparisons run, and what keeps them small.
+/// The state of all comparisons, including what limits their number and size.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Walks {
-    /// Started here; when it last got on.
+pub(super) struct Comparisons {
+    /// The comparisons that this agent started, with the time of their last progress.
     running: BTreeMap<PeerId, Mono>,
     waiting: VecDeque<PeerId>,
-    /// Started by the peer; when it last asked.
+    /// The comparisons that peers started, with the time of their last request.
     served: BTreeMap<PeerId, Mono>,
-    /// Records that were refused because of who owns them: asking again would bring them again.
+    /// The heads of records that were rejected because of their owner. They are remembered so that comparisons do not
+    /// fetch them again.
     declined: BTreeMap<(Registry, TriePath), RecordHead>,
-    /// Whether a comparison with some peer has run to its end, or found no difference, since the start.
+    /// Whether a comparison with any peer has completed, or found no difference, since this process started.
     has_completed: bool,
 }
 
-impl Walks {
+impl Comparisons {
     fn is_free(&self, now: Mono) -> bool {
         self.running.values().all(|at| now >= *at + STALLED_AFTER)
     }
@@ -125,7 +129,7 @@ impl Walks {
         }
     }
 
-    /// Other owners may be trusted now.
+    /// Forgets the rejected records, because their owners may be trusted now.
     pub fn reconsider(&mut self) {
         self.declined.clear();
     }
@@ -142,14 +146,14 @@ impl Walks {
     }
 }
 
-/// Room in one message.
+/// Collects records up to the size and count limits of one message.
 #[derive(Default)]
-pub(super) struct Room {
+pub(super) struct RecordBatch {
     bytes: usize,
     pub records: Vec<Arc<Record>>,
 }
 
-impl Room {
+impl RecordBatch {
     pub fn is_full(&self) -> bool {
         self.bytes >= RECORDS_MAX_BYTES || self.records.len() >= RECORDS_MAX_COUNT
     }
@@ -161,37 +165,38 @@ impl Room {
 }
 
 impl Gossip {
-    /// Whether this agent has taken everything that at least one peer had to give, at some time since its start.
+    /// Returns whether this agent has received all records of at least one peer at some time since it started.
     pub fn has_caught_up(&self) -> bool {
         let ours = self.index.shared_digests();
-        self.walks.has_completed || self.links.values().any(|link| link.digests() == Some(&ours))
+        self.comparisons.has_completed || self.links.values().any(|link| link.digests() == Some(&ours))
     }
 
-    /// After an answer to a heartbeat that told other digests.
-    pub(super) fn begin_walk(&mut self, peer: PeerId, theirs: &Digests, now: Mono) {
+    /// Starts or queues a comparison with `peer` if the digests in its heartbeat response differ from the local
+    /// digests.
+    pub(super) fn begin_comparison(&mut self, peer: PeerId, theirs: &Digests, now: Mono) {
         let differing = self.index.digests().differing(theirs);
         let Some(link) = self.links.get_mut(&peer) else { return };
         let work = link.work_mut();
         if differing.is_empty() {
-            (work.fruitless, work.skip) = (0, 0);
-            self.walks.has_completed = true;
+            (work.empty_comparisons, work.skip) = (0, 0);
+            self.comparisons.has_completed = true;
             return;
         }
         let skipped = work.skip > 0;
         work.skip = work.skip.saturating_sub(1);
-        if work.walk.is_some() || skipped {
+        if work.comparison.is_some() || skipped {
             return;
         }
-        if self.walks.served.get(&peer).is_some_and(|at| now < *at + STALLED_AFTER) {
+        if self.comparisons.served.get(&peer).is_some_and(|at| now < *at + STALLED_AFTER) {
             return;
         }
-        if !self.walks.is_free(now) {
-            if self.walks.waiting.len() < WAITING_MAX_PEERS && !self.walks.waiting.contains(&peer) {
-                self.walks.waiting.push_back(peer);
+        if !self.comparisons.is_free(now) {
+            if self.comparisons.waiting.len() < WAITING_MAX_PEERS && !self.comparisons.waiting.contains(&peer) {
+                self.comparisons.waiting.push_back(peer);
             }
             return;
         }
-        work.walk = Some(Box::new(Walk {
+        work.comparison = Some(Box::new(Comparison {
             registries: differing.into(),
             salt: Salt(self.rng.bytes()),
             todo: vec![Prefix::ROOT],
@@ -201,47 +206,49 @@ impl Gossip {
             idle_steps: 0,
             moved: false,
         }));
-        self.walks.running.insert(peer, now);
+        self.comparisons.running.insert(peer, now);
     }
 
-    pub(super) fn end_walk(&mut self, peer: PeerId, now: Mono) {
-        self.walks.running.remove(&peer);
+    pub(super) fn end_comparison(&mut self, peer: PeerId, now: Mono) {
+        self.comparisons.running.remove(&peer);
         if let Some(work) = self.links.get_mut(&peer).and_then(|link| link.busy_mut()) {
-            let moved = work.walk.take().is_some_and(|walk| walk.moved);
+            let moved = work.comparison.take().is_some_and(|comparison| comparison.moved);
             work.step = None;
-            work.fruitless = if moved { 0 } else { work.fruitless.saturating_add(1) };
-            work.skip = work.fruitless.saturating_sub(1).min(SKIP_MAX_HEARTBEATS);
+            work.empty_comparisons = if moved { 0 } else { work.empty_comparisons.saturating_add(1) };
+            work.skip = work.empty_comparisons.saturating_sub(1).min(SKIP_MAX_HEARTBEATS);
         }
-        while self.walks.is_free(now)
-            && let Some(next) = self.walks.waiting.pop_front()
+        while self.comparisons.is_free(now)
+            && let Some(next) = self.comparisons.waiting.pop_front()
         {
             let told = self.links.get(&next).and_then(|link| link.digests().cloned());
             if let Some(told) = told {
-                self.begin_walk(next, &told, now);
+                self.begin_comparison(next, &told, now);
                 self.touch(next);
             }
         }
     }
 
-    /// The next step of the comparison under way.
+    /// Builds the next request of the running comparison with `peer`, unless a request is already pending.
     pub(super) fn due_step(&mut self, peer: PeerId, now: Mono) -> Option<Transmit> {
-        let (index, walks) = (&self.index, &self.walks);
+        let (index, comparisons) = (&self.index, &self.comparisons);
         let work = self.links.get_mut(&peer)?.busy_mut().filter(|work| work.step.is_none())?;
-        let walk = work.walk.as_deref_mut()?;
-        let registry = *walk.registries.front()?;
-        walk.steps += 1;
+        let comparison = work.comparison.as_deref_mut()?;
+        let registry = *comparison.registries.front()?;
+        comparison.steps += 1;
         let mut parts: Vec<Part> = Vec::new();
         let mut branches = 0;
         while parts.len() < ASKED_MAX_PARTS
             && branches < ASKED_MAX_BRANCHES
-            && let Some(prefix) = walk.todo.pop()
+            && let Some(prefix) = comparison.todo.pop()
         {
-            let mut part = index.part(registry, prefix, &walk.salt);
+            let mut part = index.part(registry, prefix, &comparison.salt);
             if let Part::Leaf(_, heads) = &mut part {
-                // What was declined is told as if it were held.
-                heads.extend(walks.declined(registry, &prefix).map(|(path, head)| walk.salt.head(path, head)));
+                // Rejected records are listed as if they were stored, so that the peer does not send them again.
+                heads.extend(
+                    comparisons.declined(registry, &prefix).map(|(path, head)| comparison.salt.head(path, head)),
+                );
                 if heads.len() > LEAF_MAX_RECORDS {
-                    walk.todo.extend((0..FANOUT).filter_map(|digit| prefix.child(digit)));
+                    comparison.todo.extend((0..FANOUT).filter_map(|digit| prefix.child(digit)));
                     continue;
                 }
             }
@@ -249,42 +256,43 @@ impl Gossip {
             parts.push(part);
         }
         while parts.len() < ASKED_MAX_PARTS
-            && let Some((prefix, ids)) = walk.wants.pop_first()
+            && let Some((prefix, ids)) = comparison.wants.pop_first()
         {
             parts.push(Part::Wants(prefix, ids));
         }
         parts.sort_by_key(|part| *part.prefix());
-        let mut room = Room::default();
-        while !room.is_full()
-            && let Some(key) = walk.owed.pop_front()
+        let mut batch = RecordBatch::default();
+        while !batch.is_full()
+            && let Some(key) = comparison.owed.pop_front()
         {
-            index.get(&key).into_iter().for_each(|entry| room.put(entry));
+            index.get(&key).into_iter().for_each(|entry| batch.put(entry));
         }
-        walk.moved |= !room.records.is_empty();
-        walk.idle_steps = if room.records.is_empty() { walk.idle_steps + 1 } else { 0 };
+        comparison.moved |= !batch.records.is_empty();
+        comparison.idle_steps = if batch.records.is_empty() { comparison.idle_steps + 1 } else { 0 };
         let asked = parts.iter().map(|part| (*part.prefix(), asked(part))).collect();
         work.step = Some(PendingCall { sent_at: now, what: Box::new(Step { registry, asked }) });
-        let salt = walk.salt;
-        let request = ReconcileRequest { registry, salt, parts, records: Records::shared(room.records) };
+        let salt = comparison.salt;
+        let request = ReconcileRequest { registry, salt, parts, records: Records::shared(batch.records) };
         Some(Transmit { to: peer, request: Request::Reconcile(request) })
     }
 
-    /// Answers a step: sends what is newer here, asks for what is newer there, leaves open what does not fit.
+    /// Responds to a comparison request. The response carries the records that are newer here, requests those that are
+    /// newer at the peer, and marks ranges that do not fit as open.
     pub(super) fn serve_step(&mut self, from: PeerId, request: &ReconcileRequest) -> ReconcileReply {
-        self.absorb(from, &request.records, self.now);
+        self.merge_received(from, &request.records, self.now);
         let now = self.now;
-        self.walks.served.retain(|_, at| now < *at + STALLED_AFTER);
-        self.walks.served.insert(from, now);
-        let mut room = Room::default();
+        self.comparisons.served.retain(|_, at| now < *at + STALLED_AFTER);
+        self.comparisons.served.insert(from, now);
+        let mut batch = RecordBatch::default();
         let mut parts = Vec::new();
         for part in &request.parts {
-            self.answer(request, part, &mut room, &mut parts);
+            self.answer(request, part, &mut batch, &mut parts);
         }
         let digest = parts.is_empty().then(|| self.index.digests().get(request.registry));
-        ReconcileReply { parts, records: Records::shared(room.records), digest }
+        ReconcileReply { parts, records: Records::shared(batch.records), digest }
     }
 
-    fn answer(&self, request: &ReconcileRequest, part: &Part, room: &mut Room, answers: &mut Vec<Part>) {
+    fn answer(&self, request: &ReconcileRequest, part: &Part, batch: &mut RecordBatch, answers: &mut Vec<Part>) {
         let ReconcileRequest { registry, salt, .. } = request;
         match part {
             Part::Branch(prefix, theirs) => match self.index.part(*registry, *prefix, salt) {
@@ -294,14 +302,14 @@ impl Gossip {
                 }
                 leaf => answers.push(leaf),
             },
-            Part::Leaf(prefix, theirs) => self.answer_leaf(request, *prefix, theirs, room, answers),
+            Part::Leaf(prefix, theirs) => self.answer_leaf(request, *prefix, theirs, batch, answers),
             Part::Wants(prefix, ids) => {
-                for entry in self.index.shelf(*registry).under(prefix) {
+                for entry in self.index.trie(*registry).under(prefix) {
                     if ids.contains(&salt.id(&entry.path)) {
-                        if room.is_full() {
+                        if batch.is_full() {
                             return answers.push(Part::Open(*prefix));
                         }
-                        room.put(entry);
+                        batch.put(entry);
                     }
                 }
             }
@@ -314,30 +322,31 @@ impl Gossip {
         request: &ReconcileRequest,
         prefix: Prefix,
         theirs: &[ShortHead],
-        room: &mut Room,
+        batch: &mut RecordBatch,
         answers: &mut Vec<Part>,
     ) {
-        if room.is_full() {
+        if batch.is_full() {
             return answers.push(Part::Open(prefix));
         }
         let mut first_left = None;
         let newer_there = self.difference(request.registry, &prefix, &request.salt, theirs, |entry| {
-            if room.is_full() {
+            if batch.is_full() {
                 first_left = Some(entry.path);
                 return false;
             }
-            room.put(entry);
+            batch.put(entry);
             true
         });
         if let Some(path) = first_left {
-            let leaf = self.index.shelf(request.registry).leaf_prefix(&path);
+            let leaf = self.index.trie(request.registry).leaf_prefix(&path);
             answers.extend(rest_of(&prefix, &leaf).into_iter().map(Part::Open));
         } else if !newer_there.is_empty() {
             answers.push(Part::Wants(prefix, newer_there));
         }
     }
 
-    /// Compares one range: gives what the other side lacks until told to stop, and names what it has newer.
+    /// Compares one range with the peer's heads. Passes each record that the peer lacks to `give` until that returns
+    /// false, and returns the ids of the records that are newer at the peer.
     fn difference(
         &self,
         registry: Registry,
@@ -348,10 +357,10 @@ impl Gossip {
     ) -> Vec<Short> {
         let mut unmatched: BTreeMap<Short, &ShortHead> = theirs.iter().map(|head| (head.id, head)).collect();
         let mut newer_there = Vec::new();
-        for entry in self.index.shelf(registry).under(prefix) {
+        for entry in self.index.trie(registry).under(prefix) {
             let pair = (!unmatched.is_empty()).then(|| salt.head(&entry.path, &entry.head));
             let pair = pair.and_then(|ours| Some((ours, unmatched.remove(&ours.id)?)));
-            // Of two contents under one version both sides learn, and each keeps the larger.
+            // If one version has two different bodies, both sides exchange them and keep the body with the larger hash.
             if pair.is_some_and(|(ours, theirs)| *theirs != ours && theirs.version >= ours.version) {
                 newer_there.extend(pair.map(|(ours, _)| ours.id));
             }
@@ -360,12 +369,12 @@ impl Gossip {
                 return newer_there;
             }
         }
-        let unknown = unmatched.into_values().filter(|head| !self.walks.declines(registry, prefix, salt, head));
+        let unknown = unmatched.into_values().filter(|head| !self.comparisons.declines(registry, prefix, salt, head));
         newer_there.extend(unknown.map(|head| head.id));
         newer_there
     }
 
-    /// An answer is about the ranges that were asked about, no other.
+    /// Rejects a comparison response that covers ranges other than the requested ones.
     pub(super) fn check_step(&self, from: PeerId, reply: &ReconcileReply) -> Result<(), Reject> {
         let step = self.links.get(&from).and_then(|link| link.work()?.step.as_ref());
         let Some(PendingCall { what: step, .. }) = step else { return Err(Reject::Unexpected) };
@@ -380,11 +389,13 @@ impl Gossip {
 
     pub(super) fn take_step_reply(&mut self, from: PeerId, reply: &ReconcileReply, now: Mono) {
         let taken_before = self.taken;
-        self.absorb(from, &reply.records, now);
+        self.merge_received(from, &reply.records, now);
         let is_taken = self.taken > taken_before;
         let ours = self.index.shared_digests();
         let Some(link) = self.links.get_mut(&from) else { return };
-        let Some((step, mut walk)) = link.busy_mut().and_then(|work| work.step.take().zip(work.walk.take())) else {
+        let Some((step, mut comparison)) =
+            link.busy_mut().and_then(|work| work.step.take().zip(work.comparison.take()))
+        else {
             return;
         };
         if let Some((mut told, digest)) = link.digests().map(|told| **told).zip(reply.digest) {
@@ -392,51 +403,53 @@ impl Gossip {
             link.set_digests(&told, &ours);
         }
         if is_taken {
-            (walk.moved, walk.idle_steps) = (true, 0);
+            (comparison.moved, comparison.idle_steps) = (true, 0);
         } else if !reply.records.is_empty() {
-            walk.idle_steps += REFUSED_STEP_COST;
+            comparison.idle_steps += REFUSED_STEP_COST;
         }
         for part in &reply.parts {
-            self.follow(step.what.registry, part, &mut walk);
+            self.follow(step.what.registry, part, &mut comparison);
         }
-        walk.todo.truncate(TODO_MAX_RANGES);
-        if walk.todo.is_empty() && walk.wants.is_empty() && walk.owed.is_empty() {
-            walk.registries.pop_front();
-            walk.todo.push(Prefix::ROOT);
+        comparison.todo.truncate(TODO_MAX_RANGES);
+        if comparison.todo.is_empty() && comparison.wants.is_empty() && comparison.owed.is_empty() {
+            comparison.registries.pop_front();
+            comparison.todo.push(Prefix::ROOT);
         }
-        self.walks.has_completed |= walk.registries.is_empty();
-        let is_over = walk.registries.is_empty() || walk.steps >= STEPS_MAX || walk.idle_steps >= IDLE_STEPS_MAX;
+        self.comparisons.has_completed |= comparison.registries.is_empty();
+        let is_over = comparison.registries.is_empty()
+            || comparison.steps >= STEPS_MAX
+            || comparison.idle_steps >= IDLE_STEPS_MAX;
         if let Some(work) = self.links.get_mut(&from).and_then(|link| link.busy_mut()) {
-            work.walk = Some(walk);
+            work.comparison = Some(comparison);
         }
-        self.walks.running.insert(from, now);
+        self.comparisons.running.insert(from, now);
         if is_over {
-            self.end_walk(from, now);
+            self.end_comparison(from, now);
         }
     }
 
-    /// What one part of an answer leads to.
-    fn follow(&self, registry: Registry, part: &Part, walk: &mut Walk) {
+    /// Updates the comparison's pending ranges and records from one part of a response.
+    fn follow(&self, registry: Registry, part: &Part, comparison: &mut Comparison) {
         match part {
-            Part::Branch(prefix, theirs) => match self.index.part(registry, *prefix, &walk.salt) {
-                Part::Branch(_, ours) => walk.todo.extend(differing(prefix, &ours, theirs)),
-                _ => walk.todo.push(*prefix),
+            Part::Branch(prefix, theirs) => match self.index.part(registry, *prefix, &comparison.salt) {
+                Part::Branch(_, ours) => comparison.todo.extend(differing(prefix, &ours, theirs)),
+                _ => comparison.todo.push(*prefix),
             },
             Part::Leaf(prefix, theirs) => {
-                let salt = walk.salt;
+                let salt = comparison.salt;
                 let newer_there = self.difference(registry, prefix, &salt, theirs, |entry| {
-                    walk.owed.push_back(entry.record.key.clone());
+                    comparison.owed.push_back(entry.record.key.clone());
                     true
                 });
                 if !newer_there.is_empty() {
-                    walk.wants.insert(*prefix, newer_there);
+                    comparison.wants.insert(*prefix, newer_there);
                 }
             }
-            Part::Open(prefix) => walk.todo.push(*prefix),
+            Part::Open(prefix) => comparison.todo.push(*prefix),
             Part::Wants(prefix, ids) => {
-                let held = self.index.shelf(registry).under(prefix);
-                let wanted = held.filter(|entry| ids.contains(&walk.salt.id(&entry.path)));
-                walk.owed.extend(wanted.map(|entry| entry.record.key.clone()));
+                let held = self.index.trie(registry).under(prefix);
+                let wanted = held.filter(|entry| ids.contains(&comparison.salt.id(&entry.path)));
+                comparison.owed.extend(wanted.map(|entry| entry.record.key.clone()));
             }
         }
     }
@@ -456,7 +469,7 @@ fn differing(prefix: &Prefix, ours: &[Short; FANOUT], theirs: &[Short; FANOUT]) 
     differ.into_iter().filter_map(move |digit| prefix.child(digit))
 }
 
-/// The ranges from `leaf` on to the end of `whole`, in order.
+/// Returns the ranges from `leaf` to the end of `whole`, in order.
 fn rest_of(whole: &Prefix, leaf: &Prefix) -> Vec<Prefix> {
     if leaf.digits() <= whole.digits() {
         return vec![*whole];

@@ -1,6 +1,6 @@
-//! Heartbeats and pushes: what goes out, what an answer leads to.
+//! Builds heartbeats and pushes, and handles the responses to them.
 
-use super::{Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::Room, link::PendingCall};
+use super::{Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, link::PendingCall};
 use arctic_core::{
     model::{Mono, PeerId},
     wire::{
@@ -13,14 +13,14 @@ use arctic_core::{
 };
 use std::sync::Arc;
 
-/// The last word to a peer that was removed: the revocation itself.
-pub(super) fn farewell(to: PeerId, revocation: Arc<Record>, instance: String, digests: Digests) -> Transmit {
+/// Builds the final push to a removed peer, which contains the peer's revocation.
+pub(super) fn removal_notice(to: PeerId, revocation: Arc<Record>, instance: String, digests: Digests) -> Transmit {
     let records = Records::shared(vec![revocation]);
     Transmit { to, request: Request::Push(PushRequest { instance, records, hops: 0, digests }) }
 }
 
 impl Gossip {
-    /// What this agent says of itself.
+    /// Builds a heartbeat that describes this agent.
     pub(super) fn heartbeat(&self, lives: Lives) -> Heartbeat {
         let time = self.facts.time.plus(self.now - self.facts_at);
         let mut facts = Facts { time, ..self.facts.clone() };
@@ -33,7 +33,7 @@ impl Gossip {
         if work.heartbeat.is_some() || work.heartbeat_at.is_none_or(|at| now < at) {
             return None;
         }
-        let lives = self.tell_lives(peer);
+        let lives = self.outgoing_lives(peer);
         let next = self.next_heartbeat(now);
         let work = self.links.get_mut(&peer)?.work_mut();
         work.heartbeat_at = next;
@@ -45,37 +45,37 @@ impl Gossip {
         let work = self.links.get_mut(&peer)?.busy_mut().filter(|w| w.push.is_none() && now >= w.push_at)?;
         let hops = *work.pending.first_key_value()?.1;
         let mut sent = Vec::new();
-        let mut room = Room::default();
+        let mut batch = RecordBatch::default();
         for (key, _) in work.pending.iter().filter(|(_, h)| **h == hops) {
-            if room.is_full() {
+            if batch.is_full() {
                 break;
             }
             sent.push((key.clone(), hops));
-            self.index.get(key).into_iter().for_each(|entry| room.put(entry));
+            self.index.get(key).into_iter().for_each(|entry| batch.put(entry));
         }
         sent.iter().for_each(|(key, _)| {
             work.pending.remove(key);
         });
-        if room.records.is_empty() {
+        if batch.records.is_empty() {
             return None;
         }
         work.push = Some(PendingCall { sent_at: now, what: sent });
         let (instance, digests) = (self.facts.instance.clone(), self.index.digests());
-        let push = PushRequest { instance, records: Records::shared(room.records), hops, digests };
+        let push = PushRequest { instance, records: Records::shared(batch.records), hops, digests };
         Some(Transmit { to: peer, request: Request::Push(push) })
     }
 
     pub(super) fn take_push(&mut self, from: PeerId, push: &PushRequest) -> PushReply {
-        let (dropped, news) = self.absorb(from, &push.records, self.now);
+        let (dropped, new_keys) = self.merge_received(from, &push.records, self.now);
         let ours = self.index.shared_digests();
         if let Some(link) = self.links.get_mut(&from) {
             link.set_digests(&push.digests, &ours);
         }
         if let Some(hops) = push.hops.min(PUSH_HOPS_MAX).checked_sub(1)
-            && !news.is_empty()
+            && !new_keys.is_empty()
         {
             let (to, _) = self.push_targets(Some(from));
-            to.into_iter().for_each(|peer| self.enqueue(peer, &news, hops, self.now));
+            to.into_iter().for_each(|peer| self.enqueue(peer, &new_keys, hops, self.now));
         }
         PushReply { dropped, digests: *ours }
     }
@@ -88,14 +88,14 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// To whom a change is pushed, and how often it is passed on: everyone in a small cluster, else a random few, each
-    /// of whom tells a few others as long as it is news.
+    /// Returns the peers to push a change to, and the number of hops for which they forward it. A small cluster pushes
+    /// to every peer. A large cluster pushes to a few random peers, and each forwards the change if it was new.
     pub(super) fn push_targets(&mut self, except: Option<PeerId>) -> (Vec<PeerId>, u8) {
         if self.links.len() < PUSH_ALL_PEERS {
             return (self.links.keys().filter(|peer| Some(*peer) != except).collect(), 0);
         }
         let mut drawn: Vec<PeerId> = Vec::new();
-        // Few draws of many: repeats are rare.
+        // Only a few peers are drawn from many, so duplicates are rare.
         for _ in 0..2 * PUSH_FANOUT_PEERS {
             let at = self.rng.below(self.links.len() as u64) as usize;
             let peer = self.links.nth(at).map(|link| link.peer());
@@ -113,9 +113,9 @@ impl Gossip {
             Reply::Heartbeat(heartbeat) => {
                 let work = self.links.get_mut(&from).and_then(|link| link.busy_mut());
                 let call = work.and_then(|work| work.heartbeat.take());
-                self.settle_copy(from, heartbeat, call.map(|call| call.sent_at), now);
+                self.confirm_instance(from, heartbeat, call.map(|call| call.sent_at), now);
                 self.hear(from, heartbeat);
-                self.begin_walk(from, &heartbeat.digests, now);
+                self.begin_comparison(from, &heartbeat.digests, now);
             }
             Reply::Reconcile(reply) => self.take_step_reply(from, reply, now),
             Reply::Push(reply) => {

@@ -1,4 +1,4 @@
-//! What is held: the newest version of each record, with the digest of each registry.
+//! The in-memory index of records. It holds the newest version of each record and the digest of each registry.
 
 use super::trie::{Trie, View};
 use arctic_core::{
@@ -17,19 +17,19 @@ use std::{
     sync::Arc,
 };
 
-/// A record and what follows from it.
+/// A record with the values that are derived from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// Shared with the messages that carry it.
+    /// The record, shared with the messages that carry it.
     pub record: Arc<Record>,
     pub head: RecordHead,
-    /// Bytes of JSON, rounded up.
+    /// An upper bound on the record's size as JSON, in bytes.
     pub wire_bytes: usize,
     pub path: TriePath,
 }
 
 impl Entry {
-    /// None for a body without a canonical form.
+    /// Returns `None` if the record's body cannot be converted to canonical JSON.
     pub fn new(record: impl Into<Arc<Record>>) -> Option<Self> {
         let record = record.into();
         let canonical = arctic_core::wire::canonical::to_canonical(&record.body).ok()?;
@@ -43,23 +43,25 @@ impl Entry {
     }
 }
 
-/// Count of live records of the main kind, and the digest over all of the registry, tombstones included.
+/// A summary of one registry: the number of live records of its main kind, and a digest of all its records and
+/// tombstones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RegistryState {
     pub count: usize,
     pub digest: Digest,
 }
 
-/// A join semilattice: [`Index::offer`] keeps the larger head of each key, in whatever order records come.
+/// All stored records. The index is a join semilattice: [`Index::offer`] keeps the larger head for each key, so the
+/// order in which records arrive does not matter.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
-    shelves: [Trie; Registry::ALL.len()],
+    tries: [Trie; Registry::ALL.len()],
     owners: BTreeMap<PeerId, Load>,
-    /// None after a change.
+    /// The cached registry digests, or `None` if a change has invalidated them.
     digests: Option<Arc<Digests>>,
 }
 
-/// Records and their bytes, as they are sent.
+/// A number of records and their total size on the wire, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Load {
     pub records: u32,
@@ -75,38 +77,38 @@ impl Load {
         Self { records: self.records - less.records, bytes: self.bytes.saturating_sub(less.bytes) }
     }
 
-    /// Limits are for what grows.
-    pub fn has_room(self, more: Self, max: Self) -> bool {
+    /// Returns whether adding `more` stays within `max`. A count that does not grow is not checked.
+    pub fn has_capacity(self, more: Self, max: Self) -> bool {
         let all = self.with(more);
         (more.records == 0 || all.records <= max.records) && (more.bytes == 0 || all.bytes <= max.bytes)
     }
 }
 
 impl Index {
-    pub fn shelf(&self, registry: Registry) -> &Trie {
-        &self.shelves[registry as usize]
+    pub fn trie(&self, registry: Registry) -> &Trie {
+        &self.tries[registry as usize]
     }
 
-    fn shelf_mut(&mut self, registry: Registry) -> &mut Trie {
-        &mut self.shelves[registry as usize]
+    fn trie_mut(&mut self, registry: Registry) -> &mut Trie {
+        &mut self.tries[registry as usize]
     }
 
     pub fn get(&self, key: &RecordKey) -> Option<&Entry> {
-        self.shelf(Registry::of(&key.kind)).get(key)
+        self.trie(Registry::of(&key.kind)).get(key)
     }
 
     pub fn head(&self, key: &RecordKey) -> Option<RecordHead> {
         self.get(key).map(|entry| entry.head)
     }
 
-    /// Keeps `entry` if its head is larger than the held one; says whether it did.
+    /// Stores `entry` if its head is larger than the stored head, and returns whether it did.
     pub fn offer(&mut self, entry: Entry) -> bool {
         let owner = entry.record.key.owner;
-        let shelf = self.shelf_mut(Registry::of(&entry.record.key.kind));
-        if !entry.head.is_news(shelf.get(&entry.record.key).map(|held| held.head)) {
+        let trie = self.trie_mut(Registry::of(&entry.record.key.kind));
+        if !entry.head.is_news(trie.get(&entry.record.key).map(|held| held.head)) {
             return false;
         }
-        let before = shelf.insert(entry.clone());
+        let before = trie.insert(entry.clone());
         let owned = self.owners.entry(owner).or_default();
         let kept = before.map_or(*owned, |before| owned.without(before.load()));
         *owned = kept.with(entry.load());
@@ -115,7 +117,7 @@ impl Index {
     }
 
     pub fn remove(&mut self, key: &RecordKey) -> Option<Entry> {
-        let entry = self.shelf_mut(Registry::of(&key.kind)).remove(key)?;
+        let entry = self.trie_mut(Registry::of(&key.kind)).remove(key)?;
         self.digests = None;
         if let Some(owned) = self.owners.get_mut(&key.owner) {
             *owned = owned.without(entry.load());
@@ -135,44 +137,46 @@ impl Index {
         self.owners.iter().map(|(owner, owned)| (*owner, *owned))
     }
 
-    /// In the order of their paths.
+    /// Returns the entries of a registry, ordered by trie path.
     pub fn of_registry(&self, registry: Registry) -> impl Iterator<Item = &Entry> {
-        self.shelf(registry).iter()
+        self.trie(registry).iter()
     }
 
-    /// What this side says of a range: its records if they are few, else digests.
+    /// Describes a range for a comparison: by its record heads if it has few records, and otherwise by the digests of
+    /// its subranges.
     pub fn part(&self, registry: Registry, prefix: Prefix, salt: &Salt) -> Part {
-        match self.shelf(registry).view(&prefix) {
+        match self.trie(registry).view(&prefix) {
             View::Branch(digests) => Part::Branch(prefix, Box::new(digests.map(|digest| salt.short(&digest)))),
             View::Leaf(entries) => Part::Leaf(prefix, entries.iter().map(|e| salt.head(&e.path, &e.head)).collect()),
         }
     }
 
     pub fn records(&self) -> impl Iterator<Item = &Record> {
-        self.shelves.iter().flat_map(|shelf| shelf.iter().map(|entry| entry.record.as_ref()))
+        self.tries.iter().flat_map(|trie| trie.iter().map(|entry| entry.record.as_ref()))
     }
 
     pub fn keys_of_owners(&self, owners: &BTreeSet<PeerId>) -> Vec<RecordKey> {
         self.records().map(|record| &record.key).filter(|key| owners.contains(&key.owner)).cloned().collect()
     }
 
-    /// Computes the digests that changes have left open: after each change, or they are computed at each use.
-    pub fn settle_digests(&mut self) {
+    /// Recomputes and caches the digests that changes have invalidated. Call it after each change, or every use will
+    /// recompute them.
+    pub fn refresh_digests(&mut self) {
         if self.digests.is_none() {
-            for shelf in &mut self.shelves {
-                shelf.settle();
+            for trie in &mut self.tries {
+                trie.settle();
             }
-            self.digests = Some(Arc::new(self.open_digests()));
+            self.digests = Some(Arc::new(self.compute_digests()));
         }
     }
 
-    fn open_digests(&self) -> Digests {
+    fn compute_digests(&self) -> Digests {
         Digests {
-            peers: self.shelf(Registry::Peers).digest(),
-            services: self.shelf(Registry::Services).digest(),
-            credentials: self.shelf(Registry::Credentials).digest(),
-            revocations: self.shelf(Registry::Revocations).digest(),
-            cluster: self.shelf(Registry::Cluster).digest(),
+            peers: self.trie(Registry::Peers).digest(),
+            services: self.trie(Registry::Services).digest(),
+            credentials: self.trie(Registry::Credentials).digest(),
+            revocations: self.trie(Registry::Revocations).digest(),
+            cluster: self.trie(Registry::Cluster).digest(),
         }
     }
 
@@ -180,9 +184,9 @@ impl Index {
         *self.shared_digests()
     }
 
-    /// The same; peers that agree share one copy.
+    /// Returns the registry digests behind an `Arc`, so that the links of all peers in sync can share one copy.
     pub fn shared_digests(&self) -> Arc<Digests> {
-        self.digests.clone().unwrap_or_else(|| Arc::new(self.open_digests()))
+        self.digests.clone().unwrap_or_else(|| Arc::new(self.compute_digests()))
     }
 
     pub fn registry_state(&self, registry: Registry) -> RegistryState {

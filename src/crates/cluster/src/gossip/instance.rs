@@ -1,7 +1,8 @@
-//! Two live copies of one identity (cluster.md §7): which of them is believed, and what the other one does about it.
+//! Handles two running agents that use one identity (cluster.md §7). Peers accept one instance and reject the other.
 //!
-//! A restart looks like a second copy at first, so the known endpoint is asked: whoever answers there is the peer. The
-//! believed copy is left only for one that answers there, or when it fell silent or said that it stops.
+//! A restart initially looks like a second instance. This agent therefore sends a heartbeat to the peer's known
+//! endpoint and accepts the instance that responds there. It switches to another instance only if that instance
+//! responds at the endpoint, or if the accepted instance has gone silent or announced its shutdown.
 
 use super::{Event, Gossip, Reject, SILENCE_LIMIT};
 use arctic_core::{
@@ -10,20 +11,22 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// A copy with a start counter that is not higher takes over only after so much silence: it is an older state.
+/// How long the accepted instance must be silent before an instance without a higher start counter replaces it. Such an
+/// instance runs on an older copy of the database.
 const OLDER_COPY_AFTER: Duration = Duration::from_secs(300);
-/// A rival that is not heard for so long is no longer reported.
+/// A second instance of a peer is no longer reported once it has been silent for this long.
 const RIVAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// Refusals within this time may be one restart; beyond it they are meant.
-const REFUSED_IN_EARNEST_AFTER: Duration = Duration::from_secs(5);
+/// A peer's rejections of this agent's identity count only once they span this long. Shorter spans can be caused by a
+/// restart.
+const REFUSAL_PERSISTENT_AFTER: Duration = Duration::from_secs(5);
 
-/// The copies of identities, beyond the believed one of each peer, which is the link's `heard`.
+/// The state of identity conflicts. The accepted instance of each peer is not stored here but in its link's `heard`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Copies {
     rivals: BTreeMap<PeerId, Rival>,
-    /// Peers that refuse this very copy: since when, and when last.
+    /// The peers that reject this instance of the agent, with the times of their first and last rejection.
     refusals: BTreeMap<PeerId, (Mono, Mono)>,
-    /// As the driver was told.
+    /// The last value reported to the driver in `Event::Contested`.
     contested: bool,
 }
 
@@ -32,7 +35,7 @@ struct Rival {
     instance: String,
     since: Mono,
     last: Mono,
-    /// The believed copy was heard after this one appeared: both live.
+    /// Whether the accepted instance was heard after this rival appeared, which proves that both are running.
     is_second: bool,
 }
 
@@ -41,7 +44,7 @@ impl Copies {
         self.rivals.get(&peer).is_some_and(|r| r.is_second && now - r.last < RIVAL_FORGOTTEN_AFTER)
     }
 
-    /// Whether the peer refuses this copy, and so hears it.
+    /// Returns whether `peer` rejects this instance, which also shows that the peer receives its messages.
     pub fn is_refused_by(&self, peer: PeerId) -> bool {
         self.refusals.contains_key(&peer)
     }
@@ -51,26 +54,27 @@ impl Copies {
         self.refusals.remove(&peer);
     }
 
-    fn refuses_in_earnest(&self, peer: PeerId) -> bool {
-        self.refusals.get(&peer).is_some_and(|(first, last)| *last - *first >= REFUSED_IN_EARNEST_AFTER)
+    fn refuses_persistently(&self, peer: PeerId) -> bool {
+        self.refusals.get(&peer).is_some_and(|(first, last)| *last - *first >= REFUSAL_PERSISTENT_AFTER)
     }
 }
 
 impl Gossip {
-    /// Whether the copy that sent a request is the one that is believed. May ask the peer at its endpoint.
-    pub(super) fn judge_copy(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
+    /// Rejects a request unless it comes from the accepted instance of the peer. An unknown instance triggers a
+    /// heartbeat to the peer's endpoint, to find out which instance is running.
+    pub(super) fn check_instance(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
         let Some(instance) = request.instance() else { return Ok(()) };
         let starts = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat.facts.starts) } else { None };
         let Some(link) = self.links.get_mut(&from) else { return Ok(()) };
         let has_stopped = link.has_stopped();
-        let Some(believed) = link.heard_mut() else { return Ok(()) };
-        let silence = now - believed.at;
-        if believed.facts.instance == instance {
-            believed.at = now;
-            self.believed_is_alive(from);
+        let Some(accepted) = link.heard_mut() else { return Ok(()) };
+        let silence = now - accepted.at;
+        if accepted.facts.instance == instance {
+            accepted.at = now;
+            self.accepted_is_alive(from);
             return Ok(());
         }
-        let is_next = starts.is_some_and(|starts| starts > believed.facts.starts);
+        let is_next = starts.is_some_and(|starts| starts > accepted.facts.starts);
         if (is_next && (has_stopped || silence >= SILENCE_LIMIT)) || (starts.is_some() && silence >= OLDER_COPY_AFTER) {
             self.copies.rivals.remove(&from);
             return Ok(());
@@ -84,46 +88,48 @@ impl Gossip {
         if is_second {
             return Err(Reject::IdentityConflict);
         }
-        self.call_soon(from, now);
+        self.schedule_heartbeat_now(from, now);
         Err(Reject::Unsettled)
     }
 
-    pub(super) fn call_soon(&mut self, peer: PeerId, now: Mono) {
+    pub(super) fn schedule_heartbeat_now(&mut self, peer: PeerId, now: Mono) {
         if let Some(link) = self.links.get_mut(&peer) {
             link.work_mut().heartbeat_at = Some(now);
             self.touch(peer);
         }
     }
 
-    /// The believed copy was heard: one that appeared before is a second one.
-    fn believed_is_alive(&mut self, peer: PeerId) {
+    /// Records that the accepted instance of `peer` is running. Any rival that appeared earlier is therefore a
+    /// duplicate, not a restart.
+    fn accepted_is_alive(&mut self, peer: PeerId) {
         if let Some(rival) = self.copies.rivals.get_mut(&peer).filter(|rival| !rival.is_second) {
             rival.is_second = true;
             self.events.push_back(Event::TwoCopies(peer));
         }
     }
 
-    /// The peer answered at its endpoint a call of `sent_at`: whoever that is, is believed.
-    pub(super) fn settle_copy(&mut self, from: PeerId, heartbeat: &Heartbeat, sent_at: Option<Mono>, now: Mono) {
-        let believed = self.links.get(&from).and_then(|link| link.heard());
-        let is_believed = believed.is_none_or(|heard| heard.facts.instance == heartbeat.facts.instance);
+    /// Accepts the instance that responded at the peer's endpoint to the heartbeat that was sent at `sent_at`.
+    pub(super) fn confirm_instance(&mut self, from: PeerId, heartbeat: &Heartbeat, sent_at: Option<Mono>, now: Mono) {
+        let accepted = self.links.get(&from).and_then(|link| link.heard());
+        let is_accepted = accepted.is_none_or(|heard| heard.facts.instance == heartbeat.facts.instance);
         let Some(rival) = self.copies.rivals.get(&from) else { return };
-        if !is_believed {
+        if !is_accepted {
             self.copies.rivals.remove(&from);
         } else if sent_at.is_some_and(|sent| sent >= rival.since) {
-            self.believed_is_alive(from);
+            self.accepted_is_alive(from);
         } else if !rival.is_second {
-            self.call_soon(from, now);
+            self.schedule_heartbeat_now(from, now);
         }
     }
 
-    /// Whether `instance` is the believed copy of the peer, and no other copy claims to be it.
+    /// Returns whether `instance` is the accepted instance of `peer` and no other instance claims the same identity.
     pub fn is_only_copy(&self, peer: PeerId, instance: &str) -> bool {
-        let believed = self.links.get(&peer).and_then(|link| link.heard());
-        believed.is_some_and(|heard| heard.facts.instance == instance) && !self.copies.rivals.contains_key(&peer)
+        let accepted = self.links.get(&peer).and_then(|link| link.heard());
+        accepted.is_some_and(|heard| heard.facts.instance == instance) && !self.copies.rivals.contains_key(&peer)
     }
 
-    /// A peer refused this copy with IDENTITY_CONFLICT. That its call failed is told as well.
+    /// Records that a peer rejected this instance with IDENTITY_CONFLICT. The driver must also report the request as
+    /// failed.
     pub fn handle_identity_refusal(&mut self, from: PeerId, now: Mono) {
         self.now = now;
         if self.links.contains_key(&from) {
@@ -132,19 +138,21 @@ impl Gossip {
         self.drive(now);
     }
 
-    /// A peer answered a call in which this copy names itself.
+    /// Clears a peer's rejection of this instance after the peer has responded to a request that carried the instance
+    /// id.
     pub(super) fn was_accepted(&mut self, by: PeerId, op: Op) {
         if op != Op::Reconcile {
             self.copies.refusals.remove(&by);
         }
     }
 
-    /// This copy is contested while more peers refuse it than hear it, so that no single one can stop it.
-    pub(super) fn tend_standing_of_copy(&mut self) {
+    /// Marks this instance as contested while more peers reject it than accept it, so that no single peer can disable
+    /// it.
+    pub(super) fn update_contested(&mut self) {
         if self.copies.refusals.is_empty() && !self.copies.contested {
             return;
         }
-        let refuses = |peer: PeerId| self.copies.refuses_in_earnest(peer);
+        let refuses = |peer: PeerId| self.copies.refuses_persistently(peer);
         let refusing = self.links.keys().filter(|peer| refuses(*peer)).count();
         let hearing = self.links.values().filter(|link| link.is_healthy() && !refuses(link.peer())).count();
         let contested = refusing > hearing;

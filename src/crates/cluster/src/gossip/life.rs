@@ -1,7 +1,8 @@
-//! Who is alive (cluster.md §6). In a large cluster each peer is heard directly only now and then; in between, signs of
-//! life are passed on. Each carries its age and how often it was passed on, so what a relay adds in error is bounded:
-//! a member that lies keeps a dead peer looking alive for as long as it goes on lying, and no longer than
-//! [`Gossip::silence_limit`] after that.
+//! Tracks which peers are alive (cluster.md §6).
+//!
+//! In a large cluster, a peer's heartbeats reach each other peer only occasionally, so peers forward liveness updates
+//! in between. Each update carries its age and hop count, which bounds the error that forwarding adds. A lying peer can
+//! make a dead peer look alive while it keeps lying, and for at most [`Gossip::silence_limit`] afterwards.
 
 use super::{Gossip, HEARTBEAT_ALL_PEERS, HEARTBEAT_FANOUT_PEERS, HEARTBEAT_INTERVAL, SILENCE_LIMIT};
 use arctic_core::{
@@ -10,43 +11,45 @@ use arctic_core::{
 };
 use std::{collections::VecDeque, time::Duration};
 
-/// A relayed sign of life counts when it is so much newer than what is known: what each message improves by less would
-/// only be noise.
-const NEWS_MIN: Duration = Duration::from_secs(2);
-/// Added to the age at each relay, so that what the network delays does not make a sign of life younger.
+/// A forwarded liveness update is used only if it is at least this much newer than the known one. Smaller improvements
+/// would only add noise.
+const UPDATE_GAIN_MIN: Duration = Duration::from_secs(2);
+/// Each hop adds this to the age of a liveness update, so that network latency does not make the update look newer than
+/// it is.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
-/// Messages that one piece of news is told in.
-const TELLINGS: u8 = 6;
-/// Peers of whom news waits to be told; beyond them the oldest is dropped.
-const NEWS_MAX_PEERS: usize = 1024;
-/// Of the signs of life that reach a peer in a large cluster, one in so many is news to it.
+/// The number of messages in which one liveness update is forwarded.
+const SENDS_PER_UPDATE: u8 = 6;
+/// The limit on peers whose liveness updates wait to be forwarded. Beyond it, the oldest update is dropped.
+const LIVENESS_QUEUE_MAX_PEERS: usize = 1024;
+/// In a large cluster, one in this many received liveness updates is new to the receiver.
 const REDUNDANCY: u32 = 4;
 
-/// Peers of whom something is to be told, and how often it was.
+/// The queue of peers whose liveness updates wait to be forwarded, each with the number of times it has been sent.
 #[derive(Debug, Clone, Default)]
-pub(super) struct News(VecDeque<(PeerId, u8)>);
+pub(super) struct LivenessQueue(VecDeque<(PeerId, u8)>);
 
 impl Gossip {
-    /// Whether the cluster is too large for heartbeats to everyone.
+    /// Returns whether the cluster is too large to send heartbeats to every peer.
     pub(super) fn is_large(&self) -> bool {
         self.links.len() > HEARTBEAT_ALL_PEERS
     }
 
-    /// Without a sign of life for so long a peer is unhealthy: 30 s, or three times what news takes in a cluster of this
-    /// size.
+    /// Returns how long a peer may go without a heartbeat or liveness update before it is unhealthy. This is 30 s, or
+    /// three times the expected propagation delay for this cluster size if that is longer.
     pub fn silence_limit(&self) -> Duration {
-        if self.is_large() { SILENCE_LIMIT.max(3 * self.news_delay()) } else { SILENCE_LIMIT }
+        if self.is_large() { SILENCE_LIMIT.max(3 * self.propagation_delay()) } else { SILENCE_LIMIT }
     }
 
-    /// What news of a peer takes to arrive, as is to be expected: a round for the relays, and the time in which as many
-    /// signs of life come in as there are peers. A round brings [`LIVES_MAX`] with each heartbeat sent and each received.
-    fn news_delay(&self) -> Duration {
+    /// Returns the expected time for a peer's liveness update to arrive. That is one heartbeat round for forwarding,
+    /// plus the time in which as many new updates arrive as there are peers. Each heartbeat sent or received brings up
+    /// to [`LIVES_MAX`] updates.
+    fn propagation_delay(&self) -> Duration {
         let a_round = 2 * HEARTBEAT_FANOUT_PEERS as u32 * LIVES_MAX as u32;
         HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL * self.links.len() as u32 * REDUNDANCY / a_round
     }
 
-    /// A message of the peer itself, or of one `instance` of it. What was on its way when that one said that it stops is
-    /// no sign of life.
+    /// Records a message that came directly from `peer`. After an instance has announced its shutdown, its messages
+    /// that were still in flight are ignored.
     pub(super) fn saw(&mut self, peer: PeerId, instance: Option<&str>, now: Mono) {
         let Some(link) = self.links.get(&peer) else { return };
         let is_another = || instance.is_some() && instance != link.heard().map(|heard| heard.facts.instance.as_str());
@@ -55,7 +58,7 @@ impl Gossip {
         }
     }
 
-    /// The peer says that it stops.
+    /// Marks `peer` as stopped because it announced its shutdown.
     pub(super) fn saw_stop(&mut self, peer: PeerId, now: Mono) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let was_healthy = link.is_healthy();
@@ -65,7 +68,7 @@ impl Gossip {
         }
     }
 
-    /// Takes over signs of life that `from` passes on; only those that are newer count.
+    /// Applies the liveness updates that `from` forwarded, if they are newer than what is known.
     pub(super) fn take_lives(&mut self, from: PeerId, lives: &Lives, now: Mono) {
         if !self.is_large() {
             return;
@@ -76,7 +79,7 @@ impl Gossip {
             let Some(link) = self.links.of_tail(life.of).filter(|link| link.peer() != from) else { continue };
             let Some(since_start) = now.since_start().checked_sub(age).filter(|_| age < limit) else { continue };
             let at = Mono::from_duration(since_start);
-            if link.last_seen().is_none_or(|seen| at >= seen + NEWS_MIN) {
+            if link.last_seen().is_none_or(|seen| at >= seen + UPDATE_GAIN_MIN) {
                 let peer = link.peer();
                 self.noticed(peer, at, life.hops);
             }
@@ -90,10 +93,14 @@ impl Gossip {
         if before.is_none_or(|seen| at > seen) {
             link.saw(at, hops);
         }
-        if is_large && hops < HOPS_MAX && !link.is_news() && before.is_none_or(|seen| at >= seen + NEWS_MIN) {
-            link.set_news(true);
-            self.news.0.push_back((peer, 0));
-            self.bound_news();
+        if is_large
+            && hops < HOPS_MAX
+            && !link.is_queued_for_forwarding()
+            && before.is_none_or(|seen| at >= seen + UPDATE_GAIN_MIN)
+        {
+            link.set_queued_for_forwarding(true);
+            self.liveness_queue.0.push_back((peer, 0));
+            self.bound_liveness_queue();
         }
         let Some(link) = self.links.get_mut(&peer).filter(|link| !link.is_healthy()) else { return };
         link.set_healthy(true);
@@ -102,43 +109,43 @@ impl Gossip {
         self.events.push_back(self.status_event(peer));
     }
 
-    fn bound_news(&mut self) {
-        while self.news.0.len() > NEWS_MAX_PEERS {
-            let oldest = self.news.0.pop_front();
+    fn bound_liveness_queue(&mut self) {
+        while self.liveness_queue.0.len() > LIVENESS_QUEUE_MAX_PEERS {
+            let oldest = self.liveness_queue.0.pop_front();
             if let Some(link) = oldest.and_then(|(peer, _)| self.links.get_mut(&peer)) {
-                link.set_news(false);
+                link.set_queued_for_forwarding(false);
             }
         }
     }
 
-    /// What is told to `to` of others.
-    pub(super) fn tell_lives(&mut self, to: PeerId) -> Lives {
+    /// Returns the liveness updates about other peers to include in a heartbeat to `to`.
+    pub(super) fn outgoing_lives(&mut self, to: PeerId) -> Lives {
         let mut lives = Vec::new();
         if !self.is_large() {
             return Lives(lives);
         }
         let limit = self.silence_limit().min(AGE_MAX);
-        for _ in 0..self.news.0.len() {
+        for _ in 0..self.liveness_queue.0.len() {
             if lives.len() == LIVES_MAX {
                 break;
             }
-            let Some((peer, told)) = self.news.0.pop_front() else { break };
+            let Some((peer, told)) = self.liveness_queue.0.pop_front() else { break };
             let Some(link) = self.links.get_mut(&peer) else { continue };
             let age = link.last_seen().map_or(AGE_MAX, |seen| self.now - seen);
-            if age >= limit || told >= TELLINGS || link.hops() >= HOPS_MAX || link.has_stopped() {
-                link.set_news(false);
+            if age >= limit || told >= SENDS_PER_UPDATE || link.hops() >= HOPS_MAX || link.has_stopped() {
+                link.set_queued_for_forwarding(false);
                 continue;
             }
             if peer != to {
                 lives.push(Life { of: Tail::of(peer), age, hops: link.hops() + 1 });
             }
-            self.news.0.push_back((peer, told + u8::from(peer != to)));
+            self.liveness_queue.0.push_back((peer, told + u8::from(peer != to)));
         }
         Lives(lives)
     }
 
-    /// Finds who fell silent. Signs of life only come in, so nobody falls silent before the time that the last search
-    /// found; no timer a peer is needed.
+    /// Marks peers that have been silent for too long as unhealthy. Last-seen times only advance, so no peer can time
+    /// out before the deadline that the previous scan found. One timer therefore serves all peers.
     pub(super) fn notice_silence(&mut self, now: Mono) {
         if self.silence_at.is_none_or(|at| now < at) {
             return;

@@ -1,7 +1,7 @@
-//! What is known of one trusted peer, and what is under way to it. A link of which nothing is under way is small: a
-//! simulation holds a hundred million.
+//! The gossip state for each trusted peer: what is known about the peer, and the pending work for it. An idle link must
+//! be small, because a simulation holds a hundred million links.
 
-use super::compare::{Step, Walk};
+use super::compare::{Comparison, Step};
 use arctic_core::{
     model::{Mono, PeerId, PublicKey},
     wire::{
@@ -11,23 +11,23 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Keys that wait for a push to one peer; what does not fit is found by the next comparison.
+/// The limit on record keys that wait to be pushed to one peer. The next comparison finds the records that do not fit.
 pub(super) const PENDING_MAX_KEYS: usize = 4096;
-/// A call of which nothing was heard for so long is taken as failed, whatever became of it.
+/// A request counts as failed if the driver reports no outcome within this time.
 pub(super) const CALL_LOST_AFTER: Duration = Duration::from_secs(60);
-/// Pushes that may fail in a row before their records are left to the next comparison.
+/// After this many consecutive failed pushes, the pending records are left to the next comparison.
 const PUSH_FAILURES_MAX: u32 = 2;
 const PUSH_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What a peer said of itself last.
+/// The facts from a peer's most recent heartbeat.
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
     pub facts: Facts,
-    /// When this instance was last heard, directly.
+    /// When the last direct message from this instance of the peer arrived.
     pub at: Mono,
 }
 
-/// A call that has not been answered yet.
+/// A request that is waiting for its response.
 #[derive(Debug, Clone)]
 pub(super) struct PendingCall<T> {
     pub sent_at: Mono,
@@ -38,13 +38,13 @@ pub(super) struct PendingCall<T> {
 pub(super) struct Link {
     peer: PeerId,
     pub key: PublicKey,
-    life: LastLife,
+    life: Liveness,
     rest: Option<Box<Rest>>,
 }
 
 const _: () = assert!(size_of::<Link>() <= 64, "idle links are compact");
 
-/// What is known of a peer that was heard, and what is under way.
+/// The parts of a link that are allocated only once the peer has been heard or has pending work.
 #[derive(Debug, Clone, Default)]
 struct Rest {
     heard: Option<Heard>,
@@ -52,15 +52,16 @@ struct Rest {
     work: Option<Box<Work>>,
 }
 
-/// Milliseconds of the last sign of life, rounded up, above 16 bits: whether there was one, whether it makes the peer
-/// healthy, whether it waits to be passed on, whether it was the word that the agent stops, and how often it was passed on.
+/// A peer's liveness, packed into 64 bits. The upper 48 bits are the last-seen time in milliseconds, rounded up. Bits 8
+/// to 15 are the hop count of the last update. The lowest bits say whether the peer was ever seen, is healthy, has an
+/// update waiting to be forwarded, and has announced its shutdown.
 #[derive(Debug, Clone, Copy, Default)]
-struct LastLife(u64);
+struct Liveness(u64);
 
-impl LastLife {
+impl Liveness {
     const SEEN: u64 = 1;
     const HEALTHY: u64 = 2;
-    const NEWS: u64 = 4;
+    const QUEUED: u64 = 4;
     const STOPPED: u64 = 8;
     const HOPS_SHIFT: u32 = 8;
     const MS_SHIFT: u32 = 16;
@@ -70,30 +71,32 @@ impl LastLife {
     }
 }
 
-/// What is under way to one peer.
+/// The pending requests and timers for one peer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Work {
-    /// When the next heartbeat is due; none while others take their turn in a large cluster.
+    /// When the next heartbeat to this peer is due. In a large cluster it is `None` until the peer is drawn for a
+    /// heartbeat.
     pub heartbeat_at: Option<Mono>,
     pub heartbeat: Option<PendingCall<()>>,
-    pub walk: Option<Box<Walk>>,
+    pub comparison: Option<Box<Comparison>>,
     pub step: Option<PendingCall<Box<Step>>>,
-    /// Key to how often receivers pass it on.
+    /// The records that wait to be pushed, each with the number of hops for which receivers forward it.
     pub pending: BTreeMap<RecordKey, u8>,
     pub push_at: Mono,
     pub pending_since: Mono,
     pub push: Option<PendingCall<Vec<(RecordKey, u8)>>>,
     pub push_failures: u32,
-    /// Comparisons in a row that moved no record, and heartbeats to let pass before the next.
-    pub fruitless: u32,
+    /// The number of consecutive comparisons that transferred no record. `skip` is the number of heartbeats to wait
+    /// before the next comparison.
+    pub empty_comparisons: u32,
     pub skip: u32,
-    /// Under which it stands in the queue of timers.
+    /// The deadline under which this link is currently listed in the timer queue.
     pub queued: Option<Mono>,
 }
 
 impl Link {
     pub fn new(peer: PeerId, key: PublicKey, heartbeat_at: Option<Mono>, last_seen: Option<Mono>) -> Self {
-        let mut link = Self { peer, key, life: LastLife::default(), rest: None };
+        let mut link = Self { peer, key, life: Liveness::default(), rest: None };
         if let Some(at) = last_seen {
             link.saw(at, 0);
             link.set_healthy(true);
@@ -108,51 +111,51 @@ impl Link {
         self.peer
     }
 
-    /// Direct or relayed.
+    /// Returns when the peer was last known to be alive, from a direct message or a forwarded update.
     pub fn last_seen(&self) -> Option<Mono> {
-        (self.life.0 & LastLife::SEEN != 0).then(|| Mono::from_ms(self.life.0 >> LastLife::MS_SHIFT))
+        (self.life.0 & Liveness::SEEN != 0).then(|| Mono::from_ms(self.life.0 >> Liveness::MS_SHIFT))
     }
 
     pub fn is_healthy(&self) -> bool {
-        self.life.0 & LastLife::HEALTHY != 0
+        self.life.0 & Liveness::HEALTHY != 0
     }
 
-    /// Whoever is healthy has not stopped.
+    /// Sets whether the peer is healthy, and clears the flag that says it has stopped.
     pub fn set_healthy(&mut self, healthy: bool) {
-        self.life.set(LastLife::HEALTHY, healthy);
-        self.life.set(LastLife::STOPPED, false);
+        self.life.set(Liveness::HEALTHY, healthy);
+        self.life.set(Liveness::STOPPED, false);
     }
 
-    /// Whether the peer said that it stops, and no other start of it was heard since.
+    /// Returns whether the peer announced its shutdown and no new instance of it has been heard since.
     pub fn has_stopped(&self) -> bool {
-        self.life.0 & LastLife::STOPPED != 0
+        self.life.0 & Liveness::STOPPED != 0
     }
 
-    /// The peer says at `at` that it stops.
+    /// Records that the peer announced its shutdown at time `at`.
     pub fn stopped(&mut self, at: Mono) {
         self.saw(at, 0);
         self.set_healthy(false);
-        self.life.set(LastLife::STOPPED, true);
+        self.life.set(Liveness::STOPPED, true);
     }
 
-    /// Whether the last sign of life waits to be passed on.
-    pub fn is_news(&self) -> bool {
-        self.life.0 & LastLife::NEWS != 0
+    /// Returns whether the peer's latest liveness update is waiting to be forwarded.
+    pub fn is_queued_for_forwarding(&self) -> bool {
+        self.life.0 & Liveness::QUEUED != 0
     }
 
-    pub fn set_news(&mut self, news: bool) {
-        self.life.set(LastLife::NEWS, news);
+    pub fn set_queued_for_forwarding(&mut self, is_queued: bool) {
+        self.life.set(Liveness::QUEUED, is_queued);
     }
 
-    /// How often the last sign of life was passed on before it came here.
+    /// Returns how many times the peer's latest liveness update was forwarded before it arrived here.
     pub fn hops(&self) -> u8 {
-        (self.life.0 >> LastLife::HOPS_SHIFT) as u8
+        (self.life.0 >> Liveness::HOPS_SHIFT) as u8
     }
 
     pub fn saw(&mut self, at: Mono, hops: u8) {
         let ms = at.since_start().as_nanos().div_ceil(1_000_000) as u64;
-        let flags = self.life.0 & (LastLife::HEALTHY | LastLife::NEWS) | LastLife::SEEN;
-        self.life.0 = ms << LastLife::MS_SHIFT | u64::from(hops) << LastLife::HOPS_SHIFT | flags;
+        let flags = self.life.0 & (Liveness::HEALTHY | Liveness::QUEUED) | Liveness::SEEN;
+        self.life.0 = ms << Liveness::MS_SHIFT | u64::from(hops) << Liveness::HOPS_SHIFT | flags;
     }
 
     fn rest_mut(&mut self) -> &mut Rest {
@@ -167,12 +170,12 @@ impl Link {
         self.rest.as_mut()?.heard.as_mut()
     }
 
-    /// As the peer reported last.
+    /// Returns the registry digests that the peer last reported.
     pub fn digests(&self) -> Option<&Arc<Digests>> {
         self.rest.as_ref()?.digests.as_ref()
     }
 
-    /// `ours` is kept in place of an equal copy.
+    /// Stores the peer's digests. If they equal the local digests `ours`, that allocation is shared.
     pub fn set_digests(&mut self, digests: &Digests, ours: &Arc<Digests>) {
         let shared = if **ours == *digests { ours.clone() } else { Arc::new(*digests) };
         self.rest_mut().digests = Some(shared);
@@ -191,7 +194,7 @@ impl Link {
         self.rest_mut().work.get_or_insert_default()
     }
 
-    /// What is under way, if anything is.
+    /// Returns the pending work for the peer, if there is any, without allocating it.
     pub fn busy_mut(&mut self) -> Option<&mut Work> {
         self.rest.as_mut()?.work.as_deref_mut()
     }
@@ -211,7 +214,7 @@ impl Link {
 }
 
 impl Work {
-    /// Queues a record to be pushed at `at`, or earlier if others already wait.
+    /// Queues a record to be pushed, and sets the time of the next push to `at`.
     pub fn enqueue(&mut self, key: RecordKey, hops: u8, at: Mono, now: Mono) {
         if self.pending.is_empty() {
             self.pending_since = now;
@@ -222,7 +225,8 @@ impl Work {
         self.push_at = at;
     }
 
-    /// Tries the records once more a little later; then the next comparison has to find them.
+    /// Queues the records of a failed push for one retry after a delay. If the retry also fails, the records are left
+    /// to the next comparison.
     pub fn push_failed(&mut self, unsent: Vec<(RecordKey, u8)>, now: Mono) {
         self.push_failures = self.push_failures.saturating_add(1);
         if self.push_failures >= PUSH_FAILURES_MAX {
@@ -234,7 +238,7 @@ impl Work {
         }
     }
 
-    /// When the call of this kind was sent that has not been answered yet.
+    /// Returns when the pending request of this kind was sent, if there is one.
     pub fn sent_at(&self, op: Op) -> Option<Mono> {
         match op {
             Op::Heartbeat => self.heartbeat.as_ref().map(|call| call.sent_at),
@@ -244,36 +248,37 @@ impl Work {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.walk.is_none() && self.pending.is_empty() && Op::ALL.into_iter().all(|op| self.sent_at(op).is_none())
+        self.comparison.is_none() && self.pending.is_empty() && Op::ALL.into_iter().all(|op| self.sent_at(op).is_none())
     }
 
-    /// The call that is lost at `now`, if there is one.
+    /// Returns the kind of a pending request that has timed out at `now`, if there is one.
     pub fn lost_call(&self, now: Mono) -> Option<Op> {
         Op::ALL.into_iter().find(|op| self.sent_at(*op).is_some_and(|at| now >= at + CALL_LOST_AFTER))
     }
 
-    /// The next time this link needs attention.
+    /// Returns the next time at which this link must send a request or time one out.
     pub fn deadline(&self) -> Option<Mono> {
         let due = |op| match (op, self.sent_at(op)) {
             (_, Some(sent_at)) => Some(sent_at + CALL_LOST_AFTER),
             (Op::Heartbeat, None) => self.heartbeat_at,
-            (Op::Reconcile, None) => self.walk.is_some().then(Mono::default),
+            (Op::Reconcile, None) => self.comparison.is_some().then(Mono::default),
             (Op::Push, None) => (!self.pending.is_empty()).then_some(self.push_at),
         };
         Op::ALL.into_iter().filter_map(due).min()
     }
 }
 
-/// The links, by the random tail of their peer's id. A list without gaps: a map would take half as much again.
+/// All links, sorted by the random tail of the peer id. They are stored in a dense list, because a map would need 50 %
+/// more memory.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Links {
     list: Vec<Link>,
-    /// Where each part of the range of tails begins in the list; a lookup reads one of these and a link or two.
+    /// The list index at which each bucket of tails begins. A lookup reads one bucket and one or two links.
     starts: Vec<u32>,
 }
 
-/// Links that a part of the range of tails holds, on average.
-const LINKS_PER_PART: usize = 2;
+/// The average number of links in one bucket of tails.
+const LINKS_PER_BUCKET: usize = 2;
 
 type Rank = (Tail, PeerId);
 
@@ -291,9 +296,9 @@ impl Links {
         links
     }
 
-    /// Sets the parts for the present number of links.
+    /// Rebuilds the buckets for the current number of links.
     fn divide(&mut self) {
-        let parts = self.list.len() / LINKS_PER_PART + 1;
+        let parts = self.list.len() / LINKS_PER_BUCKET + 1;
         self.starts = vec![0; parts + 1];
         for at in 0..self.list.len() {
             let part = self.part(Tail::of(self.list[at].peer));
@@ -317,9 +322,10 @@ impl Links {
         found.map(|i| i + low).map_err(|i| i + low)
     }
 
-    /// After a link came or went: the parts after its own begin one later or earlier, or all anew if they no longer fit.
+    /// Adjusts the buckets after a link was inserted or removed. Later buckets shift by one, or all buckets are rebuilt
+    /// if their number no longer suits the number of links.
     fn shift(&mut self, tail: Tail, came: bool) {
-        let wanted = self.list.len() / LINKS_PER_PART + 1;
+        let wanted = self.list.len() / LINKS_PER_BUCKET + 1;
         let parts = self.starts.len().saturating_sub(1);
         if parts == 0 || wanted > 2 * parts || 4 * wanted < parts {
             return self.divide();
@@ -342,7 +348,8 @@ impl Links {
         self.get(peer).is_some()
     }
 
-    /// The first peer whose id ends so. Two that do are too rare to care: the other one is heard directly.
+    /// Returns the link of the first peer whose id ends in `tail`. Collisions are rare enough to ignore, because the
+    /// second peer is still heard directly.
     pub fn of_tail(&mut self, tail: Tail) -> Option<&mut Link> {
         let (Ok(at) | Err(at)) = self.position(&(tail, PeerId::from_bytes([0; 16])));
         self.list.get_mut(at).filter(|link| Tail::of(link.peer) == tail)
@@ -393,7 +400,7 @@ mod tests {
     use arctic_core::model::{Rng, SigningKey, UnixTime};
 
     #[test]
-    fn links_are_found_by_peer_and_by_tail_while_others_come_and_go() {
+    fn finds_links_by_peer_and_by_tail_after_inserts_and_removals() {
         let mut rng = Rng::from_seed([3; 32]);
         let key = SigningKey::from_seed([1; 32]).public();
         let ids: Vec<PeerId> = (0..600).map(|n| PeerId::mint(UnixTime::from_ms(n), &mut rng)).collect();

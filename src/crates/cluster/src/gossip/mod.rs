@@ -1,12 +1,19 @@
-//! The gossip machine (cluster.md §5-8): heartbeats, eager push, and the comparison of registries that repairs what a
-//! push missed. Sans-IO: `handle_*` takes what happened, `poll_*` gives what to do.
+//! The gossip state machine (cluster.md §5-8). It sends heartbeats, pushes changes eagerly, and compares registries to
+//! repair what a push missed. It does no I/O: `handle_*` takes input, and `poll_*` returns output.
 //!
-//! The driver, after every `handle_*`: drain [`Gossip::poll_event`] and commit what it says before a reply leaves, then
-//! send what [`Gossip::poll_transmit`] gives, then sleep until [`Gossip::poll_timeout`]. Each transmit comes back once,
-//! through [`Gossip::handle_reply`], as an answer or as a failure.
+//! After every `handle_*` call, the driver must:
 //!
-//! What holds: trusted and revoked peers are disjoint; a head never falls, except that records of a removed owner go; a
-//! record is in the index only if its owner signed it; nothing is ordered by a wall clock.
+//! 1. Drain [`Gossip::poll_event`] and commit the events before it sends any response.
+//! 2. Send the requests that [`Gossip::poll_transmit`] returns, and report each outcome once to
+//!    [`Gossip::handle_reply`].
+//! 3. Sleep until [`Gossip::poll_timeout`].
+//!
+//! Invariants:
+//!
+//! - No peer is both trusted and revoked.
+//! - A record's head never decreases, although the records of a removed owner are dropped.
+//! - A record is in the index only if its owner signed it.
+//! - No ordering depends on a wall clock.
 
 mod admit;
 mod compare;
@@ -36,10 +43,10 @@ use arctic_core::{
         record::{Record, RecordHead, RecordKey, RevocationBody, Voucher, kind},
     },
 };
-use compare::Walks;
+use compare::Comparisons;
 use index::{Entry, Index, Load};
 use instance::Copies;
-use life::News;
+use life::LivenessQueue;
 use link::{Link, Links};
 use quota::Quotas;
 use std::{
@@ -49,47 +56,48 @@ use std::{
 };
 use timers::Timers;
 
-/// Between two heartbeats to one peer, ± 20 %.
+/// The time between two heartbeats to one peer, with a jitter of ± 20 %.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// Up to so many trusted peers each gets a heartbeat every interval...
+/// With up to this many trusted peers, every peer gets a heartbeat in each interval.
 pub const HEARTBEAT_ALL_PEERS: usize = 50;
-/// ...beyond, so many random ones do, and signs of life are passed on.
+/// In a large cluster, this many random peers get a heartbeat in each interval, and liveness updates are forwarded.
 pub const HEARTBEAT_FANOUT_PEERS: usize = 16;
-/// A peer without a sign of life for so long is unhealthy; for longer in large clusters, see [`Gossip::silence_limit`].
+/// A peer is unhealthy after being silent for this long. Large clusters allow more time; see [`Gossip::silence_limit`].
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(30);
-/// A local change is pushed after so much quiet...
+/// A local change is pushed once no further change has been made for this long.
 pub const PUSH_QUIET: Duration = Duration::from_millis(100);
-/// ...but no later than this after the first.
+/// The longest time for which further changes can delay the push of a local change.
 const PUSH_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Clusters up to this size push to everyone.
+/// Clusters of up to this many peers push each change to every peer.
 pub const PUSH_ALL_PEERS: usize = 16;
-/// Larger ones push to so many, each of which tells so many others what is news to it.
+/// In larger clusters, a change is pushed to this many peers. Each peer to which it is new forwards it to this many
+/// others.
 pub const PUSH_FANOUT_PEERS: usize = 4;
-/// A readmission is committed with the trust that follows it, but may reach the machine a moment later; trust in a peer
-/// that is still revoked after this is reported as void.
+/// How long to wait for a readmission when the driver trusts a revoked peer. The readmission is committed together with
+/// the trust, but may reach the state machine slightly later. After this time, the peer is reported as revoked.
 const TRUST_GRACE: Duration = Duration::from_secs(5);
-/// First heartbeats after a start are spread over this time.
+/// The first heartbeats after a start are spread over this many milliseconds.
 const START_SPREAD_MS: u64 = 1000;
-/// Events that may wait; requests beyond are refused until the driver has caught up.
+/// The limit on queued events. Once it is reached, requests are rejected until the driver catches up.
 pub const EVENTS_MAX: usize = 4096;
-/// Last messages to removed peers that may wait.
-const FAREWELLS_MAX: usize = 64;
+/// The limit on queued messages that notify removed peers of their revocation.
+const REMOVAL_NOTICES_MAX: usize = 64;
 
-/// Who this machine speaks for.
+/// The identity of the local peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Local {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
 }
 
-/// A request to be posted to a trusted peer, or once to one that was just removed.
+/// A request for the driver to send, either to a trusted peer or, once, to a peer that was just removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
     pub to: PeerId,
     pub request: Request,
 }
 
-/// A call that gave no usable answer: refused, timed out, or answered with anything but 200 and a readable body.
+/// A request that got no usable response: it was refused, timed out, or did not return status 200 with a readable body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallFailed {
     pub op: Op,
@@ -97,9 +105,10 @@ pub struct CallFailed {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Verified records, in order, to be committed to the store.
+    /// The driver must commit these verified records to the store, in order.
     Merge(Vec<Record>),
-    /// Trust in this peer ended, and these records are void: drop both. For the local peer: drop trust in all others.
+    /// The driver must stop trusting `peer` and delete the records in `void`. If `peer` is the local peer, the driver
+    /// must stop trusting all other peers.
     Revoked {
         peer: PeerId,
         void: Vec<RecordKey>,
@@ -108,19 +117,23 @@ pub enum Event {
         peer: PeerId,
         status: PeerStatus,
     },
-    /// An own record came back with a version above ours (a lost database): continue from it.
+    /// A peer returned a record of this agent with a version above the local counter, which means that the database was
+    /// lost. The counter must continue from this version.
     AdoptOwnVersion(u64),
-    /// Write this own record anew, above an earlier state that came back.
+    /// The driver must rewrite this record of the local peer with a new version, to supersede outdated content that a
+    /// peer returned.
     WriteAnew(RecordKey),
-    /// A trusted peer's word for one that may be worth a handshake. Its signature is checked; its time and customer are not.
+    /// A trusted peer vouches for an untrusted peer, so a handshake may be worthwhile. The voucher's signature has been
+    /// verified, but its expiry and customer have not.
     Vouched(Box<Voucher>),
-    /// A peer that is not trusted says where it is.
+    /// An untrusted peer has announced its endpoints.
     Moved(PeerId, Vec<Endpoint>),
-    /// Records to be dropped without a trace, with their versions: but for what has been written anew since.
+    /// The driver must delete these records without leaving tombstones, unless the stored version is higher than the
+    /// given one.
     Forgotten(Vec<(RecordKey, u64)>),
-    /// Peers refuse this copy of the identity because they hear another one; or no longer do.
+    /// Whether peers now reject this agent because another running agent uses the same identity.
     Contested(bool),
-    /// Two live copies of this peer's identity are heard.
+    /// Two running agents use this peer's identity.
     TwoCopies(PeerId),
 }
 
@@ -147,18 +160,18 @@ pub enum Reject {
     IdentityConflict,
 }
 
-/// What is known of a trusted peer.
+/// What gossip knows about a trusted peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerView {
     pub status: PeerStatus,
     pub last_seen: Option<Mono>,
-    /// As it reported last.
+    /// The registry digests that the peer last reported.
     pub registries: Option<Digests>,
-    /// What it said of itself last.
+    /// The facts from the peer's most recent heartbeat.
     pub heard: Option<Facts>,
-    /// A second live copy of its identity is heard.
+    /// Whether a second running agent uses the peer's identity.
     pub has_two_copies: bool,
-    /// It said that it stops, and has not been heard since.
+    /// Whether the peer announced its shutdown and has not been heard from since.
     pub has_stopped: bool,
 }
 
@@ -172,23 +185,24 @@ pub struct Gossip {
     locally_revoked: bool,
     links: Links,
     timers: Timers,
-    /// No peer falls silent before.
+    /// The earliest time at which a healthy peer can time out.
     silence_at: Option<Mono>,
-    news: News,
-    walks: Walks,
-    /// Peers that the driver trusts although a revocation stands, with their keys, and until when that is waited for.
+    liveness_queue: LivenessQueue,
+    comparisons: Comparisons,
+    /// Peers that the driver trusts although they are revoked, each with its key and the deadline for its readmission.
     withheld: BTreeMap<PeerId, (PublicKey, Mono)>,
     discovered: BTreeMap<PeerId, RecordHead>,
     own_version: u64,
-    /// The highest version of an own record that the driver gave.
+    /// The highest version of a local record that the driver has passed to the state machine.
     told_version: u64,
-    /// Own records that this start wrote, or that say what it is; whether an earlier state came back and was not taken.
+    /// The keys of the local `peer` record and of the records that this process wrote. The value says whether the
+    /// record was already rewritten once to supersede an outdated copy.
     written: BTreeMap<RecordKey, bool>,
     quotas: Quotas,
-    /// Of owners that are not trusted: too high, never too low, until it is counted anew.
-    left_behind: Load,
+    /// The total size of the records of untrusted owners. Between recounts it can be too high, but never too low.
+    untrusted_load: Load,
     copies: Copies,
-    /// Records that came in, ever.
+    /// The total number of records that were accepted from peers.
     taken: u64,
     drops: Drops,
     transmits: VecDeque<Transmit>,
@@ -198,8 +212,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// `records` is everything in the store, verified when it came in; `peers` are the trusted ones with their keys. Many
-    /// machines in one process may share the records.
+    /// Creates the state machine. `records` are all records in the store, which were verified when they arrived, and
+    /// `peers` are the trusted peers with their keys. Several machines in one process can share the records.
     pub fn new(
         local: Local,
         facts: Facts,
@@ -225,15 +239,15 @@ impl Gossip {
             links,
             timers: Timers::starting(is_large.then_some(now)),
             silence_at: None,
-            news: News::default(),
-            walks: Walks::default(),
+            liveness_queue: LivenessQueue::default(),
+            comparisons: Comparisons::default(),
             withheld: BTreeMap::new(),
             discovered: BTreeMap::new(),
             own_version: 0,
             told_version: 0,
             written: BTreeMap::from([(RecordKey { kind: kind::PEER.into(), id, owner: local.peer_id }, false)]),
             quotas: Quotas::default(),
-            left_behind: Load::default(),
+            untrusted_load: Load::default(),
             copies: Copies::default(),
             taken: 0,
             drops: Drops::default(),
@@ -247,14 +261,14 @@ impl Gossip {
         }
         let revoking = gossip.index.of_registry(Registry::Revocations).map(|entry| entry.record.key.clone());
         let revoking: Vec<_> = revoking.collect();
-        gossip.settle_revocations(&revoking, now);
-        gossip.let_all_go();
-        gossip.index.settle_digests();
+        gossip.apply_revocations(&revoking, now);
+        gossip.collect_tombstones();
+        gossip.index.refresh_digests();
         gossip.links.keys().collect::<Vec<_>>().into_iter().for_each(|peer| gossip.touch(peer));
         gossip
     }
 
-    /// Serves a request of `from`, whose signature on it has been checked.
+    /// Handles a request from peer `from`. The caller must have verified the request's signature.
     pub fn handle_request(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<Reply, Reject> {
         if !self.links.contains_key(&from) {
             return Err(Reject::NotTrusted);
@@ -263,7 +277,7 @@ impl Gossip {
         if self.events.len() >= EVENTS_MAX {
             return Err(Reject::Busy);
         }
-        if let Err(reject) = self.judge_copy(from, request, now) {
+        if let Err(reject) = self.check_instance(from, request, now) {
             self.now = now;
             self.drive(now);
             return Err(reject);
@@ -276,7 +290,7 @@ impl Gossip {
         let reply = match request {
             Request::Heartbeat(heartbeat) => {
                 self.hear(from, heartbeat);
-                let lives = self.tell_lives(from);
+                let lives = self.outgoing_lives(from);
                 Reply::Heartbeat(self.heartbeat(lives))
             }
             Request::Reconcile(request) => Reply::Reconcile(self.serve_step(from, request)),
@@ -286,7 +300,8 @@ impl Gossip {
         Ok(reply)
     }
 
-    /// Takes the answer to a transmit, or its failure. Answers of peers that were removed meanwhile are `NotTrusted`.
+    /// Handles the response to a [`Transmit`], or its failure. Returns `NotTrusted` if the peer was removed in the
+    /// meantime.
     pub fn handle_reply(&mut self, from: PeerId, reply: Result<&Reply, CallFailed>, now: Mono) -> Result<(), Reject> {
         let link = self.links.get(&from).ok_or(Reject::NotTrusted)?;
         let op = reply.map_or_else(|failed| failed.op, Reply::op);
@@ -313,19 +328,20 @@ impl Gossip {
         Ok(())
     }
 
-    /// Takes records that were just committed to the store: own ones, or those a handshake brought.
+    /// Indexes and pushes records that were just committed to the store, either written locally or received in a
+    /// handshake.
     pub fn handle_local_change(&mut self, records: &[Record], now: Mono) {
         self.now = now;
         let (revoking, others): (Vec<_>, Vec<_>) =
             records.iter().partition(|r| Registry::of(&r.key.kind) == Registry::Revocations);
         let mut keys = self.index_all_committed(&revoking);
         if !revoking.is_empty() {
-            self.settle_revocations(&keys, now);
+            self.apply_revocations(&keys, now);
         }
         keys.extend(self.index_all_committed(&others));
-        self.let_go(&keys);
-        self.index.settle_digests();
-        self.tell_removed(&keys);
+        self.collect_tombstones_if_needed(&keys);
+        self.index.refresh_digests();
+        self.notify_removed(&keys);
         if !keys.is_empty() {
             let (to, hops) = self.push_targets(None);
             for peer in to {
@@ -337,19 +353,21 @@ impl Gossip {
         self.drive(now);
     }
 
-    /// Somebody waits at `peer` for this committed record: it goes there now, whoever else is told later.
+    /// Pushes a committed record to `peer` immediately, because a client of that peer is waiting for it. Other peers
+    /// receive the record as usual.
     pub fn handle_awaited(&mut self, peer: PeerId, key: &RecordKey, now: Mono) {
         self.now = now;
         self.enqueue(peer, std::slice::from_ref(key), 0, now);
         self.drive(now);
     }
 
-    /// A record of a peer whose revocation waits to be committed is void already.
+    /// Indexes committed records and returns the keys of those that were new. It skips the records of a revoked peer,
+    /// even if the revocation has not been committed yet.
     fn index_all_committed(&mut self, records: &[&Record]) -> Vec<RecordKey> {
         let mut keys = Vec::new();
         for record in records {
             let is_own = record.key.owner == self.local.peer_id;
-            let is_void = !is_own && !self.standing_of(record.key.owner).keeps(&record.key.kind);
+            let is_void = !is_own && !self.revocation_status_of(record.key.owner).keeps(&record.key.kind);
             if !is_void {
                 keys.extend(self.index_committed((*record).clone()));
             }
@@ -360,17 +378,17 @@ impl Gossip {
         keys
     }
 
-    /// Takes the peers that are trusted now: after a handshake, after a removal. Revoked ones stay out until a
+    /// Replaces the set of trusted peers after a handshake or a removal. Revoked peers are excluded until their
     /// readmission is known.
     pub fn handle_trust(&mut self, trusted: &BTreeMap<PeerId, PublicKey>, now: Mono) {
         self.now = now;
         let gone: Vec<_> = self.links.keys().filter(|peer| !trusted.contains_key(peer)).collect();
         gone.into_iter().for_each(|peer| {
             self.unlink(peer);
-            self.forget_stranger(peer);
+            self.forget_untrusted(peer);
         });
         self.withheld.retain(|peer, (key, _)| trusted.get(peer) == Some(key));
-        self.walks.reconsider();
+        self.comparisons.reconsider();
         let local = self.local.peer_id;
         let mut new = BTreeSet::new();
         for (peer, key) in trusted.iter().filter(|(peer, _)| **peer != local) {
@@ -385,15 +403,16 @@ impl Gossip {
                 self.withheld.entry(*peer).or_insert((*key, now + TRUST_GRACE));
             }
         }
-        self.count_left_behind();
+        self.recount_untrusted_load();
         if !new.is_empty() {
-            // They may have been read when their issuers were not trusted, or just before a crash.
-            self.meet_vouched(|voucher| new.contains(&voucher.owner));
+            // The new peers' vouchers may have been read while those peers were untrusted, or just before a crash.
+            self.recheck_vouchers(|voucher| new.contains(&voucher.owner));
         }
         self.drive(now);
     }
 
-    /// What tells the peers that are there that this agent stops. Nothing more is to be sent then, and no answer matters.
+    /// Returns the heartbeats that tell all reachable peers that this agent is shutting down. The driver must send
+    /// nothing afterwards, and can ignore the responses.
     pub fn last_words(&mut self, now: Mono) -> Vec<Transmit> {
         self.now = now;
         let last = Heartbeat { stopping: true, ..self.heartbeat(Lives::default()) };
@@ -402,14 +421,14 @@ impl Gossip {
         hearing.map(|link| Transmit { to: link.peer(), request: Request::Heartbeat(last.clone()) }).collect()
     }
 
-    /// Takes new facts for the heartbeats that follow.
+    /// Replaces the facts about this agent that future heartbeats carry.
     pub fn handle_facts(&mut self, facts: Facts, now: Mono) {
         self.facts = facts;
         self.facts_at = now;
         self.now = now;
     }
 
-    /// Starts a round with every trusted peer now. It is over when [`Gossip::is_idle`].
+    /// Starts a gossip round with every trusted peer now. The round is over when [`Gossip::is_idle`] returns true.
     pub fn handle_sync(&mut self, now: Mono) {
         self.now = now;
         for peer in self.links.keys().collect::<Vec<_>>() {
@@ -417,7 +436,7 @@ impl Gossip {
                 let work = link.work_mut();
                 work.heartbeat_at = Some(now);
                 work.push_at = now;
-                (work.fruitless, work.skip) = (0, 0);
+                (work.empty_comparisons, work.skip) = (0, 0);
             }
             self.touch(peer);
         }
@@ -437,7 +456,7 @@ impl Gossip {
         self.events.pop_front()
     }
 
-    /// When [`Gossip::handle_timeout`] is due, and why.
+    /// Returns when [`Gossip::handle_timeout`] must be called next, and why.
     pub fn poll_timeout(&self) -> Option<(Mono, &'static str)> {
         if !self.transmits.is_empty() || !self.events.is_empty() {
             return Some((self.now, "output queued"));
@@ -447,7 +466,7 @@ impl Gossip {
         withheld.chain(silence).chain(self.timers.next()).min()
     }
 
-    /// What this agent holds, by registry.
+    /// Returns the record count and digest of each local registry.
     pub fn registries(&self) -> BTreeMap<Registry, RegistryState> {
         Registry::ALL.into_iter().map(|r| (r, self.index.registry_state(r))).collect()
     }
@@ -456,7 +475,7 @@ impl Gossip {
         self.index.digests()
     }
 
-    /// None for peers that are not trusted.
+    /// Returns what is known about `peer`, or `None` if the peer is not trusted.
     pub fn peer_view(&self, peer: PeerId) -> Option<PeerView> {
         self.links.get(&peer).map(|link| PeerView {
             status: status_of(link),
@@ -468,24 +487,24 @@ impl Gossip {
         })
     }
 
-    /// What the healthy peers' clocks show, as they said last and brought forward to now.
+    /// Returns the current wall-clock time of each healthy peer, extrapolated from its last heartbeat.
     pub fn peer_times(&self, now: Mono) -> impl Iterator<Item = UnixTime> {
         let healthy = self.links.values().filter(|link| link.is_healthy());
         healthy.filter_map(move |link| Some(link.heard()?.facts.time.plus(now - link.last_seen()?)))
     }
 
-    /// Every healthy trusted peer reported the digests that this agent has.
+    /// Returns whether every healthy trusted peer last reported the same digests as this agent has.
     pub fn converged(&self) -> bool {
         let ours = self.index.shared_digests();
         self.links.values().filter(|link| link.is_healthy()).all(|link| link.digests() == Some(&ours))
     }
 
-    /// No call is under way and nothing waits to be sent.
+    /// Returns whether no request is pending and nothing is waiting to be sent.
     pub fn is_idle(&self) -> bool {
         self.transmits.is_empty() && self.links.values().all(Link::is_idle)
     }
 
-    /// Own records of the store up to this version are known here.
+    /// Returns the version up to which the state machine knows the local peer's stored records.
     pub fn told_version(&self) -> u64 {
         self.told_version
     }
@@ -494,12 +513,12 @@ impl Gossip {
         &self.drops
     }
 
-    /// The held record of this key, tombstones included.
+    /// Returns the stored record or tombstone with this key.
     pub fn record(&self, key: &RecordKey) -> Option<&Record> {
         self.index.get(key).map(|entry| entry.record.as_ref())
     }
 
-    /// Indexes a record of the store without verifying it again; gives its key if it was news.
+    /// Indexes a record from the store without verifying it again. Returns its key if the record was new.
     fn index_committed(&mut self, record: impl Into<Arc<Record>>) -> Option<RecordKey> {
         let record = record.into();
         let key = record.key.clone();
@@ -514,15 +533,21 @@ impl Gossip {
         self.index.offer(entry).then_some(key)
     }
 
-    /// Tells peers that these own records revoke, once and without a retry; nobody else may reach them any more.
-    fn tell_removed(&mut self, keys: &[RecordKey]) {
+    /// Sends each local revocation among `keys` to the revoked peer, once and without a retry. Other peers may no
+    /// longer contact the revoked peer to tell it.
+    fn notify_removed(&mut self, keys: &[RecordKey]) {
         let digests = self.index.digests();
         for key in keys.iter().filter(|key| key.kind == kind::REVOCATION && key.owner == self.local.peer_id) {
             let Some(record) = self.index.get(key).map(|entry| entry.record.clone()) else { continue };
             let subject = record.body_as::<RevocationBody>().ok().and_then(|body| body.peer_id);
             let Some(subject) = subject.filter(|peer| !self.is_known(*peer)) else { continue };
-            if self.transmits.iter().filter(|t| !self.links.contains_key(&t.to)).count() < FAREWELLS_MAX {
-                self.transmits.push_back(exchange::farewell(subject, record, self.facts.instance.clone(), digests));
+            if self.transmits.iter().filter(|t| !self.links.contains_key(&t.to)).count() < REMOVAL_NOTICES_MAX {
+                self.transmits.push_back(exchange::removal_notice(
+                    subject,
+                    record,
+                    self.facts.instance.clone(),
+                    digests,
+                ));
             }
         }
     }
@@ -537,8 +562,8 @@ impl Gossip {
         self.events.push_back(self.status_event(peer));
     }
 
-    /// Links withheld peers that have been readmitted, and gives up on those that were not.
-    fn settle_withheld(&mut self, now: Mono) {
+    /// Links the withheld peers that have been readmitted, and reports those whose deadline has passed as revoked.
+    fn resolve_withheld(&mut self, now: Mono) {
         for (peer, (key, until)) in self.withheld.clone() {
             if self.revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {
                 self.withheld.remove(&peer);
@@ -550,11 +575,11 @@ impl Gossip {
         }
     }
 
-    /// Drops a peer and what waits for it; says whether there was one.
+    /// Drops a peer's link and all pending work for it. Returns whether the link existed.
     fn unlink(&mut self, peer: PeerId) -> bool {
         self.transmits.retain(|transmit| transmit.to != peer);
         self.unqueue(peer);
-        self.walks.forget(peer);
+        self.comparisons.forget(peer);
         self.copies.forget(peer);
         let was_linked = self.links.remove(&peer).is_some();
         if self.links.len() == 0 {

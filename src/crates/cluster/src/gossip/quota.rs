@@ -1,37 +1,38 @@
-//! How much of one member's records is taken in a time, so that a flood of one never delays the others.
+//! Rate limits on received records, so that a flood from one peer never delays the records of other peers.
 //!
-//! What an owner signed is charged to the owner, whoever carries it; what nobody signed, or nobody that is trusted, is
-//! charged to its sender. A record over the quota is refused before its signature is looked at, and comes again with a
-//! later comparison.
+//! A signed record is charged to its owner, whichever peer delivers it. A record with a bad signature or an untrusted
+//! owner is charged to its sender. A record over the limit is rejected before its signature is verified, and a later
+//! comparison fetches it again.
 
 use super::{Gossip, Reject};
 use arctic_core::model::{Mono, PeerId};
 use std::collections::BTreeMap;
 
-/// Something that may be used up at once, and how fast it is there again.
+/// The parameters of a token bucket: its burst size and refill rate.
 #[derive(Debug, Clone, Copy)]
 struct Limit {
-    /// Its place among the meters of a member.
+    /// The index of this limit in each peer's array of meters.
     meter: usize,
     burst: u64,
     per_second: u64,
 }
 
-/// New records of one owner. The burst is for joins and merges.
+/// The rate limit on new records of one owner. The burst allows for joins and cluster merges.
 const OWNER_RECORDS: Limit = Limit { meter: 0, burst: 16_384, per_second: 100 };
 const OWNER_BYTES: Limit = Limit { meter: 1, burst: 32 * 1024 * 1024, per_second: 512 * 1024 };
-/// Records with a wrong signature from one sender; honest peers relay none.
+/// The rate limit on records with a bad signature from one sender. Honest peers never forward such records.
 const FORGERIES: Limit = Limit { meter: 2, burst: 256, per_second: 5 };
-/// Records of owners that are not trusted, from one sender, whether their signatures hold or not: newcomers' words of
-/// themselves, and what those who left or were removed leave behind. The burst is for joins and merges.
-const STRANGERS: Limit = Limit { meter: 3, burst: 16_384, per_second: 100 };
-/// Requests of one sender, in bytes.
+/// The rate limit on records of untrusted owners from one sender, whether or not their signatures are valid. These are
+/// the `peer` records of new hosts and the remaining records of departed or removed peers. The burst allows for joins
+/// and cluster merges.
+const UNTRUSTED_RECORDS: Limit = Limit { meter: 3, burst: 16_384, per_second: 100 };
+/// The rate limit on the request bytes of one sender.
 const RECEIVED_BYTES: Limit = Limit { meter: 4, burst: 32 * 1024 * 1024, per_second: 1024 * 1024 };
-const LIMITS: [Limit; 5] = [OWNER_RECORDS, OWNER_BYTES, FORGERIES, STRANGERS, RECEIVED_BYTES];
-/// Members whose use is remembered before those that are paid off are left out.
+const LIMITS: [Limit; 5] = [OWNER_RECORDS, OWNER_BYTES, FORGERIES, UNTRUSTED_RECORDS, RECEIVED_BYTES];
+/// Once this many peers have meters, peers whose buckets have fully refilled are pruned.
 const METERS_KEPT: usize = 256;
 
-/// What was used and is not there again.
+/// The state of one token bucket: how much had been consumed at time `at`.
 #[derive(Debug, Clone, Copy, Default)]
 struct Meter {
     used: u64,
@@ -44,13 +45,13 @@ impl Meter {
         self.used.saturating_sub(since.saturating_mul(limit.per_second) / 1000)
     }
 
-    fn has_room(self, cost: u64, limit: Limit, now: Mono) -> bool {
+    fn has_capacity(self, cost: u64, limit: Limit, now: Mono) -> bool {
         self.used(limit, now).saturating_add(cost) <= limit.burst
     }
 
     fn charge(&mut self, cost: u64, limit: Limit, now: Mono) {
         let used = self.used(limit, now);
-        // A fraction of a unit that came back stays on the clock.
+        // The timestamp stays unchanged until a whole unit has refilled, so that fractions are not lost.
         if used < self.used || self.used == 0 {
             self.at = now;
         }
@@ -58,18 +59,18 @@ impl Meter {
     }
 }
 
-/// What each member used lately.
+/// The token buckets of every peer that was charged recently.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Quotas {
     members: BTreeMap<PeerId, [Meter; LIMITS.len()]>,
-    /// When to leave out members next.
+    /// The number of entries in `members` at which they are pruned next.
     prune_at: usize,
 }
 
 impl Quotas {
     fn allows(&self, member: PeerId, cost: u64, limit: Limit, now: Mono) -> bool {
         let meter = self.members.get(&member).map_or_else(Meter::default, |meters| meters[limit.meter]);
-        meter.has_room(cost, limit, now)
+        meter.has_capacity(cost, limit, now)
     }
 
     fn use_up(&mut self, member: PeerId, cost: u64, limit: Limit, now: Mono) {
@@ -80,23 +81,23 @@ impl Quotas {
         }
     }
 
-    /// Uses it up if there is room; says whether there was.
+    /// Consumes `cost` if the limit allows it, and returns whether it did.
     fn take(&mut self, member: PeerId, cost: u64, limit: Limit, now: Mono) -> bool {
-        let has_room = self.allows(member, cost, limit, now);
-        if has_room {
+        let has_capacity = self.allows(member, cost, limit, now);
+        if has_capacity {
             self.use_up(member, cost, limit, now);
         }
-        has_room
+        has_capacity
     }
 
-    /// Whether one more record of `owner` from `sender` is looked at.
-    pub fn has_room(&self, sender: PeerId, owner: PeerId, bytes: usize, now: Mono) -> bool {
+    /// Returns whether the rate limits allow processing one more record of `owner` from `sender`.
+    pub fn has_capacity(&self, sender: PeerId, owner: PeerId, bytes: usize, now: Mono) -> bool {
         self.allows(sender, 1, FORGERIES, now)
             && self.allows(owner, 1, OWNER_RECORDS, now)
             && self.allows(owner, bytes as u64, OWNER_BYTES, now)
     }
 
-    /// A record of `owner` was taken.
+    /// Charges `owner` for an accepted record of `bytes` bytes.
     pub fn charge(&mut self, owner: PeerId, bytes: usize, now: Mono) {
         self.use_up(owner, 1, OWNER_RECORDS, now);
         self.use_up(owner, bytes as u64, OWNER_BYTES, now);
@@ -106,14 +107,15 @@ impl Quotas {
         self.use_up(sender, 1, FORGERIES, now);
     }
 
-    /// Whether one more record of an untrusted owner is looked at; if so, it is charged to who brought it.
-    pub fn charge_stranger(&mut self, sender: PeerId, now: Mono) -> bool {
-        self.take(sender, 1, STRANGERS, now)
+    /// Charges `sender` for one record of an untrusted owner. Returns false if the sender is over its limit.
+    pub fn charge_untrusted(&mut self, sender: PeerId, now: Mono) -> bool {
+        self.take(sender, 1, UNTRUSTED_RECORDS, now)
     }
 }
 
 impl Gossip {
-    /// Says, before a request of `bytes` is read, whether it is taken from this sender now.
+    /// Charges the sender for a request of `bytes` bytes before the body is read. Fails if the sender is untrusted or
+    /// over its rate limit.
     pub fn handle_arrival(&mut self, from: PeerId, bytes: usize, now: Mono) -> Result<(), Reject> {
         if !self.links.contains_key(&from) {
             return Err(Reject::NotTrusted);
@@ -128,14 +130,14 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn what_was_used_comes_back_at_its_rate_and_not_faster() {
+    fn a_meter_refills_at_its_configured_rate() {
         let limit = Limit { meter: 0, burst: 10, per_second: 2 };
         let mut meter = Meter::default();
         let start = Mono::from_ms(5_000);
         let mut taken = 0;
         for ms in (0..10_000).step_by(7) {
             let now = start + Duration::from_millis(ms);
-            if meter.has_room(1, limit, now) {
+            if meter.has_capacity(1, limit, now) {
                 meter.charge(1, limit, now);
                 taken += 1;
             }
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_used_nothing_lately_are_not_remembered() {
+    fn prunes_the_meters_of_idle_peers() {
         let mut quotas = Quotas::default();
         let mut rng = arctic_core::model::Rng::from_seed([1; 32]);
         for n in 0..2_000 {

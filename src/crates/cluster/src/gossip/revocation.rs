@@ -1,5 +1,5 @@
-//! Who is revoked (cluster.md §8), as a function of the records held and of nothing else, so that all peers agree, and
-//! within one peer the machine and the store.
+//! Computes which peers are revoked (cluster.md §8). The result depends only on the stored records, so all peers agree
+//! on it, and so do each peer's state machine and store.
 
 use super::index::Entry;
 use arctic_core::{
@@ -19,33 +19,35 @@ struct Revocation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Readmission {
     body: ReadmissionBody,
-    /// False while its own issuer is revoked: a removed peer readmits nobody.
+    /// Whether the readmission is in effect. It is not while its issuer is revoked, because a removed peer cannot
+    /// readmit anyone.
     valid: bool,
 }
 
-/// By subject, then by issuer.
+/// A map keyed by the peer that a record is about, and then by the record's issuer.
 type BySubject<T> = BTreeMap<PeerId, BTreeMap<PeerId, T>>;
 
-/// The revocations of peers, and the readmissions that answer them.
+/// All revocations of peers, and the readmissions that cancel them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revocations {
     revocations: BySubject<Revocation>,
-    /// With subject and issuer.
+    /// An index of the revocations as (revoked key, revoked peer, issuer).
     by_key: BTreeSet<(PublicKey, PeerId, PeerId)>,
     readmissions: BySubject<Readmission>,
 }
 
-/// What stands against a peer.
+/// Whether a peer is revoked, and how.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevocationStatus {
     Clear,
-    /// It left by itself and nobody removed it: its services stay listed until they are deleted by hand.
+    /// The peer left voluntarily and nobody removed it. Its services stay listed until an operator deletes them.
     Left,
     Revoked,
 }
 
 impl RevocationStatus {
-    /// Whether records of this kind stay valid. Revocations outlive their issuer: two peers revoking each other both stand.
+    /// Returns whether a peer with this status keeps its records of this kind. Revocations outlive their issuer, so if
+    /// two peers revoke each other, both are revoked.
     pub fn keeps(self, record_kind: &str) -> bool {
         match self {
             RevocationStatus::Clear => true,
@@ -56,7 +58,7 @@ impl RevocationStatus {
 }
 
 impl Revocations {
-    /// Reads revocations of peers and readmissions; records of other kinds say nothing.
+    /// Collects the peer revocations and readmissions among `records`, and ignores all other records.
     pub fn of<'a>(records: impl IntoIterator<Item = &'a Record>) -> Self {
         let mut all = Self::default();
         records.into_iter().for_each(|record| all.take(record));
@@ -64,7 +66,7 @@ impl Revocations {
         all
     }
 
-    /// Takes one record more, in the place of what its issuer said before. [`Self::validate`] draws the conclusion.
+    /// Adds a record, replacing its issuer's earlier record about the same peer. Call [`Self::validate`] afterwards.
     pub(super) fn take(&mut self, record: &Record) {
         let issuer = record.key.owner;
         if let Ok(RevocationBody { peer_id: Some(subject), public_key: Some(key), reason, .. }) = record.body_as()
@@ -84,7 +86,7 @@ impl Revocations {
         }
     }
 
-    /// The readmissions of this issuer are void.
+    /// Removes all readmissions that `issuer` wrote.
     pub(super) fn void_readmissions(&mut self, issuer: PeerId) {
         self.readmissions.retain(|_, by| {
             by.remove(&issuer);
@@ -92,7 +94,8 @@ impl Revocations {
         });
     }
 
-    /// The least fixpoint: each round the readmissions by peers that are clear so far take effect, until none is left.
+    /// Computes which readmissions are valid, as a least fixpoint. Each round activates the readmissions of issuers
+    /// that are not revoked so far, until nothing changes.
     pub(super) fn validate(&mut self) {
         let mut open = BTreeMap::<PeerId, Vec<PeerId>>::new();
         for (subject, by) in &mut self.readmissions {
@@ -125,7 +128,7 @@ impl Revocations {
         named.filter_map(|(_, subject, issuer)| self.revocations.get(subject)?.get(issuer))
     }
 
-    /// What stands against the peer `id`, or against its key where that is known.
+    /// Returns the revocation status of peer `id`. If `key` is given, revocations of that key count too.
     pub fn standing(&self, id: PeerId, key: Option<&PublicKey>) -> RevocationStatus {
         let by_key = key.into_iter().flat_map(|key| self.about_key(key));
         let mut standing = RevocationStatus::Clear;
@@ -141,14 +144,14 @@ impl Revocations {
         standing
     }
 
-    /// Every revocation that names the id or the key, answered or not: what a readmission has to answer, because it
-    /// takes the place of its issuer's earlier one.
+    /// Returns every revocation of this id or key, including those already cancelled. A new readmission must list them
+    /// all, because it replaces its issuer's earlier readmission.
     pub fn against(&self, id: PeerId, key: &PublicKey) -> Vec<AnsweredRevocation> {
         let others = self.about_key(key).filter(|r| r.subject != id);
         self.about_id(id).chain(others).map(|r| r.this.clone()).collect()
     }
 
-    /// The identities that revocations name, answered or not.
+    /// Returns the id and key of every peer that a revocation names, even if the peer was readmitted.
     pub fn subjects(&self) -> impl Iterator<Item = (PeerId, PublicKey)> {
         self.revocations.values().flat_map(BTreeMap::values).map(|r| (r.subject, r.key))
     }
@@ -162,26 +165,28 @@ impl Revocations {
         })
     }
 
-    /// The version of the word by which `id` itself left the cluster, whether it was readmitted since or not. What it
-    /// wrote before has lower versions.
+    /// Returns the version of the revocation with which peer `id` left the cluster voluntarily, even if it was
+    /// readmitted since. Everything that the peer wrote before leaving has a lower version.
     pub fn left_at(&self, id: PeerId) -> Option<u64> {
         let own = self.revocations.get(&id).and_then(|by| by.get(&id));
         own.filter(|r| r.reason == RevocationReason::Deactivated).map(|r| r.this.version)
     }
 
-    /// Keys that revocations name for `id`: what a revoked owner's remaining records are verified with.
+    /// Returns the keys that revocations list for peer `id`. The remaining records of a revoked owner are verified with
+    /// these keys.
     pub fn keys_of(&self, id: PeerId) -> impl Iterator<Item = &PublicKey> {
         self.about_id(id).map(|r| &r.key)
     }
 }
 
-/// Whether a revocation or readmission is about what its id says. One that is not could be raised to lift itself.
+/// Returns whether the subject of a revocation or readmission matches the record's id. Without this check, a newer
+/// version with another subject could cancel a revocation.
 pub(super) fn is_about_its_id(key: &RecordKey, entry: &Entry) -> bool {
     if key.kind == kind::READMISSION {
         return entry.record.body_as::<ReadmissionBody>().is_ok_and(|body| body.peer_id.to_string() == key.id);
     }
     entry.record.body_as::<RevocationBody>().is_ok_and(|body| match (body.peer_id, body.public_key, body.client_id) {
-        // Nobody removes itself but by leaving: else what is kept would depend on the order.
+        // A peer can revoke itself only by leaving. Otherwise the stored records would depend on their arrival order.
         (Some(peer), Some(_), None) if peer == key.owner && body.reason != RevocationReason::Deactivated => false,
         (Some(peer), Some(_), None) => peer.to_string() == key.id,
         (None, None, Some(client)) => client.to_string() == key.id,

@@ -1,5 +1,5 @@
-//! What is due, and when. Only links of which something is under way stand in the queue; an event costs the links that
-//! it is about, not all.
+//! The timers of the gossip state machine. Only links with pending work are in the timer queue, so the cost of an event
+//! depends on the links that it affects, not on the cluster size.
 
 use super::{Gossip, HEARTBEAT_FANOUT_PEERS, HEARTBEAT_INTERVAL, Transmit};
 use arctic_core::{
@@ -8,16 +8,16 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// Draws for a peer of the wanted health; then any will do.
+/// The number of random draws for a peer with the wanted health status, after which any peer is used.
 const DRAWS_MAX: u32 = 8;
-/// Of so many heartbeats in a large cluster one goes to a peer that looks dead, if there is one: for ever, so that a
-/// split heals without anyone's help.
+/// In a large cluster, one in this many heartbeats goes to a peer that appears dead, if there is one. These probes
+/// never stop, so a network partition heals without intervention.
 const PROBE_EVERY_BEATS: u64 = 8;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Timers {
     queue: BTreeSet<(Mono, PeerId)>,
-    /// In a large cluster: when the next peer is drawn for a heartbeat.
+    /// When the next random peer is drawn for a heartbeat. It is `None` in a small cluster.
     pub beat_at: Option<Mono>,
     beats: u64,
 }
@@ -35,7 +35,7 @@ impl Timers {
 }
 
 impl Gossip {
-    /// Puts a link where it belongs in the queue; after each change of what is under way.
+    /// Moves a link to its current deadline in the timer queue. Call it after every change to the link's pending work.
     pub(super) fn touch(&mut self, peer: PeerId) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let Some(work) = link.busy_mut() else { return };
@@ -49,12 +49,12 @@ impl Gossip {
                 self.timers.queue.insert((at, peer));
             }
         }
-        if due.is_none() && work.fruitless == 0 {
+        if due.is_none() && work.empty_comparisons == 0 {
             link.drop_work();
         }
     }
 
-    /// Takes a link that goes away off the queue.
+    /// Removes a link from the timer queue before the link is dropped.
     pub(super) fn unqueue(&mut self, peer: PeerId) {
         let queued = self.links.get(&peer).and_then(|link| link.work()?.queued);
         if let Some(at) = queued {
@@ -62,10 +62,10 @@ impl Gossip {
         }
     }
 
-    /// Sends what is due and notices who fell silent.
+    /// Queues the requests that are due and marks silent peers as unhealthy.
     pub(super) fn drive(&mut self, now: Mono) {
-        self.settle_withheld(now);
-        self.settle_cadence(now);
+        self.resolve_withheld(now);
+        self.update_schedule(now);
         self.draw_heartbeats(now);
         while let Some((at, peer)) = self.timers.queue.first().copied()
             && at <= now
@@ -73,7 +73,7 @@ impl Gossip {
             self.attend(peer, now);
         }
         self.notice_silence(now);
-        self.tend_standing_of_copy();
+        self.update_contested();
     }
 
     fn attend(&mut self, peer: PeerId, now: Mono) {
@@ -87,8 +87,9 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// A small cluster has a heartbeat timer a peer, a large one draws peers at random.
-    fn settle_cadence(&mut self, now: Mono) {
+    /// Switches the heartbeat schedule when the cluster size crosses the threshold. A small cluster has one timer per
+    /// peer, and a large cluster draws peers at random.
+    fn update_schedule(&mut self, now: Mono) {
         if self.is_large() == self.timers.beat_at.is_some() {
             return;
         }
@@ -107,7 +108,8 @@ impl Gossip {
         self.silence_at = Some(now);
     }
 
-    /// The heartbeats of a round are spread over it: news moves on between them.
+    /// Draws the next heartbeat recipient in a large cluster. The heartbeats are spread over the interval, so that
+    /// liveness updates can propagate between them.
     fn draw_heartbeats(&mut self, now: Mono) {
         if self.timers.beat_at.is_none_or(|at| now < at) {
             return;
@@ -116,11 +118,12 @@ impl Gossip {
         self.timers.beats += 1;
         let wants_healthy = !self.timers.beats.is_multiple_of(PROBE_EVERY_BEATS);
         if let Some(peer) = self.draw_at_random(wants_healthy) {
-            self.call_soon(peer, now);
+            self.schedule_heartbeat_now(peer, now);
         }
     }
 
-    /// One that is healthy, or one that is not; after some draws in vain any.
+    /// Draws a random peer that is healthy or unhealthy, as requested. After `DRAWS_MAX` misses, it returns the last
+    /// peer drawn.
     fn draw_at_random(&mut self, wants_healthy: bool) -> Option<PeerId> {
         let mut drawn = None;
         for _ in 0..DRAWS_MAX {
@@ -142,7 +145,7 @@ impl Gossip {
         let Some(work) = self.links.get_mut(&peer).and_then(|link| link.busy_mut()) else { return };
         match op {
             Op::Heartbeat => work.heartbeat = None,
-            Op::Reconcile => self.end_walk(peer, now),
+            Op::Reconcile => self.end_comparison(peer, now),
             Op::Push => {
                 if let Some(call) = work.push.take() {
                     work.push_failed(call.what, now);
@@ -152,7 +155,7 @@ impl Gossip {
     }
 }
 
-/// 10 s ± 20 %.
+/// Returns the heartbeat interval of 10 s with a random jitter of ± 20 %.
 fn jittered(rng: &mut Rng) -> Duration {
     let whole = HEARTBEAT_INTERVAL.as_millis() as u64;
     Duration::from_millis(whole * 4 / 5 + rng.below(whole * 2 / 5 + 1))

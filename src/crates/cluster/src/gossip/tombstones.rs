@@ -1,4 +1,5 @@
-//! Tombstones stay (cluster.md §7), but for the oldest of very many: those up to the `floor` of their owner go.
+//! Garbage collection of tombstones (cluster.md §7). Tombstones are normally kept forever. An owner with very many
+//! publishes a `floor` record, and every peer drops that owner's tombstones up to the floor's version.
 
 use super::{Event, Gossip};
 use arctic_core::{
@@ -10,39 +11,42 @@ use arctic_core::{
 };
 use std::collections::BTreeMap;
 
-/// Sound: the floor of its owner, below its own version.
+/// Returns the version in a valid `floor` record. To be valid, the record must be about its own owner and name a
+/// version below its own.
 pub(super) fn floor_of(record: &Record) -> Option<u64> {
     let body: FloorBody = (record.key.kind == kind::FLOOR).then(|| record.body_as().ok())??;
     let is_about_owner = record.key.id == record.key.owner.to_string();
     (is_about_owner && body.version() < record.version).then(|| body.version())
 }
 
-/// What others deleted of a departed peer has no floor, nor have revocations and readmissions.
-fn goes_below(floor: u64, record: &Record) -> bool {
+/// Returns whether `record` is a tombstone that this floor drops. Floors never apply to revocations, readmissions, or
+/// tombstones that other peers signed for a departed owner.
+fn is_dropped_by_floor(floor: u64, record: &Record) -> bool {
     let is_about_removal = Registry::of(&record.key.kind) == Registry::Revocations;
     record.deleted && record.version <= floor && !is_about_removal && record.deleted_by().is_none()
 }
 
 impl Gossip {
-    /// A tombstone that its owner has let go.
-    pub(super) fn has_gone(&self, record: &Record) -> bool {
+    /// Returns whether `record` is a tombstone that its owner's floor has already dropped.
+    pub(super) fn is_below_floor(&self, record: &Record) -> bool {
         let owner = record.key.owner;
         let floor = RecordKey { kind: kind::FLOOR.into(), id: owner.to_string(), owner };
-        record.deleted && self.record(&floor).and_then(floor_of).is_some_and(|floor| goes_below(floor, record))
+        record.deleted && self.record(&floor).and_then(floor_of).is_some_and(|floor| is_dropped_by_floor(floor, record))
     }
 
-    /// After these records were taken.
-    pub(super) fn let_go(&mut self, taken: &[RecordKey]) {
-        let matters = |key: &RecordKey| key.kind == kind::FLOOR || self.record(key).is_some_and(|r| self.has_gone(r));
+    /// Drops obsolete tombstones if the newly stored records include a floor, or a tombstone at or below a floor.
+    pub(super) fn collect_tombstones_if_needed(&mut self, taken: &[RecordKey]) {
+        let matters =
+            |key: &RecordKey| key.kind == kind::FLOOR || self.record(key).is_some_and(|r| self.is_below_floor(r));
         if taken.iter().any(matters) {
-            self.let_all_go();
+            self.collect_tombstones();
         }
     }
 
-    pub(super) fn let_all_go(&mut self) {
+    pub(super) fn collect_tombstones(&mut self) {
         let cluster = self.index.of_registry(Registry::of(kind::FLOOR)).map(|entry| &entry.record);
         let floors: BTreeMap<PeerId, u64> = cluster.filter_map(|r| Some((r.key.owner, floor_of(r)?))).collect();
-        let goes = |r: &&Record| floors.get(&r.key.owner).is_some_and(|floor| goes_below(*floor, r));
+        let goes = |r: &&Record| floors.get(&r.key.owner).is_some_and(|floor| is_dropped_by_floor(*floor, r));
         let gone: Vec<_> = self.index.records().filter(goes).map(|r| (r.key.clone(), r.version)).collect();
         if !gone.is_empty() {
             gone.iter().for_each(|(key, _)| drop(self.index.remove(key)));

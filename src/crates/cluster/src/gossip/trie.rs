@@ -1,6 +1,6 @@
-//! A Merkle radix trie over the paths of records (cluster.md §6). Its shape follows from its contents alone: a range of
-//! up to [`LEAF_MAX_RECORDS`] is a leaf, a larger one splits by its next digit. So equal contents give equal digests, in
-//! whatever order they came, and one change costs the digests on one path.
+//! A Merkle radix trie over record paths (cluster.md §6). Its shape depends only on its contents: a range of up to
+//! [`LEAF_MAX_RECORDS`] records is a leaf, and a larger range splits by its next digit. Equal contents therefore give
+//! equal digests in any insertion order, and one change recomputes only the digests along one path.
 
 use super::index::Entry;
 use arctic_core::wire::{
@@ -12,10 +12,10 @@ use arctic_core::wire::{
 };
 use sha2::{Digest as _, Sha256};
 
-/// Keeps a digest of a leaf from being that of an inner node.
+/// The hash prefix that distinguishes the digest of a leaf from that of an inner node.
 const LEAF_MARK: [u8; 1] = [0];
 const INNER_MARK: [u8; 1] = [1];
-/// Of an empty range.
+/// The digest of an empty range.
 const EMPTY: Digest = Digest([0; 32]);
 
 #[derive(Debug, Clone, Default)]
@@ -31,9 +31,9 @@ enum Node {
 
 #[derive(Debug, Clone, Default)]
 struct Leaf {
-    /// By path, then key.
+    /// The leaf's entries, sorted by path and then by key.
     entries: Vec<Entry>,
-    /// None after a change.
+    /// The cached digest, or `None` if a change has invalidated it.
     digest: Option<Digest>,
 }
 
@@ -44,9 +44,9 @@ struct Inner {
     digest: Option<Digest>,
 }
 
-/// What stands at a prefix.
+/// The contents of the trie under one prefix.
 pub(super) enum View<'a> {
-    /// The digests of its sixteen parts.
+    /// The digests of the range's sixteen subranges.
     Branch(Box<[Digest; FANOUT]>),
     Leaf(&'a [Entry]),
 }
@@ -70,7 +70,7 @@ impl Trie {
         None
     }
 
-    /// Puts `entry` in the place of one with its key, which is given back.
+    /// Inserts `entry` and returns the entry with the same key that it replaced, if any.
     pub fn insert(&mut self, entry: Entry) -> Option<Entry> {
         self.root.insert(entry, 0)
     }
@@ -79,7 +79,7 @@ impl Trie {
         self.root.remove(&TriePath::of(key), key, 0)
     }
 
-    /// Computes the digests that changes have left open.
+    /// Recomputes and caches the digests that changes have invalidated, and returns the root digest.
     pub fn settle(&mut self) -> Digest {
         self.root.settle()
     }
@@ -92,7 +92,7 @@ impl Trie {
         Iter { stack: vec![&self.root], rest: [].iter() }
     }
 
-    /// Everything under `prefix`, by path.
+    /// Returns all entries under `prefix`, ordered by path.
     pub fn under(&self, prefix: &Prefix) -> impl Iterator<Item = &Entry> {
         let node = self.node(prefix);
         let prefix = *prefix;
@@ -110,7 +110,7 @@ impl Trie {
         }
     }
 
-    /// The leaf that `path` lies in.
+    /// Returns the prefix of the leaf that contains `path`.
     pub fn leaf_prefix(&self, path: &TriePath) -> Prefix {
         let (mut node, mut prefix) = (&self.root, Prefix::ROOT);
         while let Node::Inner(inner) = node {
@@ -121,7 +121,7 @@ impl Trie {
         prefix
     }
 
-    /// The node at `prefix`, or the leaf that it lies in.
+    /// Returns the node at `prefix`, or the leaf that contains the prefix.
     fn node(&self, prefix: &Prefix) -> &Node {
         let mut node = &self.root;
         for depth in 0..prefix.digits() {
@@ -221,7 +221,7 @@ impl Leaf {
         match self.position(&entry.path, &entry.record.key) {
             Ok(at) => Some(std::mem::replace(&mut self.entries[at], entry)),
             Err(at) => {
-                // Thousands of machines in one simulation: no spare room in small lists.
+                // One simulation runs thousands of state machines, so small lists must not have spare capacity.
                 self.entries.reserve_exact(1);
                 self.entries.insert(at, entry);
                 None

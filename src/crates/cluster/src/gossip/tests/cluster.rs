@@ -1,4 +1,4 @@
-//! Simulated clusters: what holds once faults stop, and how soon.
+//! Tests that simulated clusters converge after faults stop, and that they do so in time.
 
 use super::network::{Faults, Identity, Network};
 use crate::gossip::{HEARTBEAT_INTERVAL, SILENCE_LIMIT};
@@ -12,11 +12,11 @@ use arctic_core::{
 use serde_json::json;
 use std::time::Duration;
 
-/// simulation.md S10: six heartbeat rounds and twice the silence limit.
+/// The time allowed for convergence: six heartbeat rounds plus twice the silence limit (simulation.md S10).
 const CONVERGENCE_BOUND: Duration = Duration::from_secs(6 * HEARTBEAT_INTERVAL.as_secs() + 2 * SILENCE_LIMIT.as_secs());
 
-/// Writes and partitions at random for two minutes, then lets the cluster settle.
-fn troubled_run(seed: u64) -> Network {
+/// Runs two minutes of random writes and partitions, then stops all faults.
+fn faulty_run(seed: u64) -> Network {
     let size = 3 + (seed % 4) as u8;
     let faults =
         Faults { loss_percent: seed * 7 % 31, latency_max_ms: 1 + seed * 311 % 2000, repeat_percent: seed * 11 % 50 };
@@ -47,13 +47,16 @@ fn troubled_run(seed: u64) -> Network {
 }
 
 #[test]
-fn clusters_converge_in_bound_after_faults_stop() {
+fn clusters_converge_within_the_bound_after_faults_stop() {
     for seed in 0..12 {
-        let mut network = troubled_run(seed);
+        let mut network = faulty_run(seed);
         let end = network.now + CONVERGENCE_BOUND;
-        assert!(network.run_until(end, Network::is_equal), "seed {seed}: digests differ after the bound");
+        assert!(
+            network.run_until(end, Network::is_equal),
+            "seed {seed}: digests still differ at the convergence deadline"
+        );
         network.run_for(3 * HEARTBEAT_INTERVAL);
-        // A floor may be on its way at any time.
+        // A floor record may be in flight at any time.
         let end = network.now + 2 * HEARTBEAT_INTERVAL;
         let converged = |n: &Network| n.is_equal() && n.nodes.iter().all(|n| n.gossip.converged());
         assert!(network.run_until(end, converged), "seed {seed}");
@@ -65,7 +68,7 @@ fn clusters_converge_in_bound_after_faults_stop() {
 fn the_same_seed_gives_the_same_trace() {
     for seed in [3, 8] {
         let trace = || {
-            let mut network = troubled_run(seed);
+            let mut network = faulty_run(seed);
             network.run_for(Duration::from_secs(60));
             network.trace
         };
@@ -74,7 +77,7 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn a_local_change_reaches_all_within_two_seconds() {
+fn a_local_change_reaches_all_peers_within_two_seconds() {
     for size in 2..=6 {
         let mut network = Network::new(size, 5, Faults { loss_percent: 0, latency_max_ms: 200, repeat_percent: 0 });
         network.run_for(Duration::from_secs(45));
@@ -104,10 +107,10 @@ fn sync_does_not_wait_for_the_next_heartbeat() {
     network.run_for(Duration::from_secs(15));
     network.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
     network.write(1, "svc", false);
-    // Both tries of the push to 0 have failed by then.
+    // Both attempts to push to peer 0 have failed by the end of this time.
     network.run_for(Duration::from_secs(14));
     let end = network.now + Duration::from_secs(10);
-    assert!(network.run_until(end, |n| n.nodes[0].gossip.is_idle()), "between two heartbeats");
+    assert!(network.run_until(end, |n| n.nodes[0].gossip.is_idle()), "peer 0 becomes idle between two heartbeats");
     network.cut.clear();
     assert!(!network.is_equal());
     let now = network.now;
@@ -119,7 +122,7 @@ fn sync_does_not_wait_for_the_next_heartbeat() {
 #[test]
 fn one_way_reachability_is_enough_to_converge() {
     let mut network = Network::new(2, 1, Faults::NONE);
-    // 1 cannot call 0; its answers travel on the calls of 0.
+    // Peer 1 cannot send requests to peer 0, so its records travel in its responses.
     network.unreachable.insert((1, 0));
     network.run_for(Duration::from_secs(15));
     network.write(0, "from-0", false);
@@ -129,9 +132,9 @@ fn one_way_reachability_is_enough_to_converge() {
 }
 
 #[test]
-fn records_of_a_member_wait_for_the_handshake_with_it() {
+fn accepts_a_peers_records_only_after_a_handshake_with_it() {
     let mut network = Network::new(3, 6, Faults::NONE);
-    // 0 and 2 know each other only through 1.
+    // Peers 0 and 2 know each other only through peer 1.
     network.untrust(0, 2);
     network.untrust(2, 0);
     network.write(2, "svc-of-2", false);
@@ -144,17 +147,20 @@ fn records_of_a_member_wait_for_the_handshake_with_it() {
     network.trust(0, 2);
     network.trust(2, 0);
     let end = network.now + Duration::from_secs(2);
-    assert!(network.run_until(end, Network::is_equal), "a handshake does not wait for the next heartbeat");
+    assert!(
+        network.run_until(end, Network::is_equal),
+        "records are exchanged right after the handshake, without waiting for a heartbeat"
+    );
 }
 
 #[test]
-fn a_removed_peer_vanishes_everywhere_and_a_stale_member_does_not_bring_it_back() {
+fn a_removed_peer_disappears_everywhere_and_a_stale_peer_cannot_restore_it() {
     for seed in 0..4 {
         let mut network = Network::new(5, seed, Faults::NONE);
         network.write(4, "svc-of-4", false);
         network.run_for(Duration::from_secs(30));
         assert!(network.is_equal());
-        // Node 3 sleeps through the removal, with everything that 4 ever wrote.
+        // Peer 3 is cut off during the removal, and keeps everything that peer 4 wrote.
         network.cut.extend((0..5).flat_map(|n| [(n, 3), (3, n)]));
         network.revoke(0, 4);
         network.run_for(Duration::from_secs(5));
@@ -163,7 +169,7 @@ fn a_removed_peer_vanishes_everywhere_and_a_stale_member_does_not_bring_it_back(
             assert!(!network.nodes[node].trusted.contains_key(&gone), "trust ends within 5 s");
             assert!(network.nodes[node].store.values().all(|r| r.key.owner != gone));
         }
-        assert!(network.nodes[4].trusted.is_empty(), "the removed peer learns of it");
+        assert!(network.nodes[4].trusted.is_empty(), "the removed peer learns of its removal");
         assert!(network.nodes[3].trusted.contains_key(&gone));
         network.run_for(Duration::from_secs(60));
         network.cut.clear();
@@ -180,7 +186,7 @@ fn a_removed_peer_vanishes_everywhere_and_a_stale_member_does_not_bring_it_back(
 
 // accepts: 001-85
 #[test]
-fn a_silent_peer_becomes_unhealthy_and_is_called_until_it_answers() {
+fn a_silent_peer_becomes_unhealthy_and_gets_heartbeats_until_it_responds() {
     let mut network = Network::new(3, 2, Faults::NONE);
     network.run_for(Duration::from_secs(15));
     let lost = network.nodes[2].who.id;
@@ -194,11 +200,11 @@ fn a_silent_peer_becomes_unhealthy_and_is_called_until_it_answers() {
     network.run_for(Duration::from_secs(86_400));
     network.cut.clear();
     let end = network.now + Duration::from_secs(20);
-    assert!(network.run_until(end, |n| status(n) == PeerStatus::Healthy), "never forgotten");
+    assert!(network.run_until(end, |n| status(n) == PeerStatus::Healthy), "a silent peer is never forgotten");
 }
 
 #[test]
-fn registries_larger_than_an_answer_are_compared_in_parts() {
+fn compares_registries_larger_than_one_response_in_parts() {
     let mut network = Network::new(2, 1, Faults::NONE);
     network.run_for(Duration::from_secs(15));
     network.cut.extend([(0, 1), (1, 0)]);
@@ -234,7 +240,7 @@ fn peers_in_sync_exchange_only_small_heartbeats() {
     network.carried.clear();
     network.run_for(Duration::from_secs(60));
     assert_eq!(network.carried.keys().collect::<Vec<_>>(), [&Op::Heartbeat]);
-    // Each of 6 directed pairs beats every 8 to 12 s.
+    // Each of the 6 directed pairs sends a heartbeat every 8 to 12 s.
     assert!((30..=48).contains(&network.carried[&Op::Heartbeat]), "{:?}", network.carried);
     let a = network.nodes[0].who.id;
     let now = network.now;

@@ -1,4 +1,4 @@
-//! Starts of one identity: two that live at once (cluster.md §7), and one that ends with a word.
+//! Tests for instances of one identity: restarts, two instances that run at once (cluster.md §7), and shutdown notices.
 
 use super::network::{Faults, Identity, Network, facts, machine};
 use crate::gossip::{Event, Facts, Gossip, Reject, SILENCE_LIMIT};
@@ -12,7 +12,7 @@ fn copy(instance: &str, starts: u64) -> Facts {
     Facts { instance: instance.into(), starts, ..facts() }
 }
 
-/// What a copy of `who` sends to `to`.
+/// Builds the heartbeat that an instance of `who` sends to `to`.
 fn beat(who: &Identity, facts: Facts, to: &Gossip, peer: &Identity) -> Heartbeat {
     let mut sender = machine(who, vec![], &[peer]);
     sender.handle_facts(facts, Mono::default());
@@ -27,7 +27,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// The local peer has heard the first copy of the other one.
+    /// Creates a scene in which the local peer has accepted the instance "old" of the other peer.
     fn new() -> Self {
         let [local, peer] = [1, 2].map(Identity::numbered);
         let gossip = machine(&local, vec![], &[&peer]);
@@ -47,7 +47,7 @@ impl Scene {
         self.gossip.handle_request(self.peer.id, &Request::Heartbeat(heartbeat), self.now)
     }
 
-    /// The call that waits is answered by this copy; false if there is none.
+    /// Responds to the pending heartbeat as this instance. Returns false if no heartbeat is pending.
     fn answer(&mut self, instance: &str, starts: u64) -> bool {
         let calls: Vec<_> = std::iter::from_fn(|| self.gossip.poll_transmit()).collect();
         let is_out = calls.iter().any(|t| t.request.op() == Op::Heartbeat);
@@ -58,14 +58,14 @@ impl Scene {
         is_out
     }
 
-    /// The last word of a copy.
+    /// Sends the shutdown notice of this instance.
     fn say_stopping(&mut self, instance: &str, starts: u64) -> Result<Reply, Reject> {
         let heartbeat = beat(&self.peer, copy(instance, starts), &self.gossip, &self.local);
         let last = Request::Heartbeat(Heartbeat { stopping: true, ..heartbeat });
         self.gossip.handle_request(self.peer.id, &last, self.now)
     }
 
-    /// Changes of the peer's status that were told since the last look.
+    /// Returns the changes of the peer's status that were reported since the last call.
     fn statuses(&mut self) -> Vec<PeerStatus> {
         let events = std::iter::from_fn(|| self.gossip.poll_event());
         events.filter_map(|e| if let Event::PeerStatus { status, .. } = e { Some(status) } else { None }).collect()
@@ -81,19 +81,19 @@ impl Scene {
 }
 
 #[test]
-fn a_restart_is_believed_after_one_call() {
+fn accepts_a_restarted_peer_after_one_heartbeat() {
     let mut scene = Scene::new();
     scene.pass(3);
     assert_eq!(scene.say("new", 4), Err(Reject::Unsettled));
-    assert!(scene.answer("new", 4), "the peer is called at once");
+    assert!(scene.answer("new", 4), "the peer gets a heartbeat immediately");
     assert!(scene.say("new", 4).is_ok());
     assert_eq!(scene.reports(), 0);
     assert!(!scene.gossip.peer_view(scene.peer.id).unwrap().has_two_copies);
 }
 
-/// C4, scenario 18.
+/// Covers invariant C4 and simulation scenario 18.
 #[test]
-fn a_second_live_copy_is_refused_and_reported_and_the_first_stays() {
+fn rejects_and_reports_a_second_instance_and_keeps_the_first() {
     let mut scene = Scene::new();
     scene.pass(3);
     assert_eq!(scene.say("clone", 9), Err(Reject::Unsettled));
@@ -112,7 +112,7 @@ fn a_second_live_copy_is_refused_and_reported_and_the_first_stays() {
     }
     assert!(scene.gossip.peer_view(scene.peer.id).unwrap().has_two_copies);
     assert_eq!(scene.reports(), 0, "once");
-    // The first one goes: a higher counter follows it after 30 s.
+    // The first instance goes silent. After 30 s, the instance with the higher start counter replaces it.
     scene.pass(SILENCE_LIMIT.as_secs() - 1);
     assert_eq!(scene.say("clone", 9), Err(Reject::IdentityConflict));
     scene.pass(1);
@@ -122,7 +122,7 @@ fn a_second_live_copy_is_refused_and_reported_and_the_first_stays() {
 }
 
 #[test]
-fn a_second_copy_that_says_that_it_stops_is_no_longer_reported() {
+fn stops_reporting_a_second_instance_that_announces_its_shutdown() {
     let mut scene = Scene::new();
     scene.pass(3);
     assert_eq!(scene.say("clone", 9), Err(Reject::Unsettled));
@@ -136,7 +136,7 @@ fn a_second_copy_that_says_that_it_stops_is_no_longer_reported() {
 }
 
 #[test]
-fn a_peer_that_says_that_it_stops_is_unhealthy_until_its_next_start_speaks() {
+fn a_peer_that_announces_its_shutdown_is_unhealthy_until_it_restarts() {
     let mut scene = Scene::new();
     assert_eq!(scene.statuses(), [PeerStatus::Healthy]);
     scene.pass(10);
@@ -144,7 +144,7 @@ fn a_peer_that_says_that_it_stops_is_unhealthy_until_its_next_start_speaks() {
     assert!(calls.iter().any(|t| t.request.op() == Op::Heartbeat));
     scene.say_stopping("old", 3).unwrap();
     assert_eq!((scene.statuses(), scene.has_stopped()), (vec![PeerStatus::Unhealthy], true));
-    // What was on its way when it stopped.
+    // These messages were still in flight when the peer stopped.
     scene.say("old", 3).unwrap();
     let late = Reply::Heartbeat(beat(&scene.peer, copy("old", 3), &scene.gossip, &scene.local));
     scene.gossip.handle_reply(scene.peer.id, Ok(&late), scene.now).unwrap();
@@ -152,25 +152,32 @@ fn a_peer_that_says_that_it_stops_is_unhealthy_until_its_next_start_speaks() {
     scene.pass(1);
     scene.say("new", 4).unwrap();
     assert_eq!((scene.statuses(), scene.has_stopped()), (vec![PeerStatus::Healthy], false));
-    assert_eq!(scene.say_stopping("old", 3), Err(Reject::Unsettled), "a word of the start before comes too late");
+    assert_eq!(
+        scene.say_stopping("old", 3),
+        Err(Reject::Unsettled),
+        "a late shutdown notice from the previous instance is rejected"
+    );
     assert!(!scene.has_stopped());
 }
 
 #[test]
-fn the_last_word_goes_to_all_that_are_there_and_an_older_agent_reads_it() {
+fn the_shutdown_notice_goes_to_healthy_peers_and_older_agents_can_read_it() {
     let mut scene = Scene::new();
     let words = scene.gossip.last_words(scene.now);
     assert_eq!(words.iter().map(|word| word.to).collect::<Vec<_>>(), [scene.peer.id]);
-    let Request::Heartbeat(word) = &words[0].request else { panic!("no heartbeat") };
+    let Request::Heartbeat(word) = &words[0].request else { panic!("the shutdown notice is not a heartbeat") };
     assert!(word.stopping);
     let usual = Request::Heartbeat(scene.gossip.heartbeat(Lives::default())).encode();
-    assert!(!String::from_utf8(usual).unwrap().contains("stopping"), "an older agent gets what it knows");
+    assert!(
+        !String::from_utf8(usual).unwrap().contains("stopping"),
+        "an ordinary heartbeat has no field that older agents do not know"
+    );
     scene.pass(SILENCE_LIMIT.as_secs());
     assert!(scene.gossip.last_words(scene.now).is_empty());
 }
 
 #[test]
-fn an_older_state_waits_longer_unless_it_answers_at_the_endpoint() {
+fn an_instance_with_older_state_waits_longer_unless_it_responds_at_the_endpoint() {
     let mut scene = Scene::new();
     scene.pass(SILENCE_LIMIT.as_secs());
     assert_eq!(scene.say("restored", 2), Err(Reject::Unsettled));
@@ -184,7 +191,7 @@ fn an_older_state_waits_longer_unless_it_answers_at_the_endpoint() {
 }
 
 #[test]
-fn a_copy_that_most_peers_refuse_for_a_while_is_contested_until_it_is_taken_again() {
+fn an_instance_that_most_peers_reject_is_contested_until_they_accept_it() {
     let peers: Vec<_> = (2..5).map(Identity::numbered).collect();
     let local = Identity::numbered(1);
     let mut gossip = machine(&local, vec![], &peers.iter().collect::<Vec<_>>());
@@ -201,7 +208,7 @@ fn a_copy_that_most_peers_refuse_for_a_while_is_contested_until_it_is_taken_agai
         gossip.handle_reply(by.id, Ok(&reply), now).unwrap();
     };
     accept(&mut gossip, &peers[1], at(1_000));
-    // One refusal may be a restart, and one peer alone may be hostile.
+    // A single rejection may be caused by a restart, and a single peer may be hostile.
     for ms in [1_000, 12_000] {
         gossip.handle_identity_refusal(peers[0].id, at(ms));
     }
@@ -213,9 +220,9 @@ fn a_copy_that_most_peers_refuse_for_a_while_is_contested_until_it_is_taken_agai
     assert_eq!(contested(&mut gossip), [false]);
 }
 
-/// Scenario 8: the time in a heartbeat is for the license's median, and for nothing else.
+/// The time in a heartbeat is used only for the median time that the license checks use (simulation scenario 8).
 #[test]
-fn a_clock_years_ahead_changes_nothing_else() {
+fn a_peer_clock_that_is_years_ahead_does_not_affect_gossip() {
     let run = |secs: u64| {
         let mut scene = Scene::new();
         let far = Facts { time: UnixTime::from_secs(secs), ..copy("old", 3) };
@@ -229,7 +236,7 @@ fn a_clock_years_ahead_changes_nothing_else() {
 }
 
 #[test]
-fn restarts_in_a_running_cluster_are_no_conflicts() {
+fn restarts_in_a_running_cluster_cause_no_identity_conflict() {
     let mut network = Network::new(4, 3, Faults { loss_percent: 5, latency_max_ms: 200, repeat_percent: 0 });
     network.run_for(Duration::from_secs(30));
     for round in 0..12 {

@@ -1,4 +1,4 @@
-//! Tombstones for peers that have left, signed by others (cluster.md §5).
+//! Tests for tombstones that other peers sign for the services of a departed peer (cluster.md §5).
 
 use super::network::{Identity, machine};
 use crate::gossip::{Event, Gossip, Refusal};
@@ -11,7 +11,7 @@ use arctic_core::{
 };
 
 const T: Mono = Mono::from_ms(5);
-/// The version of the word by which b left.
+/// The version of the revocation with which peer b left the cluster.
 const LEFT_AT: u64 = 5;
 
 fn give(gossip: &mut Gossip, from: &Identity, records: Vec<Record>) -> u32 {
@@ -19,7 +19,7 @@ fn give(gossip: &mut Gossip, from: &Identity, records: Vec<Record>) -> u32 {
     let request = Request::decode(arctic_core::wire::gossip::Op::Push, &Request::Push(push).encode()).unwrap();
     let reply = gossip.handle_request(from.id, &request, T).unwrap();
     while gossip.poll_event().is_some() {}
-    let Reply::Push(reply) = reply else { panic!("a push is answered as a push") };
+    let Reply::Push(reply) = reply else { panic!("a push must get a push response") };
     reply.dropped
 }
 
@@ -32,26 +32,30 @@ fn cast() -> [Identity; 4] {
 }
 
 #[test]
-fn a_trusted_peer_deletes_what_a_departed_one_left_listed() {
+fn a_trusted_peer_can_delete_the_services_of_a_departed_peer() {
     let [local, a, b, stranger] = cast();
     let service = b.service("s", 2);
     let left = b.revocation(&b, LEFT_AT, RevocationReason::Deactivated);
     let mut gossip = machine(&local, vec![local.peer_record(1), service.clone()], &[&a, &b]);
     let early = tombstone(&service, &a, 3);
-    assert_eq!(give(&mut gossip, &a, vec![early.clone()]), 1, "it counts only beside the owner's word that it left");
+    assert_eq!(
+        give(&mut gossip, &a, vec![early.clone()]),
+        1,
+        "the tombstone is valid only once the owner is known to have left"
+    );
     assert_eq!(give(&mut gossip, &b, vec![left.clone()]), 0);
     assert_eq!(give(&mut gossip, &a, vec![tombstone(&service, &stranger, 3)]), 1);
     let mut claimed = tombstone(&service, &stranger, 3);
     claimed.body["deleted_by"] = serde_json::json!(a.id);
-    assert_eq!(give(&mut gossip, &a, vec![claimed]), 1, "signed by another than it names");
+    assert_eq!(give(&mut gossip, &a, vec![claimed]), 1, "the signer is not the peer that the tombstone names");
     assert_eq!(gossip.drops().of(Refusal::BadSignature), 3);
     assert_eq!(gossip.record(&service.key), Some(&service));
     assert_eq!(give(&mut gossip, &a, vec![early.clone()]), 0);
     assert_eq!(gossip.record(&service.key), Some(&early));
     assert_eq!(give(&mut gossip, &a, vec![service.clone()]), 0);
-    assert_eq!(gossip.record(&service.key), Some(&early), "what is deleted stays deleted");
+    assert_eq!(gossip.record(&service.key), Some(&early), "a deleted service stays deleted");
 
-    // A newcomer that never met the signer, which was removed since: the two registries still become equal.
+    // A new peer accepts the tombstone even though it never met the signer, which has since been removed.
     let mut newcomer = machine(&local, vec![local.peer_record(1)], &[&stranger]);
     let removed = stranger.revocation(&a, 9, RevocationReason::Deleted);
     assert_eq!(give(&mut newcomer, &stranger, vec![left, removed, early.clone()]), 0);
@@ -59,7 +63,7 @@ fn a_trusted_peer_deletes_what_a_departed_one_left_listed() {
 }
 
 #[test]
-fn a_newcomer_learns_all_that_a_departed_peer_had_deleted() {
+fn a_new_peer_accepts_all_tombstones_of_a_departed_peer() {
     let [local, a, b, _] = cast();
     let left = b.revocation(&b, 3_000, RevocationReason::Deactivated);
     let mut gossip = machine(&local, vec![local.peer_record(1), left], &[&a]);
@@ -68,10 +72,10 @@ fn a_newcomer_learns_all_that_a_departed_peer_had_deleted() {
 }
 
 #[test]
-fn however_much_a_departed_peer_left_listed_it_can_be_deleted() {
+fn a_departed_peers_services_can_be_deleted_even_above_the_storage_limit() {
     let [local, a, b, _] = cast();
     let left = b.revocation(&b, 9_000, RevocationReason::Deactivated);
-    // More than would be taken of a peer that is met only after it left.
+    // This is more than the storage limit for an owner that has already left.
     let services: Vec<_> = (0..8_200).map(|i| b.service(&format!("s{i}"), 2 + i)).collect();
     let mut held = services.clone();
     held.extend([local.peer_record(1), left]);
@@ -82,19 +86,23 @@ fn however_much_a_departed_peer_left_listed_it_can_be_deleted() {
 }
 
 #[test]
-fn nobody_deletes_what_a_readmitted_peer_writes() {
+fn other_peers_cannot_delete_what_a_readmitted_peer_writes() {
     let [local, a, b, _] = cast();
     let left = b.revocation(&b, LEFT_AT, RevocationReason::Deactivated);
     let mut gossip = machine(&local, vec![local.peer_record(1), left, b.service("s", 2)], &[&a]);
-    // Had it come back, this is what it would write; the word by which it left is below it.
+    // After a readmission, b would write versions above the revocation with which it left.
     let after = b.service("s", LEFT_AT + 1);
     assert_eq!(give(&mut gossip, &a, vec![tombstone(&after, &a, LEFT_AT + 2)]), 1);
-    assert_eq!(give(&mut gossip, &a, vec![tombstone(&b.peer_record(1), &a, 3)]), 1, "services only");
+    assert_eq!(
+        give(&mut gossip, &a, vec![tombstone(&b.peer_record(1), &a, 3)]),
+        1,
+        "other peers may delete only services"
+    );
     assert_eq!(give(&mut gossip, &a, vec![tombstone(&after, &a, LEFT_AT)]), 0);
 }
 
 #[test]
-fn the_owner_itself_takes_what_was_deleted_while_it_was_away() {
+fn a_readmitted_owner_accepts_tombstones_written_while_it_was_away() {
     let [local, a, _, _] = cast();
     let service = local.service("s", 2);
     let left = local.revocation(&local, LEFT_AT, RevocationReason::Deactivated);

@@ -1,4 +1,4 @@
-//! Large clusters: many machines, messages handed over as they are, no store. What spreads, and how soon.
+//! Tests how fast changes and liveness spread in large clusters. Messages are not serialized, and there is no store.
 
 use super::network::facts;
 use crate::gossip::{CallFailed, Event, Gossip, HEARTBEAT_INTERVAL, Local, Transmit};
@@ -31,10 +31,10 @@ struct Fleet {
     loss_percent: u64,
     latency_ms: u64,
     dead: BTreeSet<usize>,
-    /// Peers are split into those below and those above.
+    /// The index at which the peers are partitioned into two groups.
     split_at: Option<usize>,
-    /// (observer, subject, when) of each peer that was found unhealthy.
-    blamed: Vec<(usize, PeerId, Mono)>,
+    /// Each time that a peer was marked unhealthy, as (observer, subject, time).
+    marked_unhealthy: Vec<(usize, PeerId, Mono)>,
     carried: BTreeMap<Op, u64>,
     timers: BTreeSet<(Mono, usize)>,
     queued: Vec<Option<Mono>>,
@@ -44,7 +44,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    /// All trust each other, and sign with one key.
+    /// Creates a cluster in which all peers trust each other and share one signing key.
     fn new(size: usize, seed: u8) -> Self {
         let mut rng = Rng::from_seed([seed; 32]);
         let key = SigningKey::from_seed([1; 32]);
@@ -66,7 +66,7 @@ impl Fleet {
             latency_ms: 50,
             dead: BTreeSet::new(),
             split_at: None,
-            blamed: Vec::new(),
+            marked_unhealthy: Vec::new(),
             carried: BTreeMap::new(),
             timers: BTreeSet::new(),
             queued: vec![None; size],
@@ -90,7 +90,7 @@ impl Fleet {
         self.run_until(end, |_| false);
     }
 
-    /// Looks at `done` every 100 ms; says when it came.
+    /// Runs until `end`, checking `done` every 100 ms. Returns the time at which `done` became true.
     fn run_until(&mut self, end: Mono, done: impl Fn(&Self) -> bool) -> Option<Mono> {
         let mut look_at = self.now;
         while self.now < end {
@@ -143,7 +143,7 @@ impl Fleet {
     fn flush(&mut self, place: usize) {
         while let Some(event) = self.machines[place].poll_event() {
             if let Event::PeerStatus { peer, status: PeerStatus::Unhealthy, .. } = event {
-                self.blamed.push((place, peer, self.now));
+                self.marked_unhealthy.push((place, peer, self.now));
             }
         }
         while let Some(Transmit { to, request }) = self.machines[place].poll_transmit() {
@@ -183,7 +183,7 @@ impl Fleet {
         self.machines.iter().filter(|m| m.record(&record.key) == Some(record)).count()
     }
 
-    /// How many of all views of living peers say healthy.
+    /// Counts the ordered pairs of running peers in which the first peer considers the second healthy.
     fn healthy_views(&self) -> usize {
         let alive = || (0..self.ids.len()).filter(|place| !self.dead.contains(place));
         let is_healthy = |by: usize, of: usize| {
@@ -192,15 +192,15 @@ impl Fleet {
         alive().map(|by| alive().filter(|of| *of != by && is_healthy(by, *of)).count()).sum()
     }
 
-    /// When everybody alive has found `subject` unhealthy after `since`.
+    /// Returns the time, after `since`, by which every running peer had marked `subject` unhealthy.
     fn known_everywhere(&self, subject: usize, since: Mono) -> Option<Mono> {
-        let told = self.blamed.iter().filter(|(_, peer, at)| *peer == self.ids[subject] && *at >= since);
+        let told = self.marked_unhealthy.iter().filter(|(_, peer, at)| *peer == self.ids[subject] && *at >= since);
         let by: BTreeSet<_> = told.clone().map(|(by, ..)| *by).collect();
         (by.len() + self.dead.len() >= self.ids.len()).then(|| told.map(|(.., at)| *at).max()).flatten()
     }
 }
 
-/// simulation.md N1: a change reaches all in two rounds at 100 peers, with a tenth of all calls lost.
+/// A change reaches all of 100 peers within two rounds when 10 % of requests are lost (simulation.md N1).
 #[test]
 fn a_change_spreads_through_a_large_lossy_cluster() {
     let mut fleet = Fleet::new(100, 1);
@@ -215,26 +215,29 @@ fn a_change_spreads_through_a_large_lossy_cluster() {
     assert!(pushes <= 4 * 100 * 2, "{pushes} pushes for one change");
 }
 
-/// simulation.md N5, scaled down: no healthy peer is blamed, and a death is known to all.
+/// No running peer is marked unhealthy, and every peer detects a dead one (simulation.md N5, scaled down).
 #[test]
-fn relayed_signs_of_life_blame_nobody_and_a_death_is_known_everywhere() {
+fn forwarded_liveness_detects_a_dead_peer_everywhere_without_false_alarms() {
     let mut fleet = Fleet::new(60, 2);
     fleet.loss_percent = 5;
     fleet.run_for(Duration::from_secs(40));
     assert_eq!(fleet.healthy_views(), 60 * 59);
     fleet.run_for(Duration::from_secs(80));
-    assert_eq!(fleet.blamed, []);
+    assert_eq!(fleet.marked_unhealthy, []);
     let died = fleet.now;
     fleet.dead.insert(7);
     fleet.run_for(Duration::from_secs(45));
-    assert!(fleet.known_everywhere(7, died).is_some(), "{} know", fleet.blamed.len());
+    assert!(fleet.known_everywhere(7, died).is_some(), "{} peers detected the failure", fleet.marked_unhealthy.len());
     let dead = fleet.ids[7];
-    assert!(fleet.blamed.iter().all(|(by, peer, _)| *by == 7 || *peer == dead), "only the dead one is blamed");
+    assert!(
+        fleet.marked_unhealthy.iter().all(|(by, peer, _)| *by == 7 || *peer == dead),
+        "only the dead peer is marked unhealthy"
+    );
 }
 
-/// simulation.md N2 for a cluster in which not everyone calls everyone.
+/// Checks simulation.md N2 in a cluster that is too large for heartbeats to every peer.
 #[test]
-fn a_large_split_heals_by_itself() {
+fn a_partition_of_a_large_cluster_heals_automatically() {
     let mut fleet = Fleet::new(60, 3);
     fleet.run_for(Duration::from_secs(20));
     fleet.split_at = Some(30);

@@ -1,4 +1,4 @@
-//! What a member can do to the others (simulation.md, fault 40): floods, forgeries, replays, equivocation.
+//! Tests against a hostile peer that floods, forges, replays or equivocates (simulation.md, fault 40).
 
 use super::network::{Faults, Identity, Network, machine};
 use crate::gossip::{Gossip, Refusal, Reject};
@@ -12,25 +12,25 @@ use arctic_core::{
 use serde_json::json;
 use std::time::Duration;
 
-/// As `quota.rs` has it.
+/// These limits mirror the constants in `quota.rs`.
 const OWNER_BURST: u64 = 16_384;
 const OWNER_PER_SECOND: usize = 100;
 const FORGERIES_BURST: usize = 256;
-const STRANGERS_BURST: usize = 16_384;
+const UNTRUSTED_BURST: usize = 16_384;
 
 fn give(gossip: &mut Gossip, from: &Identity, records: Vec<Record>, now: Mono) -> u32 {
     let digests = gossip.digests();
     let push = Request::Push(PushRequest { instance: String::new(), records: records.into(), hops: 0, digests });
     let Ok(Reply::Push(PushReply { dropped, .. })) = gossip.handle_request(from.id, &push, now) else {
-        panic!("a push is answered")
+        panic!("a push must get a push response")
     };
     while gossip.poll_event().is_some() {}
     dropped
 }
 
-/// N8.
+/// Covers invariant N8 of simulation.md.
 #[test]
-fn a_flood_of_one_owner_is_cut_off_and_delays_nobody_else() {
+fn rate_limits_a_flooding_owner_without_delaying_other_owners() {
     let [local, hostile, honest] = [1, 2, 3].map(Identity::numbered);
     let mut gossip = machine(&local, vec![], &[&hostile, &honest]);
     let start = Mono::from_ms(1_000);
@@ -43,7 +43,7 @@ fn a_flood_of_one_owner_is_cut_off_and_delays_nobody_else() {
         let mut records: Vec<_> = flood.collect();
         let good = honest.service(&format!("good{second}"), second + 1);
         records.push(good.clone());
-        // Whoever carries it.
+        // The owner is charged whichever peer delivers the records.
         let dropped = give(&mut gossip, if second == 1 { &honest } else { &hostile }, records, now) as usize;
         let taken = if second == 0 { 0 } else { OWNER_PER_SECOND };
         assert!((300 - taken..=300 - taken + 1).contains(&dropped), "{dropped} in second {second}");
@@ -61,14 +61,18 @@ fn forgeries_are_charged_to_their_sender_and_not_to_the_owner_they_name() {
         |i: usize| Record::sign(&hostile.key, honest.id, kind::SERVICE, &format!("x{i}"), 5, json!({})).unwrap();
     let now = Mono::from_ms(1_000);
     assert_eq!(give(&mut gossip, &hostile, (0..1_000).map(forge).collect(), now), 1_000);
-    assert_eq!(gossip.drops().of(Refusal::BadSignature) as usize, FORGERIES_BURST, "beyond, no signature is looked at");
+    assert_eq!(
+        gossip.drops().of(Refusal::BadSignature) as usize,
+        FORGERIES_BURST,
+        "signatures are not verified beyond the burst"
+    );
     let good = honest.service("good", 9);
     assert_eq!(give(&mut gossip, &honest, vec![good], now), 0);
 }
 
-/// A name and endpoints of a peer that nobody vouches for cost a signature check as well.
+/// The `peer` record of an untrusted owner also costs a signature check, so forgeries of it are rate-limited too.
 #[test]
-fn forged_introductions_are_charged_to_their_sender() {
+fn forged_records_of_untrusted_peers_are_charged_to_their_sender() {
     let [local, hostile, honest] = [1, 2, 3].map(Identity::numbered);
     let mut gossip = machine(&local, vec![], &[&hostile, &honest]);
     let forge = |n: u8| {
@@ -81,34 +85,42 @@ fn forged_introductions_are_charged_to_their_sender() {
         let all: Vec<_> = (10..=250).map(forge).collect();
         assert_eq!(give(&mut gossip, &hostile, all, now), 241, "round {round}");
     }
-    assert_eq!(gossip.drops().of(Refusal::BadSignature) as usize, FORGERIES_BURST, "beyond, no signature is looked at");
+    assert_eq!(
+        gossip.drops().of(Refusal::BadSignature) as usize,
+        FORGERIES_BURST,
+        "signatures are not verified beyond the burst"
+    );
     assert_eq!(give(&mut gossip, &honest, vec![Identity::numbered(10).peer_record(1)], now), 0);
 }
 
-/// Anybody can sign the last words of peers that never were.
+/// Anybody can sign the departure records of peers that never existed.
 #[test]
-fn what_untrusted_owners_leave_behind_is_charged_to_who_brings_it() {
+fn records_of_untrusted_owners_are_charged_to_their_sender() {
     let [local, hostile, honest] = [1, 2, 3].map(Identity::numbered);
     let mut gossip = machine(&local, vec![], &[&hostile, &honest]);
     let start = Mono::from_ms(1_000);
-    for _ in 0..STRANGERS_BURST {
-        assert!(gossip.quotas.charge_stranger(hostile.id, start));
+    for _ in 0..UNTRUSTED_BURST {
+        assert!(gossip.quotas.charge_untrusted(hostile.id, start));
     }
-    let farewell = |n: u8| {
+    let removal_notice = |n: u8| {
         let made_up = Identity::numbered(n);
         made_up.revocation(&made_up, 1, RevocationReason::Deactivated)
     };
-    assert_eq!(give(&mut gossip, &hostile, (10..20).map(farewell).collect(), start), 10);
+    assert_eq!(give(&mut gossip, &hostile, (10..20).map(removal_notice).collect(), start), 10);
     assert_eq!(gossip.drops().of(Refusal::OverQuota), 10);
-    assert_eq!(give(&mut gossip, &honest, (10..20).map(farewell).collect(), start), 0);
+    assert_eq!(give(&mut gossip, &honest, (10..20).map(removal_notice).collect(), start), 0);
     let second = start + Duration::from_secs(1);
-    assert_eq!(give(&mut gossip, &hostile, (20..150).map(farewell).collect(), second), 30);
+    assert_eq!(give(&mut gossip, &hostile, (20..150).map(removal_notice).collect(), second), 30);
     let removal = hostile.revocation(&Identity::numbered(200), 1, RevocationReason::Deleted);
-    assert_eq!(give(&mut gossip, &hostile, vec![removal], second), 0, "what a member signs is charged to it");
+    assert_eq!(
+        give(&mut gossip, &hostile, vec![removal], second),
+        0,
+        "a trusted peer's own records count against its owner limit instead"
+    );
 }
 
 #[test]
-fn an_owner_that_lets_its_records_grow_is_cut_off_at_its_limit() {
+fn rejects_growing_records_once_their_owner_reaches_its_storage_limit() {
     const LIMIT_BYTES: u32 = 64 * 1024 * 1024;
     let [local, hostile] = [1, 2].map(Identity::numbered);
     let mut gossip = machine(&local, vec![], &[&hostile]);
@@ -122,7 +134,11 @@ fn an_owner_that_lets_its_records_grow_is_cut_off_at_its_limit() {
     assert!(gossip.drops().of(Refusal::OverOwnerLimit) > 0 && gossip.drops().of(Refusal::OverQuota) == 0);
     assert!(gossip.index.owned(hostile.id).bytes <= LIMIT_BYTES);
     let deleted = hostile.tombstone(kind::SERVICE, "f0", 3);
-    assert_eq!(give(&mut gossip, &hostile, vec![deleted], Mono::from_ms(400_000)), 0, "what makes room is taken");
+    assert_eq!(
+        give(&mut gossip, &hostile, vec![deleted], Mono::from_ms(400_000)),
+        0,
+        "a tombstone that frees space is accepted"
+    );
 }
 
 #[test]
@@ -139,9 +155,9 @@ fn requests_are_charged_before_they_are_read() {
     assert_eq!(gossip.handle_arrival(Identity::numbered(9).id, 1, now), Err(Reject::NotTrusted));
 }
 
-/// G5: peers that heard different contents of one version end up with the same.
+/// Peers that received different bodies for one version end up with the same body (invariant G5).
 #[test]
-fn an_equivocating_owner_is_counted_and_everyone_keeps_the_same() {
+fn counts_equivocation_and_converges_on_one_body() {
     let mut network = Network::new(4, 6, Faults::NONE);
     network.run_for(Duration::from_secs(30));
     let hostile = Identity::numbered(3);
@@ -160,7 +176,7 @@ fn an_equivocating_owner_is_counted_and_everyone_keeps_the_same() {
     assert!(network.nodes[..3].iter().any(|n| n.gossip.drops().equivocations > 0));
 }
 
-/// Old records, deleted ones and those of removed peers, change nothing, however often they come.
+/// Replaying outdated records, deleted records or records of removed peers changes nothing, however often it happens.
 #[test]
 fn replayed_records_change_nothing() {
     let mut network = Network::new(4, 7, Faults::NONE);

@@ -1,4 +1,5 @@
-//! Random histories against a model of who knew what: G2-G5, R1, R4 after each step, convergence at the end.
+//! Runs random histories against a model of what each peer knows. It checks invariants G2-G5, R1 and R4 after each
+//! step, and convergence at the end.
 
 use super::network::{Faults, Network, Node, Snapshot};
 use crate::gossip::{HEARTBEAT_INTERVAL, RevocationStatus, Revocations};
@@ -15,7 +16,7 @@ use std::{
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Creates a service, or changes the one of that rank.
+    /// Updates the node's service at index `rank`, or creates a service if there is none.
     Write {
         node: usize,
         rank: usize,
@@ -32,12 +33,12 @@ enum Step {
         node: usize,
         subject: usize,
     },
-    /// These two reach each other for a few seconds.
+    /// Connects these two nodes for a few seconds.
     Exchange {
         a: usize,
         b: usize,
     },
-    /// Everyone but one does, for long enough to agree.
+    /// Connects all nodes except one, for long enough to converge.
     Gather {
         without: usize,
     },
@@ -73,25 +74,25 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a node knew to be deleted: it must never be seen there again, unless its disk was lost.
+/// The records that a node knows to be deleted. They must never reappear on that node unless it loses its disk.
 type Known = BTreeSet<RecordKey>;
 
-/// Removals and readmissions, each with its version.
-type Trials = BTreeSet<(RecordKey, u64)>;
+/// The keys and versions of revocations and readmissions.
+type MembershipChanges = BTreeSet<(RecordKey, u64)>;
 
-fn trials_at(node: &Node) -> Trials {
-    let is_trial = |key: &RecordKey| [kind::REVOCATION, kind::READMISSION].contains(&&*key.kind);
-    node.store.values().filter(|r| is_trial(&r.key)).map(|r| (r.key.clone(), r.version)).collect()
+fn membership_changes_at(node: &Node) -> MembershipChanges {
+    let is_membership_change = |key: &RecordKey| [kind::REVOCATION, kind::READMISSION].contains(&&*key.kind);
+    node.store.values().filter(|r| is_membership_change(&r.key)).map(|r| (r.key.clone(), r.version)).collect()
 }
 
 struct World {
     network: Network,
     known: Vec<Known>,
-    /// What each node had heard of at the last look.
-    trials: Vec<Trials>,
+    /// The revocations and readmissions that each node had at the last check.
+    changes: Vec<MembershipChanges>,
     kept: BTreeMap<usize, (Snapshot, Known)>,
     written: usize,
-    /// They may be there again: written on an old disk after they had been deleted.
+    /// Deleted records that may legitimately reappear, because their owner rewrote them after restoring an old disk.
     recreated: Known,
 }
 
@@ -100,8 +101,8 @@ impl World {
         let mut network = Network::new(size, seed, Faults::NONE);
         network.run_for(Duration::from_secs(25));
         let known = vec![Known::new(); usize::from(size)];
-        let trials = vec![Trials::new(); usize::from(size)];
-        let mut world = Self { network, known, trials, kept: BTreeMap::new(), written: 0, recreated: Known::new() };
+        let changes = vec![MembershipChanges::new(); usize::from(size)];
+        let mut world = Self { network, known, changes, kept: BTreeMap::new(), written: 0, recreated: Known::new() };
         world.cut_all();
         world
     }
@@ -177,7 +178,7 @@ impl World {
                 if let Some((disk, known)) = self.kept.get(&node).cloned() {
                     self.network.restore(node, disk);
                     self.known[node] = known;
-                    self.trials[node] = trials_at(&self.network.nodes[node]);
+                    self.changes[node] = membership_changes_at(&self.network.nodes[node]);
                 }
             }
             Step::Sleep => self.network.sleep(Duration::from_secs(90 * 24 * 3600)),
@@ -185,42 +186,47 @@ impl World {
         }
     }
 
-    /// A readmitted owner starts over, and so does what is known of it: its tombstones went with it.
-    fn look_for_trials(&mut self) {
-        for ((node, known), trials) in self.network.nodes.iter().zip(&mut self.known).zip(&mut self.trials) {
-            let heard = trials_at(node);
+    /// Forgets the known deletions of owners that were removed or readmitted, because their tombstones were dropped
+    /// with them.
+    fn apply_membership_changes(&mut self) {
+        for ((node, known), changes) in self.network.nodes.iter().zip(&mut self.known).zip(&mut self.changes) {
+            let heard = membership_changes_at(node);
             for (about, _) in
-                heard.symmetric_difference(trials).filter(|(about, _)| about.id != node.who.id.to_string())
+                heard.symmetric_difference(changes).filter(|(about, _)| about.id != node.who.id.to_string())
             {
                 known.retain(|key| key.owner.to_string() != about.id);
             }
-            *trials = heard;
+            *changes = heard;
         }
     }
 
     fn check(&mut self) {
-        self.look_for_trials();
+        self.apply_membership_changes();
         for (node, known) in self.network.nodes.iter().zip(&mut self.known) {
             for record in node.store.values() {
                 if record.deleted {
                     known.insert(record.key.clone());
                 }
                 let may_live = !known.contains(&record.key) || self.recreated.contains(&record.key);
-                assert!(record.deleted || may_live, "R1: {:?} is back", record.key);
+                assert!(record.deleted || may_live, "R1: deleted record {:?} has reappeared", record.key);
             }
-            assert_eq!(Revocations::of(node.store.values()), node.gossip.revocations, "R4: who is revoked");
+            assert_eq!(
+                Revocations::of(node.store.values()),
+                node.gossip.revocations,
+                "R4: the store and the state machine disagree on who is revoked"
+            );
             for other in self.network.nodes.iter().filter(|other| other.who.id != node.who.id) {
                 let (id, key) = (other.who.id, other.who.key.public());
                 if node.gossip.revocations.standing(id, Some(&key)) == RevocationStatus::Revoked {
                     assert!(!node.trusted.contains_key(&id) && node.gossip.peer_view(id).is_none(), "R4");
                     let is_void = |k: &RecordKey| k.owner == id && k.kind != kind::REVOCATION;
-                    assert!(!node.store.keys().any(is_void), "R4: records of a removed owner");
+                    assert!(!node.store.keys().any(is_void), "R4: records of a removed owner are still stored");
                 }
             }
         }
     }
 
-    /// Those that nobody removed.
+    /// Returns the nodes that no node considers revoked.
     fn core(&self) -> Vec<&Node> {
         let nodes = &self.network.nodes;
         let is_core = |of: &&Node| {
@@ -230,20 +236,21 @@ impl World {
         nodes.iter().filter(is_core).collect()
     }
 
-    /// A peer that alone takes itself for removed shakes no hands: only those that never lost trust in it hold its records.
-    fn hermits(&self) -> Vec<PeerId> {
+    /// Returns the peers that consider themselves removed although the remaining cluster does not. Such a peer starts
+    /// no handshakes, so only nodes that never stopped trusting it store its records.
+    fn self_excluded(&self) -> Vec<PeerId> {
         let core = self.core();
-        let is_hermit = |n: &&Node| {
+        let is_self_excluded = |n: &&Node| {
             let (id, key) = (n.who.id, n.who.key.public());
             let standing = |at: &Node| at.gossip.revocations.standing(id, Some(&key));
             standing(n) != RevocationStatus::Clear && core.iter().all(|of| standing(of) == RevocationStatus::Clear)
         };
-        self.network.nodes.iter().filter(is_hermit).map(|n| n.who.id).collect()
+        self.network.nodes.iter().filter(is_self_excluded).map(|n| n.who.id).collect()
     }
 
-    /// What the core holds alike in the end, by peer.
+    /// Returns, for each node that was not removed, the record heads on which all such nodes must finally agree.
     fn shared(&self) -> Vec<(PeerId, BTreeMap<RecordKey, RecordHead>)> {
-        let apart = self.hermits();
+        let apart = self.self_excluded();
         let of = |node: &Node| {
             let of_others = node.store.values().filter(|r| !apart.contains(&r.key.owner));
             of_others.map(|r| (r.key.clone(), r.head().unwrap())).collect()
@@ -251,7 +258,7 @@ impl World {
         self.core().into_iter().map(|node| (node.who.id, of(node))).collect()
     }
 
-    /// Heals everything; those that nobody removed end up equal.
+    /// Heals all partitions and checks that the nodes that were not removed converge.
     fn settle(&mut self) {
         self.network.cut.clear();
         for _ in 0..4 {
@@ -265,11 +272,11 @@ impl World {
             assert_eq!(pair[0].1, pair[1].1, "G1: {:?}", [pair[0].0, pair[1].0]);
         }
         let (nodes, core) = (&self.network.nodes, self.core());
-        let is_settled = self.hermits().is_empty();
+        let is_settled = self.self_excluded().is_empty();
         for pair in core.windows(2).filter(|_| is_settled) {
             assert_eq!(pair[0].gossip.digests(), pair[1].gossip.digests(), "G1");
         }
-        // What only a peer knew that was removed, and a database that was lost, nobody knows.
+        // A deletion is lost if it was known only to a removed peer or to a lost database.
         let is_core = |node: &Node| core.iter().any(|of| of.who.id == node.who.id);
         let known = nodes.iter().zip(&self.known).filter(|(node, _)| is_core(node)).map(|(_, known)| known);
         let gone: Known = known.flatten().filter(|key| !self.recreated.contains(key)).cloned().collect();

@@ -1,4 +1,4 @@
-//! G2: merging is commutative, associative and idempotent.
+//! Tests that merging records is commutative, associative and idempotent (invariant G2).
 
 use super::network::{Identity, machine};
 use crate::gossip::{
@@ -15,7 +15,7 @@ use arctic_core::{
 use proptest::prelude::*;
 use serde_json::json;
 
-/// Records of three owners that compete for few keys, equal versions and tombstones among them.
+/// Generates records of three owners over a few keys, including equal versions and tombstones.
 fn any_record() -> impl Strategy<Value = Record> {
     (1u8..4, 0usize..3, 0u8..3, 1u64..4, 0u8..3).prop_map(|(owner, what, id, version, variant)| {
         let owner = Identity::numbered(owner);
@@ -27,7 +27,7 @@ fn any_record() -> impl Strategy<Value = Record> {
     })
 }
 
-/// The same, with members that remove each other.
+/// Generates the records of `any_record`, mixed with revocations of one owner by another.
 fn any_record_or_revocation() -> impl Strategy<Value = Record> {
     let revocation = (1u8..4, 1u8..4, 1u64..3, any::<bool>()).prop_map(|(issuer, subject, version, left)| {
         let reason = if left { RevocationReason::Deactivated } else { RevocationReason::Deleted };
@@ -76,9 +76,10 @@ proptest! {
         prop_assert_eq!(joined(ab.clone(), &b).digests(), ab.digests());
     }
 
-    /// Also with removals: what a removed owner wrote is void whether it came before or after its revocation.
+    /// This includes removals: a removed owner's records are dropped whether they arrive before or after its
+    /// revocation.
     #[test]
-    fn the_order_of_records_does_not_matter_to_a_machine(
+    fn the_arrival_order_of_records_does_not_affect_the_result(
         records in prop::collection::vec(any_record_or_revocation(), 1..14),
         order in any::<u64>(),
         parts in 1usize..4,

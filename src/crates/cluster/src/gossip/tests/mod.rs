@@ -1,4 +1,4 @@
-//! The rules of the machine, one by one and in simulated clusters.
+//! Tests of the gossip state machine, rule by rule and in simulated clusters.
 
 mod cluster;
 mod copies;

@@ -1,4 +1,5 @@
-//! Machines, a store each, a lossy network between them, and one event queue in virtual time.
+//! A simulated cluster for tests: gossip state machines with one store each, a lossy network, and an event queue in
+//! virtual time.
 
 use crate::gossip::{CallFailed, Event, Facts, Gossip, Local, RevocationStatus, Revocations, Transmit};
 use arctic_core::{
@@ -14,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// A connect attempt that nobody answers ends after this.
+/// A request that gets no response fails after this time.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Identity {
@@ -85,7 +86,7 @@ pub fn facts() -> Facts {
     }
 }
 
-/// A machine that trusts `peers`, before anything happened.
+/// Creates a freshly started state machine that trusts `peers`.
 pub fn machine(who: &Identity, records: Vec<Record>, peers: &[&Identity]) -> Gossip {
     let trusted = keys(peers);
     Gossip::new(who.local(), facts(), records, &trusted, Rng::from_seed([9; 32]), Mono::default())
@@ -95,12 +96,12 @@ pub fn keys(peers: &[&Identity]) -> BTreeMap<PeerId, PublicKey> {
     peers.iter().map(|p| (p.id, p.key.public())).collect()
 }
 
-/// What the network does to calls while faults are on.
+/// The faults that the simulated network applies to requests.
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
     pub loss_percent: u64,
     pub latency_max_ms: u64,
-    /// Requests that arrive once more, a while later.
+    /// The percentage of requests that are delivered a second time after a delay.
     pub repeat_percent: u64,
 }
 
@@ -117,7 +118,7 @@ enum Arrival {
 pub struct Node {
     pub who: Identity,
     pub gossip: Gossip,
-    /// What the driver committed, as the store would hold it.
+    /// The records that the driver has committed, as the real store would hold them.
     pub store: BTreeMap<RecordKey, Record>,
     pub trusted: BTreeMap<PeerId, PublicKey>,
     pub version: u64,
@@ -139,11 +140,11 @@ pub struct Network {
     pub nodes: Vec<Node>,
     pub now: Mono,
     pub faults: Faults,
-    /// Pairs (from, to) over which nothing passes.
+    /// The directed pairs (from, to) between which all messages are dropped.
     pub cut: BTreeSet<(usize, usize)>,
-    /// Pairs (from, to) where `from` cannot call `to`, though it can answer it.
+    /// The directed pairs (from, to) in which `from` cannot send requests to `to` but can respond to it.
     pub unreachable: BTreeSet<(usize, usize)>,
-    /// Requests carried, by kind.
+    /// The number of delivered requests of each kind.
     pub carried: BTreeMap<Op, usize>,
     pub trace: Vec<String>,
     queue: BTreeMap<(Mono, u64), Arrival>,
@@ -152,7 +153,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// `size` machines that all trust each other, each with its own peer record.
+    /// Creates `size` nodes that all trust each other, each with its own `peer` record.
     pub fn new(size: u8, seed: u64, faults: Faults) -> Self {
         let mut seed_bytes = [0; 32];
         seed_bytes[..8].copy_from_slice(&seed.to_le_bytes());
@@ -218,7 +219,7 @@ impl Network {
         self.commit_local(node, record);
     }
 
-    /// Takes a removed peer back on a node, as `peers add` would: both trust each other again.
+    /// Readmits a removed peer on a node, as `peers add` would, so that both trust each other again.
     pub fn readmit(&mut self, node: usize, subject: usize) {
         let who = Identity::numbered(u8::try_from(subject).unwrap());
         let key = who.key.public();
@@ -232,7 +233,7 @@ impl Network {
         self.meet(node, subject);
     }
 
-    /// A handshake, if neither has removed the other.
+    /// Simulates a handshake between two nodes, unless either of them considers either revoked.
     pub fn meet(&mut self, a: usize, b: usize) {
         let is_clear = |n: &Self, at: usize, of: usize| {
             let of = &n.nodes[of].who;
@@ -265,7 +266,7 @@ impl Network {
         self.flush(node);
     }
 
-    /// Writes an own record under the next version; a null body deletes.
+    /// Writes a record that the node owns, with the next version. A null body writes a tombstone.
     pub fn put_own(&mut self, node: usize, record_kind: &str, id: &str, body: Value) {
         let n = &mut self.nodes[node];
         n.version += 1;
@@ -283,7 +284,7 @@ impl Network {
         self.flush(node);
     }
 
-    /// Stops and starts a node on what its store holds.
+    /// Restarts a node from the contents of its store.
     pub fn restart(&mut self, node: usize) {
         let seed = self.rng.bytes();
         let n = &mut self.nodes[node];
@@ -295,7 +296,7 @@ impl Network {
         self.flush(node);
     }
 
-    /// Its database is lost; it was bootstrapped anew and its handshakes were renewed.
+    /// Simulates a node that lost its database, was bootstrapped again and repeated its handshakes.
     pub fn wipe(&mut self, node: usize) {
         let n = &mut self.nodes[node];
         let own = n.who.peer_record(1);
@@ -316,7 +317,7 @@ impl Network {
         self.restart(node);
     }
 
-    /// Cuts or heals everything between one node and the others.
+    /// Cuts or restores all connectivity between one node and the others.
     pub fn isolate(&mut self, node: usize, cut: bool) {
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             for pair in [(node, other), (other, node)] {
@@ -329,7 +330,7 @@ impl Network {
         }
     }
 
-    /// Lets time pass in which nobody does anything.
+    /// Advances the clock without running any node.
     pub fn sleep(&mut self, duration: Duration) {
         self.now = self.now + duration;
     }
@@ -338,7 +339,7 @@ impl Network {
         self.run_until(self.now + duration, |_| false);
     }
 
-    /// Steps until `done` or `end`; says whether `done` came.
+    /// Runs until `done` is true or the time is `end`, and returns whether `done` became true.
     pub fn run_until(&mut self, end: Mono, done: impl Fn(&Self) -> bool) -> bool {
         loop {
             if done(self) {
@@ -396,7 +397,7 @@ impl Network {
         }
     }
 
-    /// Does the driver's part for one node: commits events, sends transmits.
+    /// Acts as the driver of one node: commits its events and sends its requests.
     fn flush(&mut self, node: usize) {
         while let Some(event) = self.nodes[node].gossip.poll_event() {
             self.trace.push(format!("{:?} {node} {event:?}", self.now));
@@ -429,7 +430,10 @@ impl Network {
                 for record in records {
                     let n = &mut self.nodes[node];
                     let held = n.store.get(&record.key);
-                    assert!(held.is_none_or(|h| h.head().unwrap() <= record.head().unwrap()), "a version fell");
+                    assert!(
+                        held.is_none_or(|h| h.head().unwrap() <= record.head().unwrap()),
+                        "a record's version decreased"
+                    );
                     if record.key.owner == n.who.id && !record.deleted && held.is_some_and(|held| held.deleted) {
                         self.put_own(node, &record.key.kind, &record.key.id, Value::Null);
                     } else {
@@ -442,7 +446,9 @@ impl Network {
                     n.trusted.clear();
                 }
                 n.trusted.remove(&peer);
-                void.iter().for_each(|key| assert!(n.store.remove(key).is_some(), "void records were held"));
+                void.iter().for_each(|key| {
+                    assert!(n.store.remove(key).is_some(), "an invalidated record was not in the store")
+                });
             }
             Event::AdoptOwnVersion(version) => n.version = n.version.max(version),
             Event::WriteAnew(key) => {
@@ -491,10 +497,14 @@ impl Network {
         self.digests().windows(2).all(|pair| pair[0] == pair[1])
     }
 
-    /// The index and the committed records never part, and a start from what is stored knows the same.
+    /// Asserts that each node's index matches its store, and that a restart from the store gives the same digests.
     pub fn assert_stores_match(&self) {
         for n in &self.nodes {
-            assert_eq!(Revocations::of(n.store.values()), n.gossip.revocations, "who is revoked");
+            assert_eq!(
+                Revocations::of(n.store.values()),
+                n.gossip.revocations,
+                "the store and the state machine disagree on who is revoked"
+            );
             let is_known = |r: &Record| n.gossip.index.head(&r.key) == r.head().ok();
             assert!(n.store.values().all(is_known), "a stored record is not indexed");
             let owners = n.gossip.index.owners().map(|(owner, _)| owner).collect();

@@ -1,4 +1,4 @@
-//! Digest trees and comparison by ranges: what they agree on, and what that costs.
+//! Tests that digest tries and range comparisons converge, and how much traffic they need.
 
 use super::network::{Identity, facts, machine};
 use crate::gossip::{
@@ -18,14 +18,14 @@ use proptest::prelude::*;
 use serde_json::json;
 use std::time::Duration;
 
-/// What one exchange costs.
+/// The number of requests and bytes in one exchange.
 #[derive(Debug, Default, Clone, Copy)]
 struct Tally {
     calls: usize,
     bytes: usize,
 }
 
-/// Lines of a request and its answer besides the bodies, as `node::reachability` and `api` write them.
+/// Returns the size of the HTTP headers of a request and its response, as `node::reachability` and `api` write them.
 fn header_bytes(from: &Identity, to: PeerId, op: Op, body: &[u8]) -> usize {
     let time = facts().time;
     let signed = SignedRequest {
@@ -56,14 +56,14 @@ struct Pair {
 }
 
 impl Pair {
-    /// Two machines that trust each other and the third, who owns what they hold.
+    /// Creates two state machines that trust each other and a third peer, which owns all their records.
     fn holding(records: [&[Record]; 2]) -> Self {
         let [a, b, owner] = [1, 2, 3].map(Identity::numbered);
         let gossip = [machine(&a, records[0].to_vec(), &[&b, &owner]), machine(&b, records[1].to_vec(), &[&a, &owner])];
         Self { who: [a, b], gossip, now: Mono::from_ms(2000) }
     }
 
-    /// One heartbeat of `first` and all that follows from it.
+    /// Runs one heartbeat from machine `first`, and the comparison that it triggers.
     fn converse(&mut self, first: usize) -> Tally {
         let mut tally = Tally::default();
         self.now = self.now + Duration::from_secs(15);
@@ -96,7 +96,7 @@ impl Pair {
 
 fn services(count: u64) -> Vec<Record> {
     let owner = Identity::numbered(3);
-    // One signature for all: what is not verified here need not be genuine.
+    // All records share one signature. They are never verified here, so it need not be valid.
     let template = owner.service("template", 1);
     let record = |i: u64| {
         let mut record = template.clone();
@@ -108,10 +108,10 @@ fn services(count: u64) -> Vec<Record> {
     (0..count).map(record).collect()
 }
 
-/// simulation.md N3.
+/// Covers invariant N3 of simulation.md.
 #[test]
-fn an_exchange_in_sync_costs_the_same_at_any_size_and_one_difference_little() {
-    let news = Identity::numbered(3).service("news", 900_000);
+fn an_in_sync_exchange_has_constant_cost_and_one_difference_adds_little() {
+    let extra_record = Identity::numbered(3).service("news", 900_000);
     let mut costs = Vec::new();
     for count in [100, 10_000] {
         let all = services(count);
@@ -122,8 +122,8 @@ fn an_exchange_in_sync_costs_the_same_at_any_size_and_one_difference_little() {
         costs.push(in_sync.bytes);
         for holder in 0..2 {
             let mut pair = Pair::holding([&all, &all]);
-            pair.gossip[holder].index.offer(Entry::new(news.clone()).unwrap());
-            let record_bytes = serde_json::to_vec(&news).unwrap().len();
+            pair.gossip[holder].index.offer(Entry::new(extra_record.clone()).unwrap());
+            let record_bytes = serde_json::to_vec(&extra_record).unwrap().len();
             let one = pair.converse(0);
             assert!(pair.is_equal());
             let extra = one.bytes - in_sync.bytes - record_bytes;
@@ -133,9 +133,9 @@ fn an_exchange_in_sync_costs_the_same_at_any_size_and_one_difference_little() {
     assert_eq!(costs[0], costs[1]);
 }
 
-/// simulation.md N4; a small share of it, since each record is verified.
+/// Covers invariant N4 of simulation.md at a small scale, because every record's signature is verified.
 #[test]
-fn an_empty_peer_gets_everything_with_little_besides_the_records() {
+fn an_empty_peer_receives_all_records_with_little_overhead() {
     let owner = Identity::numbered(3);
     let all: Vec<_> = (0..1500).map(|i| owner.service(&format!("svc_{i:026}"), i + 1)).collect();
     let record_bytes: usize = all.iter().map(|r| serde_json::to_vec(r).unwrap().len() + 1).sum();
@@ -149,7 +149,7 @@ fn an_empty_peer_gets_everything_with_little_besides_the_records() {
 }
 
 #[test]
-fn refused_records_are_not_asked_for_again() {
+fn does_not_request_rejected_records_again() {
     let stranger = Identity::numbered(9);
     let foreign: Vec<_> = (0..40).map(|i| stranger.service(&format!("s{i}"), i + 1)).collect();
     let mut pair = Pair::holding([&[], &foreign]);
@@ -160,9 +160,9 @@ fn refused_records_are_not_asked_for_again() {
 }
 
 #[test]
-fn one_comparison_settles_two_contents_of_one_version_whoever_begins_it() {
+fn one_comparison_resolves_two_bodies_of_one_version_from_either_side() {
     let owner = Identity::numbered(3);
-    // The size of the registry decides which side comes to compare the heads.
+    // The size of the registry determines which side compares the heads.
     for common in [0, 100, 1000].map(services) {
         let [left, right] = ["left", "right"].map(|name| {
             let contested = owner.record(kind::SERVICE, "contested", 1, json!({"name": name}));
@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn equal_contents_and_only_they_give_equal_digests(
+    fn digests_are_equal_if_and_only_if_contents_are_equal(
         ids in prop::collection::btree_set(0u16..500, 1..120),
         extra in prop::collection::btree_set(500u16..999, 1..60),
         seed in any::<u8>(),
@@ -204,7 +204,7 @@ proptest! {
         let passing: Vec<_> = extra.iter().map(|id| entry(3, *id, 1)).collect();
         let (mut straight, mut other) = (Trie::default(), Trie::default());
         entries.iter().for_each(|e| drop(straight.insert(e.clone())));
-        // The same contents by way of others, settled now and then.
+        // Reach the same contents by inserting and removing extra entries, and cache the digests along the way.
         for (i, e) in shuffled(&[entries.clone(), passing.clone()].concat(), seed).into_iter().enumerate() {
             other.insert(e);
             if i % 7 == 0 {
@@ -220,13 +220,13 @@ proptest! {
         prop_assert!(keys(&straight).is_sorted());
         let under: usize = (0..16).map(|d| straight.under(&Prefix::ROOT.child(d).unwrap()).count()).sum();
         prop_assert_eq!(under, entries.len());
-        // One version more anywhere is another digest.
+        // Raising the version of any record changes the digest.
         straight.insert(entry(3, *ids.first().unwrap(), 2));
         prop_assert_ne!(straight.digest(), other.digest());
     }
 
     #[test]
-    fn two_sets_converge_to_their_union_in_few_calls(
+    fn two_sets_converge_to_their_union_in_few_requests(
         common in prop::collection::btree_set(0u16..2000, 0..200),
         left in prop::collection::btree_map(0u16..400, 1u64..4, 0..60),
         right in prop::collection::btree_map(0u16..400, 1u64..4, 0..60),

@@ -1,4 +1,4 @@
-//! Which records and messages are taken, one rule a test.
+//! Tests which records and messages are accepted, with one rule per test.
 
 use super::network::{Identity, keys, machine};
 use crate::gossip::{CallFailed, Drops, Event, Gossip, HEARTBEAT_INTERVAL, Refusal, Reject, TRUST_GRACE};
@@ -41,11 +41,11 @@ fn push(gossip: &Gossip, records: impl Into<Records>) -> Request {
     Request::Push(PushRequest { instance: String::new(), records: records.into(), hops: 0, digests: gossip.digests() })
 }
 
-/// Pushes over the wire form; gives the number refused and the events.
+/// Pushes records through the wire encoding. Returns the number of rejected records and the resulting events.
 fn give(gossip: &mut Gossip, from: &Identity, records: Vec<Record>) -> (u32, Vec<Event>) {
     let request = Request::decode(Op::Push, &push(gossip, records).encode()).unwrap();
     let Reply::Push(PushReply { dropped, digests }) = gossip.handle_request(from.id, &request, T).unwrap() else {
-        panic!("a push is answered as a push")
+        panic!("a push must get a push response")
     };
     assert_eq!(digests, gossip.digests());
     let events = std::iter::from_fn(|| gossip.poll_event()).filter(|e| !matches!(e, Event::PeerStatus { .. }));
@@ -58,7 +58,7 @@ fn merged(events: &[Event]) -> Vec<&Record> {
 }
 
 #[test]
-fn a_bad_record_is_dropped_and_counted_and_the_others_stay() {
+fn drops_and_counts_bad_records_and_keeps_the_rest_of_the_message() {
     let c = cast();
     let mut gossip = c.machine();
     let good = c.a.service("good", 2);
@@ -85,9 +85,9 @@ fn a_bad_record_is_dropped_and_counted_and_the_others_stay() {
     assert!(gossip.record(&good.key).is_some());
 }
 
-/// Others hear of it after some quiet, and in a large cluster by way of others.
+/// Other peers receive the record after the usual delay, and in a large cluster through forwarding.
 #[test]
-fn a_record_that_somebody_waits_for_goes_there_at_once() {
+fn pushes_an_awaited_record_to_the_waiting_peer_immediately() {
     let c = cast();
     let mut gossip = c.machine();
     let record = c.local.service("s", 2);
@@ -104,7 +104,7 @@ fn a_record_that_somebody_waits_for_goes_there_at_once() {
 }
 
 #[test]
-fn an_unreadable_record_does_not_spoil_its_message() {
+fn an_unreadable_record_does_not_invalidate_its_message() {
     let c = cast();
     let mut gossip = c.machine();
     let good = c.a.service("good", 2);
@@ -117,9 +117,9 @@ fn an_unreadable_record_does_not_spoil_its_message() {
     assert!(gossip.record(&good.key).is_some());
 }
 
-/// G3, G4.
+/// Covers invariants G3 and G4.
 #[test]
-fn only_its_owner_raises_a_record_and_it_never_falls() {
+fn only_the_owner_can_raise_a_records_version_and_it_never_decreases() {
     let c = cast();
     let mut gossip = c.machine();
     let held = c.a.service("s", 5);
@@ -132,12 +132,12 @@ fn only_its_owner_raises_a_record_and_it_never_falls() {
     assert_eq!(gossip.record(&held.key), Some(&held));
     let newer = c.a.tombstone(kind::SERVICE, "s", 6);
     assert_eq!(merged(&give(&mut gossip, &c.b, vec![newer.clone()]).1), [&newer]);
-    assert_eq!(give(&mut gossip, &c.a, vec![held]), (0, vec![]), "a tombstone is not undone");
+    assert_eq!(give(&mut gossip, &c.a, vec![held]), (0, vec![]), "an older record does not replace a tombstone");
 }
 
-/// G5.
+/// Covers invariant G5.
 #[test]
-fn of_equal_versions_the_larger_hash_wins_and_is_counted() {
+fn the_larger_hash_wins_between_equal_versions_and_the_conflict_is_counted() {
     let c = cast();
     let one = c.a.record(kind::SERVICE, "s", 5, json!({"n": 1}));
     let two = c.a.record(kind::SERVICE, "s", 5, json!({"n": 2}));
@@ -153,7 +153,7 @@ fn of_equal_versions_the_larger_hash_wins_and_is_counted() {
 }
 
 #[test]
-fn an_own_record_above_our_counter_is_adopted_and_a_forged_one_is_not() {
+fn adopts_a_local_record_above_the_version_counter_unless_it_is_forged() {
     let c = cast();
     let mut gossip = c.machine();
     let forged = Record::sign(&c.a.key, c.local.id, kind::SERVICE, "s", 90, json!({"by": "a"})).unwrap();
@@ -169,7 +169,7 @@ fn an_own_record_above_our_counter_is_adopted_and_a_forged_one_is_not() {
 
 // accepts: 001-36
 #[test]
-fn a_stranger_is_only_discovered_until_it_is_trusted() {
+fn an_untrusted_peer_is_only_discovered_until_it_becomes_trusted() {
     let c = cast();
     let mut gossip = c.machine();
     let before = gossip.digests();
@@ -178,13 +178,13 @@ fn a_stranger_is_only_discovered_until_it_is_trusted() {
     let [Event::Moved(peer, endpoints)] = &events[..] else { panic!("{events:?}") };
     assert_eq!((*peer, endpoints.len()), (c.stranger.id, 1));
     assert_eq!(gossip.digests(), before);
-    assert_eq!(give(&mut gossip, &c.a, vec![record.clone()]).1, [], "announced once");
+    assert_eq!(give(&mut gossip, &c.a, vec![record.clone()]).1, [], "the peer is reported only once");
     gossip.handle_trust(&keys(&[&c.a, &c.b, &c.stranger]), T);
     assert_eq!(merged(&give(&mut gossip, &c.a, vec![record.clone()]).1), [&record]);
 }
 
 #[test]
-fn a_genuine_voucher_of_a_trusted_issuer_is_a_discovery() {
+fn reports_a_valid_voucher_from_a_trusted_issuer() {
     let c = cast();
     let mut gossip = c.machine();
     let mut voucher = Voucher {
@@ -218,9 +218,9 @@ fn unknown_kinds_are_kept_and_relayed() {
     assert_eq!(records, vec![record].into());
 }
 
-/// R4.
+/// Covers invariant R4.
 #[test]
-fn a_revocation_ends_trust_voids_records_and_only_a_readmission_answers_it() {
+fn a_revocation_ends_trust_and_drops_records_until_a_readmission_cancels_it() {
     let c = cast();
     let mut gossip = c.machine();
     let owned = c.b.service("s", 2);
@@ -232,7 +232,7 @@ fn a_revocation_ends_trust_voids_records_and_only_a_readmission_answers_it() {
     let request = push(&gossip, vec![]);
     assert_eq!(gossip.handle_request(c.b.id, &request, T), Err(Reject::NotTrusted));
 
-    // Neither a tombstone, nor a newer text that says nothing, nor trust given by mistake lifts it.
+    // A tombstone, a newer version without a subject, and mistaken trust all leave the revocation in effect.
     let tombstone = c.a.tombstone(kind::REVOCATION, &c.b.id.to_string(), 8);
     let vague = c.a.record(kind::REVOCATION, &c.b.id.to_string(), 9, json!({"reason": "none"}));
     assert_eq!(give(&mut gossip, &c.a, vec![tombstone, vague]).0, 2);
@@ -241,7 +241,7 @@ fn a_revocation_ends_trust_voids_records_and_only_a_readmission_answers_it() {
     assert_eq!(give(&mut gossip, &c.a, vec![owned.clone()]).0, 1);
     assert_eq!(gossip.drops().of(Refusal::RevokedOwner), 2);
 
-    // Nor does its own word, nor an answer to another revocation.
+    // So do a readmission by the revoked peer itself and a readmission that names another revocation.
     let readmission = |by: &Identity, revocation_version| {
         let answers = vec![AnsweredRevocation { issuer: c.a.id, version: revocation_version }];
         let body = ReadmissionBody {
@@ -257,19 +257,19 @@ fn a_revocation_ends_trust_voids_records_and_only_a_readmission_answers_it() {
     gossip.handle_trust(&keys(&[&c.a, &c.b]), T);
     assert!(gossip.peer_view(c.b.id).is_none());
 
-    // The trust that comes with a readmission may be told first.
+    // The driver may report the new trust before the readmission arrives.
     gossip.handle_trust(&keys(&[&c.a, &c.b]), T);
     give(&mut gossip, &c.a, vec![readmission(&c.a, 3)]);
     assert!(gossip.peer_view(c.b.id).is_some());
     assert_eq!(merged(&give(&mut gossip, &c.a, vec![owned.clone()]).1), [&owned]);
 
-    // A second removal is a new version, which the old answer does not answer.
+    // A second removal has a new version, which the earlier readmission does not cancel.
     give(&mut gossip, &c.a, vec![c.a.revocation(&c.b, 20, RevocationReason::Deleted)]);
     assert!(gossip.peer_view(c.b.id).is_none());
 }
 
 #[test]
-fn trust_that_a_revocation_overtook_is_reported_as_void() {
+fn reports_a_newly_trusted_peer_as_revoked_if_no_readmission_arrives() {
     let c = cast();
     let mut gossip = c.machine();
     give(&mut gossip, &c.a, vec![c.a.revocation(&c.stranger, 3, RevocationReason::Deleted)]);
@@ -280,19 +280,19 @@ fn trust_that_a_revocation_overtook_is_reported_as_void() {
 }
 
 #[test]
-fn a_removed_peer_is_told_even_when_trust_was_dropped_first() {
+fn notifies_a_removed_peer_even_if_trust_was_dropped_first() {
     let c = cast();
     let mut gossip = c.machine();
     gossip.handle_trust(&keys(&[&c.a]), T);
     let revocation = c.local.revocation(&c.b, 2, RevocationReason::Deleted);
     gossip.handle_local_change(std::slice::from_ref(&revocation), T);
-    let farewell = std::iter::from_fn(|| gossip.poll_transmit()).find(|t| t.to == c.b.id).unwrap();
-    assert!(matches!(farewell.request, Request::Push(p) if p.records == vec![revocation].into()));
+    let removal_notice = std::iter::from_fn(|| gossip.poll_transmit()).find(|t| t.to == c.b.id).unwrap();
+    assert!(matches!(removal_notice.request, Request::Push(p) if p.records == vec![revocation].into()));
 }
 
-/// cluster.md §8: by id and by key.
+/// A revocation applies both to the peer's id and to its key (cluster.md §8).
 #[test]
-fn neither_the_old_id_under_a_new_key_nor_the_key_under_a_new_id_returns() {
+fn a_revoked_peer_cannot_return_with_a_new_key_or_a_new_id() {
     let c = cast();
     let mut gossip = c.machine();
     give(&mut gossip, &c.a, vec![c.a.revocation(&c.stranger, 3, RevocationReason::Deleted)]);
@@ -307,7 +307,7 @@ fn neither_the_old_id_under_a_new_key_nor_the_key_under_a_new_id_returns() {
 }
 
 #[test]
-fn two_peers_revoking_each_other_are_both_out() {
+fn two_peers_that_revoke_each_other_are_both_removed() {
     let c = cast();
     let d = Identity::numbered(7);
     let one = c.a.revocation(&c.b, 3, RevocationReason::Deleted);
@@ -322,7 +322,7 @@ fn two_peers_revoking_each_other_are_both_out() {
 }
 
 #[test]
-fn services_of_a_peer_that_left_by_itself_stay_listed() {
+fn services_of_a_peer_that_left_voluntarily_stay_listed() {
     let c = cast();
     let mut gossip = c.machine();
     let service = c.b.service("s", 2);
@@ -333,7 +333,7 @@ fn services_of_a_peer_that_left_by_itself_stay_listed() {
     give(&mut gossip, &c.a, vec![service.clone(), c.b.peer_record(1)]);
     assert_eq!(gossip.record(&service.key), Some(&service));
     assert!(gossip.record(&c.b.peer_record(1).key).is_none());
-    // A member that never met it learns the same.
+    // A peer that never met the departed peer reaches the same state.
     let mut newcomer = machine(&c.local, vec![], &[&c.a]);
     give(&mut newcomer, &c.a, vec![left]);
     give(&mut newcomer, &c.a, vec![service.clone()]);
@@ -350,9 +350,9 @@ fn a_peer_that_learns_of_its_own_revocation_trusts_nobody() {
     assert_eq!(gossip.poll_timeout(), None);
 }
 
-/// R1: what the store holds against a peer counts from the first moment after a restart.
+/// Stored revocations apply immediately after a restart (invariant R1).
 #[test]
-fn a_restart_forgets_no_revocation() {
+fn revocations_survive_a_restart() {
     let c = cast();
     let revocation = c.a.revocation(&c.b, 3, RevocationReason::Deleted);
     let mut gossip = machine(&c.local, vec![revocation, c.b.service("s", 2)], &[&c.a, &c.b]);
@@ -362,7 +362,7 @@ fn a_restart_forgets_no_revocation() {
 }
 
 #[test]
-fn an_answer_is_taken_only_to_a_request_that_was_made() {
+fn rejects_a_response_without_a_pending_request() {
     let c = cast();
     let mut gossip = c.machine();
     let digests = gossip.digests();
@@ -375,7 +375,7 @@ fn an_answer_is_taken_only_to_a_request_that_was_made() {
 }
 
 #[test]
-fn one_call_of_a_kind_is_out_at_a_time_and_a_lost_one_is_given_up() {
+fn only_one_request_of_each_kind_is_pending_until_it_times_out() {
     let c = cast();
     let mut gossip = c.machine();
     let mut sent_at = Vec::new();
@@ -383,7 +383,7 @@ fn one_call_of_a_kind_is_out_at_a_time_and_a_lost_one_is_given_up() {
         gossip.handle_timeout(Mono::from_ms(ms));
         sent_at.extend(std::iter::from_fn(|| gossip.poll_transmit()).filter(|t| t.to == c.a.id).map(|_| ms));
     }
-    // None is ever answered: each waits for a minute.
+    // No request gets a response, so each stays pending for a minute.
     assert!(sent_at.len() <= 4 && sent_at.windows(2).all(|pair| pair[1] - pair[0] >= 60_000), "{sent_at:?}");
     assert!(HEARTBEAT_INTERVAL.as_secs() < 60);
 }
@@ -392,7 +392,7 @@ fn asking(registry: Registry, parts: Vec<Part>) -> ReconcileRequest {
     ReconcileRequest { registry, salt: Salt([7; 8]), parts, records: Records::default() }
 }
 
-/// The range of these digits.
+/// Returns the trie prefix that consists of these digits.
 fn range(digits: &[usize]) -> Prefix {
     digits.iter().fold(Prefix::ROOT, |prefix, digit| prefix.child(*digit).unwrap())
 }
@@ -414,7 +414,7 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
         let mut gossip = c.machine();
         gossip.handle_timeout(Mono::from_ms(1000));
         let transmit = gossip.poll_transmit().unwrap();
-        if let Request::Heartbeat(h) = transmit.request { h } else { panic!("first comes a heartbeat") }
+        if let Request::Heartbeat(h) = transmit.request { h } else { panic!("the first request must be a heartbeat") }
     };
     let life = |hops| Life { of: Tail::of(c.b.id), age: std::time::Duration::ZERO, hops };
     let mut lively = heartbeat.clone();
@@ -459,7 +459,7 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
     ]
 }
 
-/// A machine whose comparison of services with `a` is out: it told `a` of its own few.
+/// Returns a state machine that has a pending request to compare services with peer `a`. The request is a single leaf.
 fn comparing(c: &Cast) -> Gossip {
     let mut gossip = c.machine();
     gossip.handle_timeout(Mono::from_ms(1000));
@@ -477,7 +477,7 @@ fn comparing(c: &Cast) -> Gossip {
 }
 
 #[test]
-fn an_answer_about_other_ranges_is_refused_and_changes_nothing() {
+fn rejects_a_response_about_other_ranges_without_changing_state() {
     let c = cast();
     let mut gossip = comparing(&c);
     let service = c.a.service("s", 2);
@@ -501,9 +501,9 @@ fn an_answer_about_other_ranges_is_refused_and_changes_nothing() {
     assert!(gossip.record(&service.key).is_some());
 }
 
-/// Whatever the other side answers, a comparison ends.
+/// A comparison terminates whatever the other peer responds.
 #[test]
-fn a_descent_without_end_is_given_up() {
+fn abandons_a_comparison_that_makes_no_progress() {
     let c = cast();
     let mut gossip = comparing(&c);
     let mut steps = 1;
@@ -524,7 +524,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_rejected_message_leaves_the_state_as_it_was((is_bad, request) in hostile_request(), at in 0u64..100_000) {
+    fn a_rejected_message_leaves_the_state_unchanged((is_bad, request) in hostile_request(), at in 0u64..100_000) {
         let c = cast();
         let mut gossip = c.machine();
         let before = format!("{gossip:?}");
@@ -536,7 +536,7 @@ proptest! {
     }
 
     #[test]
-    fn reading_never_panics_and_writing_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..200), op in 0usize..3) {
+    fn decoding_never_panics_and_encoding_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..200), op in 0usize..3) {
         let _ = Request::decode(Op::ALL[op], &bytes);
         let _ = Reply::decode(Op::ALL[op], &bytes);
         let c = cast();

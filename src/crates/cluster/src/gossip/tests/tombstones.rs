@@ -1,4 +1,4 @@
-//! What was deleted stays deleted, and whoever was away learns of it (cluster.md §7).
+//! Tests that deleted records stay deleted, and that peers that were offline learn of deletions (cluster.md §7).
 
 use super::network::{Faults, Identity, Network, machine};
 use crate::gossip::{Event, Gossip};
@@ -32,15 +32,16 @@ impl Network {
     }
 
     fn assert_settles(&mut self) {
-        assert!(self.run_until(self.now + SOON, Network::is_equal), "not settled");
+        assert!(self.run_until(self.now + SOON, Network::is_equal), "the cluster did not converge");
         self.assert_stores_match();
     }
 
-    /// Nobody but `except` reads it from here on.
+    /// Asserts that the record never reappears on any node other than `except`, and that `except` finally deletes it
+    /// too.
     fn assert_gone(&mut self, key: &RecordKey, except: usize) {
         let others = |n: &Network| (0..n.nodes.len()).filter(|node| *node != except).collect::<Vec<_>>();
         self.run_until(self.now + SOON, |n| {
-            assert!(others(n).iter().all(|node| !n.lives(*node, key)), "it is back");
+            assert!(others(n).iter().all(|node| !n.lives(*node, key)), "the deleted record has reappeared");
             false
         });
         self.assert_settles();
@@ -48,9 +49,9 @@ impl Network {
     }
 }
 
-/// R1.
+/// Covers invariant R1.
 #[test]
-fn a_peer_that_returns_after_years_brings_back_nothing_that_was_deleted() {
+fn a_peer_that_returns_after_years_does_not_resurrect_deleted_records() {
     for seed in 0..4 {
         let mut network = settled(4, seed);
         let (removed, away) = (2, 3);
@@ -80,9 +81,9 @@ fn a_peer_that_returns_after_years_brings_back_nothing_that_was_deleted() {
     }
 }
 
-/// Faults 22 and 23.
+/// Covers simulation faults 22 and 23.
 #[test]
-fn an_owner_that_lost_its_database_gets_back_what_it_had_and_not_what_it_deleted() {
+fn an_owner_that_lost_its_database_recovers_its_records_except_deleted_ones() {
     for (seed, is_wiped) in [(0, false), (0, true), (1, false), (1, true)] {
         let mut network = settled(3, seed);
         for id in ["kept", "deleted"] {
@@ -108,9 +109,9 @@ fn an_owner_that_lost_its_database_gets_back_what_it_had_and_not_what_it_deleted
     }
 }
 
-/// Fault 22: the last that the owner wrote holds, though peers have later versions.
+/// The owner's most recent write wins even though peers have higher versions (simulation fault 22).
 #[test]
-fn what_is_changed_and_deleted_on_an_old_snapshot_stays_so() {
+fn changes_and_deletions_made_after_restoring_an_old_snapshot_win() {
     let mut network = settled(3, 5);
     for id in ["changed", "deleted"] {
         network.write(0, id, false);
@@ -131,9 +132,9 @@ fn what_is_changed_and_deleted_on_an_old_snapshot_stays_so() {
     }
 }
 
-/// A host that was set up anew says where it is now, and not where it was.
+/// A reinstalled host must advertise its current endpoints, not its former ones.
 #[test]
-fn of_two_words_about_itself_an_agent_keeps_the_one_of_its_present_database() {
+fn an_agent_keeps_the_peer_record_of_its_current_database() {
     let mut network = settled(3, 6);
     let id = network.nodes[0].who.id;
     let key = RecordKey { kind: kind::PEER.into(), id: id.to_string(), owner: id };
@@ -150,18 +151,18 @@ fn floor(of: &Identity, body: Value, version: u64) -> Record {
     of.record(kind::FLOOR, &of.id.to_string(), version, body)
 }
 
-/// What a push of these records, as text, leads to.
+/// Pushes records that are given as JSON. Returns the number of rejected records and the resulting events.
 fn give(gossip: &mut Gossip, from: &Identity, records: Value) -> (u32, Vec<Event>) {
     let push = json!({"records": records, "digests": gossip.digests()});
     let request = Request::decode(Op::Push, push.to_string().as_bytes()).unwrap();
     let reply = gossip.handle_request(from.id, &request, Mono::from_ms(5)).unwrap();
-    let Reply::Push(reply) = reply else { panic!("a push is answered as a push") };
+    let Reply::Push(reply) = reply else { panic!("a push must get a push response") };
     let events = std::iter::from_fn(|| gossip.poll_event());
     (reply.dropped, events.filter(|event| !matches!(event, Event::PeerStatus { .. })).collect())
 }
 
 #[test]
-fn a_tombstone_goes_when_its_owner_lets_it_go_and_what_lives_stays() {
+fn a_floor_drops_older_tombstones_and_keeps_live_records() {
     let [local, a, b] = [1, 2, 3].map(Identity::numbered);
     let by_first_release = json!({"through": 10, "lineage": "x", "instance": "y"});
     for body in [json!(FloorBody::at(10)), by_first_release] {
@@ -175,7 +176,11 @@ fn a_tombstone_goes_when_its_owner_lets_it_go_and_what_lives_stays() {
         let late = a.tombstone(kind::SERVICE, "doomed", 8);
         let (_, events) = give(&mut gossip, &b, json!([late]));
         assert_eq!(events, [Event::Merge(vec![late.clone()]), Event::Forgotten(vec![(late.key.clone(), 8)])]);
-        assert_eq!(give(&mut gossip, &b, json!([late])), (1, vec![]), "who has let it go does not take it again");
+        assert_eq!(
+            give(&mut gossip, &b, json!([late])),
+            (1, vec![]),
+            "a tombstone below the floor is not accepted again"
+        );
         let kept = [&held[0], &young].map(|record| gossip.record(&record.key).is_some());
         let gone = [&held[1], &held[2]].map(|record| gossip.record(&record.key).is_none());
         assert_eq!((kept, gone), ([true; 2], [true; 2]));
@@ -187,7 +192,7 @@ fn a_tombstone_goes_when_its_owner_lets_it_go_and_what_lives_stays() {
 }
 
 #[test]
-fn a_floor_is_about_its_owner_and_below_its_own_version_and_is_never_deleted() {
+fn rejects_a_floor_for_another_owner_at_its_own_version_or_deleted() {
     let [local, a, b] = [1, 2, 3].map(Identity::numbered);
     let mut gossip = machine(&local, vec![], &[&a, &b]);
     let body = json!(FloorBody::at(10));
@@ -197,9 +202,10 @@ fn a_floor_is_about_its_owner_and_below_its_own_version_and_is_never_deleted() {
     assert_eq!(give(&mut gossip, &a, json!([of_another, above_itself, deleted])), (3, vec![]));
 }
 
-/// The first release puts old records into an object, beside what lets others of its kind take them.
+/// The first release wraps old records in an object, next to the evidence that other agents of that release need to
+/// accept them.
 #[test]
-fn records_of_the_first_release_are_read() {
+fn reads_records_in_the_format_of_the_first_release() {
     let [local, a] = [1, 2].map(Identity::numbered);
     let mut gossip = machine(&local, vec![], &[&a]);
     let (old, live) = (floor(&a, json!({"through": 10, "lineage": "x", "instance": "y"}), 12), a.service("s", 2));
