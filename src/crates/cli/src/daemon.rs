@@ -37,19 +37,19 @@ const SETTINGS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub enum DaemonError {
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("the operating system gives no randomness: {0}")]
+    #[error("cannot get random bytes from the operating system: {0}")]
     Randomness(getrandom::Error),
-    #[error("another arctic agent runs on this host (in this network namespace): stop it first")]
+    #[error("another arctic agent is already running in this host's network namespace; stop it first")]
     SecondAgent,
-    #[error("kernel state of this host cannot be claimed")]
+    #[error("cannot take the lock on this host's kernel state")]
     Claim(#[source] std::io::Error),
-    #[error("{}", if .0.is_forbidden() { "kernel access: run as root, or with CAP_NET_ADMIN" } else { "kernel access" })]
+    #[error("{}", if .0.is_forbidden() { "cannot access the kernel's network configuration; run as root or with CAP_NET_ADMIN" } else { "cannot access the kernel's network configuration" })]
     Kernel(#[from] KernelError),
-    #[error("the agent that runs as process {pid} cannot be replaced: stop it first")]
+    #[error("cannot take over from the agent with process id {pid}; stop it first")]
     Predecessor { pid: u32, source: std::io::Error },
     #[error("the new agent cannot start, so the running one continues")]
     Preflight(#[from] preflight::Obstacle),
-    #[error("no other agent took over from this one, and it cannot start again")]
+    #[error("no new agent took over during the reload, and this agent failed to restart")]
     NoSuccessor(#[source] std::io::Error),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -57,7 +57,7 @@ pub enum DaemonError {
     Start(#[from] StartError),
     #[error(transparent)]
     Run(#[from] RunError),
-    #[error("signals cannot be received")]
+    #[error("cannot install signal handlers")]
     Signals(#[source] std::io::Error),
 }
 
@@ -96,7 +96,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let token = RecoveryToken::renew(&config.recovery_token_path, &mut env.rng("recovery"));
     let node = Node::start(env, config, trust_roots).await?;
     if node.identity().is_none() {
-        tracing::info!("this agent is no member of a cluster yet, and waits for: arctic up --name NAME");
+        tracing::info!("this agent is not a member of a cluster yet; to set it up, run: arctic up --name NAME");
     }
     node.findings().set("recovery", token.as_ref().err().cloned().into_iter().collect());
     let checking = tokio::spawn(report_settings(node.findings().clone()));
@@ -106,7 +106,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     if outcome.is_ok() && handover.is_retiring() {
         // The data, the name and the kernel state of this host are the successor's from here on.
         drop((held, claim));
-        tracing::info!("retired: connections that are open go on until they end");
+        tracing::info!("draining: open connections continue until they close");
         if handover.drain(stop).await.is_err() {
             return Err(DaemonError::NoSuccessor(start_again()));
         }
@@ -127,7 +127,7 @@ async fn take_over(pid: u32, config: &Config, roots: &TrustRoots) -> Result<NewP
 /// supervisor would start the new program with the new settings, which have just failed. `/proc/self/exe` still leads to
 /// this program after an upgrade has replaced its file.
 fn start_again() -> std::io::Error {
-    tracing::error!("the new agent failed after this one had retired; this one starts again with its old settings");
+    tracing::error!("the new agent failed after this agent had started draining; restarting with the old settings");
     log::flush();
     Command::new("/proc/self/exe").arg0("arctic").args(["agent", "run"]).exec()
 }
@@ -137,7 +137,7 @@ fn restore_process_name() {
     if std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n")
         && let Err(e) = std::fs::write("/proc/self/comm", "arctic")
     {
-        tracing::warn!(error = %e, "the name of the process cannot be set, so ps shows it as exe");
+        tracing::warn!(error = %e, "cannot set the process name, so ps shows this agent as exe");
     }
 }
 
@@ -145,7 +145,7 @@ fn restore_process_name() {
 async fn report_settings(findings: Findings) {
     let apply = match std::env::var_os("NOTIFY_SOCKET") {
         Some(_) => "systemctl reload arctic",
-        None => "only the systemd unit reads this file; put the setting into the environment of `arctic agent run`",
+        None => "only the systemd unit reads this file; set the variable in the environment of `arctic agent run`",
     };
     loop {
         match SettingsFile::read() {
@@ -156,7 +156,7 @@ async fn report_settings(findings: Findings) {
                 findings.set("settings file", file.problems().iter().map(Problem::finding).chain(unused).collect());
             }
             // `arctic agent prepare` grants access at the next start or reload, and logs the same lines.
-            Err(e) => tracing::debug!(error = %e, "{} cannot be read", settings_file::PATH),
+            Err(e) => tracing::debug!(error = %e, "cannot read {}", settings_file::PATH),
         }
         tokio::time::sleep(SETTINGS_CHECK_INTERVAL).await;
     }
@@ -201,9 +201,9 @@ fn stop_on_signal(stop: CancellationToken) -> std::io::Result<tokio::task::JoinH
                 _ = user1.recv() => "SIGUSR1",
                 _ = user2.recv() => "SIGUSR2",
             };
-            tracing::info!("{passed}: there is nothing to read anew, the agent goes on");
+            tracing::info!("ignoring {passed}: the agent does not reread any files on a signal");
         };
-        tracing::info!("{ended_by}: stopping");
+        tracing::info!("received {ended_by}; shutting down");
         notify_stopping();
         stop.cancel();
     }))

@@ -22,13 +22,15 @@ use std::{path::PathBuf, slice};
 
 /// Each may take the whole time-out.
 const PEERS_TRIED_MAX: usize = 5;
-const LOGIN_HINT: &str = "--recovery-token-file FILE of the agent's host, or --client-id ID --client-secret-file FILE";
+const LOGIN_HINT: &str =
+    "pass --recovery-token-file FILE with the token from the agent's host, or --client-id ID --client-secret-file FILE";
 
 /// Stores a credential that works: a given one, or a new one where the recovery token proves who asks.
 pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> {
     if globals.dry_run || given(&globals.peer).is_some() {
         return Err(CliError::usage(
-            "login is at the called agent and changes the config file: no --peer, no --dry-run",
+            "login does not support --peer or --dry-run: it logs in to the agent you are connected to and \
+                 updates the config file",
         ));
     }
     let mut session = CliSession::open(globals).await?;
@@ -127,7 +129,7 @@ pub async fn keep_login(
 
 /// Root on the host of the agent needs no file name.
 async fn token_of_this_host(session: &CliSession) -> Result<String, CliError> {
-    let unproven = || CliError::usage("nothing says who logs in").with_hint(LOGIN_HINT);
+    let unproven = || CliError::usage("cannot log in without a credential or a recovery token").with_hint(LOGIN_HINT);
     match session.client.agent() {
         Some(agent) if is_of_this_host(agent).await => {}
         _ => return Err(unproven()),
@@ -143,7 +145,8 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
         return Err(CliError::config("the config file has no credential for this cluster").with_hint("arctic login"));
     };
     if asks {
-        let goes = [format!("credential {old}, for everybody who uses it"), "all its tokens, at once".to_owned()];
+        let goes =
+            [format!("credential {old}, for everyone who uses it"), "all of its access tokens, immediately".to_owned()];
         confirm("Replace your credential?", &goes)?;
     }
     let made = issue(&session, None).await?;
@@ -160,7 +163,7 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     let ended = session.call_as_newcomer::<Value>(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
     ended.map_err(|e| e.with_fact("stored", &client_id).with_hint(format!("arctic credentials revoke {old}")))?;
     tell_all(&session, None).await;
-    let text = format!("Credential {old} ended; {client_id} is in the config file");
+    let text = format!("Credential {old} was revoked. Its replacement {client_id} is stored in the config file");
     session.print_result(&text, json!({ "client_id": client_id, "ended": old }))
 }
 
@@ -174,7 +177,10 @@ impl Ending {
     pub async fn with(session: &CliSession, issuer: &str) -> Result<Ending, CliError> {
         let all = match session.call::<CredentialList>(ApiCall::get("/v1/credentials")).await {
             Err(e) if cannot_look(&e) => {
-                session.log.warn(&format!("credentials that end with the peer cannot be listed: {}", e.text));
+                session.log.warn(&format!(
+                    "cannot list the credentials that become invalid when the peer is removed: {}",
+                    e.text
+                ));
                 Vec::new()
             }
             answer => answer?.credentials,
@@ -189,7 +195,7 @@ impl Ending {
         let words = |c: &Credential| {
             let (id, scopes, what) = (&c.client_id, c.scopes.join(" "), c.description.clone());
             let about = [scopes, what].into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(", ");
-            let note = if own.as_ref() == Some(id) { ": yours, another one is stored first" } else { "" };
+            let note = if own.as_ref() == Some(id) { ": this is yours, and a replacement is stored first" } else { "" };
             format!("credential {id} ({about}){note}")
         };
         self.credentials.iter().map(words).collect()
@@ -209,14 +215,17 @@ impl Ending {
             return match self.replace_own(session).await {
                 // Whoever holds the recovery token of a host has a way in.
                 Err(e) if matches!(session.client.auth, Auth::Recovery(_)) => {
-                    session.log.warn(&format!("your credential ends, and there is no other one yet: {}", e.text));
+                    session.log.warn(&format!(
+                        "your credential will become invalid, and no replacement could be created: {}",
+                        e.text
+                    ));
                     Ok(())
                 }
                 replaced => replaced.map_err(|e| locked_out(&e.text)),
             };
         }
         if self.has(client_of_token(session)) {
-            return Err(locked_out("the token is that of a credential which that peer issued"));
+            return Err(locked_out("your access token belongs to a credential that this peer issued"));
         }
         Ok(())
     }
@@ -249,10 +258,11 @@ fn cannot_look(e: &CliError) -> bool {
 }
 
 fn locked_out(reason: &str) -> CliError {
-    let text = "this would end your own access: your credential goes with the peer that issued it";
-    CliError::new(Exit::General, "CONFLICT", text)
-        .with_fact("reason", reason)
-        .with_hint("arctic login --url URL of a peer that stays; or do it with --recovery-token-file FILE")
+    let text = "this would lock you out: your credential becomes invalid when the peer that issued it is removed";
+    CliError::new(Exit::General, "CONFLICT", text).with_fact("reason", reason).with_hint(
+        "run `arctic login --url URL` against a peer that stays in the cluster, or repeat this command with \
+             --recovery-token-file FILE",
+    )
 }
 
 /// The credential for an agent that becomes a cluster of its own, and so drops what others issued: the stored one where it
@@ -306,7 +316,9 @@ async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredent
 /// Puts a new credential in the place of the stored one, and lists who issued it.
 fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result<(), CliError> {
     let place = session.config_path.as_ref().zip(session.cluster.as_ref());
-    let (path, cluster) = place.ok_or_else(|| CliError::config("there is no config file to keep a credential in"))?;
+    let (path, cluster) = place.ok_or_else(|| {
+        CliError::config("cannot store the credential because there is no config file for this cluster")
+    })?;
     let (client_id, client_secret) = (made.client_id.clone(), made.client_secret.clone());
     let peer = listed(session, issuer);
     Config::update_cluster(path, cluster, |entry| {
@@ -327,7 +339,7 @@ pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
 /// So that every member knows what is new, and no credential that ended; their next heartbeats tell them anyway.
 pub async fn tell_all(session: &CliSession, at: Option<PeerId>) {
     if let Err(e) = session.call::<Value>(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
-        session.log.debug(&format!("no sync: {}", e.text));
+        session.log.debug(&format!("cluster sync failed: {}", e.text));
     }
 }
 

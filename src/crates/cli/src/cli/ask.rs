@@ -62,9 +62,9 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     session.print_list(&PLANE, planes, "")?;
     match (well, silent) {
         (_, 0) => Ok(()),
-        (0, _) => Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", format!("{name} does not answer"))),
+        (0, _) => Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", format!("{name} does not respond"))),
         _ => {
-            let text = format!("{name} does not answer by {silent} of {} ways", well + silent);
+            let text = format!("{name} does not respond to {silent} of the {} kinds of probe", well + silent);
             Err(CliError::new(Exit::Degraded, "NOT_READY", text).with_hint("arctic doctor"))
         }
     }
@@ -82,7 +82,7 @@ pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     if answer.ways.iter().any(|way| way.status == "ok") {
         return Ok(());
     }
-    let text = format!("{} is reached by no way", answer.peer_name);
+    let text = format!("cannot measure the throughput to {}: every attempt failed", answer.peer_name);
     Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
 }
 
@@ -97,7 +97,7 @@ fn rates(answer: &Perf) -> String {
         vec![path, or_else(&way.congestion, "none"), or_else(&again, "none"), idle, loaded, rate]
     };
     let rows: Vec<_> = answer.ways.iter().map(row).collect();
-    let table = output::lines(&["PATH", "CONGESTION", "SENT AGAIN", "IDLE", "LOADED", "RATE"], &rows);
+    let table = output::lines(&["PATH", "CONGESTION", "RETRANSMITS", "IDLE RTT", "LOADED RTT", "RATE"], &rows);
     match &answer.message {
         Some(message) => format!("{table}\n{message}\n"),
         None => table,
@@ -118,16 +118,16 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
         ("open", _) => return Ok(()),
         ("not_carried", _) => {
             let hint = format!("arctic routes explain --src {source} --dst {}", host_of(dest));
-            error(Exit::General, format!("no service carries it: {message}")).with_hint(hint)
+            error(Exit::General, format!("no service carries this connection: {message}")).with_hint(hint)
         }
         (_, Some("firewall")) => {
-            error(Exit::General, format!("the firewall of the agent's host drops connections from {source} to {dest}"))
-                .with_hint("allow them in the chain named above; `arctic doctor` checks the whole route")
+            error(Exit::General, format!("the firewall on the agent's host drops connections from {source} to {dest}"))
+                .with_hint("allow these connections in the chain named above; `arctic doctor` checks the whole route")
         }
-        (_, Some("path")) => error(Exit::Unreachable, format!("{target} cannot be reached")),
-        (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused it")),
-        (_, Some("target")) => error(Exit::General, format!("{target} refused it")),
-        _ => error(Exit::General, "the called agent refused it".to_owned()),
+        (_, Some("path")) => error(Exit::Unreachable, format!("the target peer {target} is unreachable")),
+        (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused the connection")),
+        (_, Some("target")) => error(Exit::General, format!("the target peer {target} refused the connection")),
+        _ => error(Exit::General, "the agent you are connected to refused the test connection".to_owned()),
     })
 }
 
@@ -171,17 +171,17 @@ mod tests {
                 "Server   10.71.2.10:443                               13.5 ms",
             ]
         );
-        let answer = json!({"rtt_idle_ms":150.04,"message":"So it is.","ways":[
+        let answer = json!({"rtt_idle_ms":150.04,"message":"Arctic is faster.","ways":[
             {"way":"direct","status":"ok","congestion":"cubic","mbps":12.34,"segments":1000,"retransmits":5,"rtt_loaded_ms":151.0,"reason":null},
             {"way":"kcp","status":"failed","congestion":null,"mbps":null,"segments":null,"retransmits":null,"rtt_loaded_ms":null,"reason":"no answer"}]});
         assert_eq!(
             rates(&Perf::read(&answer).unwrap()).lines().collect::<Vec<_>>(),
             [
-                "PATH        CONGESTION  SENT AGAIN  IDLE      LOADED    RATE",
-                "direct      cubic       0.5 %       150.0 ms  151.0 ms  12.3 Mbit/s",
-                "arctic kcp  none        none        150.0 ms  none      no answer",
+                "PATH        CONGESTION  RETRANSMITS  IDLE RTT  LOADED RTT  RATE",
+                "direct      cubic       0.5 %        150.0 ms  151.0 ms    12.3 Mbit/s",
+                "arctic kcp  none        none         150.0 ms  none        no answer",
                 "",
-                "So it is."
+                "Arctic is faster."
             ]
         );
         assert_eq!(host_of("[fd71::9]:443"), "fd71::9");

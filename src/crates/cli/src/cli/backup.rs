@@ -40,7 +40,7 @@ fn save(globals: &Globals, args: &BackupSaveArgs) -> Result<(), CliError> {
     if globals.dry_run {
         return print_result(&view, &format!("{} would be written", name_of(&file, "stdout")), json!({ "file": file }));
     }
-    files::refuse_terminal(&file, "a backup, which holds secret keys,")?;
+    files::refuse_terminal(&file, "a backup, which contains secret keys,")?;
     let host_files = operator::files_to_save(args.data_dir.is_none(), &log)?;
     let saved = match files::is_stdio(&file) {
         true => save_to_stdout(&data_dir, &host_files)?,
@@ -52,15 +52,18 @@ fn save(globals: &Globals, args: &BackupSaveArgs) -> Result<(), CliError> {
         false => print_result(&view, &text, object(&file, &saved, saved.license.as_ref()))?,
     }
     if host_files.license_key.is_some() && saved.files().license_key.is_none() {
-        log.warn("your license.key is not in the backup, because it did not sign the license of this host");
+        log.warn("your license.key is not in the backup, because this host's license was not signed with it");
     }
-    log.hint("Keep the backup as safe as the host itself: it holds the key that makes the host a member");
+    log.hint(
+        "Protect the backup as carefully as the host itself: it contains the private key that identifies the \
+         host to the cluster",
+    );
     Ok(())
 }
 
 fn save_to_stdout(data_dir: &Path, host_files: &HostFiles) -> Result<HostBackup, CliError> {
     let cannot = |e| io_failed("cannot write the backup to stdout", &e);
-    let scratch = ScratchFile::new(&env::temp_dir()).map_err(|e| io_failed("cannot make a temporary file", &e))?;
+    let scratch = ScratchFile::new(&env::temp_dir()).map_err(|e| io_failed("cannot create a temporary file", &e))?;
     let saved = backup::save_with(data_dir, host_files, now(), &scratch.path()).map_err(failed)?;
     let content = fs::File::open(scratch.path()).map_err(cannot)?;
     // Removed before the copy, which may be interrupted while it waits for a slow reader.
@@ -99,14 +102,14 @@ fn restore(globals: &Globals, args: &BackupRestoreArgs) -> Result<(), CliError> 
     if globals.dry_run {
         let newer = preview();
         let license = newer.as_ref().or(found.license.as_ref());
-        let text = format!("This host would become {host}{}", license_lines(&found, newer.as_ref()));
+        let text = format!("This host would be restored as {host}{}", license_lines(&found, newer.as_ref()));
         print_result(&view, &text, object(&args.file, &found, license))?;
         warn_of_license(&log, &globals.trust_roots, license);
         return Ok(());
     }
     if must_ask(globals)? {
         warn_of_license(&log, &globals.trust_roots, preview().as_ref().or(found.license.as_ref()));
-        confirm(&format!("Make this host {host}?"), &[])?;
+        confirm(&format!("Restore this host as {host}?"), &[])?;
     }
     let login = operator::Login::prepare(globals, &found, now(), &log)?;
     let mut kept = None;
@@ -127,16 +130,25 @@ fn restore(globals: &Globals, args: &BackupRestoreArgs) -> Result<(), CliError> 
     answer["kept"] = json!(kept);
     answer["kept_newer_license"] = json!(newer_license.is_some());
     answer["behind"] = json!(is_behind);
-    print_result(&view, &format!("This host is {host}{}", license_lines(&found, newer_license.as_ref())), answer)?;
+    print_result(
+        &view,
+        &format!("This host was restored as {host}{}", license_lines(&found, newer_license.as_ref())),
+        answer,
+    )?;
     warn_of_license(&log, &globals.trust_roots, license);
     operator::warn_of_settings(&found, &log);
     if let Some(kept) = kept {
-        log.hint(&format!("The previous data of this host is in {}", shell_word(&kept.display().to_string())));
+        log.hint(&format!("The previous data of this host was moved to {}", shell_word(&kept.display().to_string())));
     }
     if is_behind {
-        log.hint("The agent refuses changes to its services until it has caught up with a peer; see `arctic status`");
+        log.hint(
+            "The agent rejects changes to its services until it has synced with another peer; see `arctic status`",
+        );
     }
-    log.hint("The host on which the backup was saved must not run any more, or its peers refuse one of the two");
+    log.hint(
+        "Make sure that the original host no longer runs its agent. Peers reject one of two agents that have the \
+         same identity",
+    );
     Ok(())
 }
 
@@ -154,7 +166,7 @@ fn name_of(file: &Path, of_stdio: &str) -> String {
 }
 
 fn contents(name: &str, found: &HostBackup) -> String {
-    format!("{name} holds {}{}", described(&found.summary), license_lines(found, None))
+    format!("{name} contains {}{}", described(&found.summary), license_lines(found, None))
 }
 
 fn described(found: &BackupSummary) -> String {
@@ -172,12 +184,12 @@ fn license_lines(found: &HostBackup, newer: Option<&LicenseDocument>) -> String 
     let (id, state, expires_at) = (license.license_id(), license.state_at(now()), license.expires_at());
     let mut text = format!("\nLicense {id}: {state}, expires {expires_at}");
     if newer.is_some() {
-        text.push_str("\nThe host keeps this license, because the one in the backup is older");
+        text.push_str("\nThe host keeps its current license, because the one in the backup is older");
     }
     if license.is_self_made() {
         text.push_str(match found.files().license_key {
-            Some(_) => "\nThe backup holds license.key, which renews the license",
-            None => "\nThe backup does not hold license.key: only the host that made the license has it",
+            Some(_) => "\nThe backup contains license.key, which is needed to renew the license",
+            None => "\nThe backup does not contain license.key: only the host that created the license has that key",
         });
     }
     text
@@ -187,14 +199,15 @@ fn license_lines(found: &HostBackup, newer: Option<&LicenseDocument>) -> String 
 fn warn_of_license(log: &Log, roots: &TrustRoots, license: Option<&LicenseDocument>) {
     let Some(license) = license else { return };
     if let Err(e) = license.verify(roots) {
-        return log.warn(&format!("an agent of this build does not start with this backup: {}", e.reason()));
+        return log
+            .warn(&format!("this build of the agent cannot start with the license in this backup: {}", e.reason()));
     }
     let effect = match license.state_at(now()) {
-        State::ReadOnly => "the agent refuses changes",
+        State::ReadOnly => "the agent rejects changes",
         State::Suspended => "the agent carries no traffic",
         State::Valid | State::Warning | State::GracePeriod => return,
     };
-    log.warn(&format!("the license has expired, so {effect} until you install the current one: {RENEWAL_COMMAND}"));
+    log.warn(&format!("the license has expired, so {effect} until you install a valid license: {RENEWAL_COMMAND}"));
 }
 
 fn object(file: &Path, found: &HostBackup, license: Option<&LicenseDocument>) -> Value {
@@ -227,14 +240,11 @@ fn io_failed(what: &str, e: &io::Error) -> CliError {
 fn failed(e: HostBackupError) -> CliError {
     let text = with_causes(&e);
     match e {
-        HostBackupError::DataDir(_) => {
-            CliError::new(Exit::General, "CONFLICT", text).with_hint("stop the agent, restore, start it again")
-        }
-        HostBackupError::Nothing(_) => {
-            CliError::not_found(text).with_hint("--data-dir names the DATA_DIR of the agent")
-        }
+        HostBackupError::DataDir(_) => CliError::new(Exit::General, "CONFLICT", text)
+            .with_hint("stop the agent, restore the backup, and start the agent again"),
+        HostBackupError::Nothing(_) => CliError::not_found(text).with_hint("pass the agent's DATA_DIR with --data-dir"),
         HostBackupError::Backup(BackupError::Unreadable { .. }) => CliError::new(Exit::General, "FILE_INVALID", text)
-            .with_hint("name a file that `arctic backup save` wrote; only its owner can read it"),
+            .with_hint("pass a file that `arctic backup save` wrote, and run this command as the file's owner"),
         _ => CliError::new(Exit::General, "FILE_INVALID", text),
     }
 }

@@ -76,8 +76,8 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     })?;
     let agent = agent_address(url)?;
     if given(&globals.peer).is_some() {
-        let error = CliError::usage("bootstrap acts on the called agent: leave --peer out");
-        return Err(error.with_hint("unset ARCTIC_PEER, if it comes from the environment"));
+        let error = CliError::usage("bootstrap does not support --peer: it acts on the agent at --url");
+        return Err(error.with_hint("remove --peer, or unset ARCTIC_PEER if it is set in the environment"));
     }
     if let Some(name) = given(&args.name) {
         check_name(name, check_peer_name)?;
@@ -102,7 +102,7 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
 pub(super) fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     let text = files::read_input(file).map_err(|e| unreadable(file, &e.to_string()))?;
     let document: Box<RawValue> =
-        serde_json::from_str(text.trim()).map_err(|e| unreadable(file, &format!("not JSON: {e}")))?;
+        serde_json::from_str(text.trim()).map_err(|e| unreadable(file, &format!("not valid JSON: {e}")))?;
     if document.get().starts_with('{') { Ok(document) } else { Err(unreadable(file, "not a JSON object")) }
 }
 
@@ -127,7 +127,7 @@ const LABELS: [(&str, &str); 8] = [
     ("Client Secret", key!(Bootstrapped.client_secret)),
     ("License ID", key!(Bootstrapped.license_id)),
     ("Expires", key!(Bootstrapped.expires_at)),
-    ("Max Nodes", key!(Bootstrapped.max_nodes)),
+    ("Max Peers", key!(Bootstrapped.max_nodes)),
     ("Max Services", key!(Bootstrapped.max_services)),
 ];
 
@@ -135,7 +135,7 @@ fn show(session: &CliSession, answer: &Bootstrapped) -> Result<(), CliError> {
     let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&answer.json[key])));
     session.print_result(&output::labelled(rows), answer.json.clone())?;
     if !session.view.is_structured() {
-        session.log.hint("The client secret is shown this once.");
+        session.log.hint("Save the client secret now. It will not be shown again.");
     }
     Ok(())
 }
@@ -150,7 +150,7 @@ fn save(
     let Some(path) = &session.config_path else { return Ok(()) };
     let entry = entry_of(agent, given(&args.name).unwrap_or_default(), license, answer);
     let becomes_current = Config::update(path, |config| config.take_up_bootstrap(entry, args.set_current))
-        .map_err(|e| e.with_fact("bootstrap", "done; keep the client id and secret shown above"))?;
+        .map_err(|e| e.with_fact("bootstrap", "succeeded; save the client id and secret shown above"))?;
     let saved = format!("Configuration saved to {}", path.display());
     if session.view.is_structured() {
         session.log.hint(&saved);
@@ -158,12 +158,13 @@ fn save(
         print(&format!("{saved}\n"));
     }
     if !becomes_current {
-        session.log.hint("The current cluster stays. To add this agent to it:");
+        session.log.hint("Your current cluster is unchanged. To add this agent to it, run:");
         session.log.hint(&format!("  {}", add_line(agent, given(&args.name))));
         if is_loopback(agent) {
-            session
-                .log
-                .hint(&format!("  with an address of this host that its peers reach instead of {}", agent.host()));
+            session.log.hint(&format!(
+                "  Replace {} with an address of this host that the other peers can reach.",
+                agent.host()
+            ));
         }
     }
     Ok(())

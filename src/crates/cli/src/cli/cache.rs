@@ -90,7 +90,7 @@ pub async fn run(globals: &Globals, command: &CacheCommand) -> Result<(), CliErr
 }
 
 fn place() -> Result<PathBuf, CliError> {
-    let nowhere = || CliError::config("no place for the cache: neither HOME nor XDG_CACHE_HOME is set");
+    let nowhere = || CliError::config("cannot locate the cache directory: set HOME or XDG_CACHE_HOME");
     path().ok_or_else(nowhere)
 }
 
@@ -99,7 +99,7 @@ async fn refresh(globals: &Globals) -> Result<(), CliError> {
     let file = place()?;
     let (_, config) = Config::of(globals)?;
     if config.clusters.is_empty() {
-        return Err(CliError::new(Exit::General, "NOT_FOUND", "the config file lists no cluster"));
+        return Err(CliError::new(Exit::General, "NOT_FOUND", "the config file lists no clusters"));
     }
     let now = SystemClock::new().unix().to_string();
     let mut cache = Cache { version: VERSION, updated_at: now.clone(), clusters: Cache::read().clusters };
@@ -122,7 +122,7 @@ async fn refresh(globals: &Globals) -> Result<(), CliError> {
     if failures.is_empty() {
         return Ok(());
     }
-    let text = format!("{} of {total} clusters were not reached", failures.len());
+    let text = format!("{} of {total} clusters could not be refreshed", failures.len());
     let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
     Err(failures.into_iter().fold(error, |error, (key, e)| error.with_fact(&key, e.text)))
 }
@@ -148,7 +148,7 @@ fn counts(cache: &Cache) -> (usize, usize) {
 }
 
 fn failed(path: &std::path::Path, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("cannot change {}: {e}", path.display()))
+    CliError::new(Exit::General, "INTERNAL", format!("cannot update {}: {e}", path.display()))
 }
 
 fn status(globals: &Globals) -> Result<(), CliError> {
@@ -158,7 +158,7 @@ fn status(globals: &Globals) -> Result<(), CliError> {
     let (cache, now) = (Cache::read(), SystemClock::new().unix());
     let (age_s, stale) = (cache.age_s(now), cache.is_stale(now, &preferences));
     let (peers, services) = counts(&cache);
-    let age = age_s.map_or("never filled".to_owned(), |age| format!("{age} s"));
+    let age = age_s.map_or("never refreshed".to_owned(), |age| format!("{age} s"));
     let mark = if stale { "  [STALE]" } else { "" };
     let rows = [
         ("File", file.display().to_string()),

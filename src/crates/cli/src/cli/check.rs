@@ -84,7 +84,7 @@ impl Line {
     fn for_people(&self) -> String {
         match &self.fix {
             None => format!("ok     {}\n", self.text),
-            Some(fix) => format!("WRONG  {}\n       {}\n", self.text, Finding::labelled(fix)),
+            Some(fix) => format!("FAIL   {}\n       {}\n", self.text, Finding::labelled(fix)),
         }
     }
 
@@ -104,7 +104,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     match lines.iter().filter(|line| line.fix.is_some()).count() {
         0 => Ok(()),
         wrong => {
-            let text = format!("this host cannot run the agent as it is: {wrong} of {} checks fail", lines.len());
+            let text = format!("this host cannot run the agent yet: {wrong} of {} checks failed", lines.len());
             Err(CliError::new(Exit::General, "HOST_UNFIT", text))
         }
     }
@@ -137,7 +137,7 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
         // An agent that runs has them to itself.
         let finding = if runs { None } else { examine_answers(config.fwmark_mask.own()) };
         lines.push(match finding {
-            None => Line::ok("answers", "the kernel gives the agent the answers to clients"),
+            None => Line::ok("answers", "the kernel lets the agent intercept SYN-ACKs to clients"),
             Some(finding) => Line::wrong("answers", finding.cause, finding.fix),
         });
     }
@@ -167,7 +167,7 @@ fn privileges(status: &str) -> Line {
     let lacking = CAPABILITIES.iter().filter(|(number, _)| !capability::has(status, *number)).map(|(_, name)| *name);
     let lacking = lacking.collect::<Vec<_>>().join(" and ");
     if lacking.is_empty() {
-        return Line::ok("privileges", "this user may change the network of this host");
+        return Line::ok("privileges", "this user has the privileges to configure the network");
     }
     let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
     let fix = if is_root {
@@ -175,7 +175,7 @@ fn privileges(status: &str) -> Line {
     } else {
         "sudo arctic agent check"
     };
-    Line::wrong("privileges", format!("{lacking}: not held by this user"), fix)
+    Line::wrong("privileges", format!("this user lacks {lacking}"), fix)
 }
 
 async fn lacks() -> Result<BTreeSet<Expression>, KernelError> {
@@ -186,9 +186,11 @@ fn expressions(lacks: Result<BTreeSet<Expression>, KernelError>) -> Vec<Line> {
     match lacks {
         Err(e) => {
             let fix = "Check that the kernel supports nftables: `modprobe nf_tables` must succeed.";
-            vec![Line::wrong("kernel", format!("nftables cannot be read: {e}"), fix)]
+            vec![Line::wrong("kernel", format!("cannot read the nftables state: {e}"), fix)]
         }
-        Ok(lacks) if lacks.is_empty() => vec![Line::ok("kernel", "the kernel has every nftables expression it needs")],
+        Ok(lacks) if lacks.is_empty() => {
+            vec![Line::ok("kernel", "the kernel supports every nftables expression that the agent needs")]
+        }
         Ok(lacks) => lacks.into_iter().map(lacking).map(|f| Line::wrong("kernel", f.cause, f.fix)).collect(),
     }
 }
@@ -209,14 +211,17 @@ async fn port(port: Port, config: &Config, agent_runs: bool) -> Line {
     let name = format!("port {}/{}", address.port(), port.protocol());
     let error = match port.examine(config, agent_runs).await {
         Ok(Available::Free) => return Line::ok(setting, format!("{name} is free")),
-        Ok(Available::HeldByAgent) => return Line::ok(setting, format!("{name} is held by the agent that runs")),
+        Ok(Available::HeldByAgent) => return Line::ok(setting, format!("{name} is in use by the running agent")),
         Ok(Available::HolderUnknown) => {
-            return Line::ok(setting, format!("{name} is in use; this user cannot see whether the agent holds it"));
+            return Line::ok(
+                setting,
+                format!("{name} is in use, but this user cannot see whether the agent or another program uses it"),
+            );
         }
         Err(e) => e,
     };
     let show_holder = format!("ss -tulnp sport = :{}", address.port());
-    let text = format!("{name} cannot be bound: {error}; `{show_holder}` shows which program holds it");
+    let text = format!("cannot bind {name}: {error}; `{show_holder}` shows which program uses it");
     if let obstacle @ Obstacle::ForeignAddress(_) = Obstacle::of_port(port, address, error) {
         return Line::wrong(setting, obstacle.to_string(), "Set API_BIND to an address of this host, or remove it.");
     }
@@ -225,7 +230,7 @@ async fn port(port: Port, config: &Config, agent_runs: bool) -> Line {
             return Line::wrong(setting, text, command_to_set(&format!("{setting}={number}")));
         }
     }
-    Line::wrong(setting, text, format!("Check which program holds the port: `{show_holder}`."))
+    Line::wrong(setting, text, format!("Check which program uses the port: `{show_holder}`."))
 }
 
 fn data(config: &Config, roots: &TrustRoots) -> Line {
@@ -238,11 +243,12 @@ fn data(config: &Config, roots: &TrustRoots) -> Line {
         );
     }
     match stored_membership(&config.data_dir, roots) {
-        Ok(_) => Line::ok("DATA_DIR", format!("{directory} can be written")),
+        Ok(_) => Line::ok("DATA_DIR", format!("{directory} is writable")),
         Err(e) => {
-            let text = format!("this program cannot start with the data in {directory}: {}", with_causes(&e));
+            let text =
+                format!("this build of the agent cannot start with the data in {directory}: {}", with_causes(&e));
             let fix = match e {
-                StartError::License { .. } => "Install a build of arctic that has the key of this license's vendor.",
+                StartError::License { .. } => "Install a build of arctic that trusts the vendor key of this license.",
                 _ => "Follow the advice in the message above.",
             };
             Line::wrong("DATA_DIR", text, fix)
@@ -259,18 +265,24 @@ fn program_made() -> UnixTime {
 
 fn clock(now: UnixTime, made: UnixTime) -> Line {
     if now.plus(CLOCK_TOLERANCE) >= made {
-        return Line::ok("clock", format!("the clock says {now}"));
+        return Line::ok("clock", format!("the system time is {now}"));
     }
-    let text = format!("the clock says {now}, but this program is of {made}: peers refuse calls that are 60 s off");
-    Line::wrong("clock", text, "Check the time and its synchronisation, for example with `timedatectl`.")
+    let text = format!(
+        "the system time is {now}, but this binary dates from {made}; peers reject requests from a host whose \
+         clock is more than 60 s off"
+    );
+    Line::wrong("clock", text, "Check the system time and its synchronization, for example with `timedatectl`.")
 }
 
 fn supervisor() -> Line {
     Line::ok(
         "systemd",
         match sd_notify::booted() {
-            Ok(true) => "systemd runs this host, for `arctic agent install`",
-            _ => "without systemd there is no `arctic agent install`: let a supervisor run `arctic agent run`",
+            Ok(true) => "this host runs systemd, so `arctic agent install` is available",
+            _ => {
+                "this host does not run systemd, so `arctic agent install` is unavailable; start `arctic agent \
+                 run` from your own supervisor"
+            }
         },
     )
 }
@@ -284,9 +296,12 @@ mod tests {
         let line = |uid: u32, held: u64| privileges(&format!("Name:\tarctic\nUid:\t{uid}\t0\nCapEff:\t{held:016x}\n"));
         assert!(line(1000, 1 << 12 | 1 << 13).fix.is_none());
         let lacking = line(0, 1 << 12);
-        assert!(lacking.text.starts_with("CAP_NET_RAW:") && lacking.fix.unwrap().contains("--cap-add"));
+        assert!(lacking.text.starts_with("this user lacks CAP_NET_RAW") && lacking.fix.unwrap().contains("--cap-add"));
         let lacking = line(1000, 0);
-        assert!(lacking.text.starts_with("CAP_NET_ADMIN and CAP_NET_RAW:") && lacking.fix.unwrap().starts_with("sudo"));
+        assert!(
+            lacking.text.starts_with("this user lacks CAP_NET_ADMIN and CAP_NET_RAW")
+                && lacking.fix.unwrap().starts_with("sudo")
+        );
     }
 
     #[test]

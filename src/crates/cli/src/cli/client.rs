@@ -251,7 +251,7 @@ impl Client {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&answer.body).map_err(|e| {
-            let text = format!("the answer to {} {} is not JSON: {e}", call.method, call.path);
+            let text = format!("the response to {} {} is not valid JSON: {e}", call.method, call.path);
             CliError::new(Exit::General, "INTERNAL", text)
         })
     }
@@ -265,7 +265,7 @@ impl Client {
         let has_expired =
             || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&answer).code == "TOKEN_EXPIRED";
         if answer.status == 401 && (was_cached || has_expired()) {
-            self.log.debug("the token was refused; fetching a new one");
+            self.log.debug("the access token was rejected; fetching a new one");
             let token = self.fetch_token(candidates).await?;
             answer = self.reach(&self.ask(call, Some(&token))?, call.patience, candidates).await?;
         }
@@ -307,7 +307,11 @@ impl Client {
 
     async fn fetch_token(&self, candidates: usize) -> Result<String, CliError> {
         let Auth::Credential { client_id, client_secret } = &self.auth else {
-            return Err(CliError::new(Exit::Denied, "UNAUTHORIZED", "no credential to fetch a token with"));
+            return Err(CliError::new(
+                Exit::Denied,
+                "UNAUTHORIZED",
+                "cannot fetch an access token without a credential",
+            ));
         };
         self.log.debug(&format!("fetching a token for {client_id}"));
         let form =
@@ -324,7 +328,7 @@ impl Client {
         let Token { access_token, expires_in, .. } =
             read(&format!("POST {}", ask.path), &serde_json::from_slice(&answer.body).unwrap_or_default())?;
         if access_token.is_empty() {
-            return Err(CliError::new(Exit::General, "INTERNAL", "the token answer has no access_token"));
+            return Err(CliError::new(Exit::General, "INTERNAL", "the agent's token response has no access_token"));
         }
         // RFC 6749 only recommends a lifetime; without it a token is good for this command alone.
         self.tokens.put(client_id, &access_token, Duration::from_secs(expires_in), self.clock.unix().as_ms());
@@ -367,7 +371,9 @@ impl Client {
     fn ask(&self, call: &ApiCall, token: Option<&str>) -> Result<Ask, CliError> {
         let secret = |text: String, what: &str| {
             let value = HeaderValue::from_str(&text);
-            let mut value = value.map_err(|_| CliError::usage(format!("{what} holds characters a header cannot")))?;
+            let mut value = value.map_err(|_| {
+                CliError::usage(format!("{what} contains characters that are not allowed in an HTTP header"))
+            })?;
             value.set_sensitive(true);
             Ok::<_, CliError>(value)
         };
@@ -443,9 +449,10 @@ impl Client {
         let error = unreachable(&failures);
         let was_sent = failures.iter().any(|e| e.was_sent);
         Err(match self.agents.get(candidates).filter(|_| !was_sent) {
-            Some(other) => {
-                error.with_hint(format!("this is about that agent alone; to ask another: --url {}", agent_url(other)))
-            }
+            Some(other) => error.with_hint(format!(
+                "this command does not fail over to other agents; to run it on another one, pass --url {}",
+                agent_url(other)
+            )),
             None => error,
         })
     }
@@ -465,7 +472,7 @@ impl Client {
         if let Some(state) = answer.header(LICENSE_HEADER)
             && !self.warned.replace(true)
         {
-            self.log.warn(&format!("the license is in state {state}; see `arctic license status`"));
+            self.log.warn(&format!("the license state is {state}; see `arctic license status`"));
         }
     }
 }
@@ -473,11 +480,11 @@ impl Client {
 /// Reads a response body. `request` names the request in the error.
 pub fn read<T: FromJson>(request: &str, body: &Value) -> Result<T, CliError> {
     T::read(body)
-        .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("the answer to {request} is malformed: {e}")))
+        .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("the response to {request} is malformed: {e}")))
 }
 
 pub fn stand_in_words(meant: &Endpoint, other: &Endpoint) -> String {
-    format!("agent at {meant} does not answer: {other} does in its place")
+    format!("the agent at {meant} does not respond; using the agent at {other} instead")
 }
 
 fn plain_headers() -> HeaderMap {
@@ -495,11 +502,11 @@ fn unreachable(failures: &[ExchangeError]) -> CliError {
         [] => error("no agent address is known for this cluster".to_owned()).with_hint("pass --url http://HOST:8080"),
         [one] => error(one.to_string()).with_hint(format!("curl {}/livez", agent_url(&one.agent))),
         many => {
-            let mut all = error("no agent of the cluster answers".to_owned());
+            let mut all = error("none of the cluster's agents responds".to_owned());
             for e in many {
                 all = all.with_fact("tried", e.to_string());
             }
-            all.with_hint("systemctl status arctic, on one of these hosts")
+            all.with_hint("run `systemctl status arctic` on one of these hosts")
         }
     }
 }
@@ -525,7 +532,7 @@ mod tests {
         assert_eq!(error.exit, Exit::General);
         assert_eq!(
             error.text,
-            "the answer to GET /v1/peers is malformed: field `peers[0].is_local` is not true or false"
+            "the response to GET /v1/peers is malformed: field `peers[0].is_local` is not true or false"
         );
     }
 

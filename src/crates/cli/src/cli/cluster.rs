@@ -47,7 +47,7 @@ pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliE
 async fn lock_status(session: &CliSession) -> Result<(), CliError> {
     let answer: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
     let text = match &answer.lock {
-        None => "No lock is held".to_owned(),
+        None => "The cluster is not locked".to_owned(),
         Some(lock) => output::labelled(LOCK_ROWS.map(|(label, key)| (label, output::plain(&lock.json[key])))),
     };
     session.print_result(&text, answer.json)
@@ -57,14 +57,14 @@ async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Res
     if force && must_ask(globals)? {
         let held: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
         if let Some(lock) = &held.lock {
-            let text = format!("the lock of {}", lock_text(lock));
-            confirm("Clear the cluster lock? Whoever holds it may be in the middle of a change.", &[text])?;
+            let text = format!("the lock held by {}", lock_text(lock));
+            confirm("Clear the cluster lock? Its holder may be in the middle of a change.", &[text])?;
         }
     }
     let path = if force { "/v1/cluster/lock?force=true" } else { "/v1/cluster/lock" };
     let answer: ClearedLock = session.write(ApiCall::delete(path)).await?;
     let text = match &answer.cleared {
-        None => "No lock is held".to_owned(),
+        None => "The cluster is not locked".to_owned(),
         Some(lock) => format!("Cluster lock cleared: {}", lock_text(lock)),
     };
     session.print_result(&text, answer.json)
@@ -86,7 +86,8 @@ async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<()
     let own = session.own_peer().await?;
     if asks {
         let goes = what_init_ends(session).await?;
-        let question = format!("Make {} a cluster of its own? Other agents keep what they have.", own.title());
+        let question =
+            format!("Start a new cluster that contains only {}? The other agents keep their state.", own.title());
         confirm(&question, &goes)?;
     }
     let credential = access::for_new_cluster(session, &own).await?;
@@ -106,7 +107,7 @@ async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
     let mut goes = vec![format!("membership in cluster {}", status.cluster_id)];
     goes.extend(others.map(|p| format!("peer {} ({})", p.name, p.id)));
     goes.extend(session.services().await?.iter().map(super::names::service_line));
-    goes.push("credentials that other peers issued: their clients lose access to this agent".to_owned());
+    goes.push("credentials issued by other peers, whose users lose access to this agent".to_owned());
     Ok(goes)
 }
 
@@ -114,7 +115,7 @@ async fn sync(session: &CliSession) -> Result<(), CliError> {
     let Synced { json, peers, reached, .. } = session.write(ApiCall::sync()).await?;
     session.print_result("Cluster sync triggered", json)?;
     if reached < peers {
-        session.log.warn(&format!("{reached} of {peers} peers reached; see `arctic peers list`"));
+        session.log.warn(&format!("only {reached} of {peers} peers were reached; see `arctic peers list`"));
     }
     Ok(())
 }

@@ -72,8 +72,8 @@ pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliErr
         Some(peer) => format!("of {peer}"),
         None => format!("at {}", session.client.agent().map(agent_url).unwrap_or_default()),
     };
-    CliError::new(Exit::General, "NOT_FOUND", format!("the agent {agent} is too old to be asked this"))
-        .with_hint("arctic agent upgrade --from ./arctic, on its host")
+    CliError::new(Exit::General, "NOT_FOUND", format!("the agent {agent} is too old to support this command"))
+        .with_hint("run `arctic agent upgrade --from ./arctic` on the agent's host")
 }
 
 /// What `doctor` reports instead of the agent's checks.
@@ -81,7 +81,7 @@ pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliErr
 /// Needed for 963e031, which has no `GET /v1/doctor`.
 pub fn missing_doctor(session: &CliSession, identity: &Identity) -> Finding {
     let agent = session.client.agent().map(agent_url).unwrap_or_default();
-    let cause = format!("the agent at {agent} is too old to examine itself ({})", identity.version);
+    let cause = format!("the agent at {agent} is too old to run diagnostics (version {})", identity.version);
     Finding::new("agent.version", cause, "arctic agent upgrade --from ./arctic")
 }
 
@@ -100,9 +100,10 @@ pub fn explain_failed_join(error: CliError) -> CliError {
 }
 
 fn without_invitations(error: CliError) -> CliError {
-    error
-        .with_text("this agent is of an older version, which knows no invitations")
-        .with_hint("upgrade it, or use the long way: arctic bootstrap, then arctic peers add at a member")
+    error.with_text("this agent runs an older version that does not support invitations").with_hint(
+        "upgrade the agent, or run `arctic bootstrap` on the new host and then `arctic peers add` on an \
+             existing peer",
+    )
 }
 
 /// Whether the last `systemctl reload` failed because the installed program does not know the command.
@@ -121,7 +122,8 @@ pub fn explain_missing_admission(error: CliError) -> CliError {
     }
     error
         .with_text(
-            "this agent runs an older release that has no admission mode: it lets in every host with the license",
+            "this agent runs an older release that has no admission mode, so it admits every host that has \
+                 the license",
         )
         .with_hint("upgrade the agent")
 }
@@ -131,8 +133,8 @@ pub fn explain_missing_admission(error: CliError) -> CliError {
 /// Needed for 963e031 and 867fc11, which have no admission mode.
 pub fn warn_of_missing_admission(session: &CliSession) {
     session.log.warn(
-        "this agent runs an older release that has no admission mode, so the deleted host can rejoin under a new \
-         identity. Upgrade every member, then run `arctic cluster admission approval`.",
+        "this agent runs an older release that has no admission mode, so the deleted host can rejoin under a \
+             new identity. Upgrade every peer, then run `arctic cluster admission approval`.",
     );
 }
 
@@ -143,8 +145,8 @@ pub fn warn_of_members_without_admission(session: &CliSession, admission: &Admis
     let older: Vec<&str> = admission.not_enforced_by.iter().map(String::as_str).filter(|id| *id != deleted).collect();
     if !older.is_empty() {
         session.log.warn(&format!(
-            "members that run an older release do not enforce approval, so the deleted host can still rejoin through \
-             them. Upgrade these members: {}",
+            "peers that run an older release do not enforce approval, so the deleted host can still rejoin \
+                 through them. Upgrade these peers: {}",
             older.join(", ")
         ));
     }

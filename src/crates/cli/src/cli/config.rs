@@ -94,7 +94,10 @@ fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Err
     match Value::deserialize(d)? {
         Value::Null => Ok(None),
         Value::String(text) => parse_duration(&text).map(|time| Some(time.as_secs())).map_err(D::Error::custom),
-        value => value.as_u64().map(Some).ok_or_else(|| D::Error::custom("expected seconds, or a time like 30s")),
+        value => value
+            .as_u64()
+            .map(Some)
+            .ok_or_else(|| D::Error::custom("expected a number of seconds or a duration such as 30s")),
     }
 }
 
@@ -140,7 +143,7 @@ impl ClusterEntry {
         let texts = self.peers_in_order().flat_map(PeerEntry::address_texts);
         let unusable = texts.filter_map(|text| {
             let reason = parse_agent_url(text).err()?;
-            Some(format!("the endpoint `{text}` in the config file cannot be used: {reason}"))
+            Some(format!("the endpoint `{text}` in the config file is invalid: {reason}"))
         });
         let has_usable = !self.addresses().is_empty();
         for text in unusable {
@@ -194,7 +197,7 @@ impl Config {
         let config = Config::parse(&text).map_err(|e| e.with_fact("file", path.display().to_string()))?;
         let holds_secrets = config.clusters.values().any(|c| !c.client_secret.is_empty());
         if holds_secrets && path.as_os_str() != "-" && files::is_shared(path).map_err(failed)? {
-            return Err(CliError::config("config file with secrets is readable by others")
+            return Err(CliError::config("the config file contains secrets but is readable by other users")
                 .with_fact("file", path.display().to_string())
                 .with_hint(format!("chmod 600 {}", shell_word(&path.to_string_lossy()))));
         }
@@ -343,7 +346,7 @@ pub enum SharedCredential {
 
 pub fn no_current_cluster() -> CliError {
     CliError::config("no current cluster set")
-        .with_hint("on a host whose agent runs: arctic up --name NAME; or pass --url")
+        .with_hint("run `arctic up --name NAME` on a host with a running agent, or pass --url")
 }
 
 /// Where the config file is: `--config`, else the default place.
@@ -352,7 +355,7 @@ pub fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
     let at_home =
         || std::env::home_dir().map(|home| home.join(".config/arctic/config.yaml")).filter(|p| p.is_absolute());
     given.cloned().or_else(files::default_config).or_else(at_home).ok_or_else(|| {
-        CliError::config("no place for the config file: neither HOME nor XDG_CONFIG_HOME is set")
+        CliError::config("cannot locate the config file: neither HOME nor XDG_CONFIG_HOME is set")
             .with_hint("pass --config FILE")
     })
 }

@@ -42,7 +42,9 @@ const SETTING: Noun = Noun {
 pub async fn run(globals: &Globals, command: &ConfigCommand) -> Result<(), CliError> {
     let changes = !matches!(command, ConfigCommand::View { .. } | ConfigCommand::Path | ConfigCommand::List);
     if globals.dry_run && changes {
-        return Err(CliError::usage("--dry-run is for changes of the cluster, not of the config file"));
+        return Err(CliError::usage(
+            "--dry-run is not supported for changes to the config file, only for changes to the cluster",
+        ));
     }
     match command {
         ConfigCommand::View { show_origin: true } => origins(globals),
@@ -145,7 +147,13 @@ fn list(globals: &Globals) -> Result<(), CliError> {
             "customer_id": entry.customer_id, "client_id": entry.client_id, "peers": entry.peers.len()})
     });
     let (view, log) = output_of(globals)?;
-    print_list(&view, log, &CLUSTER, rows.collect(), "No clusters. Begin on the first host: arctic up --name NAME")
+    print_list(
+        &view,
+        log,
+        &CLUSTER,
+        rows.collect(),
+        "No clusters. To create one, run this on its first host: arctic up --name NAME",
+    )
 }
 
 fn use_cluster(globals: &Globals, wanted: &str) -> Result<(), CliError> {
@@ -159,16 +167,18 @@ fn rename_cluster(globals: &Globals, wanted: &str, name: &str) -> Result<(), Cli
     let (path, config) = Config::of(globals)?;
     let key = config.find_cluster(wanted)?.to_owned();
     if looks_like_id(name) || name.trim().is_empty() {
-        return Err(CliError::usage(format!("name `{name}` looks like an id, or is empty")));
+        return Err(CliError::usage(format!(
+            "invalid cluster name `{name}`: a name must not be empty or look like an id"
+        )));
     }
     let has_it = |(other, entry): (&String, &ClusterEntry)| {
         *other != key && entry.name.as_deref().is_some_and(|n| arctic_core::model::same_name(n, name))
     };
     if config.clusters.iter().any(has_it) {
-        return Err(CliError::new(Exit::General, "ALREADY_EXISTS", format!("another cluster is named {name}")));
+        return Err(CliError::new(Exit::General, "ALREADY_EXISTS", format!("another cluster is already named {name}")));
     }
     Config::update_cluster(&path, &key, |entry| entry.name = Some(name.to_owned()))?;
-    say(globals, &format!("Cluster {key} is named {name}"), json!({ "id": key, "name": name }))
+    say(globals, &format!("Cluster {key} is now named {name}"), json!({ "id": key, "name": name }))
 }
 
 fn delete_cluster(globals: &Globals, wanted: &str) -> Result<(), CliError> {
@@ -176,17 +186,17 @@ fn delete_cluster(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let key = config.find_cluster(wanted)?.to_owned();
     if must_ask(globals)? {
         let entry = &config.clusters[&key];
-        let mut goes = vec![format!("{} peers of the config file; the agents themselves stay", entry.peers.len())];
+        let mut goes = vec![format!("{} peer entries in the config file (the agents keep running)", entry.peers.len())];
         if !entry.client_secret.is_empty() {
-            goes.push(format!("credential {}, whose secret is kept nowhere else", entry.client_id));
+            goes.push(format!("credential {}, whose secret cannot be recovered", entry.client_id));
         }
-        confirm(&format!("Forget cluster {key}?"), &goes)?;
+        confirm(&format!("Remove cluster {key} from the config file?"), &goes)?;
     }
     Config::update(&path, |config| {
         config.clusters.remove(&key);
         config.current_cluster.take_if(|c| *c == key);
     })?;
-    say(globals, &format!("Cluster {key} forgotten"), output::deleted_if(&key, true))
+    say(globals, &format!("Cluster {key} removed from the config file"), output::deleted_if(&key, true))
 }
 
 async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Result<(), CliError> {
@@ -197,7 +207,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let session = CliSession::open(&asked).await?;
     let Identity { peer_id, cluster_id, .. } = session.call(ApiCall::identity()).await?;
     if cluster_id != config.clusters[&key].cluster_id {
-        let error = CliError::new(Exit::General, "CONFLICT", "that agent belongs to another cluster");
+        let error = CliError::new(Exit::General, "CONFLICT", "the agent at this address belongs to another cluster");
         let error = error.with_fact("expected", &config.clusters[&key].cluster_id).with_fact("it says", cluster_id);
         return Err(error.with_hint(format!("arctic peers add {}", shell_word(&endpoints[0].to_string()))));
     }
@@ -206,7 +216,11 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
         cluster.peers.retain(|p| p.peer_id != peer_id);
         cluster.peers.push(entry);
     })?;
-    say(globals, &format!("Peer {peer_id} listed in {key}"), json!({ "peer_id": peer_id, "cluster_id": key }))
+    say(
+        globals,
+        &format!("Peer {peer_id} added to cluster {key} in the config file"),
+        json!({ "peer_id": peer_id, "cluster_id": key }),
+    )
 }
 
 /// The id of a listed peer that is named by id, bare ULID, or name.
@@ -224,7 +238,7 @@ fn delete_peer(globals: &Globals, wanted: &str) -> Result<(), CliError> {
             cluster.default_peer.clear();
         }
     })?;
-    say(globals, &format!("Peer {id} forgotten"), output::deleted_if(&id, true))
+    say(globals, &format!("Peer {id} removed from the config file"), output::deleted_if(&id, true))
 }
 
 fn set(globals: &Globals, key: &str, value: &str) -> Result<(), CliError> {
@@ -237,8 +251,8 @@ fn set(globals: &Globals, key: &str, value: &str) -> Result<(), CliError> {
 
 /// What `set KEY VALUE` does to the config.
 fn change(config: &mut Config, globals: &Globals, key: &str, value: &str) -> Result<(), CliError> {
-    let wrong = |expected: &str| CliError::usage(format!("{key} is {expected}, not `{value}`"));
-    let number = || value.parse().ok().filter(|n| *n > 0).map(Some).ok_or_else(|| wrong("a number above zero"));
+    let wrong = |expected: &str| CliError::usage(format!("{key} must be {expected}, not `{value}`"));
+    let number = || value.parse().ok().filter(|n| *n > 0).map(Some).ok_or_else(|| wrong("a number greater than zero"));
     match key {
         "current_cluster" => config.current_cluster = Some(config.find_cluster(value)?.to_owned()),
         "default_peer" => {

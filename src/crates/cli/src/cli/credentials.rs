@@ -58,7 +58,7 @@ async fn list(session: &CliSession) -> Result<(), CliError> {
             credential.json[ISSUER_NAME] = json!(issuer.map(|peer| &peer.name));
         }
     }
-    session.print_list(&CREDENTIAL, found, "No credentials. Make one with: arctic credentials create")
+    session.print_list(&CREDENTIAL, found, "No credentials. Create one with: arctic credentials create")
 }
 
 async fn create(session: &CliSession, scopes: &[String], description: Option<&str>) -> Result<(), CliError> {
@@ -82,7 +82,7 @@ async fn create(session: &CliSession, scopes: &[String], description: Option<&st
 
 fn show_secret(session: &CliSession, answer: Value, labels: &[(&str, &str)]) -> Result<(), CliError> {
     if !session.writing.dry_run {
-        session.log.warn("the client secret is shown this once: keep it now");
+        session.log.warn("save the client secret now; it will not be shown again");
     }
     let rows = labels.iter().map(|(label, key)| (format!("{label}:"), output::plain(&answer[*key])));
     session.print_result(&output::labelled(rows), answer)
@@ -99,12 +99,14 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
         let known = all(&session).await?;
         let found = known.iter().find(|c| c.client_id == id);
         let scopes = found.map(|c| c.scopes.join(" ")).unwrap_or_default();
-        let goes = [format!("credential {id} ({scopes})"), "all its tokens, at once".to_owned()];
+        let goes = [format!("credential {id} ({scopes})"), "all of its access tokens, immediately".to_owned()];
         confirm(&format!("Revoke credential {id}?"), &goes)?;
     }
     let answer: Value =
         session.write(ApiCall::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
-            "CANNOT_REVOKE_CURRENT" => e.with_hint("arctic credentials replace stores another one first"),
+            "CANNOT_REVOKE_CURRENT" => e.with_hint(
+                "use `arctic credentials replace`, which stores a new credential before it revokes this one",
+            ),
             _ => e,
         })?;
     session.print_deleted("Credential", &id, &answer)
@@ -115,7 +117,7 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
     // A config that cannot be written must be known before the secret is given out.
     let place = session.config_path.clone().zip(session.cluster.clone());
     if update_config && place.is_none() {
-        return Err(CliError::config("--update-config needs a config file with this cluster"));
+        return Err(CliError::config("--update-config requires a config file that lists this cluster"));
     }
     let call = ApiCall::post_empty("/v1/cluster/credentials/rotate");
     let answer: RotatedCredential = session.write(call).await?;
@@ -135,8 +137,10 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
         })?;
         session.log.hint(&format!("Configuration saved to {}", path.display()));
         if before != id && !before.is_empty() {
-            let text =
-                format!("the credential that it had before stays valid: arctic credentials revoke {before} ends it");
+            let text = format!(
+                "the credential that was stored before is still valid; to revoke it, run: arctic credentials \
+                     revoke {before}"
+            );
             session.log.warn(&text);
         }
     }

@@ -43,8 +43,8 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     }
     match failed {
         0 => Ok(()),
-        _ if !has_agent => Err(CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", "no agent answers")),
-        _ => Err(CliError::new(Exit::Degraded, "NOT_READY", format!("{failed} of {total} checks fail"))),
+        _ if !has_agent => Err(CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", "the agent does not respond")),
+        _ => Err(CliError::new(Exit::Degraded, "NOT_READY", format!("{failed} of {total} checks failed"))),
     }
 }
 
@@ -63,13 +63,13 @@ async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bo
             if !is_here {
                 let host = agent.map_or("HOST", |agent| agent.host());
                 let advice = format!(
-                    "Check that {host} is up, that its agent runs, and that the network from here passes the API port."
+                    "Check that {host} is up, that its agent is running, and that no firewall blocks its API port."
                 );
                 return Ok((one("agent.answers", &e.text, &advice), false));
             }
             let advice = format!(
-                "Check whether the agent runs, and what its log says. If it is stopped and no other check fails, start \
-                 it with `{}`.",
+                "Check whether the agent is running, and read its log. If it is stopped and no other check \
+                     fails, start it with `{}`.",
                 command_to_start()
             );
             let mut checks = one("agent.answers", &e.text, &advice);
@@ -80,7 +80,7 @@ async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bo
         Err(e) => return Err(e),
     };
     if identity.cluster_id.is_empty() {
-        let mut checks = one("agent.member", "the agent belongs to no cluster yet", "arctic up --name NAME");
+        let mut checks = one("agent.member", "the agent is not a member of a cluster yet", "arctic up --name NAME");
         if let Some(agent) = session.client.agent()
             && is_of_this_host(agent).await
         {
@@ -110,7 +110,7 @@ fn screen(checks: &[Check]) -> String {
         }
     }
     let noun = if well.len() == 1 { "check" } else { "checks" };
-    out.push_str(&format!("PASS  {} {noun}: arctic doctor -o wide lists them\n", well.len()));
+    out.push_str(&format!("PASS  {} {noun} (to list them: arctic doctor -o wide)\n", well.len()));
     out
 }
 

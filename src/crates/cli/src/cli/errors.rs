@@ -124,7 +124,7 @@ impl CliError {
 
     fn from_bare_status(status: u16, request_id: Option<&str>) -> Self {
         let code = code_of_status(status);
-        let mut error = Self::new(Exit::of_code(code), code, format!("the agent answered HTTP {status}"));
+        let mut error = Self::new(Exit::of_code(code), code, format!("the agent responded with HTTP {status}"));
         error.request_id = request_id.map(|id| one_line(id).into_boxed_str());
         error
     }
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn an_answer_that_is_no_error_object_is_named_by_its_status() {
         let error = CliError::from_answer(502, b"<html>", None);
-        assert_eq!((error.exit, error.text.as_str()), (Exit::General, "the agent answered HTTP 502"));
+        assert_eq!((error.exit, error.text.as_str()), (Exit::General, "the agent responded with HTTP 502"));
         assert_eq!(CliError::from_answer(401, b"", None).exit, Exit::Denied);
     }
 }

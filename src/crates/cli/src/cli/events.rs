@@ -62,7 +62,7 @@ pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliE
     let session = CliSession::open(globals).await?;
     let call = ApiCall::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
     let AuditList { entries, .. } = session.call(call).await?;
-    session.print_list(&AUDIT, entries, "No changes are kept.")
+    session.print_list(&AUDIT, entries, "The audit log is empty.")
 }
 
 pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError> {
@@ -78,7 +78,7 @@ pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError
     };
     match args.follow {
         true => events.follow(&session).await,
-        false => session.print_list(&EVENT, events.kept(&session).await?, "No events are kept."),
+        false => session.print_list(&EVENT, events.kept(&session).await?, "No stored events."),
     }
 }
 

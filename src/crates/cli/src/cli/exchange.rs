@@ -52,7 +52,7 @@ impl HttpResponse {
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
-#[error("{} agent at {agent}: {reason}", if *.was_sent { "no answer from" } else { "cannot connect to" })]
+#[error("{} agent at {agent}: {reason}", if *.was_sent { "no response from" } else { "cannot connect to" })]
 pub struct ExchangeError {
     pub agent: Endpoint,
     reason: String,
@@ -76,7 +76,7 @@ fn request_of(agent: &Endpoint, ask: &Ask) -> Result<Request<Full<Bytes>>, Strin
     for (name, value) in &ask.headers {
         request = request.header(name, value);
     }
-    request.body(Full::new(ask.body.clone())).map_err(|e| format!("request not sent: {e}"))
+    request.body(Full::new(ask.body.clone())).map_err(|e| format!("cannot build the request: {e}"))
 }
 
 async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, ExchangeError> {
@@ -105,7 +105,7 @@ fn connect_reason(e: &io::Error) -> String {
 }
 
 async fn converse(stream: TcpStream, agent: &Endpoint, ask: &Ask) -> Result<HttpResponse, String> {
-    let broken = |e: hyper::Error| format!("connection broken: {e}");
+    let broken = |e: hyper::Error| format!("connection lost: {e}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request_of(agent, ask)?).await.map_err(broken)?.into_parts();
@@ -115,7 +115,7 @@ async fn converse(stream: TcpStream, agent: &Endpoint, ask: &Ask) -> Result<Http
         answer.stream = Some(body);
     } else {
         let body = Limited::new(body, ANSWER_MAX_BYTES).collect().await;
-        answer.body = body.map_err(|e| format!("answer broken off: {e}"))?.to_bytes();
+        answer.body = body.map_err(|e| format!("incomplete response: {e}"))?.to_bytes();
     }
     Ok(answer)
 }

@@ -20,26 +20,29 @@ const FIELD: Noun = Noun {
 };
 
 const LICENSE: &[(&str, &str)] = &[
-    ("state", "active, warning, grace_period, read_only or suspended"),
-    ("expires_at", "When the license ends; warnings begin before, restrictions after"),
-    ("grace_ends_at", "From then on changes are refused"),
-    ("read_only_ends_at", "From then on services stop"),
-    ("days_left", "Whole days until it ends"),
-    ("clock_suspect", "Whether the host's clock jumped ahead, so that time is counted otherwise"),
-    ("nodes", "Peers in use and allowed"),
-    ("services", "Services in use and allowed"),
-    ("features", "What the license includes"),
+    ("state", "The license state: active, warning, grace_period, read_only or suspended"),
+    ("expires_at", "When the license expires. Warnings start before this time, and restrictions start after it"),
+    ("grace_ends_at", "When the grace period ends and the agent starts to reject changes"),
+    ("read_only_ends_at", "When the read-only period ends and services stop carrying traffic"),
+    ("days_left", "The number of whole days until the license expires"),
+    (
+        "clock_suspect",
+        "Whether the host's clock jumped ahead, so that the agent does not rely on it for the license state",
+    ),
+    ("nodes", "The number of peers in the cluster, and the most that the license allows"),
+    ("services", "The number of services in the cluster, and the most that the license allows"),
+    ("features", "The features that the license enables"),
 ];
 
 /// The keys of `config set`, too.
 pub const CONFIG: &[(&str, &str)] = &[
-    ("current_cluster", "Cluster that commands go to"),
-    ("default_peer", "Peer that is asked first; empty: the first one listed"),
-    ("output_format", "table, json or yaml"),
-    ("timeout", "Longest wait for an answer in seconds"),
-    ("cache_ttl", "Seconds until completions are called stale"),
-    ("backup_retention", "Backups of compose that are kept"),
-    ("color", "Whether errors have colour on a terminal"),
+    ("current_cluster", "The cluster that commands act on by default"),
+    ("default_peer", "The peer that the CLI contacts first. If empty, the first listed peer is used"),
+    ("output_format", "The default output format: table, json or yaml"),
+    ("timeout", "How long the CLI waits for a response, in seconds"),
+    ("cache_ttl", "How many seconds the shell completion cache stays fresh"),
+    ("backup_retention", "How many compose backups are kept"),
+    ("color", "Whether errors are colored on a terminal"),
 ];
 
 /// Name, what it belongs to, meaning.
@@ -78,8 +81,9 @@ pub fn run(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let found: Vec<Value> =
         all.iter().filter(fits).map(|(name, of, about)| json!({"field": name, "of": of, "meaning": about})).collect();
     if found.is_empty() {
-        let error = CliError::not_found(format!("no field is called `{wanted}`"));
-        let error = error.with_hint("arctic explain peer, service, route, license or config");
+        let error = CliError::not_found(format!("unknown field `{wanted}`"));
+        let error =
+            error.with_hint("to list fields, run `arctic explain` with peer, service, route, license or config");
         return Err(error.with_near(&wanted, all.iter().map(|(name, _, _)| *name)));
     }
     let (view, log) = output_of(globals)?;

@@ -77,7 +77,7 @@ impl ScratchFile {
     pub fn from_stdin(parent: &Path, magic: &[u8], mode: u32) -> io::Result<Self> {
         let mut stdin = io::stdin().lock();
         if stdin.is_terminal() {
-            return Err(io::Error::other("it is a terminal; redirect a file or a pipe to it"));
+            return Err(io::Error::other("stdin is a terminal; redirect a file or a pipe to it"));
         }
         let scratch = Self::new(parent)?;
         let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(scratch.path())?;
@@ -103,7 +103,11 @@ impl Drop for ScratchFile {
 
 /// What came from stdin cannot be written back, and no file may be named `-` by accident.
 fn refuse_stdio(path: &Path) -> io::Result<()> {
-    if is_stdio(path) { Err(io::Error::other("- is stdin, which cannot be changed; name a file")) } else { Ok(()) }
+    if is_stdio(path) {
+        Err(io::Error::other("`-` means stdin, which cannot be modified; pass a file name instead"))
+    } else {
+        Ok(())
+    }
 }
 
 /// The text of a file, or of stdin for `-`, whatever its line ends and byte-order mark.
@@ -137,7 +141,7 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
         let text: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
         if !SIGNS.iter().any(|sign| text.windows(sign.len()).any(|word| word == *sign)) {
             return too_large(format!(
-                "larger than {INPUT_MAX_MIB} MiB, and no `version` in the first: no cluster file"
+                "not a cluster file: it is larger than {INPUT_MAX_MIB} MiB and has no `version` key near its start"
             ));
         }
         if read_to(max_mib, &mut bytes)? {
@@ -262,7 +266,7 @@ mod tests {
         fs::write(&path, &large).unwrap();
         assert_eq!(read_input(&path).unwrap_err().to_string(), "larger than 1 MiB");
         let refused = read_cluster_file(&path).unwrap_err().to_string();
-        assert_eq!(refused, "larger than 1 MiB, and no `version` in the first: no cluster file");
+        assert_eq!(refused, "not a cluster file: it is larger than 1 MiB and has no `version` key near its start");
         let large = format!("version: v1\n{large}");
         fs::write(&path, &large).unwrap();
         assert_eq!(read_cluster_file(&path).unwrap(), large);

@@ -15,7 +15,8 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flows that begin or end between two polls, and are shown.
 const FOLLOWED_MAX: u32 = 1000;
-const ELSEWHERE: &str = "An agent knows the flows of services that begin or end there: --peer asks another one";
+const ELSEWHERE: &str = "An agent only sees the flows of services for which it is the source or target peer. Use --peer to query \
+     another agent.";
 
 const FLOW: Noun<Flow> = Noun {
     keys: FlowView::KEYS,
@@ -76,7 +77,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
     let shown = flows.iter().filter(|flow| flow.state == "open").count();
     session.print_list(&FLOW, flows, &format!("No flows. {ELSEWHERE}"))?;
     if shown > 0 && shown < open && !session.view.is_structured() {
-        session.log.hint(&format!("{shown} of {open} open flows: --limit shows more"));
+        session.log.hint(&format!("Showing {shown} of {open} open flows. Use --limit to show more."));
     }
     Ok(())
 }
@@ -88,7 +89,9 @@ async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> 
     if service.json.get(key!(Service.traffic)).is_some_and(Value::is_null) {
         let (name, source, target) =
             (&service.name, or_empty(&service.source_peer_name), or_empty(&service.target_peer_name));
-        session.log.hint(&format!("This agent is no end of {name}, which leads from {source} to {target}. Ask there:"));
+        session.log.hint(&format!(
+            "This agent does not see the flows of {name}, which runs from {source} to {target}. To see them, run:"
+        ));
         session.log.hint(&format!("  arctic flows {name} --peer {source}"));
     }
     Ok(())
@@ -106,7 +109,7 @@ async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<
         if let Some(known) = known.replace(now) {
             let news: Vec<&Flow> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
             if news.len() == FOLLOWED_MAX as usize {
-                session.log.warn("more flows came and went within a second than are shown");
+                session.log.warn("some flows are not shown, because too many opened or closed within one second");
             }
             for flow in news {
                 match session.view.format {

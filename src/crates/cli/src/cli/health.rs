@@ -37,7 +37,7 @@ pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
         return Ok(());
     }
     let mut error =
-        CliError::new(Exit::Degraded, "NOT_READY", if readyz { "agent is not ready" } else { "agent does not work" });
+        CliError::new(Exit::Degraded, "NOT_READY", if readyz { "agent is not ready" } else { "agent is not healthy" });
     if !failing.is_empty() {
         error = error.with_fact("failing", failing.join(", "));
     }
@@ -61,13 +61,15 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
     let (mut text, mut object) = match agent_version(&globals).await {
         Ok(Versions { agent, url, peers }) => {
             if agent != VERSION {
-                log.warn(&format!("the agent is {agent}, this CLI is {VERSION}"));
+                log.warn(&format!("version mismatch: the agent runs {agent}, but this CLI is {VERSION}"));
             }
             let mut text = format!("CLI    {VERSION}\nAgent  {agent} ({url})");
             for peer in &peers {
                 let (name, version) = (&peer.name, or_empty(&peer.version));
                 if version != agent && !version.is_empty() {
-                    log.warn(&format!("peer {name} is {version}, the agent is {agent}"));
+                    log.warn(&format!(
+                        "version mismatch: peer {name} runs {version}, but the agent you are connected to runs {agent}"
+                    ));
                 }
                 text = format!("{text}\nPeer   {version} ({name})");
             }
@@ -83,7 +85,7 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
     if globals.verbose {
         let roots = &globals.trust_roots;
         let keys = roots.key_ids();
-        let open = "none: an open build, for licenses of `arctic license create`";
+        let open = "none (this is an open build, which accepts licenses from `arctic license create`)";
         let listed = if roots.is_open() { open.to_owned() } else { keys.join(", ") };
         text = format!("{text}\nKeys   {listed}");
         object["license_keys"] = json!(keys);
@@ -105,7 +107,7 @@ async fn agent_version(globals: &Globals) -> Result<Versions, CliError> {
     let mut peers = match session.peers().await {
         Ok(peers) => peers,
         Err(e) => {
-            session.log.debug(&format!("versions of peers are not known: {}", e.text));
+            session.log.debug(&format!("cannot read the versions of the peers: {}", e.text));
             Vec::new()
         }
     };

@@ -4,53 +4,53 @@ use super::{args::command, errors::CliError};
 use arctic_core::model::Code;
 
 const EXIT_CODES: &str = "\
-0    done, or nothing to do
-1    general: not found, conflict, handshake failed
-2    usage: unknown flag, missing argument, confirmation needed without a terminal
-3    config missing or invalid
-4    agent not reachable
-5    not authenticated or not allowed
-6    partial failure or degraded
-7    --wait not met in time
-8    refused by license or limit
-10   compose diff --exit-code: changes are pending
-130  ended by SIGINT
-143  ended by SIGTERM
+0    Success, or there was nothing to do
+1    General error, such as an object that was not found, a conflict or a failed handshake
+2    Usage error, such as an unknown flag, a missing argument or a confirmation without a terminal
+3    The config file is missing or invalid
+4    The agent or a required peer is unreachable
+5    Authentication failed, or the credential lacks the permission
+6    The command partly failed, or the agent is degraded
+7    --wait timed out before the change was applied
+8    The license or a limit does not allow the request
+10   compose diff --exit-code found pending changes
+130  Interrupted by SIGINT
+143  Terminated by SIGTERM
 ";
 
 const ENVIRONMENT: &str = "\
-A flag wins over its variable, a variable over the config file.
+A flag overrides its environment variable, and a variable overrides the config file.
 
-ARCTIC_URL, ARCTIC_CLUSTER, ARCTIC_PEER   as --url, --cluster, --peer
-ARCTIC_CONFIG                             as --config
-ARCTIC_TOKEN, ARCTIC_RECOVERY_TOKEN       as --token, --recovery-token
-ARCTIC_OUTPUT, ARCTIC_TIMEOUT             as --output, --timeout
-NO_COLOR                                  no colour
-XDG_CONFIG_HOME, XDG_CACHE_HOME, XDG_STATE_HOME   where files are kept
+ARCTIC_URL, ARCTIC_CLUSTER, ARCTIC_PEER           Same as --url, --cluster and --peer
+ARCTIC_CONFIG                                     Same as --config
+ARCTIC_TOKEN, ARCTIC_RECOVERY_TOKEN               Same as --token and --recovery-token
+ARCTIC_OUTPUT, ARCTIC_TIMEOUT                     Same as --output and --timeout
+NO_COLOR                                          Disables colored output
+XDG_CONFIG_HOME, XDG_CACHE_HOME, XDG_STATE_HOME   Where the CLI stores its files; see `arctic help files`
 ";
 
 const FILES: &str = "\
-~/.config/arctic/config.yaml          clusters, credentials, peers, preferences (0600)
-~/.cache/arctic/tokens.json           access tokens until a minute before they end (0600)
-~/.cache/arctic/completion.json       what completions know: arctic cache refresh
-~/.local/state/arctic/backups/        the state before each compose apply: arctic compose history
+~/.config/arctic/config.yaml      Clusters, credentials, peers and preferences (mode 0600)
+~/.cache/arctic/tokens.json       Access tokens, cached until a minute before they expire (mode 0600)
+~/.cache/arctic/completion.json   Peers and services for shell completion; `arctic cache refresh` updates it
+~/.local/state/arctic/backups/    The cluster state before each compose apply; `arctic compose history` lists it
 ";
 
 const OUTPUT: &str = "\
-Data goes to stdout, everything else to stderr.
+Commands print data to stdout, and progress, hints, warnings and errors to stderr.
 
--o table|wide    columns, two or more spaces apart; wide has more of them
--o json, -j      one JSON document: a list is a bare array, an absent value is null
--o jsonl         one JSON object a line
--o yaml|csv      the same objects
--o name          names only, for loops in a shell
+-o table|wide    A table whose columns are at least two spaces apart; wide shows more columns
+-o json, -j      One JSON document; a list is a bare array, and a missing value is null
+-o jsonl         One JSON object per line
+-o yaml|csv      The same objects as YAML or CSV
+-o name          One name per line, for shell loops
 
---columns, --sort-by and --filter take a heading or a key of the API.
+--columns, --sort-by and --filter accept a column heading or a JSON key.
 ";
 
 const NAMES: &str = "\
-An argument that names an object takes its id, the id without its prefix, the beginning of the id if no other begins
-so, or its name in any case. Names may not look like ids.
+You can refer to an object by its id, by its id without the prefix (such as peer_), by an unambiguous beginning of
+its id, or by its name. Names are case-insensitive and must not look like ids.
 ";
 
 const TOPICS: [(&str, &str); 5] =
@@ -96,7 +96,7 @@ fn text_of(topic: &str) -> Option<String> {
 }
 
 fn unknown(topic: &str) -> CliError {
-    let error = CliError::usage(format!("no help about `{topic}`")).with_hint("arctic help");
+    let error = CliError::usage(format!("unknown help topic `{topic}`")).with_hint("arctic help");
     error.with_near(topic, names().iter().map(String::as_str))
 }
 

@@ -48,7 +48,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
     not_packaged(NEW_PACKAGE)?;
     let settings = Settings::of_file()?.changed(env)?;
     settings.warn(log);
-    let own = std::env::current_exe().map_err(|e| failed("this program", &e))?;
+    let own = std::env::current_exe().map_err(|e| failed("the arctic binary", &e))?;
     let unit = settings.unit();
     let holds = |file: &str, wanted: &[u8]| fs::read(file).is_ok_and(|found| found == wanted);
     let program = fs::read(&own).map_err(|e| failed(&own, &e))?;
@@ -83,14 +83,14 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
     let port = settings.config.api_bind.port();
     let text = match globals.dry_run {
         true => format!("{PROGRAM}, {UNIT_FILE} and {SETTINGS} would be written, and the agent started"),
-        false => format!("The agent runs, and starts with this host; its API is on port {port}"),
+        false => format!("The agent is running and will start at boot. Its API listens on port {port}"),
     };
     print_result(
         &view,
         &text,
         json!({ "program": PROGRAM, "unit": UNIT_FILE, "settings": SETTINGS, "api_port": port }),
     )?;
-    log.hint("Next: arctic status; its log: journalctl -u arctic");
+    log.hint("Check it with `arctic status`, and read its log with `journalctl -u arctic`");
     Ok(())
 }
 
@@ -104,7 +104,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     let piped = piped.transpose().map_err(|e| failed("stdin", &e))?;
     let from = match from {
         Some(file) => piped.as_ref().map_or_else(|| file.to_owned(), files::ScratchFile::path),
-        None => std::env::current_exe().map_err(|e| failed("this program", &e))?,
+        None => std::env::current_exe().map_err(|e| failed("the arctic binary", &e))?,
     };
     let [old, new] = [Path::new(PROGRAM), &from].map(version_of);
     let (old, new) = (old?, new?);
@@ -114,7 +114,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     if program == before {
         return print_result(
             &view,
-            &format!("The agent is this program already: {new}"),
+            &format!("This binary is already installed: {new}"),
             json!({ "from": old, "to": new }),
         );
     }
@@ -126,12 +126,12 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     if globals.dry_run {
         return print_result(
             &view,
-            &format!("The agent would be upgraded: {text}; {} connections would end", shown(cut)),
+            &format!("The agent would be upgraded: {text}; {} connections would be closed", shown(cut)),
             object,
         );
     }
     if cut != Some(0) {
-        log.warn(&format!("{} connections run through this host, and end now", shown(cut)));
+        log.warn(&format!("the upgrade closes {} connections that run through this host", shown(cut)));
     }
     running.halt().await?;
     let copy = match Saved::of(&settings.config.data_dir) {
@@ -148,10 +148,12 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
         replace(PROGRAM, &before, 0o755)?;
         copy.restore()?;
         running.begin()?;
-        return Err(e.with_text(&format!("{new} does not start: {old} runs again, with its data")));
+        return Err(
+            e.with_text(&format!("{new} failed to start, so {old} was restored with its data and is running again"))
+        );
     }
     copy.remove();
-    print_result(&view, &format!("The agent is upgraded: {text}"), object)
+    print_result(&view, &format!("The agent was upgraded: {text}"), object)
 }
 
 fn shown(connections: Option<u64>) -> String {
@@ -168,13 +170,13 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     })?;
     let settings = Settings::of_file()?;
     settings.warn(log);
-    let mut goes = vec![format!("the service {SERVICE}, {UNIT_FILE}"), PROGRAM.to_owned()];
+    let mut goes = vec![format!("the systemd service {SERVICE} ({UNIT_FILE})"), PROGRAM.to_owned()];
     if purge {
         goes.push(format!("{SETTINGS_DIR} with all settings"));
-        goes.push(format!("{} with the identity of this host and its database", settings.config.data_dir.display()));
+        goes.push(format!("{} with this host's identity and database", settings.config.data_dir.display()));
     }
     if must_ask(globals)? {
-        confirm("Uninstall the agent of this host?", &goes)?;
+        confirm("Uninstall the agent from this host?", &goes)?;
     }
     if !globals.dry_run {
         if Path::new(UNIT_FILE).exists() {
@@ -200,9 +202,9 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
             service_user::remove()?;
         }
     }
-    let verb = if globals.dry_run { "would go" } else { "are gone" };
-    let kept = if purge { "" } else { "; its data and settings stay (--purge)" };
-    print_result(&view, &format!("The agent and all it set in the kernel {verb}{kept}"), json!({ "purged": purge }))
+    let verb = if globals.dry_run { "would be removed" } else { "were removed" };
+    let kept = if purge { "" } else { "; its data and settings are kept (--purge removes them)" };
+    print_result(&view, &format!("The agent and its kernel state {verb}{kept}"), json!({ "purged": purge }))
 }
 
 /// Where the agent of this host keeps its data.
@@ -373,7 +375,9 @@ impl Settings {
 
     async fn clear_kernel(&self) -> Result<(), CliError> {
         let cleared = daemon::clear_kernel_of(&self.config).await;
-        cleared.map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("rules of the agent stay: {e}")))
+        cleared.map_err(|e| {
+            CliError::new(Exit::General, "INTERNAL", format!("cannot remove the agent's rules from the kernel: {e}"))
+        })
     }
 }
 
@@ -430,7 +434,7 @@ fn version_of(program: &Path) -> Result<String, CliError> {
         Ok((true, version)) if version.starts_with("arctic ") => Ok(version),
         Ok((_, other)) => {
             let error =
-                CliError::new(Exit::General, "FILE_INVALID", format!("{} is no arctic program", program.display()));
+                CliError::new(Exit::General, "FILE_INVALID", format!("{} is not an arctic binary", program.display()));
             Err(error.with_fact("said", other))
         }
         Err(e) => Err(failed(program, &e)),
@@ -439,11 +443,16 @@ fn version_of(program: &Path) -> Result<String, CliError> {
 
 fn needs_systemd_and_root() -> Result<(), CliError> {
     if !sd_notify::booted().unwrap_or(false) {
-        let error = CliError::new(Exit::General, "CONFLICT", "systemd does not run this host");
-        return Err(error.with_hint("let its supervisor run: arctic agent run"));
+        let error = CliError::new(
+            Exit::General,
+            "CONFLICT",
+            "this command requires systemd, which is not running on this host",
+        );
+        return Err(error.with_hint("start `arctic agent run` from your own process supervisor"));
     }
     if !fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0) {
-        return Err(CliError::new(Exit::Denied, "FORBIDDEN", "only root installs a service").with_hint("use sudo"));
+        return Err(CliError::new(Exit::Denied, "FORBIDDEN", "this command must be run as root")
+            .with_hint("run it again with sudo"));
     }
     Ok(())
 }
@@ -456,8 +465,14 @@ fn not_packaged([debian, other]: [&str; 2]) -> Result<(), CliError> {
         return Ok(());
     }
     let command = if Path::new("/var/lib/dpkg/info/arctic.list").exists() { debian } else { other };
-    let error = CliError::new(Exit::General, "CONFLICT", "the agent of this host belongs to the package arctic");
-    Err(error.with_fact("settings", format!("{SETTINGS}, then systemctl reload {SERVICE}")).with_hint(command))
+    let error = CliError::new(
+        Exit::General,
+        "CONFLICT",
+        "the agent on this host was installed from a package, so use the package manager instead",
+    );
+    Err(error
+        .with_fact("settings", format!("edit {SETTINGS}, then run: systemctl reload {SERVICE}"))
+        .with_hint(command))
 }
 
 /// Whoever runs the old file goes on with it.

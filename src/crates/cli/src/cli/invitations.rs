@@ -5,7 +5,7 @@ use arctic_agent::api::responses::NewInvitation;
 use arctic_core::model::Invitation;
 use std::ffi::OsString;
 
-pub const NEXT_HOST: &str = "On the next host, while its agent runs:";
+pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
 /// `peers invite`.
 pub async fn invite(globals: &Globals) -> Result<(), CliError> {
@@ -28,8 +28,8 @@ pub fn line_of(made: &NewInvitation) -> String {
 
 pub fn good_for(made: &NewInvitation) -> String {
     format!(
-        "The line is good for one host until {}. That host joins under its host name unless you add --name. \
-         For another line: arctic peers invite",
+        "This invitation is valid for one host until {}. That host joins under its host name unless you add \
+             --name. For another invitation, run: arctic peers invite",
         or_empty(&made.expires_at)
     )
 }

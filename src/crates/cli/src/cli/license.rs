@@ -63,7 +63,7 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
 async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliError> {
     let file = args.license_file.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
     if args.all && given(&globals.peer).is_some() {
-        return Err(CliError::usage("--all is for every peer: it cannot be used with --peer"));
+        return Err(CliError::usage("--all updates every peer, so it cannot be combined with --peer"));
     }
     let license = read_license(file)?;
     let mut session = CliSession::open(globals).await?;
@@ -85,7 +85,8 @@ async fn put(session: &CliSession, license: &RawValue) -> Result<LicenseState, C
 
 /// The called agent has the license; its peers get it through it.
 async fn update_others(session: &mut CliSession, license: &RawValue, local: LicenseState) -> Result<(), CliError> {
-    let mut peers = session.peers().await.map_err(|e| e.with_fact("license", "updated on the called agent only"))?;
+    let mut peers =
+        session.peers().await.map_err(|e| e.with_fact("license", "updated only on the agent you are connected to"))?;
     // Who is not trusted yet has no record here, and so no name of its own.
     peers.retain(|p| p.self_name.is_some());
     sort_by_name(&mut peers);
@@ -101,10 +102,10 @@ async fn update_others(session: &mut CliSession, license: &RawValue, local: Lice
     match failures.first() {
         None => Ok(()),
         Some((_, first)) => {
-            let text = format!("the license was updated on {updated} of {} peers", peers.len());
+            let text = format!("the license was updated on only {updated} of {} peers", peers.len());
             let error = CliError::new(first.exit, &first.code, text);
             let error = failures.iter().fold(error, |error, (name, e)| error.with_fact(name, e.text.clone()));
-            Err(error.with_hint("repeat the command when these peers can be reached, or run it on their hosts"))
+            Err(error.with_hint("run the command again when these peers are reachable, or run it on their hosts"))
         }
     }
 }
@@ -139,7 +140,7 @@ fn status(session: &CliSession, answer: LicenseState) -> Result<(), CliError> {
 fn status_text(answer: &LicenseState) -> String {
     let license = &answer.license;
     let used = |usage: &Usage| format!("{} of {}", usage.used, usage.max);
-    let clock = if answer.clock_suspect { "in doubt: it jumped ahead" } else { "trusted" };
+    let clock = if answer.clock_suspect { "not trusted, because it jumped ahead" } else { "trusted" };
     output::labelled([
         ("License ID", output::plain(&license["license_id"])),
         ("Customer ID", output::plain(&license["customer_id"])),
@@ -147,7 +148,7 @@ fn status_text(answer: &LicenseState) -> String {
         ("Since", answer.state_since.clone()),
         ("Expires", answer.expires_at.clone()),
         ("Days left", answer.days_left.to_string()),
-        ("Nodes", used(&answer.nodes)),
+        ("Peers", used(&answer.nodes)),
         ("Services", used(&answer.services)),
         ("Features", answer.features.join(" ")),
         ("Clock", clock.to_owned()),
@@ -157,7 +158,7 @@ fn status_text(answer: &LicenseState) -> String {
 /// What an agent tells anyone (cli.md §5): enough to see that two licenses differ.
 async fn public_status(session: &CliSession) -> Result<(), CliError> {
     let Identity { license_id, cluster_id, .. } = session.identity().await?;
-    session.log.warn("no credential for this agent: its license state is unknown");
+    session.log.warn("you have no credential for this agent, so its license state is unknown");
     let object = json!({ "license_id": license_id, "cluster_id": cluster_id, "state": "unknown" });
     let text =
         output::labelled([("License ID", license_id), ("Cluster ID", cluster_id), ("State", "unknown".to_owned())]);

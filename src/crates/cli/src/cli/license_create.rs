@@ -45,11 +45,16 @@ pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> 
         print_result(&view, &text, object)?;
     }
     if !globals.trust_roots.is_open() {
-        log.warn("this build accepts only its vendor's licenses: the new one is for agents of an open build");
+        log.warn(
+            "this build accepts only licenses from its vendor; the new license works only with agents of an open build",
+        );
     }
     if !args.renew {
         let key = if files::is_stdio(&key_file) { "the key".to_owned() } else { key_file.display().to_string() };
-        log.hint(&format!("Keep {key} and the license secret: either lets a host join. Renewals need the key"));
+        log.hint(&format!(
+            "Keep {key} and the license secret, because either one lets a host join. You need the key to renew \
+             the license"
+        ));
     }
     if !to_stdout {
         let out = shell_word(&out);
@@ -88,7 +93,7 @@ pub fn own(config: &Path) -> Result<PathBuf, CliError> {
 fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, PathBuf), CliError> {
     let key_file = args.key_file.clone().map_or_else(default_key_file, Ok)?;
     if !args.renew && key_file == args.out {
-        return Err(CliError::usage("--out and --key-file name the same file"));
+        return Err(CliError::usage("--out and --key-file must name different files"));
     }
     if !dry_run {
         files::refuse_terminal(&args.out, "the license, which is a secret,")?;
@@ -132,9 +137,10 @@ fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, Pat
 fn new_key(key_file: &Path, out: &Path) -> Result<SigningKey, CliError> {
     for file in [key_file, out] {
         if !files::is_stdio(file) && file.exists() {
-            let error = CliError::new(Exit::General, "CONFLICT", format!("{} exists", file.display()));
+            let error = CliError::new(Exit::General, "CONFLICT", format!("{} already exists", file.display()));
             return Err(error.with_hint(
-                "--renew makes another license for the same hosts; --key-file and --out name the files of another cluster",
+                "to renew the existing license, pass --renew; to license another cluster, choose other files \
+                     with --key-file and --out",
             ));
         }
     }
@@ -144,14 +150,17 @@ fn new_key(key_file: &Path, out: &Path) -> Result<SigningKey, CliError> {
 pub fn read_key(file: &Path) -> Result<SigningKey, CliError> {
     let text = Zeroizing::new(files::read_input(file).map_err(|e| failed(file, &e.to_string()))?);
     let seed = Zeroizing::new(BASE64.decode(text.trim()).unwrap_or_default());
-    let seed = seed.as_slice().try_into().map_err(|_| failed(file, "it holds no key of `arctic license create`"))?;
+    let seed = seed
+        .as_slice()
+        .try_into()
+        .map_err(|_| failed(file, "the file does not contain a key from `arctic license create`"))?;
     Ok(SigningKey::from_seed(seed))
 }
 
 fn lost_key(error: CliError) -> CliError {
     error.with_hint(
-        "renew on the host that made the license, or name its key with --key-file; a backup of that host holds the key. \
-         A self-made license keeps working without a renewal",
+        "renew on the host that created the license, or pass its key with --key-file; a backup of that host \
+             contains the key. A self-made license keeps working without a renewal",
     )
 }
 
@@ -169,8 +178,8 @@ fn replaced_license(file: &Path, key: &SigningKey, key_file: &Path) -> Result<Op
     if old.owner_key() != Some(key.public()) {
         let text = format!("{} was not signed with this key, so it is not replaced", file.display());
         let hint = match old.is_self_made() {
-            true => "name the key of that license with --key-file, or another file with --out",
-            false => "only its vendor can renew that license; to renew your own, name another file with --out",
+            true => "pass that license's key with --key-file, or choose another output file with --out",
+            false => "only its vendor can renew that license; to renew your own, choose another output file with --out",
         };
         let error = CliError::new(Exit::General, "CONFLICT", text).with_fact("key", key_file.display().to_string());
         return Err(error.with_fact("customer of the file", old.customer_id().to_string()).with_hint(hint));
@@ -195,11 +204,11 @@ fn write_secret(file: &Path, text: &str) -> Result<(), CliError> {
 }
 
 pub fn seed() -> Result<[u8; 32], CliError> {
-    let cannot = |e| CliError::new(Exit::General, "INTERNAL", format!("cannot read randomness of the system: {e}"));
+    let cannot =
+        |e| CliError::new(Exit::General, "INTERNAL", format!("cannot get random bytes from the operating system: {e}"));
     system_seed().map_err(cannot)
 }
 
 fn failed(file: &Path, reason: &str) -> CliError {
-    CliError::new(Exit::General, "FILE_INVALID", format!("{} cannot be used", file.display()))
-        .with_fact("reason", reason)
+    CliError::new(Exit::General, "FILE_INVALID", format!("cannot use {}", file.display())).with_fact("reason", reason)
 }

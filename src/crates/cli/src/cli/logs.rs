@@ -40,11 +40,12 @@ pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
         return lines.follow(&session).await.map_err(|e| explain_missing_endpoint(&session, e));
     }
     let kept = lines.kept(&session).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    session.print_list(&LINE, kept, "No lines are kept.")?;
+    session.print_list(&LINE, kept, "No stored log lines.")?;
     if !session.view.is_structured() {
-        session
-            .log
-            .hint("The agent keeps the last lines since its start; older ones, on its host: journalctl -u arctic");
+        session.log.hint(
+            "The agent keeps only recent log lines from its current run. For older lines, run this on its \
+                 host: journalctl -u arctic",
+        );
     }
     Ok(())
 }

@@ -91,7 +91,7 @@ pub fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -
             for o in many {
                 error = error.with_fact(o.id(), o.name());
             }
-            Err(error.with_hint("give the whole id"))
+            Err(error.with_hint("use the full id"))
         }
     }
 }

@@ -46,7 +46,7 @@ fn cell_rtt(peer: &Peer, _: &'static str, _: &View) -> String {
     let way = peer.reached_by.as_deref().filter(|way| *way != "endpoint");
     match peer.rtt_ms {
         _ if peer.is_local => "local".to_owned(),
-        Some(ms) => format!("{ms:.1}ms{}", way.map(|way| format!(" by {way}")).unwrap_or_default()),
+        Some(ms) => format!("{ms:.1}ms{}", way.map(|way| format!(" via {way}")).unwrap_or_default()),
         None => "unknown".to_owned(),
     }
 }
@@ -89,7 +89,7 @@ async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {
 async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
     let body = new_peer(args)?;
     let session = CliSession::open(globals).await?;
-    session.log.debug(&format!("handshake with {}", args.endpoints.join(", ")));
+    session.log.debug(&format!("starting the handshake with {}", args.endpoints.join(", ")));
     let peer = join(&session, &body).await?;
     session.print_one(&PEER, peer)
 }
@@ -174,7 +174,7 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
     if let (Some(name), false) = (&args.name, session.writing.dry_run)
         && let Err(e) = rename_in_config(&session, &id, name)
     {
-        session.log.warn(&format!("the peer was renamed, but the config file was not: {}", e.text));
+        session.log.warn(&format!("the peer was renamed, but the config file was not updated: {}", e.text));
     }
     session.print_one(&PEER, peer.clone())?;
     session.writing.check(&peer.json)
@@ -222,7 +222,7 @@ fn forget_in_config(session: &CliSession, id: &str) {
     let goes = lists_it && !session.writing.dry_run;
     let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, goes) else { return };
     if let Err(e) = Config::update_cluster(path, cluster, |entry| entry.forget_peer(id)) {
-        session.log.warn(&format!("the config file still lists the peer: {}", e.text));
+        session.log.warn(&format!("cannot remove the peer from the config file: {}", e.text));
     }
 }
 
@@ -235,15 +235,15 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let (id, title) = (leaving.id.clone(), leaving.title());
     let ending = Ending::with(&session, &id).await?;
     if asks {
-        let database = "the database of the agent: license, credentials, peers; peer.key stays";
+        let database = "the agent's database, with its license, credentials and peers (peer.key is kept)";
         let mut goes = vec![format!("peer {title} from every member of the cluster"), database.to_owned()];
         // A suspended agent shows no services, and may still leave.
         match session.services().await {
-            Ok(services) => goes.extend(what_goes(&services, &id).iter().map(|s| format!("traffic of {s}"))),
-            Err(e) => session.log.warn(&format!("services cannot be listed: {}", e.text)),
+            Ok(services) => goes.extend(what_goes(&services, &id).iter().map(|s| format!("the traffic of {s}"))),
+            Err(e) => session.log.warn(&format!("cannot list the services: {}", e.text)),
         }
         goes.extend(ending.words(&session));
-        confirm(&format!("Take {title} out of its cluster?"), &goes)?;
+        confirm(&format!("Remove {title} from its cluster?"), &goes)?;
     }
     ending.keep_access(&session).await?;
     let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
@@ -251,7 +251,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     session.tell_name(&leaving);
     let text = match session.writing.dry_run {
         true => format!("Peer {id} would leave the cluster"),
-        false => format!("Peer {id} left the cluster; its agent stops"),
+        false => format!("Peer {id} left the cluster, and its agent is shutting down"),
     };
     session.print_result(&text, announcement)
 }

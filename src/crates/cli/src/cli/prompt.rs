@@ -13,7 +13,11 @@ pub fn must_ask(globals: &Globals) -> Result<bool, CliError> {
         return Ok(false);
     }
     if globals.no_input || !io::stdin().is_terminal() {
-        return Err(CliError::new(Exit::Usage, "CONFIRMATION_REQUIRED", "confirmation needed: pass --yes"));
+        return Err(CliError::new(
+            Exit::Usage,
+            "CONFIRMATION_REQUIRED",
+            "this command requires confirmation: pass --yes",
+        ));
     }
     Ok(true)
 }

@@ -14,9 +14,11 @@ use std::path::Path;
 pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     let typed = args.method.to_ascii_uppercase();
     let method = [Method::GET, Method::POST, Method::PUT, Method::DELETE].into_iter().find(|m| *m == typed.as_str());
-    let method = method.ok_or_else(|| CliError::usage(format!("method `{typed}` is not GET, POST, PUT or DELETE")))?;
+    let method =
+        method.ok_or_else(|| CliError::usage(format!("the method must be GET, POST, PUT or DELETE, not `{typed}`")))?;
     if !args.path.starts_with('/') || args.path.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        return Err(CliError::usage("a path begins with / and has no blanks").with_hint("arctic api GET /v1/peers"));
+        return Err(CliError::usage("the path must start with / and must not contain spaces")
+            .with_hint("arctic api GET /v1/peers"));
     }
     let body = args.data.as_deref().map(body_of).transpose()?;
     let session = CliSession::open(globals).await?;
@@ -54,6 +56,6 @@ fn body_of(data: &str) -> Result<String, CliError> {
     };
     match serde_json::from_str::<Value>(&text) {
         Ok(_) => Ok(text),
-        Err(e) => Err(CliError::usage(format!("--data is not JSON: {e}"))),
+        Err(e) => Err(CliError::usage(format!("--data is not valid JSON: {e}"))),
     }
 }

@@ -31,7 +31,7 @@ impl<'a> RouteChoice<'a> {
         if via.is_some() {
             return Err(CliError::missing("--source-cidr or --dest-cidr"));
         }
-        let by_network = "or name the route by its network: arctic routes delete NETWORK";
+        let by_network = "alternatively, select the route by its network: arctic routes delete NETWORK";
         let service = service.ok_or_else(|| CliError::missing("--service").with_hint(by_network))?;
         let list = format!("arctic routes list --service {}", shell_word(service));
         Ok(Self::ById { service, route: args.route.ok_or_else(|| CliError::missing("--route").with_hint(list))? })
@@ -71,7 +71,7 @@ impl<'a> RouteChoice<'a> {
                 Err(with_candidates(error, "similar", &all.iter().filter(is_similar).collect::<Vec<_>>()))
             }
             many => {
-                let text = format!("{} routes lead from {wanted}: name one of them", many.len());
+                let text = format!("{} routes match {wanted}; select one of them", many.len());
                 Err(with_candidates(CliError::new(Exit::Usage, "AMBIGUOUS", text), "candidate", many))
             }
         }

@@ -100,7 +100,8 @@ async fn add(globals: &Globals, args: &RoutesAddArgs) -> Result<(), CliError> {
         return add_via(globals, args, peer).await;
     }
     let Some(service) = &args.service else {
-        return Err(CliError::missing("--service").with_hint("arctic services list, or --via PEER instead"));
+        return Err(CliError::missing("--service")
+            .with_hint("choose a service from `arctic services list`, or pass --via PEER instead"));
     };
     let route = new_route(args)?;
     let session = CliSession::open(globals).await?;
@@ -114,7 +115,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     let session = CliSession::open(globals).await?;
     let Carrier { id, name, is_new, transport } = via::carrier(&session, peer).await?;
     if id.is_empty() {
-        let text = format!("Service {name} would be created, with the route");
+        let text = format!("Service {name} would be created with this route");
         return session.print_result(
             &text,
             json!({ key!(AddedRoutes.route_ids): [], key!(AddedRoutes.count): 1, SERVICE_NAME: name }),
@@ -131,7 +132,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
         let (peer, name) = (shell_word(peer), shell_word(&name));
         let networks = [("--source-cidr", &route.source_cidr), ("--dest-cidr", &route.dest_cidr)];
         let networks = networks.map(|(flag, cidr)| cidr.flatten().map(|c| format!(" {flag} {c}")).unwrap_or_default());
-        session.log.hint("The long form:");
+        session.log.hint("This is equivalent to:");
         if is_new {
             session
                 .log
@@ -217,14 +218,14 @@ async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), C
 fn explain_text(answer: &Explanation) -> String {
     let labels = [
         ("Result", key!(Explanation.result)),
-        ("Why", key!(Explanation.message)),
+        ("Reason", key!(Explanation.message)),
         ("Service", key!(Explanation.service_name)),
         ("Route", key!(Explanation.route_id)),
         ("Target", key!(Explanation.target_peer_name)),
-        ("Plane", key!(Explanation.plane)),
+        ("Engine", key!(Explanation.plane)),
         ("Transport", key!(Explanation.transport)),
         ("Mark", key!(Explanation.mark)),
-        ("Limit Mbit/s", key!(Explanation.limit_mbps)),
+        ("Limit (Mbit/s)", key!(Explanation.limit_mbps)),
     ];
     let given = labels.iter().filter(|(_, key)| !answer.json[*key].is_null());
     let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&answer.json[*key]))));
@@ -235,7 +236,7 @@ fn explain_text(answer: &Explanation) -> String {
     };
     let candidates: Vec<Vec<String>> = answer.candidates.iter().map(row).collect();
     if !candidates.is_empty() {
-        let headings = ["OUTCOME", "SERVICE", "ROUTE", "SOURCE-CIDR", "DEST-CIDR", "PRIORITY", "INTERFACE", "WHY"];
+        let headings = ["OUTCOME", "SERVICE", "ROUTE", "SOURCE-CIDR", "DEST-CIDR", "PRIORITY", "INTERFACE", "REASON"];
         out.push_str(&format!("\n{}", output::lines(&headings, &candidates)));
     }
     out

@@ -106,7 +106,10 @@ async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
 /// `arctic agent reload`, by which `systemctl reload arctic` starts the agent anew: returns once the new one serves.
 pub async fn reload(roots: &TrustRoots) -> Result<(), CliError> {
     let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
-    let Some(pid) = pid else { return Err(CliError::usage("the unit runs this").with_hint("systemctl reload arctic")) };
+    let Some(pid) = pid else {
+        return Err(CliError::usage("`arctic agent reload` can only be run by the systemd unit")
+            .with_hint("systemctl reload arctic"));
+    };
     let state = async { Other::reach(pid)?.state().await }.await.map_err(|e| {
         let error = failed("the running agent", &e);
         error.with_hint("systemctl restart arctic")
@@ -114,12 +117,12 @@ pub async fn reload(roots: &TrustRoots) -> Result<(), CliError> {
     // The successor checks this too, but then the reason would not be the error of this command.
     let config = Config::read(|name| std::env::var(name).ok()).map_err(|e| cannot_take_over(&e))?;
     check_successor(&config, &state, roots).await?;
-    let program = std::env::current_exe().map_err(|e| failed("this program", &e))?;
+    let program = std::env::current_exe().map_err(|e| failed("the arctic binary", &e))?;
     let mut next = Command::new(&program);
     next.args(["agent", "run", "--replace", &pid.to_string()]).envs(&state.of_systemd).env_remove("WATCHDOG_PID");
     let mut next = next.spawn().map_err(|e| failed(&program, &e))?;
     let in_time = timeout(SERVES_WITHIN, serves(&mut next)).await;
-    let served = in_time.unwrap_or_else(|_| Err(not_started("the new agent does not serve in time")));
+    let served = in_time.unwrap_or_else(|_| Err(not_started("timed out waiting for the new agent to start serving")));
     if served.is_err() {
         drop(next.kill());
     }
@@ -133,7 +136,7 @@ fn not_started(why: impl Into<String>) -> CliError {
 async fn serves(agent: &mut Child) -> Result<(), CliError> {
     loop {
         if let Ok(Some(status)) = agent.try_wait() {
-            return Err(not_started(format!("the new agent ended: {status}")));
+            return Err(not_started(format!("the new agent exited: {status}")));
         }
         if let Ok(mut other) = Other::reach(agent.id())
             && other.state().await.is_ok_and(|state| state.serves)

@@ -38,7 +38,7 @@ pub const SERVICE: Noun<Service> = Noun {
     ],
 };
 
-const LEGEND: &str = "Flags: I own interface, T fully transparent, Q bandwidth limit, C fail-closed";
+const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed";
 
 /// All targets; of several the one in use has a star.
 fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
@@ -112,7 +112,7 @@ async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliEr
         session.log.hint(LEGEND);
     }
     if has_star {
-        session.log.hint("Target*: in use");
+        session.log.hint("* marks the target peer in use");
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
 
 fn print_service(session: &CliSession, mut service: Service) -> Result<(), CliError> {
     if let Some(shown) = service.json.get_mut(key!(Service.traffic)).filter(|_| !session.view.is_structured()) {
-        let unknown = || "only its source and its target know it".to_owned();
+        let unknown = || "known only to the source and target peers".to_owned();
         *shown = json!(service.traffic.as_ref().map_or_else(unknown, traffic_text));
     }
     session.print_one(&SERVICE, service)
@@ -151,7 +151,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
     }
     print(&format!("{id}\n"));
     if !session.writing.dry_run {
-        session.log.hint(&format!("Service {name} created. It carries nothing until it has routes:"));
+        session.log.hint(&format!("Service {name} created. It carries no traffic until you add a route:"));
         session.log.hint(&format!("  arctic routes add --service {id} --dest-cidr CIDR"));
     }
     session.writing.check(&service.json)
@@ -160,7 +160,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
 async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliError> {
     let settings = settings_of(&args.fields)?;
     if settings == ServiceSettings::default() && args.fields.fallbacks.is_empty() {
-        let error = CliError::usage("nothing to change: give at least one field");
+        let error = CliError::usage("nothing to update: pass at least one option to change");
         return Err(error.with_hint("arctic services update --help"));
     }
     let session = CliSession::open(globals).await?;
@@ -241,7 +241,7 @@ async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<S
         let mut services = session.services().await?;
         services.retain(|s| s.target_peer_id == peer);
         if services.is_empty() {
-            session.log.hint("No services to that peer: nothing to do.");
+            session.log.hint("No service has this target peer, so there is nothing to delete.");
         }
         return Ok(services);
     }

@@ -54,7 +54,7 @@ const WAIT_MARGIN: Duration = Duration::from_secs(10);
 impl Writing {
     fn of(globals: &Globals) -> Result<Self, CliError> {
         if globals.wait_timeout.as_secs() > WAIT_MAX_S {
-            return Err(CliError::usage(format!("--wait-timeout is at most {WAIT_MAX_S}s")));
+            return Err(CliError::usage(format!("--wait-timeout must be at most {WAIT_MAX_S}s")));
         }
         let wait = globals.wait.then(|| globals.wait_timeout.max(Duration::from_secs(1)));
         Ok(Self { dry_run: globals.dry_run, wait: wait.filter(|_| !globals.dry_run) })
@@ -80,14 +80,17 @@ impl Writing {
         if outcome.applied || !outcome.has(key!(Applied.applied)) {
             return Ok(());
         }
-        let text = format!("not applied within {} s; it will be when the cause is gone", wait.as_secs());
+        let text = format!(
+            "the change was saved but not applied within {} s; it will be applied once the cause is fixed",
+            wait.as_secs()
+        );
         let mut error = CliError::new(Exit::NotApplied, "NOT_APPLIED", text);
         for open in outcome.waiting_for {
             let peer = if open.peer_name.is_empty() { open.peer_id } else { open.peer_name };
             let what = [open.reconciler.unwrap_or_default(), open.status, open.reason, open.message];
             error = error.with_fact(&peer, what.into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(" "));
         }
-        Err(error.with_hint("arctic services get SERVICE shows its conditions"))
+        Err(error.with_hint("`arctic services get SERVICE` shows what the service is waiting for"))
     }
 }
 
@@ -210,7 +213,7 @@ impl CliSession {
         loop {
             match self.call(call()).await {
                 Err(e) if e.code == "UNAUTHORIZED" && clock.mono() - started < KNOWN_WITHIN => {
-                    self.log.debug(&format!("the credential is not known there yet: {}", e.text));
+                    self.log.debug(&format!("the peer does not know the credential yet: {}", e.text));
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 answer => return answer,
@@ -307,7 +310,10 @@ impl CliSession {
         let agent = self.client.agent().filter(|_| !is_named && self.client.lists_others());
         match agent {
             Some(agent) if !is_of_this_host(agent).await => Err(CliError::missing("--url or --peer")
-                .with_fact("without it", format!("the agent at {agent}, which is another host"))
+                .with_fact(
+                    "without it",
+                    format!("the command would act on the agent at {agent}, which runs on another host"),
+                )
                 .with_hint(format!("arctic {command} --url {}", agent_url(agent)))),
             _ => Ok(()),
         }
@@ -429,7 +435,7 @@ pub fn given(value: &Option<String>) -> Option<&str> {
 
 pub fn agent_address(url: &str) -> Result<Endpoint, CliError> {
     let wrong = |reason| CliError::usage(format!("invalid --url `{url}`")).with_fact("reason", reason);
-    parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("write it as http://HOST:8080"))
+    parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("use the form http://HOST:8080"))
 }
 
 fn credential_of(entry: &ClusterEntry) -> Auth {
@@ -469,12 +475,15 @@ pub fn output_of(globals: &Globals) -> Result<(View, Log), CliError> {
 fn output_by(globals: &Globals, preferences: &Preferences) -> Result<(View, Log), CliError> {
     let preferred = match preferences.output_format.as_deref() {
         None | Some("") => Format::Table,
-        Some(text) => Format::from_str(text, true)
-            .map_err(|_| CliError::config(format!("preferences.output_format: `{text}` is not a format")))?,
+        Some(text) => Format::from_str(text, true).map_err(|_| {
+            CliError::config(format!(
+                "preferences.output_format in the config file is `{text}`, which is not an output format"
+            ))
+        })?,
     };
     let format = if globals.json { Format::Json } else { globals.output.unwrap_or(preferred) };
     if matches!(format, Format::Dot | Format::Mermaid) {
-        return Err(CliError::usage("-o dot and -o mermaid are for `arctic compose graph`"));
+        return Err(CliError::usage("-o dot and -o mermaid work only with `arctic compose graph`"));
     }
     let ages = io::stdout().is_terminal() && !globals.utc;
     let size = terminal_size::terminal_size_of(io::stdout());

@@ -134,7 +134,8 @@ async fn look(session: &CliSession, report: &mut Report) -> Option<CliError> {
     }
     if report.identity.insert(identity).cluster_id.is_empty() {
         report.state = UNBOOTSTRAPPED;
-        return not_ready(UNBOOTSTRAPPED, "the agent has no license yet").map(|e| e.with_hint("arctic up --name NAME"));
+        return not_ready(UNBOOTSTRAPPED, "the agent is not a member of a cluster yet")
+            .map(|e| e.with_hint("arctic up --name NAME"));
     }
     let ready = add_checks(session, report).await;
     let failure = add_cluster(session, report).await.err().filter(|e| e.code != "LICENSE_SUSPENDED");
@@ -142,8 +143,8 @@ async fn look(session: &CliSession, report: &mut Report) -> Option<CliError> {
     report.state = state;
     failure.or(match state {
         READY => None,
-        SUSPENDED => not_ready(state, "the license is suspended: services have stopped"),
-        STARTING => not_ready(state, "the agent has not applied everything since its start"),
+        SUSPENDED => not_ready(state, "the license is suspended, so services have stopped"),
+        STARTING => not_ready(state, "the agent is still applying its configuration after starting"),
         _ => not_ready(state, "the agent or its cluster is degraded"),
     })
 }
@@ -175,7 +176,7 @@ async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
             }
             report.readiness = readiness;
         }
-        Err(e) => report.warn(format!("the answer to GET /readyz is malformed: {e}")),
+        Err(e) => report.warn(format!("the response to GET /readyz is malformed: {e}")),
     }
     answer.is_success()
 }
@@ -241,7 +242,7 @@ fn screen(report: &Report) -> String {
         ("License", license),
         ("Peers", of(report.peers, "healthy")),
         ("Services", of(report.services, "active")),
-        ("Planes", Some(planes(&report.readiness.checks))),
+        ("Engines", Some(planes(&report.readiness.checks))),
         ("Lock", report.cluster.as_ref().and_then(|cluster| cluster.lock.as_ref()?.holder_name.clone())),
     ];
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, clipped(&value.filter(|v| !v.is_empty())?))));
@@ -267,7 +268,7 @@ fn screen(report: &Report) -> String {
         lines.iter().for_each(|line| out.push_str(&format!("{line}\n")));
     }
     if shown < entries.len() {
-        out.push_str(&format!("  and {} more: arctic doctor\n", entries.len() - shown));
+        out.push_str(&format!("  and {} more; see `arctic doctor`\n", entries.len() - shown));
     }
     out
 }
@@ -345,7 +346,7 @@ mod tests {
         assert!(screen.lines().count() <= 24, "{screen}");
         assert!(screen.lines().all(|l| l.chars().count() <= 80), "{screen}");
         assert!(screen.contains("Peers     1 of 2 healthy") && screen.contains("warning, 3 days left"), "{screen}");
-        assert!(screen.contains("\n    ip rule del priority 9999\n") && screen.contains(" more: "), "{screen}");
+        assert!(screen.contains("\n    ip rule del priority 9999\n") && screen.contains(" more; see "), "{screen}");
     }
 
     #[test]

@@ -86,7 +86,7 @@ impl<T: Response> Subscription<T> {
     }
 
     fn ended(&self) -> CliError {
-        let text = format!("the agent ended the stream of {}", self.what);
+        let text = format!("the agent closed the stream of {}", self.what);
         CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", text)
     }
 

@@ -92,7 +92,8 @@ pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliE
     if globals.dry_run {
         return print_result(&view, &format!("{} would be written", file.display()), json!({ "file": file }));
     }
-    let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("{}: {e}", file.display()));
+    let failed =
+        |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("cannot write {}: {e}", file.display()));
     if files::is_stdio(&file) {
         files::refuse_terminal(&file, "a compressed archive")?;
         let parts = collect(globals).await.map_err(failed)?;
@@ -106,10 +107,13 @@ pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliE
             failed(e)
         })?;
         let listed: Vec<Value> = parts.iter().map(Part::listed).collect();
-        let text = format!("{}\n{} holds all this", contents(&parts), file.display());
+        let text = format!("{}\nThe support bundle was saved to {}", contents(&parts), file.display());
         print_result(&view, &text, json!({ "file": file, "parts": listed }))?;
     }
-    log.hint("Nothing was sent. It holds no secret, but names, addresses and what was done: look before you share it");
+    log.hint(
+        "Nothing was uploaded. The bundle contains no secrets, but it does contain names, addresses and the \
+         audit log, so review it before you share it",
+    );
     Ok(())
 }
 
@@ -202,7 +206,7 @@ async fn ask(name: &str, source: String, mut command: Command) -> Part {
     let ended = timeout(PATIENCE, running).await;
     let said = complaint(&String::from_utf8_lossy(&errors));
     let trouble = match ended {
-        Err(_) => format!("no end within {} s", PATIENCE.as_secs()),
+        Err(_) => format!("timed out after {} s", PATIENCE.as_secs()),
         Ok(Err(e)) => e.to_string(),
         Ok(Ok(status)) if status.success() => String::new(),
         Ok(Ok(status)) if said.is_empty() => status.to_string(),
@@ -246,7 +250,7 @@ fn settings() -> Part {
     };
     Part {
         name: "host/settings.txt".to_owned(),
-        source: "settings of the agent".to_owned(),
+        source: "the agent's settings file".to_owned(),
         text: text.into(),
         trouble,
     }
@@ -279,7 +283,7 @@ fn contents(parts: &[Part]) -> String {
         let size = if part.text.is_empty() { "empty".to_owned() } else { bytes_text(part.text.len() as u64) };
         vec![part.name.clone(), size, part.source.clone(), part.trouble.clone()]
     };
-    lines(&["FILE", "SIZE", "FROM", "TROUBLE"], &parts.iter().map(row).collect::<Vec<_>>())
+    lines(&["FILE", "SIZE", "SOURCE", "PROBLEM"], &parts.iter().map(row).collect::<Vec<_>>())
 }
 
 fn write(archive: impl Write, name: &str, now: UnixTime, parts: &[Part]) -> io::Result<()> {

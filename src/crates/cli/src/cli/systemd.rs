@@ -26,7 +26,7 @@ pub fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
 }
 
 pub fn failed(file: impl AsRef<Path>, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("{} cannot be used: {e}", file.as_ref().display()))
+    CliError::new(Exit::General, "INTERNAL", format!("cannot access {}: {e}", file.as_ref().display()))
 }
 
 pub fn property(name: &str) -> Option<String> {

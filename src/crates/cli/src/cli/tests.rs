@@ -81,7 +81,7 @@ services:
         Ok((_, found)) | Err(found) => found,
     };
     // Warnings about what the API takes.
-    let harmless = ["no service uses", "is reached from this host alone", "nothing is ever captured"];
+    let harmless = ["no service uses", "is reachable only from", "never matches any traffic"];
     let texts = found.into_iter().map(|d| d.message).filter(|text| !harmless.iter().any(|h| text.contains(h)));
     let texts: Vec<String> = texts.collect();
     if texts.is_empty() { Ok(()) } else { Err(texts.join("; ")) }

@@ -14,7 +14,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn agent() -> Result<Endpoint, CliError> {
     let (address, _) = settings().await;
     let host = if address.ip().is_unspecified() { "localhost".to_owned() } else { address.ip().to_string() };
-    Endpoint::new(&host, address.port()).map_err(|e| CliError::usage(format!("API_BIND={host} cannot be called: {e}")))
+    Endpoint::new(&host, address.port())
+        .map_err(|e| CliError::usage(format!("cannot connect to the address API_BIND={host}: {e}")))
 }
 
 /// Fails with the path of the file and the reason why it cannot be read.

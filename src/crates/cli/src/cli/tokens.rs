@@ -48,7 +48,7 @@ impl TokenCache {
             file.tokens.insert(client_id.to_owned(), token);
         });
         if let Err(e) = stored {
-            self.log.debug(&format!("token not cached: {e}"));
+            self.log.debug(&format!("cannot cache the access token: {e}"));
         }
     }
 

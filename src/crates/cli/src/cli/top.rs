@@ -76,7 +76,7 @@ struct Seen {
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
     if !screen::is_there() {
         let error = CliError::usage("arctic top needs a terminal");
-        return Err(error.with_hint("arctic flows prints the same as a list"));
+        return Err(error.with_hint("use `arctic flows` to print the flows as a list"));
     }
     let mut session = CliSession::open(globals).await?;
     // What stands in the way from the start is said where it can be read.
@@ -85,7 +85,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     look(&session, &mut seen, FLOWS_MAX).await?;
     // The figures are those of one agent.
     session.client.settle();
-    let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("the terminal failed: {e}"));
+    let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("terminal error: {e}"));
     let status = {
         let mut screen = Screen::take().map_err(failed)?;
         watch(&session, &mut screen, &mut seen).await.map_err(failed)?

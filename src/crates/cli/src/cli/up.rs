@@ -25,7 +25,9 @@ const BOOTSTRAP_PATIENCE: Duration = Duration::from_secs(35);
 
 pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     if globals.dry_run || given(&globals.peer).is_some() {
-        return Err(CliError::usage("up is at the agent of one host and changes it: no --peer, no --dry-run"));
+        return Err(CliError::usage(
+            "up does not support --peer or --dry-run: it sets up the local agent, or the agent at --url",
+        ));
     }
     if let Some(name) = given(&args.name) {
         names::check_name(name, check_peer_name)?;
@@ -55,14 +57,14 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
 /// The text itself is a secret, and not repeated.
 fn read_invitation(text: &str) -> Result<Invitation, CliError> {
     text.parse().map_err(|e: arctic_core::model::InvitationError| {
-        CliError::usage(format!("--join cannot be read: {e}"))
-            .with_hint("copy the whole line that `arctic up` or `arctic peers invite` printed at a member")
+        CliError::usage(format!("the invitation after --join is not valid: {e}"))
+            .with_hint("copy the whole command that `arctic up` or `arctic peers invite` printed on an existing peer")
     })
 }
 
 fn not_running(error: CliError) -> CliError {
     match error.exit {
-        Exit::Unreachable => error.with_hint(format!("start the agent of this host: {}", command_to_start())),
+        Exit::Unreachable => error.with_hint(format!("start the agent on this host: {}", command_to_start())),
         _ => error,
     }
 }
@@ -78,7 +80,8 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
             let had_key = key.exists();
             let license = license_for(args.license_file.as_deref(), &globals.trust_roots, &place)?;
             if !had_key && key.exists() {
-                let text = "A license was made. Keep this key and a copy of it, for who has it can admit hosts, and renewals need it:";
+                let text = "Created a license. Keep this key safe and back it up. Anyone who has it can add hosts, and \
+                     you need it to renew the license:";
                 new.log.hint(&format!("{text}\n  {}", key.display()));
             }
             Some(license)
@@ -96,8 +99,10 @@ fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result
         Some(file) => read_license(file),
         None if roots.is_open() => read_license(&license_create::own(beside)?),
         None => Err(CliError::missing("--license-file")
-            .with_fact("reason", "this build takes licenses of its vendor alone")
-            .with_hint("arctic up --license-file license.json; to join others, --join with the line of a member")),
+            .with_fact("reason", "this build accepts only licenses from its vendor")
+            .with_hint(
+                "run `arctic up --license-file license.json`, or join an existing cluster with --join INVITATION",
+            )),
     }
 }
 
@@ -168,7 +173,7 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
         "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
     session.print_result(&text, object)?;
     tell_next(session, if with.is_empty() { "PEER" } else { with });
-    session.log.hint("One more host: arctic peers invite");
+    session.log.hint("To add another host, run: arctic peers invite");
     Ok(())
 }
 
@@ -188,8 +193,8 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
     let (own, mut members): (Vec<Peer>, Vec<Peer>) = peers.into_iter().partition(|peer| peer.is_local);
     members.retain(|peer| matches!(peer.status.as_str(), "healthy" | "unhealthy"));
     if own.iter().any(is_inviter) {
-        let error = CliError::usage("this agent made the invitation itself");
-        return Err(error.with_hint("type the line on the next host"));
+        let error = CliError::usage("this agent created the invitation, so it cannot use it");
+        return Err(error.with_hint("run the command on the host that you want to add"));
     }
     match members.iter().find(|peer| is_inviter(peer)) {
         Some(inviter) => Ok(Membership::WithInviter(Box::new(inviter.clone()))),
@@ -198,7 +203,7 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
         None => Err(CliError::new(Exit::General, "CONFLICT", "this agent is a member of another cluster")
             .with_fact("cluster", cluster_id)
             .with_fact("other members", members.len().to_string())
-            .with_hint("nothing was changed; take it out of that cluster first: arctic remove-self")),
+            .with_hint("nothing was changed; to leave the other cluster first, run: arctic remove-self")),
     }
 }
 
@@ -206,18 +211,19 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
 fn half_way(error: CliError) -> CliError {
     match error.code.as_str() {
         "LICENSE_MISMATCH" => error.with_hint(
-            "this agent has another license, as a cluster of its own: arctic remove-self, start it again, and repeat the line",
+            "this agent is in its own cluster with a different license; run `arctic remove-self`, start the \
+                 agent again, and repeat this command",
         ),
         _ if error.text.contains("has been removed") => {
-            error.with_hint("take this host back at a member: arctic peers add HOST:8080")
+            error.with_hint("to add this host again, run this on an existing peer: arctic peers add HOST:8080")
         }
-        _ => error.with_hint("nothing is lost: once that is mended, type the same line again, and it goes on from here"),
+        _ => error.with_hint("fix the problem and run the same command again; it continues where it stopped"),
     }
 }
 
 fn tell_next(session: &CliSession, peer: &str) {
     let peer = shell_word(peer);
-    session.log.hint(&format!("To send a network by way of {peer}: arctic routes add NETWORK --via {peer}"));
+    session.log.hint(&format!("To route a network via {peer}, run: arctic routes add NETWORK --via {peer}"));
 }
 
 /// The called agent is a member: says so, and how the next host becomes one.
@@ -282,7 +288,7 @@ mod tests {
         assert!(matches!(judged(&[own.clone(), third.clone()], ours), Ok(Membership::WithOthers)));
         assert_eq!(judged(&[own, third], theirs).err().unwrap().text, "this agent is a member of another cluster");
         let itself = judged(&[peer(inviter, true, "healthy")], ours).err().unwrap();
-        assert_eq!(itself.text, "this agent made the invitation itself");
+        assert_eq!(itself.text, "this agent created the invitation, so it cannot use it");
     }
 
     #[test]
@@ -290,7 +296,7 @@ mod tests {
         let refused = read_invitation("inv_c2VjcmV0").err().unwrap();
         assert_eq!(
             (refused.exit, refused.text.as_str()),
-            (Exit::Usage, "--join cannot be read: it was not copied whole")
+            (Exit::Usage, "the invitation after --join is not valid: it was not copied whole")
         );
         assert!(!refused.render_text(false).contains("c2VjcmV0"));
     }

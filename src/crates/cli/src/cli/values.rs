@@ -17,18 +17,22 @@ pub fn parse_duration(input: &str) -> Result<Duration, String> {
         "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
         "h" | "hr" | "hour" | "hours" => 3_600_000,
         "d" | "day" | "days" => 86_400_000,
-        _ => return Err("expected a time like 30s, 500ms or 2m".to_owned()),
+        _ => return Err("expected a duration such as 30s, 500ms or 2m".to_owned()),
     };
     match number.parse::<u64>().ok().and_then(|n| n.checked_mul(unit_ms)) {
         Some(ms) if ms > 0 => Ok(Duration::from_millis(ms)),
-        _ => Err("expected a time above zero, like 30s, 500ms or 2m".to_owned()),
+        _ => Err("expected a duration greater than zero, such as 30s, 500ms or 2m".to_owned()),
     }
 }
 
 /// A time until which somebody has to confirm.
 pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
     let within = parse_duration(input)?;
-    if (CONFIRM_MIN..=CONFIRM_MAX).contains(&within) { Ok(within) } else { Err("expected 5s to 1h".to_owned()) }
+    if (CONFIRM_MIN..=CONFIRM_MAX).contains(&within) {
+        Ok(within)
+    } else {
+        Err("expected a duration from 5s to 1h".to_owned())
+    }
 }
 
 /// A moment of the past: `30m`, a date, or a date with a time. Without an offset it is UTC, like every time that is shown.
@@ -37,7 +41,9 @@ pub fn parse_since(input: &str) -> Result<UnixTime, String> {
     let completed = ["", "Z", ":00Z", "T00:00:00Z"].map(|rest| format!("{start}{rest}"));
     let moment = completed.iter().find_map(|text| UnixTime::parse_rfc3339(text).ok());
     let ago = || parse_duration(input).ok().map(|ago| SystemClock::new().unix().minus(ago));
-    moment.or_else(ago).ok_or_else(|| "expected a time like 30m, 1d, 2026-01-31 or 2026-01-31T08:00:00Z".to_owned())
+    moment
+        .or_else(ago)
+        .ok_or_else(|| "expected an age or a date, such as 30m, 1d, 2026-01-31 or 2026-01-31T08:00:00Z".to_owned())
 }
 
 /// `500`, `500Mbit`, `1.5G`, `0` in whole Mbit/s.
@@ -46,8 +52,12 @@ pub fn parse_rate_mbps(input: &str) -> Result<u32, String> {
     if ["Bps", "B/s", "B"].iter().any(|unit| input.ends_with(unit)) {
         return Err("a capital B means bytes, but limits are in bits: 100 MB/s is 800Mbit".to_owned());
     }
-    rate_mbps(input)
-        .ok_or_else(|| format!("expected Mbit/s, as 500, 500Mbit or 1.5G: {}", whole_number(BANDWIDTH_MAX_MBPS.into())))
+    rate_mbps(input).ok_or_else(|| {
+        format!(
+            "expected a rate such as 500, 500Mbit or 1.5G; in Mbit/s it must be {}",
+            whole_number(BANDWIDTH_MAX_MBPS.into())
+        )
+    })
 }
 
 fn rate_mbps(input: &str) -> Option<u32> {

@@ -40,8 +40,8 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
     };
     match deleted.await {
         Ok(false) => error,
-        Ok(true) => error.with_fact("undone", "the new service was deleted again"),
-        Err(e) => error.with_fact("left", format!("the new service stays ({}): arctic services delete {id}", e.text)),
+        Ok(true) => error.with_fact("undone", "the service that was created for this route has been deleted"),
+        Err(e) => error.with_fact("left", format!("the service that was created for this route could not be deleted ({}); run: arctic services delete {id}", e.text)),
     }
 }
 
@@ -63,7 +63,7 @@ pub async fn carrier(session: &CliSession, peer: &str) -> Result<Carrier, CliErr
         }
         many => {
             let names: Vec<String> = found.iter().map(|s| s.name.clone()).collect();
-            Err(CliError::usage(format!("{many} services go to that peer: name one of them"))
+            Err(CliError::usage(format!("{many} services lead to this peer; select one with --service"))
                 .with_fact("services", names.join(", "))
                 .with_hint(format!("arctic routes add NETWORK --service {}", names[0])))
         }

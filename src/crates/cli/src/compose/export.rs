@@ -46,16 +46,22 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     for service in &live.services {
         let targets: Vec<&String> = service.targets().filter_map(|target| names.get(&target)).collect();
         let (Some(source), false) = (names.get(&service.source), targets.is_empty()) else {
-            warnings.push(format!("service {} is left out: one of its peers has left the cluster", service.name));
+            warnings.push(format!(
+                "service {} was not exported, because one of its peers has left the cluster",
+                service.name
+            ));
             continue;
         };
         if service.routes.is_empty() && !service.requires_interface && !whole {
-            warnings.push(format!("service {} is left out: it has neither routes nor an interface", service.name));
+            warnings.push(format!(
+                "service {} was not exported, because it has neither routes nor an interface",
+                service.name
+            ));
             continue;
         }
         let name = free_name(&service.name, &taken);
         if name != service.name {
-            warnings.push(format!("two services are named {}: one is called {name} here", service.name));
+            warnings.push(format!("two services are named {}, so one was exported as {name}", service.name));
         }
         taken.push(name_key(&name));
         services.push(service_of(service, [&name, source], &targets));
@@ -81,7 +87,7 @@ fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, Str
     for peer in &live.peers {
         let name = free_name(&peer.name, &taken);
         if name != peer.name {
-            let text = format!("two peers are named {}: {} is called {name} here", peer.name, peer.id);
+            let text = format!("two peers are named {}, so {} was exported as {name}", peer.name, peer.id);
             warnings.push(text);
         }
         taken.push(name_key(&name));
@@ -102,12 +108,12 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     let mut endpoints = Vec::new();
     for endpoint in &peer.endpoints {
         match Endpoint::of_peer(&endpoint.to_string()) {
-            Err(e) if !whole => warnings.push(format!("an endpoint of peer {name} is left out: {e}")),
+            Err(e) if !whole => warnings.push(format!("an endpoint of peer {name} was not exported: {e}")),
             _ => endpoints.push(endpoint),
         }
     }
     if endpoints.is_empty() {
-        warnings.push(format!("no endpoint of peer {name} is known: add it to the file"));
+        warnings.push(format!("peer {name} has no known endpoint; add one to the file"));
     }
     let mut value = json!({ "name": escaped(name), "endpoints": endpoints });
     if !peer.qos_enabled {
@@ -117,11 +123,17 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
         value["api_access"] = json!(peer.api_access);
     }
     if peer.views.values().any(|v| v.name != peer.name) {
-        warnings.push(format!("not all members call peer {} so: applying this file makes them", peer.name));
+        warnings.push(format!(
+            "some peers know {} under a different name; applying this file sets the same name on all of them",
+            peer.name
+        ));
     }
     let others = peer.views.iter().filter(|(viewer, _)| **viewer != peer.id);
     if others.into_iter().any(|(_, v)| v.qos_enabled != peer.qos_enabled) {
-        warnings.push(format!("members differ in the qos of peer {}: applying this file makes them agree", peer.name));
+        warnings.push(format!(
+            "the peers have different qos_enabled values for {}; applying this file sets the same value on all of them",
+            peer.name
+        ));
     }
     value
 }

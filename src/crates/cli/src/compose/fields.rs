@@ -47,48 +47,89 @@ const fn optional(name: &'static str, kind: Kind, about: &'static str) -> Field 
 }
 
 const ROOT: &[Field] = &[
-    required("version", Kind::Version, "Version of the file format: v1"),
-    optional("license", Kind::Text, "License document for peers that are not bootstrapped yet, relative to this file"),
-    required("peers", Kind::Many(Table::Peer), "Peers of the cluster; unlisted ones are kept"),
-    optional("services", Kind::Many(Table::Service), "Services; unlisted ones are kept, or deleted with --prune"),
+    required("version", Kind::Version, "The version of the file format, which must be v1"),
+    optional(
+        "license",
+        Kind::Text,
+        "The license file used to bootstrap new peers. A relative path starts at the directory of this file",
+    ),
+    required("peers", Kind::Many(Table::Peer), "The peers of the cluster. Peers that are not listed here are kept"),
+    optional(
+        "services",
+        Kind::Many(Table::Service),
+        "The services of the cluster. Services that are not listed here are kept, unless you pass --prune",
+    ),
 ];
 
 const PEER: &[Field] = &[
-    required("name", Kind::Name, "Unique name; services refer to it, and every listed peer uses it"),
-    optional("endpoints", Kind::Endpoints, "Addresses of the API, host:port, in the order they are tried"),
-    optional("address", Kind::Text, "Old form of a single endpoint; ignored beside endpoints"),
-    optional("qos_enabled", Kind::Flag, "Whether traffic to this peer is shaped; default true"),
-    optional("api_access", Kind::Access, "Expected API access, public or internal; a difference is a warning"),
+    required(
+        "name",
+        Kind::Name,
+        "The peer's unique name. Services refer to the peer by this name, and it is set on every listed peer",
+    ),
+    optional(
+        "endpoints",
+        Kind::Endpoints,
+        "The addresses of the peer's API as host:port, in the order in which they are tried",
+    ),
+    optional("address", Kind::Text, "A single endpoint in the legacy format. It is ignored if endpoints is set"),
+    optional("qos_enabled", Kind::Flag, "Whether traffic to this peer is shaped. The default is true"),
+    optional(
+        "api_access",
+        Kind::Access,
+        "The API access mode that the peer should have: public or internal. A mismatch only causes a warning",
+    ),
 ];
 
 const SERVICE: &[Field] = &[
-    required("name", Kind::Name, "Unique name of the service"),
-    required("source_peer", Kind::Name, "Peer where the traffic enters"),
-    required("target_peer", Kind::Names, "Peer where the traffic leaves; of a list, the first one that answers"),
-    optional("transport_type", Kind::Transport, "tcp, kcp or auto; default tcp"),
-    optional("fully_transparent", Kind::Flag, "Keep the client's address; needs an interface; default false"),
+    required("name", Kind::Name, "The service's unique name"),
+    required("source_peer", Kind::Name, "The name of the peer at which traffic enters the service"),
+    required(
+        "target_peer",
+        Kind::Names,
+        "The name of the peer at which traffic leaves the service. If this is a list, the first peer that \
+         responds is used",
+    ),
+    optional(
+        "transport_type",
+        Kind::Transport,
+        "The transport that carries TCP traffic: tcp, kcp or auto. The default is tcp",
+    ),
+    optional(
+        "fully_transparent",
+        Kind::Flag,
+        "Whether the destination sees the client's own address. This requires an interface. The default is false",
+    ),
     optional(
         "fail_closed",
         Kind::Flag,
-        "Drop traffic that cannot be carried, instead of using plain routing; default false",
+        "Whether traffic that the service cannot carry is dropped instead of routed normally. The default is false",
     ),
-    optional("interface", Kind::One(Table::Interface), "Interface of its own (MACVLAN)"),
-    optional("qos", Kind::One(Table::Qos), "Limits"),
-    optional("routes", Kind::Many(Table::Route), "Which traffic the service carries"),
+    optional("interface", Kind::One(Table::Interface), "The service's own MACVLAN interface"),
+    optional("qos", Kind::One(Table::Qos), "The service's bandwidth limit"),
+    optional("routes", Kind::Many(Table::Route), "The routes that select which traffic the service carries"),
 ];
 
 const INTERFACE: &[Field] = &[
-    required("enabled", Kind::Flag, "Whether the service has an interface of its own"),
-    optional("ipv4", Kind::Cidr4, "IPv4 address of the interface, for example 192.168.100.10/24"),
-    optional("ipv6", Kind::Cidr, "IPv6 address of the interface"),
+    required("enabled", Kind::Flag, "Whether the service has its own interface"),
+    optional("ipv4", Kind::Cidr4, "The IPv4 address of the interface, such as 192.168.100.10/24"),
+    optional("ipv6", Kind::Cidr, "The IPv6 address of the interface, with its prefix length"),
 ];
 
-const QOS: &[Field] = &[optional("bandwidth_limit_mbps", Kind::Rate, "Limit in Mbit/s, 0 is unlimited; default 0")];
+const QOS: &[Field] = &[optional(
+    "bandwidth_limit_mbps",
+    Kind::Rate,
+    "The bandwidth limit in Mbit/s. The default is 0, which means unlimited",
+)];
 
 const ROUTE: &[Field] = &[
-    optional("source_cidr", Kind::Cidr, "Traffic from this network; without it any source matches"),
-    optional("dest_cidr", Kind::Cidr, "Traffic to this network; without it any destination matches"),
-    optional("priority", Kind::Priority, "Among equally specific routes the higher value wins; default 100"),
+    optional("source_cidr", Kind::Cidr, "Matches traffic from this network. If omitted, any source matches"),
+    optional("dest_cidr", Kind::Cidr, "Matches traffic to this network. If omitted, any destination matches"),
+    optional(
+        "priority",
+        Kind::Priority,
+        "Among equally specific routes, the one with the higher priority wins. The default is 100",
+    ),
 ];
 
 impl Table {

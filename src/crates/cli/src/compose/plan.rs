@@ -185,8 +185,10 @@ impl Planning<'_> {
         let Some(live) = live else {
             let (about, bootstrap) = match contact {
                 Contact::Unreachable => {
-                    warnings
-                        .push(format!("peer {} cannot be reached and is not known: nothing is done for it", peer.name));
+                    warnings.push(format!(
+                        "peer {} is skipped, because it is unreachable and not a member of the cluster",
+                        peer.name
+                    ));
                     return None;
                 }
                 Contact::Unbootstrapped => ("bootstrap and add", true),
@@ -234,13 +236,20 @@ impl Planning<'_> {
             |list: &[arctic_core::model::Endpoint]| list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         if !live.endpoints.is_empty() && !peer.endpoints.iter().all(|e| live.endpoints.contains(e)) {
             let (live, file) = (words(&live.endpoints), words(&peer.endpoints));
-            warnings.push(format!("peer {} has endpoints {live}, not {file}: they are not changed", peer.name));
+            warnings.push(format!(
+                "peer {} has the endpoints {live}, but the file lists {file}; compose does not change endpoints",
+                peer.name
+            ));
         }
         if let (Some(wanted), Some(is)) = (peer.api_access, live.api_access)
             && wanted != is
         {
             let (is, wanted) = (is.text(), wanted.text());
-            warnings.push(format!("peer {} has api_access {is}, not {wanted}: its own host decides", peer.name));
+            warnings.push(format!(
+                "peer {} has api_access {is}, but the file expects {wanted}; this can only be changed on the \
+                 peer's own host",
+                peer.name
+            ));
         }
     }
 
@@ -402,7 +411,9 @@ impl Planning<'_> {
 
 /// Names and QoS are set by requests to the agent itself, which `API_ACCESS=internal` refuses.
 pub fn left_alone(peer: &str) -> String {
-    format!("peer {peer} takes no operator requests: its names and QoS of other peers stay as they are")
+    format!(
+        "peer {peer} does not accept operator requests, so its names and QoS settings for other peers are not changed"
+    )
 }
 
 fn change(symbol: Symbol, kind: &'static str, name: &str, about: String, steps: Lane) -> Change {

@@ -76,13 +76,13 @@ impl Reader<'_> {
         if let Some(version) = self.text(&row, "version")
             && version.value != "v1"
         {
-            let text = format!("version `{}` is not known here", version.value);
-            self.found.push(Diagnostic::error(version.place, text).suggest(Some("write version: v1")));
+            let text = format!("unsupported file version `{}`", version.value);
+            self.found.push(Diagnostic::error(version.place, text).suggest(Some("use `version: v1`")));
         }
         let license = self.text(&row, "license").map(|t| t.value);
         let peers = self.items(&row, "peers");
         if peers.is_empty() && row.fields.contains_key("peers") {
-            self.error(row.key_place("peers"), "a file lists at least one peer");
+            self.error(row.key_place("peers"), "the file must list at least one peer");
         }
         let mut names: BTreeMap<String, TextSpan> = BTreeMap::new();
         let mut read_peers = Vec::with_capacity(peers.len());
@@ -111,8 +111,8 @@ impl Reader<'_> {
         // The backup of an earlier release may list two peers whose names differ only in how a letter is composed.
         let key = if self.rules == Rules::Backup { name.to_lowercase() } else { name_key(name) };
         if let Some(first) = names.insert(key, place) {
-            let text = format!("a second {what} is named `{name}`");
-            let first = format!("the first one is in line {}", first.line);
+            let text = format!("duplicate {what} name `{name}`");
+            let first = format!("the name is first used in line {}", first.line);
             self.found.push(Diagnostic::error(place, text).suggest(Some(first)));
         }
     }
@@ -127,14 +127,14 @@ impl Reader<'_> {
         let address = self.text(&row, "address");
         let endpoints = match (listed, address) {
             (Some(list), Some(address)) => {
-                self.found.push(Diagnostic::warning(address.place, "address is ignored beside endpoints"));
+                self.found.push(Diagnostic::warning(address.place, "address is ignored because endpoints is set"));
                 list
             }
             (Some(list), None) => list,
             (None, Some(address)) => self.endpoint(&address).into_iter().collect(),
             (None, None) => {
                 if !row.fields.contains_key("endpoints") && !row.fields.contains_key("address") {
-                    self.error(row.place, "a peer needs endpoints, or address");
+                    self.error(row.place, "a peer must have `endpoints` or `address`");
                 }
                 Vec::new()
             }
@@ -155,7 +155,7 @@ impl Reader<'_> {
     }
 
     fn word(&mut self, place: TextSpan, field: &str, given: &str, known: &[&'static str]) {
-        let text = format!("{field} is {}, not `{given}`", known.join(" or "));
+        let text = format!("{field} must be {}, not `{given}`", known.join(" or "));
         let near = nearest(given, known.iter().copied()).map(|near| format!("did you mean {near}?"));
         self.found.push(Diagnostic::error(place, text).suggest(near));
     }
@@ -163,11 +163,11 @@ impl Reader<'_> {
     fn endpoints(&mut self, row: &Row<'_>) -> Option<Vec<Endpoint>> {
         let entry = row.fields.get("endpoints")?;
         let Content::List(list) = &entry.value.resolved().content else {
-            self.error(entry.value.place, "endpoints is a list: [\"HOST:PORT\"]");
+            self.error(entry.value.place, "endpoints must be a list, such as [\"HOST:PORT\"]");
             return None;
         };
         if list.entries.is_empty() || list.entries.len() > ENDPOINTS_MAX {
-            self.error(entry.value.place, format!("endpoints has 1 to {ENDPOINTS_MAX} entries"));
+            self.error(entry.value.place, format!("endpoints must have 1 to {ENDPOINTS_MAX} entries"));
         }
         let mut endpoints = Vec::new();
         for item in list.entries.iter().take(ENDPOINTS_MAX) {
@@ -188,7 +188,8 @@ impl Reader<'_> {
         match read {
             Ok(endpoint) => {
                 if endpoint.host() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_loopback()) {
-                    let warning = format!("{endpoint} is reached from this host alone");
+                    let warning =
+                        format!("{endpoint} is a loopback address, which is reachable only from the same host");
                     self.found.push(Diagnostic::warning(text.place, warning));
                 }
                 Some(endpoint)
@@ -207,7 +208,8 @@ impl Reader<'_> {
             if let Some(endpoint) = peer.endpoints.first()
                 && let Some(other) = owners.insert(endpoint, &peer.name)
             {
-                self.found.push(Diagnostic::error(*place, format!("endpoint {endpoint} is listed for {other} too")));
+                self.found
+                    .push(Diagnostic::error(*place, format!("endpoint {endpoint} is also listed for peer {other}")));
             }
         }
     }
@@ -246,12 +248,12 @@ impl Reader<'_> {
         for contradiction in together.contradictions() {
             let (field, fix) = match contradiction {
                 Contradiction::TransparentOverUdp => ("transport_type", None),
-                _ => ("fully_transparent", Some("add interface: { enabled: true }")),
+                _ => ("fully_transparent", Some("add `interface: { enabled: true }`")),
             };
             self.found.push(Diagnostic::error(row.key_place(field), contradiction.to_string()).suggest(fix));
         }
         if interface.is_none() && routes.is_empty() && self.rules == Rules::Full && !row.fields.contains_key("routes") {
-            self.error(row.place, "a service needs interface.enabled: true or a route");
+            self.error(row.place, "a service must have a route or `interface.enabled: true`");
         }
         let (name, source) = (name?, source?);
         let places = targets.iter().map(|target| target.place).collect();
@@ -293,10 +295,14 @@ impl Reader<'_> {
         }
         let near = nearest(&name, peers.iter().map(|p| p.name.as_str())).map(|near| format!("did you mean {near}?"));
         let listed = near.or_else(|| {
-            (!peers.is_empty())
-                .then(|| format!("listed: {}", peers.iter().map(|p| p.name.as_str()).collect::<Vec<_>>().join(", ")))
+            (!peers.is_empty()).then(|| {
+                format!(
+                    "the file lists these peers: {}",
+                    peers.iter().map(|p| p.name.as_str()).collect::<Vec<_>>().join(", ")
+                )
+            })
         });
-        self.found.push(Diagnostic::error(place, format!("no peer is named `{name}`")).suggest(listed));
+        self.found.push(Diagnostic::error(place, format!("unknown peer `{name}`")).suggest(listed));
         name
     }
 
@@ -306,7 +312,7 @@ impl Reader<'_> {
         let ipv4 = self.host_cidr(&row, "ipv4", true);
         let ipv6 = self.host_cidr(&row, "ipv6", false);
         if !enabled && (ipv4.is_some() || ipv6.is_some()) && row.fields.contains_key("enabled") {
-            self.error(row.key_place("enabled"), "an address needs enabled: true");
+            self.error(row.key_place("enabled"), "an interface with an address must have `enabled: true`");
         }
         enabled.then_some(Interface { ipv4, ipv6 })
     }
@@ -324,10 +330,10 @@ impl Reader<'_> {
     fn routes(&mut self, row: &Row<'_>) -> Vec<Route> {
         let nodes = self.items(row, "routes");
         if nodes.is_empty() && row.fields.contains_key("routes") && self.rules == Rules::Full {
-            self.found.push(Diagnostic::warning(row.key_place("routes"), "the service has no route"));
+            self.found.push(Diagnostic::warning(row.key_place("routes"), "the service has no routes"));
         }
         if nodes.len() > ROUTES_PER_SERVICE_MAX {
-            let text = format!("a service has at most {ROUTES_PER_SERVICE_MAX} routes");
+            let text = format!("a service can have at most {ROUTES_PER_SERVICE_MAX} routes");
             self.error(row.key_place("routes"), text);
             return Vec::new();
         }
@@ -361,7 +367,7 @@ impl Reader<'_> {
         let text = self.text(row, field)?;
         let net = parse_route_cidr(&text.value).map_err(|e| self.error(text.place, e.to_string())).ok()?;
         if let (Some(what), "dest_cidr") = (never_captured(net), field) {
-            let warning = format!("{net} is {what}: nothing is ever captured");
+            let warning = format!("{net} is {what}, so this route never matches any traffic");
             self.found.push(Diagnostic::warning(text.place, warning));
         }
         Some(net)
@@ -373,7 +379,7 @@ impl Reader<'_> {
             for route in &service.routes {
                 let key = (service.source_peer.as_str(), route.source, route.dest);
                 if let Some(other) = owners.insert(key, &service.name) {
-                    let text = format!("services {other} and {} both route {}", service.name, route.words());
+                    let text = format!("services {other} and {} both have the route {}", service.name, route.words());
                     self.found.push(Diagnostic::warning(place, text));
                 }
             }
@@ -386,7 +392,8 @@ impl Reader<'_> {
             let count = services.iter().filter(|s| s.source_peer == peer.name).count();
             if count > SERVICES_PER_SOURCE {
                 let text = format!(
-                    "{count} services begin at {}, but the default FWMARK_MASK allows {SERVICES_PER_SOURCE} on one host",
+                    "{} is the source peer of {count} services, but the default FWMARK_MASK allows only \
+                         {SERVICES_PER_SOURCE} per host",
                     peer.name
                 );
                 self.found.push(Diagnostic::warning(*place, text));

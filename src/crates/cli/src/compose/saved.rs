@@ -41,8 +41,8 @@ impl SavedPlan {
 
     /// Or what is wrong with it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let plan: SavedPlan = serde_json::from_str(text).map_err(|e| format!("not a saved plan: {e}"))?;
-        let unknown = || format!("the plan is of format `{}`, which this version does not know", plan.format);
+        let plan: SavedPlan = serde_json::from_str(text).map_err(|e| format!("cannot parse the saved plan: {e}"))?;
+        let unknown = || format!("the plan has the format `{}`, which this version does not support", plan.format);
         if plan.format == FORMAT { Ok(plan) } else { Err(unknown()) }
     }
 

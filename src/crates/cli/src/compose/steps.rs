@@ -151,7 +151,7 @@ pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
 }
 
 fn views_step(viewer: &str) -> Step {
-    let (title, viewer) = (format!("set names and qos on {viewer}"), viewer.to_owned());
+    let (title, viewer) = (format!("set peer names and QoS on {viewer}"), viewer.to_owned());
     Step { needs: vec![Need::Peer(viewer.clone())], ..step(title, Work::Views { viewer }) }
 }
 
@@ -172,7 +172,7 @@ pub fn create_steps(service: &Service) -> Lane {
         let routes = service.routes.iter().map(|r| route_body(r.source, r.dest, r.priority)).collect();
         let add = Work::AddRoutes { service: name.clone(), id: None, routes };
         let needs = vec![Need::Service(name.clone())];
-        steps.push(Step { needs, ..step(format!("add routes of service {name}"), add) });
+        steps.push(Step { needs, ..step(format!("add routes to service {name}"), add) });
     }
     steps
 }
@@ -221,7 +221,7 @@ pub fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, ro
     let new: Vec<Value> = new.map(|r| route_body(r.source_cidr, r.dest_cidr, r.priority)).collect();
     if !new.is_empty() {
         let work = Work::AddRoutes { service: name.to_owned(), id: Some(id), routes: new };
-        steps.push(step(format!("add routes of service {name}"), work));
+        steps.push(step(format!("add routes to service {name}"), work));
     }
     steps
 }

@@ -39,7 +39,7 @@ impl Reader<'_> {
             }
             Content::Scalar(scalar) if is_nothing(scalar) => {}
             _ => {
-                self.error(node.place, format!("{} is a map of fields", table.words()));
+                self.error(node.place, format!("{} must be a map of keys and values", table.words()));
                 return None;
             }
         }
@@ -51,7 +51,7 @@ impl Reader<'_> {
 
     fn require(&mut self, row: &Row<'_>, field: &Field, table: Table) {
         if !row.fields.contains_key(field.name) {
-            self.error(row.place, format!("`{}` of {} is missing", field.name, table.words()));
+            self.error(row.place, format!("{} must have the key `{}`", table.words(), field.name));
         }
     }
 
@@ -79,7 +79,7 @@ impl Reader<'_> {
         match &base.resolved().content {
             Content::Map(map) => self.take_fields(row, map, table),
             Content::List(list) => list.entries.iter().for_each(|e| self.merge(row, &e.value, table)),
-            _ => self.error(base.place, "<< takes an alias of a map, or a list of them"),
+            _ => self.error(base.place, "the value of << must be an alias of a map, or a list of such aliases"),
         }
     }
 
@@ -87,14 +87,14 @@ impl Reader<'_> {
         let Some(key) = &entry.key else { return };
         let known: Vec<&str> = table.fields().iter().map(|f| f.name).collect();
         let near = nearest(&key.scalar.text, known.iter().copied()).map(|near| format!("did you mean {near}?"));
-        let suggestion = near.unwrap_or_else(|| format!("known: {}", known.join(", ")));
-        let text = format!("unknown key `{}` of {}", key.scalar.text, table.words());
+        let suggestion = near.unwrap_or_else(|| format!("valid keys: {}", known.join(", ")));
+        let text = format!("unknown key `{}` in {}", key.scalar.text, table.words());
         self.found.push(Diagnostic::error(key.place, text).suggest(Some(suggestion)));
     }
 
     fn count(&mut self, node: &Node) -> Option<()> {
         if self.nodes_left == 1 {
-            self.error(node.place, "with its aliases the file has too many values");
+            self.error(node.place, "the file has too many values after expanding its aliases");
         }
         self.nodes_left = self.nodes_left.saturating_sub(1);
         (self.nodes_left > 0).then_some(())
@@ -106,7 +106,7 @@ impl Reader<'_> {
             Content::List(list) => list.entries.iter().map(|e| &e.value).collect(),
             Content::Scalar(scalar) if is_nothing(scalar) => Vec::new(),
             _ => {
-                self.error(entry.value.place, format!("{field} is a list"));
+                self.error(entry.value.place, format!("{field} must be a list"));
                 Vec::new()
             }
         }
@@ -124,7 +124,7 @@ impl Reader<'_> {
             return self.scalar_text(&entry.value, field).into_iter().collect();
         };
         if list.entries.is_empty() {
-            self.error(entry.value.place, format!("{field} is empty"));
+            self.error(entry.value.place, format!("{field} must not be empty"));
         }
         list.entries.iter().filter_map(|item| self.scalar_text(&item.value, field)).collect()
     }
@@ -133,16 +133,16 @@ impl Reader<'_> {
     pub(super) fn scalar_text(&mut self, node: &Node, what: &str) -> Option<At<String>> {
         self.count(node)?;
         let Content::Scalar(scalar) = &node.resolved().content else {
-            self.error(node.place, format!("{what} is a text"));
+            self.error(node.place, format!("{what} must be a string"));
             return None;
         };
         if scalar.plain && is_no_text(&scalar.text) {
             let fix = match (what, scalar.text.as_str()) {
-                ("version", _) => Some("write version: v1".to_owned()),
+                ("version", _) => Some("use `version: v1`".to_owned()),
                 (_, "" | "~" | "null") => None,
                 (_, text) => Some(format!("write it in quotes: \"{text}\"")),
             };
-            self.found.push(Diagnostic::error(node.place, format!("{what} is a text")).suggest(fix));
+            self.found.push(Diagnostic::error(node.place, format!("{what} must be a string")).suggest(fix));
             return None;
         }
         let value = self.substituted(&scalar.text, node.place)?;
@@ -172,15 +172,16 @@ impl Reader<'_> {
     /// The value of the variable that a text begins with, and what is behind its `}`.
     fn variable<'t>(&mut self, text: &'t str, place: TextSpan) -> Option<(String, &'t str)> {
         let (message, fix) = match text.split_once('}') {
-            None => ("`${` without its `}`".to_owned(), "write $${ where it is text".to_owned()),
-            Some((name, _)) if !is_variable_name(name) => {
-                (format!("`{name}` is not the name of a variable"), format!("write $${{{name}}} where it is text"))
-            }
+            None => ("`${` has no closing `}`".to_owned(), "for a literal `${`, write `$${`".to_owned()),
+            Some((name, _)) if !is_variable_name(name) => (
+                format!("`{name}` is not a valid variable name"),
+                format!("if this is literal text, write $${{{name}}}"),
+            ),
             Some((name, behind)) => match (self.variable)(name) {
                 Some(value) => return Some((value, behind)),
                 None => (
-                    format!("${{{name}}} is not set"),
-                    format!("set it in the environment, or in a file for --env-file: {name}=…"),
+                    format!("the variable ${{{name}}} is not set"),
+                    format!("set it in the environment, or add {name}=… to a file that you pass with --env-file"),
                 ),
             },
         };
@@ -194,11 +195,11 @@ impl Reader<'_> {
             "false" | "False" | "FALSE" => Some(false),
             _ => None,
         };
-        self.plain(&row.fields.get(field)?.value, format!("{field} is true or false"), flag)
+        self.plain(&row.fields.get(field)?.value, format!("{field} must be true or false"), flag)
     }
 
     pub(super) fn integer(&mut self, row: &Row<'_>, field: &'static str, max: u32) -> Option<u32> {
-        let expected = format!("{field} is {}", whole_number(max.into()));
+        let expected = format!("{field} must be {}", whole_number(max.into()));
         self.plain(&row.fields.get(field)?.value, expected, |text| parse_whole(text, max))
     }
 

@@ -125,7 +125,9 @@ pub fn parse(text: &str) -> Result<Document, Diagnostic> {
 fn advice(text: &str, line: usize) -> Option<String> {
     let lines = text.lines().skip(line.saturating_sub(2)).take(2);
     if lines.clone().any(|line| line.contains('\u{a0}')) {
-        return Some("a blank there is a no-break space: type an ordinary one".to_owned());
+        return Some(
+            "this line or the previous one contains a no-break space; replace it with an ordinary space".to_owned(),
+        );
     }
     unquoted_endpoint(lines).map(|endpoint| format!("write it in quotes: \"{endpoint}\""))
 }
@@ -195,7 +197,7 @@ impl<'t> Builder<'t> {
             Event::DocumentStart(..) => {
                 self.documents += 1;
                 if self.documents > 1 {
-                    return Err(Diagnostic::error(place, "a cluster file is one YAML document"));
+                    return Err(Diagnostic::error(place, "a cluster file must contain only one YAML document"));
                 }
             }
             Event::Comment(..) => self.comments.extend(self.comment(&span)),
@@ -224,10 +226,10 @@ impl<'t> Builder<'t> {
             Event::Anchor(id, name) => self.name_anchor(id, &name),
             Event::Alias(id) => {
                 let Some((target, depth)) = self.anchors.get(&id).cloned() else {
-                    return Err(Diagnostic::error(place, "this alias stands inside of what it refers to"));
+                    return Err(Diagnostic::error(place, "an alias cannot appear inside the value that it refers to"));
                 };
                 if depth == ALIAS_DEPTH_MAX {
-                    let text = format!("more than {ALIAS_DEPTH_MAX} aliases refer to each other");
+                    let text = format!("aliases are nested more than {ALIAS_DEPTH_MAX} levels deep");
                     return Err(Diagnostic::error(place, text));
                 }
                 let name = target.anchor.clone().unwrap_or_default();
@@ -256,7 +258,7 @@ impl<'t> Builder<'t> {
     fn refuse_key_collection(&self, span: &Span) -> Result<(), Diagnostic> {
         match self.stack.last() {
             Some(open) if open.is_map && open.key.is_none() => {
-                Err(Diagnostic::error(place_of(span), "a key is a text"))
+                Err(Diagnostic::error(place_of(span), "a key must be a string"))
             }
             _ => Ok(()),
         }
@@ -302,11 +304,11 @@ impl<'t> Builder<'t> {
 
 fn new_key(node: Node, before: &[Entry]) -> Result<Key, Diagnostic> {
     let Content::Scalar(scalar) = node.content else {
-        return Err(Diagnostic::error(node.place, "a key is a text"));
+        return Err(Diagnostic::error(node.place, "a key must be a string"));
     };
     if let Some(first) = before.iter().filter_map(|e| e.key.as_ref()).find(|k| k.scalar.text == scalar.text) {
         let text = format!("duplicate key `{}`", scalar.text);
-        let first = format!("the first one is in line {}", first.place.line);
+        let first = format!("the key is first used in line {}", first.place.line);
         return Err(Diagnostic::error(node.place, text).suggest(Some(first)));
     }
     Ok(Key { scalar, place: node.place, start: node.start })
@@ -362,8 +364,8 @@ mod tests {
         assert_eq!(wrong("a: 1\nb: 2\na: 3\n"), (3, 1, "duplicate key `a`".to_owned()));
         assert_eq!(wrong("a: !x 1\n").2, "custom tags are not allowed in a cluster file");
         assert_eq!(wrong("a: !x [1]\n").2, "custom tags are not allowed in a cluster file");
-        assert_eq!(wrong("a: 1\n---\nb: 1\n").2, "a cluster file is one YAML document");
-        assert_eq!(wrong("? [a]\n: 1\n").2, "a key is a text");
+        assert_eq!(wrong("a: 1\n---\nb: 1\n").2, "a cluster file must contain only one YAML document");
+        assert_eq!(wrong("? [a]\n: 1\n").2, "a key must be a string");
         assert_eq!(wrong("").2, "the file is empty");
         let (line, column, text) = wrong("a: [1\nb: 2\n");
         assert!(line >= 1 && column >= 1 && text.starts_with("not valid YAML: "), "{line}:{column} {text}");
@@ -399,7 +401,10 @@ mod tests {
         }
         assert_eq!(parse("a: \"[fd90::1]:8080\"\nb: [\n").unwrap_err().suggestion, None);
         let pasted = parse("a: 1\nb:\u{a0}2\nc: 3\n").unwrap_err().suggestion;
-        assert_eq!(pasted.as_deref(), Some("a blank there is a no-break space: type an ordinary one"));
+        assert_eq!(
+            pasted.as_deref(),
+            Some("this line or the previous one contains a no-break space; replace it with an ordinary space")
+        );
     }
 
     /// In quadratic time this would take hours.

@@ -161,7 +161,7 @@ impl SettingsFile {
             return (!is_harmless).then(|| reason.to_owned());
         }
         if raw.contains(&0) || entry.value.is_some() && str::from_utf8(raw).is_err() {
-            return Some("this is not UTF-8 text, so systemd ignores the whole file; save it as UTF-8".to_owned());
+            return Some("this line is not UTF-8 text, so systemd ignores the whole file; save it as UTF-8".to_owned());
         }
         let Some(value) = &entry.value else {
             return Some("the line has no equals sign and is ignored; write it as NAME=value".to_owned());

@@ -47,7 +47,7 @@ pub fn warn_of_settings(backup: &HostBackup, log: &Log) {
     let present = settings_text().ok().flatten().unwrap_or_default();
     let missing = missing_settings(saved, &present);
     for line in &missing {
-        log.warn(&format!("the saved host had this setting, and this host does not: {line}"));
+        log.warn(&format!("the backup has this setting, but this host does not: {line}"));
     }
     if !missing.is_empty() {
         log.hint(&format!("Add the settings that still apply to {SETTINGS}, then run: systemctl reload arctic"));
@@ -75,7 +75,7 @@ impl Login {
         let (path, config) = match Config::of(globals) {
             Ok(found) => found,
             Err(e) => {
-                log.warn(&format!("no credential is stored for you ({}); get one with `arctic login`", e.text));
+                log.warn(&format!("cannot store a credential for you ({}); get one with `arctic login`", e.text));
                 return Ok(None);
             }
         };
@@ -143,7 +143,7 @@ fn restore_license_key(file: &Path, key: &SigningKey, license: &LicenseDocument,
     if !license_create::read_key(file).is_ok_and(|present| present.public() == key.public()) {
         move_aside(file, log)?;
         license_create::write_key(file, key)?;
-        log.hint(&format!("The key of the license is restored to {}", file.display()));
+        log.hint(&format!("The license key was restored to {}", file.display()));
     }
     let file = file.with_file_name(LICENSE_FILE);
     if !license_create::read_license(&file).is_ok_and(|present| present.owner_key() == Some(key.public())) {
@@ -161,7 +161,7 @@ fn move_aside(file: &Path, log: &Log) -> Result<(), CliError> {
     let aside = (1..u32::MAX).map(numbered).find(|path| !path.exists()).expect("some number is free");
     fs::rename(file, &aside)
         .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot rename {}: {e}", file.display())))?;
-    log.warn(&format!("{} belonged to another license, and is now {}", file.display(), aside.display()));
+    log.warn(&format!("{} belongs to another license, so it was renamed to {}", file.display(), aside.display()));
     Ok(())
 }
 

@@ -41,7 +41,7 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
             files::copy_to_stdout(format!("{text}\n").as_bytes()).map_err(|e| cannot_write(path, &e))?;
         } else {
             files::write_private(path, &format!("{text}\n")).map_err(|e| cannot_write(path, &e))?;
-            survey.session.log.hint(&format!("Plan saved; carry it out with: arctic compose apply {}", path.display()));
+            survey.session.log.hint(&format!("Plan saved. To apply it, run: arctic compose apply {}", path.display()));
         }
     }
     if args.out.as_deref().is_some_and(files::is_stdio) {
@@ -73,7 +73,7 @@ fn text_of_none(text: &str) -> String {
 
 fn warn(survey: &Survey, plan: &Plan) {
     for (name, reason) in &survey.away {
-        survey.session.log.warn(&format!("peer {name} does not answer: {reason}"));
+        survey.session.log.warn(&format!("peer {name} does not respond: {reason}"));
     }
     for warning in &plan.warnings {
         survey.session.log.warn(warning);
@@ -82,7 +82,7 @@ fn warn(survey: &Survey, plan: &Plan) {
 
 fn away_error(away: &[(String, String)]) -> CliError {
     let names: Vec<&str> = away.iter().map(|(name, _)| name.as_str()).collect();
-    let text = format!("went on without {}", names.join(", "));
+    let text = format!("these peers were skipped because they are unreachable: {}", names.join(", "));
     let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
     away.iter().fold(error, |error, (name, reason)| error.with_fact(name, reason))
 }
@@ -126,7 +126,9 @@ fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPl
     let name = load::name_of(&args.path);
     if SavedPlan::is_one(&text) {
         if args.reach.prune {
-            return Err(CliError::usage("--prune is part of the plan: give it to `compose diff`"));
+            return Err(CliError::usage(
+                "--prune cannot be used with a saved plan; pass it to `compose diff` when you create the plan",
+            ));
         }
         let saved = SavedPlan::parse(&text)
             .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {e}")))?;
@@ -153,7 +155,8 @@ fn refuse_stale(saved: &SavedPlan, survey: &Survey) -> Result<(), CliError> {
     if moved.is_empty() {
         return Ok(());
     }
-    let error = CliError::new(Exit::General, "PLAN_STALE", "plan is stale");
+    let error =
+        CliError::new(Exit::General, "PLAN_STALE", "the plan is stale: the cluster has changed since it was created");
     let error = moved.iter().take(3).fold(error, |error, what| error.with_fact("moved", what));
     Err(error.with_hint("arctic compose diff FILE --out PLAN"))
 }
@@ -165,9 +168,9 @@ fn needs_license(plan: &Plan) -> bool {
 fn license_path(args: &ApplyArgs, wanted: &Loaded) -> Result<PathBuf, CliError> {
     let listed = wanted.file.license.as_ref().map(|path| wanted.directory.join(path));
     args.license_file.clone().or(listed).ok_or_else(|| {
-        let text = "peers have to be bootstrapped, and no license is given";
+        let text = "a license is required, because some peers in the file are not bootstrapped yet";
         CliError::new(Exit::General, "MISSING_FIELD", text)
-            .with_hint("license: FILE in the cluster file, or --license-file")
+            .with_hint("add `license: FILE` to the cluster file, or pass --license-file FILE")
     })
 }
 
@@ -204,7 +207,7 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
         Err(e) => Err(e),
     };
     if let Err(e) = run.finish().await {
-        survey.session.log.warn(&format!("the cluster lock was not released, it ends by itself: {}", e.text));
+        survey.session.log.warn(&format!("cannot release the cluster lock, so it stays until it expires: {}", e.text));
     }
     let outcome = outcome?;
     if !job.only_services {
@@ -226,7 +229,7 @@ async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete:
         .map_err(|e| e.text)
         .and_then(|cluster| applied::remember(&cluster, &job.file, is_complete).map_err(|e| e.to_string()));
     if let Err(reason) = remembered {
-        session.log.debug(&format!("what was applied is not remembered: {reason}"));
+        session.log.debug(&format!("cannot record the applied routes: {reason}"));
     }
 }
 
@@ -247,11 +250,15 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     let plan = job.plan(live, contacts);
     if plan.changes != job.plan.changes {
         if !job.may_replan {
-            let error = CliError::new(Exit::General, "PLAN_STALE", "plan is stale");
-            return Err(error.with_hint("the cluster has changed meanwhile: look at the plan again"));
+            let error = CliError::new(
+                Exit::General,
+                "PLAN_STALE",
+                "the plan is stale: the cluster has changed since it was created",
+            );
+            return Err(error.with_hint("run the command again and review the new plan"));
         }
         job.plan = plan;
-        session.log.hint("The cluster has changed meanwhile; the plan is now:");
+        session.log.hint("The cluster has changed in the meantime. The new plan is:");
         session.log.hint(plan_text(&job.plan).trim_end());
     }
     if let Some(cluster) = &live.cluster_id {
@@ -266,10 +273,10 @@ async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // An agent that does not know of it, or does not tell this caller, has never stood in the way.
     let answer: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = answer.pending.first() else { return Ok(()) };
-    let text = "an earlier change waits for its confirmation";
+    let text = "an earlier change has not been confirmed yet";
     let error = CliError::new(Exit::General, "CONFLICT", text);
     let error = error.with_fact("undone at", &pending.deadline);
-    Err(error.with_hint("arctic compose confirm, or wait until it is undone"))
+    Err(error.with_hint("run `arctic compose confirm`, or wait until the earlier change is reverted"))
 }
 
 fn what_goes(plan: &Plan) -> Vec<String> {
@@ -311,7 +318,7 @@ fn report(session: &CliSession, job: &Job, outcome: &RunSummary) -> Result<(), C
 fn verdict(outcome: RunSummary, away: &[(String, String)]) -> Result<(), CliError> {
     let RunSummary { done, failed, skipped, interrupted, not_applied } = outcome;
     if let Some(exit) = interrupted {
-        let text = format!("interrupted after {} steps; the next apply does the rest", done.len());
+        let text = format!("interrupted after {} steps; apply the file again to finish", done.len());
         return Err(CliError::new(exit, "INTERRUPTED", text));
     }
     if let Some((title, first)) = failed.first() {
@@ -320,10 +327,10 @@ fn verdict(outcome: RunSummary, away: &[(String, String)]) -> Result<(), CliErro
         if done.is_empty() && first.exit != Exit::General {
             return Err(first.clone().with_fact("step", title));
         }
-        let text = format!("{open} steps were not done: {title}: {}", first.text);
+        let text = format!("{open} steps were not completed; the first failure was in `{title}`: {}", first.text);
         let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
         let error = first.facts.iter().fold(error, |error, (name, fact)| error.with_fact(name, fact));
-        return Err(error.with_hint("apply again once the cause is gone: it does what is missing"));
+        return Err(error.with_hint("fix the cause and apply the file again; only the missing steps will run"));
     }
     if !away.is_empty() {
         return Err(away_error(away));

@@ -44,7 +44,7 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
         Some(path) => {
             files::replace(path, &export.text).map_err(|e| cannot_write(path, &e))?;
             let written = path.display().to_string();
-            session.print_result(&format!("{written} written"), json!({ "file": written }))
+            session.print_result(&format!("Wrote {written}"), json!({ "file": written }))
         }
         None => session.print_result(&export.text, json!({ "file": export.text })),
     }
@@ -64,7 +64,7 @@ pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -
     let retention = session.config.preferences.as_ref().and_then(|p| p.backup_retention).unwrap_or(RETENTION_DEFAULT);
     for old in backups(&dir).into_iter().skip(usize::try_from(retention.max(1)).unwrap_or(usize::MAX)) {
         if let Err(e) = fs::remove_file(&old) {
-            session.log.debug(&format!("backup {} stays: {e}", old.display()));
+            session.log.debug(&format!("cannot delete the old backup {}: {e}", old.display()));
         }
     }
     Ok(path)
@@ -72,7 +72,7 @@ pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -
 
 fn directory(cluster_id: &str) -> Result<PathBuf, CliError> {
     let state = files::state_dir().ok_or_else(|| {
-        let text = "no place for backups: neither HOME nor XDG_STATE_HOME is set";
+        let text = "cannot locate the backup directory: set HOME or XDG_STATE_HOME";
         CliError::new(Exit::General, "INTERNAL", text)
     })?;
     Ok(state.join("backups").join(cluster_id))
@@ -99,7 +99,7 @@ pub fn history(globals: &Globals) -> Result<(), CliError> {
     let (view, log) = session::output_of(globals)?;
     let found = backups(&current_directory(globals)?);
     let rows: Vec<Value> = found.iter().enumerate().map(|(i, path)| row(i + 1, path)).collect();
-    print_list(&view, log, &BACKUP, rows, "No backups: `compose apply` makes one before each change.")
+    print_list(&view, log, &BACKUP, rows, "No backups yet. `arctic compose apply` saves one before each change.")
 }
 
 fn row(number: usize, path: &Path) -> Value {
@@ -127,7 +127,7 @@ pub fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliErr
     };
     let found = backups(&current_directory(globals)?);
     number.checked_sub(1).and_then(|i| found.get(i).cloned()).ok_or_else(|| {
-        let text = format!("there is no backup {number}");
+        let text = format!("there is no backup number {number}");
         CliError::not_found(text).with_hint("arctic compose history")
     })
 }

@@ -35,7 +35,7 @@ pub struct Lease {
 /// Where the token is kept while this process lives.
 struct Note {
     path: PathBuf,
-    #[expect(dead_code, reason = "held for its lock, which ends with the process")]
+    #[expect(dead_code, reason = "holds the file lock until the process exits")]
     lock: FileLock,
 }
 
@@ -54,7 +54,7 @@ impl Lease {
             && end(session, of_earlier.trim()).await
         {
             earlier = None;
-            session.log.debug("the lock was that of an earlier run which did not end in order");
+            session.log.debug("released the cluster lock of an earlier run that did not exit cleanly");
             claimed = claim(session, &body).await;
         }
         // Without an answer the lock may be held all the same. After a refusal one of this purpose is that of another run.
@@ -117,7 +117,7 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
         None => fs::remove_file(&note.path),
     };
     if let Err(e) = kept {
-        session.log.debug(&format!("the note about the lock was not written: {e}"));
+        session.log.debug(&format!("cannot update the local record of the cluster lock: {e}"));
     }
 }
 

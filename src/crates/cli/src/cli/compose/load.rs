@@ -115,7 +115,7 @@ fn variables_of(path: &Path) -> Result<BTreeMap<String, String>, CliError> {
             continue;
         }
         let Some((name, value)) = line.strip_prefix("export ").unwrap_or(line).split_once('=') else {
-            return Err(CliError::usage(format!("line {} of the env file is not NAME=VALUE", i + 1)));
+            return Err(CliError::usage(format!("line {} of the env file must have the form NAME=VALUE", i + 1)));
         };
         variables.insert(name.trim().to_owned(), value_of(value).to_owned());
     }

@@ -53,27 +53,27 @@ fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
     if given(&globals.peer).is_none() {
         return Ok(());
     }
-    let error = CliError::usage("compose acts on every listed peer: leave --peer out");
-    Err(error.with_hint("unset ARCTIC_PEER, if it comes from the environment"))
+    let error = CliError::usage("compose does not support --peer: it acts on every peer in the file");
+    Err(error.with_hint("remove --peer, or unset ARCTIC_PEER if it is set in the environment"))
 }
 
 async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let answer: Confirmed = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
     for peer in &answer.unreached {
-        session.log.warn(&format!("peer {peer} was not reached: it reverts its changes"));
+        session.log.warn(&format!("peer {peer} could not be reached, so it will revert its changes"));
     }
     let text = match answer.confirmed.len() {
-        0 => "Nothing waits for a confirmation".to_owned(),
-        1 => "Confirmed: the changes of 1 peer stay".to_owned(),
-        n => format!("Confirmed: the changes of {n} peers stay"),
+        0 => "No changes are waiting for confirmation".to_owned(),
+        1 => "Confirmed the changes on 1 peer".to_owned(),
+        n => format!("Confirmed the changes on {n} peers"),
     };
     let unreached = answer.unreached.len();
     session.print_result(&text, answer.json)?;
     if unreached > 0 {
-        let text = format!("{unreached} peers were not reached and will revert");
+        let text = format!("{unreached} peers could not be reached and will revert their changes");
         return Err(CliError::new(super::errors::Exit::Degraded, "PARTIAL_FAILURE", text)
-            .with_hint("arctic compose confirm, as soon as they can be reached"));
+            .with_hint("run `arctic compose confirm` again as soon as these peers are reachable"));
     }
     Ok(())
 }

@@ -18,16 +18,16 @@ use serde_json::json;
 use std::{fs, io, path::Path};
 
 const STARTER: &str = "\
-# Peers and services of one cluster. Check with `arctic compose validate`, look with `arctic compose diff`,
-# then `arctic compose apply`. What is not listed here is kept.
+# The peers and services of one cluster. Check this file with `arctic compose validate`, preview the changes with
+# `arctic compose diff`, and apply them with `arctic compose apply`. Anything that is not listed here is kept.
 
 version: v1
 
-# Bootstraps peers that are new; relative to this file.
+# The license used to bootstrap new peers. The path is relative to this file.
 # license: license.json
 
 peers:
-  # The API must be reached from here and from the other peers; port 8080 where none is given.
+  # Each endpoint must be reachable from this machine and from the other peers. The default port is 8080.
   - { name: syd, endpoints: [\"203.0.113.10:8080\"] }
   - { name: fra, endpoints: [\"198.51.100.7:8080\"] }
 
@@ -45,8 +45,8 @@ services:
 pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), CliError> {
     let to_stdout = path.as_os_str() == "-";
     if !to_stdout && !force && path.exists() {
-        let text = format!("{} exists already", path.display());
-        return Err(CliError::new(Exit::General, "ALREADY_EXISTS", text).with_hint("--force replaces it"));
+        let text = format!("{} already exists", path.display());
+        return Err(CliError::new(Exit::General, "ALREADY_EXISTS", text).with_hint("pass --force to overwrite it"));
     }
     let text = match live_text(globals).await? {
         Some(text) => text,
@@ -61,7 +61,7 @@ pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), Cli
     }
     files::replace(path, &text).map_err(|e| cannot_write(path, &e))?;
     let written = path.display().to_string();
-    session::say(globals, &format!("{written} written"), json!({ "file": written }))
+    session::say(globals, &format!("Wrote {written}"), json!({ "file": written }))
 }
 
 async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
@@ -73,12 +73,12 @@ async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
         Ok(live) => {
             let comments = [
                 SCHEMA_LINE.to_owned(),
-                "# The live state of the cluster: applied as it is, it changes nothing.".to_owned(),
+                "# This is the current state of the cluster. Applying this file unedited changes nothing.".to_owned(),
             ];
             Ok(Some(compose::export(&live, &comments, false).text))
         }
         Err(e) if e.exit == Exit::Unreachable => {
-            session.log.warn(&format!("{}: the file is an example", e.text));
+            session.log.warn(&format!("{}; writing an example file instead", e.text));
             Ok(None)
         }
         Err(e) => Err(e),
@@ -97,10 +97,8 @@ pub fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(
     if check {
         return match formatted == text {
             true => Ok(()),
-            false => {
-                Err(CliError::new(Exit::General, "NOT_CANONICAL", format!("{} is laid out otherwise", name_of(path)))
-                    .with_hint(format!("arctic compose fmt {} --write", shell_word(&path.to_string_lossy()))))
-            }
+            false => Err(CliError::new(Exit::General, "NOT_CANONICAL", format!("{} is not formatted", name_of(path)))
+                .with_hint(format!("arctic compose fmt {} --write", shell_word(&path.to_string_lossy())))),
         };
     }
     let to_file = write && path.as_os_str() != "-";
@@ -120,9 +118,9 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
     if let Some(license) = &loaded.file.license {
         let place = loaded.directory.join(license);
         if fs::metadata(&place).is_err() {
-            let text = format!("license {} is not there", place.display());
+            let text = format!("the license file {} does not exist", place.display());
             let error = CliError::new(Exit::General, "FILE_INVALID", text);
-            return Err(error.with_hint("its path is relative to the cluster file"));
+            return Err(error.with_hint("the license path is relative to the directory of the cluster file"));
         }
         match load::read_license(&place) {
             // Peers that are bootstrapped already do without it.

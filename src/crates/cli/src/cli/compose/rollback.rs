@@ -29,7 +29,9 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     session.client.settle();
     let then = Members { ids: compose::peer_ids(&text), live: &live };
     for name in then.leave_out_removed(&mut file) {
-        session.log.warn(&format!("peer {name} has been removed since: its services cannot come back"));
+        session
+            .log
+            .warn(&format!("peer {name} was removed after this backup was saved, so its services cannot be restored"));
     }
     let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
     let plan = services_of(compose::plan(&file, &live, &contacts, true));
@@ -44,7 +46,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
         save_config: false,
         confirm_within: None,
     };
-    session.log.hint(&format!("Back to {}", path.display()));
+    session.log.hint(&format!("Rolling back to {}", path.display()));
     let seat = survey::called(&live);
     let survey = Survey { session, live, contacts, away: Vec::new(), seat };
     carry_out(globals, survey, job).await

@@ -104,8 +104,9 @@ impl Interrupts {
         let seen = Arc::new(AtomicU8::new(0));
         for (kind, exit) in [(SignalKind::interrupt(), Exit::Interrupted), (SignalKind::terminate(), Exit::Terminated)]
         {
-            let mut signals = signal(kind)
-                .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("cannot watch for signals: {e}")))?;
+            let mut signals = signal(kind).map_err(|e| {
+                CliError::new(Exit::General, "INTERNAL", format!("cannot install signal handlers: {e}"))
+            })?;
             let seen = Arc::clone(&seen);
             tokio::spawn(async move {
                 while signals.recv().await.is_some() {
@@ -235,7 +236,7 @@ impl<'a> Run<'a> {
             let seconds = within.as_secs();
             self.session
                 .log
-                .hint(&format!("Unless confirmed within {seconds} s the changes are undone: arctic compose confirm"));
+                .hint(&format!("The changes will be reverted in {seconds} s unless you run: arctic compose confirm"));
         }
         let (interrupted, not_applied) = (self.interrupted.get(), self.not_applied.take());
         Ok(RunSummary { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
@@ -337,7 +338,7 @@ impl<'a> Run<'a> {
             Work::AddRoutes { service, id, routes } => {
                 let is_new = id.is_none();
                 let id = id.or_else(|| self.services.borrow().get(service).copied());
-                let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not made")))?;
+                let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not created")))?;
                 let (path, body) = (format!("/v1/services/{id}/routes"), json!({ "routes": routes }));
                 let add = || ApiCall::post(path.clone(), &body);
                 // An owner reads only so many long bodies at one time.
@@ -345,7 +346,7 @@ impl<'a> Run<'a> {
                 self.write_once_heard::<Value>(add, is_early).await.map(drop)
             }
             Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } => {
-                let text = format!("the step on peer {peer} comes among those on services");
+                let text = format!("a step on peer {peer} was scheduled among the steps on services");
                 Err(CliError::new(Exit::General, "INTERNAL", text))
             }
         }
@@ -394,7 +395,7 @@ impl<'a> Run<'a> {
     }
 
     fn peer(&self, name: &str) -> Result<&'a Peer, CliError> {
-        let unknown = || CliError::not_found(format!("peer {name} is not listed"));
+        let unknown = || CliError::not_found(format!("peer {name} is not listed in the cluster file"));
         self.job.file.peers.iter().find(|p| p.name == name).ok_or_else(unknown)
     }
 
@@ -410,7 +411,10 @@ impl<'a> Run<'a> {
     }
 
     fn peer_id(&self, name: &str) -> Result<PeerId, CliError> {
-        self.peers.get(name).copied().ok_or_else(|| CliError::not_found(format!("peer {name} has not joined")))
+        self.peers
+            .get(name)
+            .copied()
+            .ok_or_else(|| CliError::not_found(format!("peer {name} has not joined the cluster")))
     }
 
     /// The credential is kept as soon as it is known: it is given out this once.
@@ -418,7 +422,7 @@ impl<'a> Run<'a> {
         let peer = self.peer(name)?;
         let first = self.seat.is_none();
         if first && !self.job.save_config {
-            let text = "the first peer's credential would be lost with --save-config=false";
+            let text = "cannot bootstrap the first peer with --save-config=false, because its credential would be lost";
             return Err(CliError::usage(text));
         }
         let license = self.job.license.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
@@ -521,10 +525,9 @@ impl<'a> Run<'a> {
             });
             let Some((peer, _)) = missing else { return Ok(rows) };
             if clock.mono() - started > INTRODUCED_WITHIN {
-                let text = format!("peer {} is not known there yet", peer.name);
-                return Err(
-                    CliError::new(Exit::General, "NOT_FOUND", text).with_hint("arctic cluster sync, then apply again")
-                );
+                let text = format!("peer {} is not yet known to all other peers", peer.name);
+                return Err(CliError::new(Exit::General, "NOT_FOUND", text)
+                    .with_hint("run `arctic cluster sync`, then apply the file again"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -581,7 +584,8 @@ impl<'a> Run<'a> {
         let is_kept_at = |answer: &Confirmed, owner: &PeerId| answer.unreached.contains(&owner.to_string());
         let is_ended = ended.is_ok_and(|answer| !way_back.owners.iter().any(|owner| is_kept_at(&answer, owner)));
         if !is_ended {
-            let text = "what was kept to undo this apply is still there, and would undo later changes: end it by";
+            let text = "the automatic revert of this apply is still pending and would revert later changes; to cancel \
+                 it, run:";
             self.session.log.warn(&format!("{text} arctic compose confirm"));
         }
     }
@@ -650,9 +654,9 @@ fn row_of(rows: &[responses::Peer], id: PeerId) -> Option<&responses::Peer> {
 
 fn need_words(need: &Need) -> String {
     match need {
-        Need::Peer(name) => format!("peer {name} is not there"),
-        Need::License(name) => format!("peer {name} has no license"),
-        Need::Service(name) => format!("service {name} is not there"),
-        Need::Gone(name) => format!("the old service {name} is still there"),
+        Need::Peer(name) => format!("peer {name} is unreachable or has not joined the cluster"),
+        Need::License(name) => format!("peer {name} was not bootstrapped"),
+        Need::Service(name) => format!("service {name} was not created"),
+        Need::Gone(name) => format!("the old service {name} was not deleted"),
     }
 }

@@ -37,8 +37,8 @@ fn tail(change: &Change) -> String {
     }
     let on = if change.peers.is_empty() { String::new() } else { format!("  [{}]", change.peers.join(", ")) };
     let flows = match (change.kind, change.cuts_flows, change.symbol) {
-        ("service", true, _) => ", running flows are cut",
-        ("service", false, Symbol::Change) => ", running flows go on",
+        ("service", true, _) => ", open connections will be closed",
+        ("service", false, Symbol::Change) => ", open connections are kept",
         _ => "",
     };
     format!("{on}{flows}")

@@ -50,13 +50,17 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
         clusters.push(cluster);
     }
     if let (false, [(name, reason), ..]) = (reach.ignore_unreachable, survey.away.as_slice()) {
-        let text = format!("peer {name} does not answer: {reason}");
+        let text = format!("peer {name} does not respond: {reason}");
         let error = CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text);
         let error = survey.away.iter().skip(1).fold(error, |e, (name, reason)| e.with_fact(name, reason));
-        return Err(error.with_hint("--ignore-unreachable goes on without it"));
+        return Err(error.with_hint("pass --ignore-unreachable to continue without the unreachable peers"));
     }
     if survey.away.len() == file.peers.len() {
-        return Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", "no listed peer answers"));
+        return Err(CliError::new(
+            Exit::Unreachable,
+            "PEER_UNREACHABLE",
+            "none of the peers in the cluster file responds",
+        ));
     }
     let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
     let seats = seats(globals, &survey.session, file, &survey.contacts, &clusters, &credentials);
@@ -112,9 +116,9 @@ async fn sit(
         session.client.auth = Auth::Credential { client_id: given.client_id.clone(), client_secret };
     }
     if matches!(session.client.auth, Auth::Nobody) {
-        let text = format!("no credential for the cluster of peer {} is known here", seat.peer.name);
+        let text = format!("you have no credential for the cluster of peer {}", seat.peer.name);
         let error = CliError::new(Exit::Denied, "UNAUTHORIZED", text);
-        return Err(error.with_hint("--credentials-file FILE, --token or --recovery-token-file"));
+        return Err(error.with_hint("pass --credentials-file FILE, --token TOKEN or --recovery-token-file FILE"));
     }
     of_session(session).await
 }
@@ -218,12 +222,15 @@ fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliE
         error.with_fact(&path.display().to_string(), reason)
     };
     if path.as_os_str() != "-" && files::is_shared(path).map_err(|e| wrong(e.to_string()))? {
-        return Err(wrong("it is readable by others".to_owned()).with_hint(format!("chmod 600 {}", path.display())));
+        return Err(
+            wrong("the file is readable by other users".to_owned()).with_hint(format!("chmod 600 {}", path.display()))
+        );
     }
     let text = files::read_input(path).map_err(|e| wrong(e.to_string()))?;
     // The parser's words could quote a secret.
-    serde_json::from_str(&text)
-        .map_err(|e| wrong(format!("not {{\"PEER\": {{\"client_id\", \"client_secret\"}}}} in line {}", e.line())))
+    serde_json::from_str(&text).map_err(|e| {
+        wrong(format!("error in line {}: expected {{\"PEER\": {{\"client_id\": …, \"client_secret\": …}}}}", e.line()))
+    })
 }
 
 /// What somebody is, and the id of their cluster.
@@ -247,7 +254,7 @@ async fn ask_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Answered, C
             other != n && found.is_some_and(|(found, place)| found == id && place <= at)
         };
         if found.iter().enumerate().any(is_of_another) {
-            let text = "another listed peer answers at its endpoints";
+            let text = "a different peer from the cluster file responds at its endpoints";
             *answer = Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text));
         }
     }
@@ -283,7 +290,7 @@ pub async fn all_views(session: &CliSession, live: &mut Live) {
         }
         let seen = session.call::<PeerList>(ApiCall::get("/v1/peers").at(id)).await;
         if let Err(e) = seen.and_then(|answer| add_view(live, id, &answer.peers)) {
-            session.log.debug(&format!("peer {id} was not asked: {}", e.text));
+            session.log.debug(&format!("cannot read the peer list of {id}: {}", e.text));
         }
     }
 }

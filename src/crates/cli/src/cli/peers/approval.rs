@@ -45,7 +45,7 @@ pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliErr
 }
 
 pub(super) async fn pending(session: &CliSession) -> Result<(), CliError> {
-    let empty = "No host is waiting at this agent. Use --peer to ask the member that the host called.";
+    let empty = "No host is waiting for approval at this agent. Use --peer to query the peer that the host contacted.";
     session.print_list(&WAITING_HOST, hosts(session).await?, empty)
 }
 
@@ -80,8 +80,8 @@ pub(super) fn tell_mode_after_delete(session: &CliSession, deleted: &str, before
             let verb = if session.writing.dry_run { "would be" } else { "is now" };
             session.log.hint(&format!(
                 "The admission mode {verb} `approval`, because the deleted host still has the license and could \
-                 rejoin under a new identity.\nInvitations and `arctic peers add` at a member work as before. To \
-                 undo this: arctic cluster admission license"
+                 rejoin under a new identity.\nInvitations and `arctic peers add` on an existing peer work as \
+                 before. To undo this, run: arctic cluster admission license"
             ));
             compat::warn_of_members_without_admission(session, &answer, deleted);
         }
@@ -102,9 +102,9 @@ async fn find(session: &CliSession, wanted: &str) -> Result<String, CliError> {
     match ids.as_slice() {
         [id] => Ok(id.clone()),
         [] => Err(CliError::not_found(format!("no host `{wanted}` is waiting for approval at this agent"))
-            .with_hint("a host waits at the member that it called: arctic peers pending --peer MEMBER")),
-        _ => Err(CliError::usage(format!("several waiting hosts call themselves `{wanted}`"))
+            .with_hint("a host waits at the peer that it contacted; check with: arctic peers pending --peer PEER")),
+        _ => Err(CliError::usage(format!("several waiting hosts are named `{wanted}`"))
             .with_fact("ids", ids.join(", "))
-            .with_hint("compare the public keys in `arctic peers pending`, and name the host by its id")),
+            .with_hint("compare the public keys in `arctic peers pending`, and pass the id of the right host")),
     }
 }

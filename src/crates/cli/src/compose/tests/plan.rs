@@ -99,10 +99,10 @@ fn a_new_cluster_is_bootstrapped_joined_named_and_served_in_this_order() {
             "add peer fra",
             "bootstrap peer syd",
             "add peer syd",
-            "set names and qos on fra",
-            "set names and qos on syd",
+            "set peer names and QoS on fra",
+            "set peer names and QoS on syd",
             "create service s",
-            "add routes of service s"
+            "add routes to service s"
         ]
     );
 }
@@ -123,10 +123,10 @@ fn what_is_not_in_the_file_is_kept_by_name_or_pruned_and_peers_are_never_deleted
     assert_eq!(lines, [("=", "osl"), ("-", "s")]);
     assert!(pruned.changes[1].cuts_flows);
     let fewer = file(&SERVICE.replace("10.0.0.0/8", "172.16.0.0/12"));
-    assert_eq!(titles(&fewer, &live, false, None), ["add routes of service s"]);
+    assert_eq!(titles(&fewer, &live, false, None), ["add routes to service s"]);
     assert_eq!(
         titles(&fewer, &live, true, None),
-        ["delete route any → 10.0.0.0/8 of service s", "add routes of service s"]
+        ["delete route any → 10.0.0.0/8 of service s", "add routes to service s"]
     );
     // A route that came from here, and is written otherwise now.
     let mut from_here = live.clone();
@@ -164,7 +164,7 @@ fn a_service_with_other_ends_is_replaced_and_one_with_another_name_renamed() {
     assert_eq!((plan.changes[0].symbol, plan.counts()), (Symbol::Replace, Counts { add: 1, change: 0, delete: 1 }));
     assert_eq!(
         titles(&turned, &live, false, None),
-        ["delete service s to replace it", "create service s", "add routes of service s"]
+        ["delete service s to replace it", "create service s", "add routes to service s"]
     );
     let renamed = file(&SERVICE.replace("name: s", "name: t"));
     assert_eq!(titles(&renamed, &live, true, None), ["change service t"]);
@@ -181,7 +181,7 @@ fn deletions_come_last_but_where_a_name_or_the_limit_needs_them_first() {
     let mut other = live.clone();
     other.services[0].source = peer_id(0);
     other.services[0].target = peer_id(1);
-    let created = ["create service a", "add routes of service a", "create service b", "add routes of service b"];
+    let created = ["create service a", "add routes to service a", "create service b", "add routes to service b"];
     let last: Vec<&str> = created.into_iter().chain(["delete service s"]).collect();
     let first: Vec<&str> = ["delete service s"].into_iter().chain(created).collect();
     assert_eq!(titles(&file(&three), &other, true, Some(2)), last);
@@ -194,7 +194,7 @@ fn deletions_come_last_but_where_a_name_or_the_limit_needs_them_first() {
     let order = titles(&wanted, &taken, true, None);
     assert_eq!(
         order,
-        ["delete service x2 to replace it", "create service x2", "add routes of service x2", "delete service x"]
+        ["delete service x2 to replace it", "create service x2", "add routes to service x2", "delete service x"]
     );
 }
 

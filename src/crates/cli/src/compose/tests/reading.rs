@@ -50,35 +50,35 @@ fn the_example_of_the_specification_is_valid() {
 #[test]
 fn each_finding_has_the_place_of_what_is_wrong() {
     let cases = [
-        (with("version: v1\n", ""), "1:1 `version` of the file is missing"),
-        (with("v1", "v2"), "1:10 version `v2` is not known here"),
-        (with("license: license.json", "license: 5"), "2:10 license is a text"),
-        (with("name: syd,", "nmae: syd, name: syd,"), "4:7 unknown key `nmae` of a peer"),
-        (with("name: fra", "name: SYD"), "5:13 a second peer is named `SYD`"),
+        (with("version: v1\n", ""), "1:1 the file must have the key `version`"),
+        (with("v1", "v2"), "1:10 unsupported file version `v2`"),
+        (with("license: license.json", "license: 5"), "2:10 license must be a string"),
+        (with("name: syd,", "nmae: syd, name: syd,"), "4:7 unknown key `nmae` in a peer"),
+        (with("name: fra", "name: SYD"), "5:13 duplicate peer name `SYD`"),
         (
             with("name: fra", "name: peer_01ARZ3NDEKTSV4RRFFQ69G5FAV"),
             "5:13 name `peer_01ARZ3NDEKTSV4RRFFQ69G5FAV` looks like an id",
         ),
-        (with(", endpoints: [\"203.0.113.10:8080\"]", ""), "4:7 a peer needs endpoints, or address"),
-        (with("[\"203.0.113.10:8080\"]", "[]"), "4:29 endpoints has 1 to 16 entries"),
-        (with("[\"203.0.113.10:8080\"]", "x:y"), "4:29 endpoints is a list: [\"HOST:PORT\"]"),
+        (with(", endpoints: [\"203.0.113.10:8080\"]", ""), "4:7 a peer must have `endpoints` or `address`"),
+        (with("[\"203.0.113.10:8080\"]", "[]"), "4:29 endpoints must have 1 to 16 entries"),
+        (with("[\"203.0.113.10:8080\"]", "x:y"), "4:29 endpoints must be a list, such as [\"HOST:PORT\"]"),
         (with("203.0.113.10:8080", "a:0"), "4:30 invalid endpoint `a`: port 0 cannot be dialled"),
-        (with("198.51.100.7:8080", "203.0.113.10"), "5:13 endpoint 203.0.113.10:8080 is listed for syd too"),
-        (with("source_peer: syd", "source_peer: sid"), "8:18 no peer is named `sid`"),
+        (with("198.51.100.7:8080", "203.0.113.10"), "5:13 endpoint 203.0.113.10:8080 is also listed for peer syd"),
+        (with("source_peer: syd", "source_peer: sid"), "8:18 unknown peer `sid`"),
         (with("target_peer: fra", "target_peer: syd"), "9:18 source_peer and target_peer are the same"),
         (with("target_peer: fra", "target_peer: [fra, syd]"), "9:19 source_peer and target_peer are the same"),
         (with("target_peer: fra", "target_peer: [fra, FRA]"), "9:19 a target is listed twice"),
-        (with("target_peer: fra", "target_peer: []"), "9:18 target_peer is empty"),
+        (with("target_peer: fra", "target_peer: []"), "9:18 target_peer must not be empty"),
         (with("name: syd-to-fra", "name: a b"), "7:11 a service name is 1 to 63 of A-Z a-z 0-9 . _ -"),
         (
             with("    qos:", "    transport_type: udp\n    qos:"),
-            "10:21 transport_type is tcp or kcp or auto, not `udp`",
+            "10:21 transport_type must be tcp or kcp or auto, not `udp`",
         ),
         (with("    qos:", "    fully_transparent: true\n    qos:"), "10:5 fully_transparent needs an interface"),
-        (with("    qos:", "    fully_transparent: yes\n    qos:"), "10:24 fully_transparent is true or false"),
+        (with("    qos:", "    fully_transparent: yes\n    qos:"), "10:24 fully_transparent must be true or false"),
         (
             with("    qos:", "    interface: {ipv4: 10.0.0.1/24}\n    qos:"),
-            "10:17 `enabled` of an interface is missing",
+            "10:17 an interface must have the key `enabled`",
         ),
         (
             with("    qos:", "    interface: {enabled: true, ipv4: \"fd00::1/64\"}\n    qos:"),
@@ -88,9 +88,9 @@ fn each_finding_has_the_place_of_what_is_wrong() {
             with("    qos:", "    interface: {enabled: true, ipv4: 10.0.0.0/24}\n    qos:"),
             "10:38 10.0.0.0/24 is not the address of a host",
         ),
-        (with("1000", "-1"), "10:34 bandwidth_limit_mbps is a whole number from 0 to 400000"),
-        (with("1000", "'5'"), "10:34 bandwidth_limit_mbps is a whole number from 0 to 400000"),
-        (with("priority: 100", "priority: 65536"), "12:75 priority is a whole number from 0 to 65535"),
+        (with("1000", "-1"), "10:34 bandwidth_limit_mbps must be a whole number from 0 to 400000"),
+        (with("1000", "'5'"), "10:34 bandwidth_limit_mbps must be a whole number from 0 to 400000"),
+        (with("priority: 100", "priority: 65536"), "12:75 priority must be a whole number from 0 to 65535"),
         (
             with("10.0.0.0/8", "10.1.2.3/8"),
             "12:24 invalid CIDR notation: `10.1.2.3/8` has host bits set (did you mean 10.0.0.0/8?)",
@@ -100,15 +100,15 @@ fn each_finding_has_the_place_of_what_is_wrong() {
             with("source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, ", ""),
             "12:11 a route needs source_cidr or dest_cidr",
         ),
-        (with("203.0.113.10:8080", "${NOBODY}"), "4:30 ${NOBODY} is not set"),
-        (with("203.0.113.10:8080", "${HOST"), "4:30 `${` without its `}`"),
-        (with("peers:", "peers: {}\nx:"), "3:8 peers is a list"),
+        (with("203.0.113.10:8080", "${NOBODY}"), "4:30 the variable ${NOBODY} is not set"),
+        (with("203.0.113.10:8080", "${HOST"), "4:30 `${` has no closing `}`"),
+        (with("peers:", "peers: {}\nx:"), "3:8 peers must be a list"),
     ];
     for (text, expected) in cases {
         assert!(errors(&text).iter().any(|e| e == expected), "{expected}: {:#?}\n{text}", errors(&text));
     }
     let no_route = GOOD.split("    routes:").next().unwrap();
-    assert_eq!(errors(no_route), ["7:5 a service needs interface.enabled: true or a route"]);
+    assert_eq!(errors(no_route), ["7:5 a service must have a route or `interface.enabled: true`"]);
 }
 
 #[test]
@@ -117,12 +117,12 @@ fn suggestions_name_the_key_or_peer_that_was_meant() {
         |text: &str| read_text(text).unwrap_err().into_iter().find(Diagnostic::is_error).unwrap().suggestion.unwrap();
     assert_eq!(suggestion(&with("name: syd,", "nmae: x, name: syd,")), "did you mean name?");
     assert_eq!(suggestion(&with("target_peer: fra", "target_peer: fraa")), "did you mean fra?");
-    assert_eq!(suggestion(&with("target_peer: fra", "target_peer: tokyo")), "listed: syd, fra");
-    assert_eq!(suggestion(&with("source_cidr:", "src:")), "known: source_cidr, dest_cidr, priority");
+    assert_eq!(suggestion(&with("target_peer: fra", "target_peer: tokyo")), "the file lists these peers: syd, fra");
+    assert_eq!(suggestion(&with("source_cidr:", "src:")), "valid keys: source_cidr, dest_cidr, priority");
     assert_eq!(suggestion(&with("name: syd,", "name: 12,")), "write it in quotes: \"12\"");
-    assert_eq!(suggestion(&with("version: v1", "version: 1")), "write version: v1");
+    assert_eq!(suggestion(&with("version: v1", "version: 1")), "use `version: v1`");
     assert_eq!(suggestion(&with("priority: 100", "priority: '200'")), "write it without quotes: 200");
-    assert_eq!(suggestion(&with("name: syd,", "name: '${A',")), "write $${ where it is text");
+    assert_eq!(suggestion(&with("name: syd,", "name: '${A',")), "for a literal `${`, write `$${`");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_list_or_map_whose_lines_are_comments_is_empty() {
 #[test]
 fn a_route_that_leads_nowhere_is_warned_of() {
     let (_, warnings) = read_text(&with("dest_cidr: 192.168.100.0/24", "dest_cidr: 127.0.0.0/8")).unwrap();
-    assert_eq!(warnings[0].message, "127.0.0.0/8 is loopback: nothing is ever captured");
+    assert_eq!(warnings[0].message, "127.0.0.0/8 is loopback, so this route never matches any traffic");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn a_peer_is_found_however_its_letters_are_composed() {
     let text = with("name: syd,", "name: Z\u{fc}rich,").replace("source_peer: syd", "source_peer: Zu\u{308}rich");
     assert_eq!(read_text(&text).unwrap().0.services[0].source_peer, "Z\u{fc}rich");
     let twice = errors(&text.replace("name: fra,", "name: Zu\u{308}rich,"));
-    assert!(twice[0].contains("a second peer is named"), "{twice:?}");
+    assert!(twice[0].contains("duplicate peer name"), "{twice:?}");
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn merges_go_through_merged_maps_and_the_first_of_several_counts() {
     // Each doubles what is merged.
     let bomb: String = (1..30).map(|n| format!("x-{n}: &m{n} {{ <<: [*m{0}, *m{0}] }}\n", n - 1)).collect();
     let text = format!("x-0: &m0 {{}}\n{bomb}<<: *m29\n{GOOD}");
-    assert!(errors(&text).iter().any(|e| e.ends_with("with its aliases the file has too many values")));
+    assert!(errors(&text).iter().any(|e| e.ends_with("the file has too many values after expanding its aliases")));
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn an_address_is_the_old_form_and_warned_of_beside_endpoints() {
     assert_eq!(read_text(&alone).unwrap().0.peers[0].endpoints, ["203.0.113.10:8080".parse().unwrap()]);
     let both = with("endpoints: [\"203", "address: x, endpoints: [\"203");
     let (_, warnings) = read_text(&both).unwrap();
-    assert_eq!(warnings[0].message, "address is ignored beside endpoints");
+    assert_eq!(warnings[0].message, "address is ignored because endpoints is set");
 }
 
 #[test]

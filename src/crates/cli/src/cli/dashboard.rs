@@ -1,0 +1,47 @@
+//! `arctic dashboard` prints a link that opens the dashboard signed in, and opens it if there is a browser.
+
+use super::{
+    args::Globals, errors::CliError, exchange::is_of_this_host, files, session::CliSession, values::agent_url,
+};
+use serde_json::json;
+use std::{
+    env,
+    ffi::OsString,
+    io,
+    process::{Command, Stdio},
+};
+
+pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    let (agent, token) = session.client.token_for_browser().await.map_err(|e| session.explain_guess(e))?;
+    // A browser sends the fragment of a link to no server.
+    let link = format!("{}/ui/#token={token}", agent_url(&agent));
+    session.print_result(&link, json!({ "url": link }))?;
+    session.log.hint("Anyone who has this link can use your access for up to an hour.");
+    match browser().filter(|_| !no_open) {
+        Some(browser) => {
+            if let Err(e) = open(&browser, &link) {
+                session.log.warn(&format!("cannot start {}: {e}. Open the link yourself.", browser.display()));
+            }
+        }
+        None if is_of_this_host(&agent) => session
+            .log
+            .hint("To open it on another machine, put this host's name in the link, or forward the port with ssh -L."),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Returns the program that opens web pages, or `None` in a session without a display.
+fn browser() -> Option<OsString> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
+    variable("BROWSER").or_else(|| variable("DISPLAY").or(variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into()))
+}
+
+/// Opens the link through a private file that redirects to it, because other users can read a program's arguments.
+fn open(browser: &OsString, link: &str) -> io::Result<()> {
+    let page = files::cache_dir().ok_or_else(|| io::Error::other("HOME is not set"))?.join("dashboard.html");
+    let link = link.replace('&', "&amp;").replace('"', "&quot;");
+    files::write_private(&page, &format!("<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={link}\">\n"))?;
+    Command::new(browser).arg(page).stdin(Stdio::null()).stdout(Stdio::null()).spawn().map(drop)
+}
