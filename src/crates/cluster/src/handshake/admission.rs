@@ -1,4 +1,5 @@
-//! The rules by which a peer is let in: identity, license, customer, node limit, record. Cheap checks come first.
+//! The checks that a peer must pass in a handshake: identity, license, customer, node limit and `peer` record. The
+//! cheap checks run first.
 
 use super::failure::{Reason, Refusal};
 use super::{Accepted, Here};
@@ -13,7 +14,7 @@ use std::{
     num::NonZeroU16,
 };
 
-/// What a verified license document says.
+/// The claims of a verified license document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerLicense {
     pub license_id: LicenseId,
@@ -23,34 +24,36 @@ pub struct PeerLicense {
 
 /// Verifies license documents against the trust roots of this build.
 pub trait LicenseCheck {
-    /// The claims of a genuine document, or why it is not one.
+    /// Returns the claims of a valid license document, or the reason why it is invalid.
     fn verify(&self, document: &Value) -> Result<PeerLicense, String>;
-    /// The document with its signature replaced by an object that proves knowledge of the signature for `challenge`.
+    /// Returns the document with its signature replaced by a proof, bound to `challenge`, that the caller knows the
+    /// signature.
     fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String>;
-    /// The claims of what [`Self::prove`] made from a genuine document for `challenge`, or why it is not that.
+    /// Verifies a proof that [`Self::prove`] made for `challenge`. Returns the license's claims, or the reason why the
+    /// proof is invalid.
     fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String>;
 }
 
-/// Binds a proof of the license to the handshake that `session` describes, so that it cannot be passed on.
+/// Binds a license proof to the handshake that `session` describes, so that the receiver cannot reuse the proof.
 pub(super) fn proof_challenge(session: &Transcript) -> Transcript {
     Transcript::new(Domain::LicenseProof).field(session.as_bytes())
 }
 
 words! {
-    /// Why a host was let in, with the verb of its entry in the audit list.
+    /// The reason why a host was admitted to the cluster, with the verb of its audit entry.
     pub enum Ground {
-        /// It called in with the license, in the admission mode `license`.
+        /// The host presented the license while the admission mode was `license`.
         License, "joinByLicense";
         Invitation, "joinByInvitation";
         Approval, "joinByApproval";
-        /// Another member let it in before.
+        /// Another peer had already admitted the host and vouches for it.
         Voucher, "joinByVoucher";
-        /// An operator of this agent added it.
+        /// An operator of this agent added the host.
         Operator, "joinByOperator";
     }
 }
 
-/// What this side presents. Has no `Debug`: it holds the private key.
+/// What this agent presents in a handshake. It does not implement `Debug` because it contains the private key.
 #[derive(Clone)]
 pub struct Local {
     pub peer_id: PeerId,
@@ -61,15 +64,16 @@ pub struct Local {
     pub customer_id: CustomerId,
     pub max_nodes: u32,
     pub cluster_id: ClusterId,
-    /// Own endpoints in order; empty if none is known.
+    /// This agent's endpoints in order of preference. The list is empty if none is known.
     pub endpoints: Vec<Endpoint>,
-    /// Port of the own API, for peers that call back to the address they saw.
+    /// The port of this agent's API, for peers that call back to the source address that they saw.
     pub api_port: NonZeroU16,
-    /// Own `peer` record, signed.
+    /// This agent's signed `peer` record.
     pub record: Record,
-    /// Everyone trusted here; the own id may be left out.
+    /// All peers that this agent trusts. The local peer id may be omitted.
     pub members: BTreeSet<PeerId>,
-    /// Of the own license: read-only lets no new peer in, suspended is no handshake at all (licensing.md §3).
+    /// The state of this agent's license. A read-only license admits no new peer, and a suspended license allows no
+    /// handshake at all (licensing.md §3).
     pub license_state: State,
 }
 
@@ -84,7 +88,8 @@ impl Local {
     }
 }
 
-/// What is held of others: keys from handshakes and vouchers, trust, revocations.
+/// What this agent knows about other peers: their keys from handshakes and vouchers, and whether they are trusted or
+/// revoked.
 #[derive(Debug, Clone, Default)]
 pub struct KnownPeers {
     keys: BTreeMap<PeerId, PublicKey>,
@@ -98,7 +103,7 @@ pub struct KnownPeers {
 }
 
 impl KnownPeers {
-    /// Holds `key` for `peer`, from a voucher or an earlier handshake.
+    /// Stores `key` as the key of `peer`, as learned from a voucher or an earlier handshake.
     pub fn hold(&mut self, peer: PeerId, key: PublicKey) {
         if let Some(old) = self.keys.insert(peer, key) {
             self.owners.remove(&old);
@@ -106,35 +111,37 @@ impl KnownPeers {
         self.owners.insert(key, peer);
     }
 
-    /// Trusts `peer`, whose key becomes held.
+    /// Marks `peer` as trusted and stores its key.
     pub fn trust(&mut self, peer: PeerId, key: PublicKey) {
         self.hold(peer, key);
         self.trusted.insert(peer);
     }
 
-    /// A trusted peer vouches for `peer`: it was counted where it was taken in.
+    /// Records that a trusted peer vouches for `peer`, which was therefore already counted against the node limit.
     pub fn count_in(&mut self, peer: PeerId) {
         self.vouched.insert(peer);
     }
 
-    /// Revokes an identity: neither its id under another key nor its key under another id returns.
+    /// Revokes an identity. The peer can return neither with the same id and another key, nor with the same key and
+    /// another id.
     pub fn revoke(&mut self, peer: PeerId, key: PublicKey) {
         self.trusted.remove(&peer);
         self.revoked.insert(peer, key);
         self.revoked_keys.insert(key);
     }
 
-    /// The admission mode is `approval`.
+    /// Records that the admission mode is `approval`.
     pub fn require_approval(&mut self) {
         self.requires_approval = true;
     }
 
-    /// The holder of `key` redeemed an invitation here, or an operator approved it.
+    /// Records that the holder of `key` redeemed an invitation at this agent or was approved by an operator.
     pub fn approve(&mut self, key: PublicKey, ground: Ground) {
         self.approved.insert(key, ground);
     }
 
-    /// What speaks for this host besides its license. A voucher counts only for the key that it names.
+    /// Returns the reason to admit a host other than its license, if there is one. A voucher counts only for the key
+    /// that it names.
     pub fn ground_for(&self, peer: &PeerId, key: &PublicKey) -> Option<Ground> {
         let is_vouched = self.vouched.contains(peer) && self.key_of(peer) == Some(key);
         self.approved.get(key).copied().or(is_vouched.then_some(Ground::Voucher))
@@ -152,7 +159,7 @@ impl KnownPeers {
         self.revoked.contains_key(peer) || self.revoked_keys.contains(key)
     }
 
-    /// Whether the key conflicts with what is held: another key for that id, or another id for that key.
+    /// Returns whether a different key is stored for this peer id, or a different peer id for this key.
     pub(super) fn conflicts(&self, peer: &PeerId, key: &PublicKey) -> bool {
         self.keys.get(peer).is_some_and(|k| k != key) || self.owners.get(key).is_some_and(|p| p != peer)
     }
@@ -162,23 +169,24 @@ impl KnownPeers {
     }
 }
 
-/// How a peer stands before it has proven anything.
+/// What was known about a peer before the current handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PriorTrust {
     pub trusted: bool,
-    /// A trusted peer has taken it in.
+    /// Whether a trusted peer has admitted this peer and vouches for it.
     pub vouched: bool,
     pub readmitted: bool,
 }
 
-/// Judges an id and a key by what is held. `readmit`: an operator here asked for this very peer.
+/// Checks a peer id and key against the known peers and the local license state. `readmit` is true if a local operator
+/// asked to add this specific peer.
 pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: bool) -> Result<PriorTrust, Reason> {
     let Here { local, held, .. } = here;
     if *peer == local.peer_id || *key == local.key.public() {
         return Err(Reason::OwnId);
     }
     let revoked = held.is_revoked(peer, key);
-    // A removed peer readmits nobody: its readmission would be void, and the trust end at once.
+    // A removed peer cannot readmit anyone. Its readmission would be invalid, and the new trust would end immediately.
     let may_readmit = readmit && !held.is_revoked(&local.peer_id, &local.key.public());
     if revoked && !(may_readmit && held.revocation_names(peer, key)) {
         return Err(Reason::Revoked);
@@ -186,19 +194,20 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
     if held.conflicts(peer, key) {
         return Err(Reason::KeyChanged);
     }
-    let standing = PriorTrust {
+    let prior = PriorTrust {
         trusted: held.trusts(peer) && !revoked,
         vouched: held.vouched.contains(peer) && !revoked,
         readmitted: revoked,
     };
     match local.license_state {
         State::Suspended => Err(Reason::LicenseSuspended),
-        State::ReadOnly if !standing.trusted => Err(Reason::LicenseReadOnly),
-        _ => Ok(standing),
+        State::ReadOnly if !prior.trusted => Err(Reason::LicenseReadOnly),
+        _ => Ok(prior),
     }
 }
 
-/// Whether the admission mode lets in a host that has called and proved its key and its license (cluster.md §13).
+/// Returns whether the admission mode admits a host that started a handshake and proved its key and license
+/// (cluster.md §13).
 pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     let Here { local, held, .. } = here;
     // A removed agent has forgotten every member, and any of them must be able to take it back.
@@ -206,22 +215,24 @@ pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     !held.requires_approval || is_removed || held.trusts(peer) || held.ground_for(peer, key).is_some()
 }
 
-/// Refuses one more stranger where there is no room for any.
-pub(super) fn room_for_one(here: Here<'_>, peer: PeerId, standing: PriorTrust) -> Result<(), Reason> {
-    node_limit(here, peer, standing, &[], u32::MAX)
+/// Rejects a new peer early if the local license has no room for even one more.
+pub(super) fn check_capacity(here: Here<'_>, peer: PeerId, prior: PriorTrust) -> Result<(), Reason> {
+    node_limit(here, peer, prior, &[], u32::MAX)
 }
 
-/// cluster.md §3: the union of both member lists must fit both licenses. Nobody is added by a renewal, by a peer that a
-/// trusted one has taken in, or by one whose cluster counts this agent already: the limit was judged where that was
-/// done, and judged again it would leave members that differ for good.
+/// Checks that the union of both member lists fits both licenses (cluster.md §3).
+///
+/// The check is skipped if the peer is already trusted, is vouched for, or already lists this agent as a member. The
+/// limit was checked when that peer was first admitted, and checking it again could leave peers with permanently
+/// different member lists.
 fn node_limit(
     here: Here<'_>,
     peer: PeerId,
-    standing: PriorTrust,
+    prior: PriorTrust,
     members: &[PeerId],
     their_max_nodes: u32,
 ) -> Result<(), Reason> {
-    if standing.trusted || standing.vouched || members.contains(&here.local.peer_id) {
+    if prior.trusted || prior.vouched || members.contains(&here.local.peer_id) {
         return Ok(());
     }
     let own = here.local.members.iter().chain([&here.local.peer_id]);
@@ -230,14 +241,14 @@ fn node_limit(
     if union.len() > usize::try_from(limit).unwrap_or(usize::MAX) { Err(Reason::NodeLimitExceeded) } else { Ok(()) }
 }
 
-/// Judges a proven peer once more, against what is held when it is stored: a revocation, a change of the license or
-/// another handshake may have come between.
+/// Repeats the identity and node limit checks when a verified peer is stored. A revocation, a license change or another
+/// handshake may have happened in the meantime.
 pub fn judge_again(here: Here<'_>, accepted: &Accepted) -> Result<(), Reason> {
-    let standing = identity(here, &accepted.peer_id, &accepted.public_key, accepted.readmitted)?;
-    node_limit(here, accepted.peer_id, standing, &accepted.members, accepted.max_nodes)
+    let prior = identity(here, &accepted.peer_id, &accepted.public_key, accepted.readmitted)?;
+    node_limit(here, accepted.peer_id, prior, &accepted.members, accepted.max_nodes)
 }
 
-/// What a peer says of itself before the sealed part is read.
+/// The identity that a peer claims before the encrypted part of the handshake is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Claim {
     pub peer_id: PeerId,
@@ -247,7 +258,7 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// None of a peer that belongs to no cluster.
+    /// Returns `None` if the agent that sent `identity` is not bootstrapped.
     pub fn of(identity: &Identity) -> Option<Self> {
         Some(Self {
             peer_id: identity.peer_id?,
@@ -265,7 +276,7 @@ impl From<&Init> for Claim {
     }
 }
 
-/// The claims and the sealed part of a peer whose license is genuine and of this customer.
+/// The claimed identity and decrypted handshake part of a peer whose license is valid and belongs to the same customer.
 #[derive(Debug, Clone)]
 pub(super) struct Licensed {
     claim: Claim,
@@ -273,8 +284,8 @@ pub(super) struct Licensed {
     max_nodes: u32,
 }
 
-/// Judges the sealed license. The verification is spent only where the document names this customer and differs from
-/// the own document, which is already known to be genuine. With a `session`, a proof may stand for the signature.
+/// Checks the peer's license. The signature is verified only if the document names the local customer and differs from
+/// the local document, which is known to be valid. If `session` is given, a proof may replace the signature.
 pub(super) fn license(
     here: Here<'_>,
     claim: Claim,
@@ -311,11 +322,11 @@ pub(super) fn license(
 }
 
 impl Licensed {
-    pub fn node_limit(&self, here: Here<'_>, standing: PriorTrust) -> Result<(), Reason> {
-        node_limit(here, self.claim.peer_id, standing, &self.part.members, self.max_nodes)
+    pub fn node_limit(&self, here: Here<'_>, prior: PriorTrust) -> Result<(), Reason> {
+        node_limit(here, self.claim.peer_id, prior, &self.part.members, self.max_nodes)
     }
 
-    /// The peer's own record, which it must have signed with the key just proven.
+    /// Verifies and returns the peer's `peer` record, which must be signed with the key used in this handshake.
     pub fn record(&self) -> Result<PeerBody, Refusal> {
         let (record, claim) = (&self.part.record, self.claim);
         let malformed = |cause: &str| Refusal::because(Reason::InvalidSignature, cause);
@@ -334,7 +345,7 @@ impl Licensed {
         Ok(body)
     }
 
-    /// What to store of the peer, once it has proven all of it.
+    /// Builds the data to store about a peer that has passed all checks.
     pub fn accepted(
         self,
         here: Here<'_>,

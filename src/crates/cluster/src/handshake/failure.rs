@@ -1,39 +1,42 @@
-//! Why a handshake fails: texts, codes, and the form in which a refusal travels (cluster.md §4, api.md §1).
+//! Handshake failures: their texts, their error codes, and how a refusal is sent to the other agent (cluster.md §4,
+//! api.md §1).
 
 use arctic_core::model::{Code, Endpoint, Refused, Signature, SigningKey, words};
 use arctic_core::wire::handshake::{ErrorBody, Init, MessageError, REFUSAL_SIGNATURE, refusal_transcript};
 use serde_json::{Value, json};
 
 words! {
-    /// What went wrong, with the text of the API.
+    /// The reason why a handshake failed, with its API error text. Agents of all releases sign and compare these texts,
+    /// so the texts must not change.
     pub enum Reason {
-        /// The port is closed.
+        /// The endpoint's port is closed.
         ConnectionRefused, "handshake failed: connection refused";
-        /// No connection within 3 s or no answer within 5 s.
+        /// The connection was not established within 3 s, or no response arrived within 5 s.
         ConnectionTimeout, "handshake failed: connection timeout";
         /// The host name does not resolve.
         NameNotFound, "handshake failed: host name not found";
-        /// The address is one of the caller's own host, or of none: it was not called.
+        /// The address belongs to the caller's own host or to no single host, so no connection was attempted.
         NotAnotherHost, "handshake failed: the endpoint leads to the agent's own host or to none";
-        /// Reset, no route, or anything else the kernel says.
+        /// The connection was reset, had no route, or failed with another socket error.
         ConnectionFailed, "handshake failed: connection failed";
-        /// The answer is not one of the documented ones: another service, a proxy, a later protocol.
+        /// The response has no documented form. It may come from another service, a proxy or a later protocol version.
         UnexpectedAnswer, "handshake failed: unexpected answer";
-        /// Another peer answers at the endpoint than the one expected there.
+        /// A different peer than the expected one responded at the endpoint.
         UnexpectedPeer, "handshake failed: another peer answers at the endpoint";
         NotBootstrapped, "handshake failed: peer is not bootstrapped";
-        /// All sessions are taken, or the source address calls too often.
+        /// All handshake sessions are in use, or the source address has exceeded its rate limit.
         Busy, "handshake failed: peer is busy";
-        /// The session is unknown, used or older than 30 s.
+        /// The session is unknown, already used, or older than 30 s.
         SessionExpired, "handshake failed: session expired";
         MalformedMessage, "handshake failed: malformed message";
-        /// The own part is over the size of a message.
+        /// This agent's encrypted part of the handshake exceeds the message size limit.
         TooLarge, "handshake failed: message too large";
         UnsupportedProtocol, "handshake failed: unsupported protocol";
         LicenseMismatch, "handshake failed: license mismatch";
         LicenseInvalid, "handshake failed: license invalid";
         InvalidSignature, "handshake failed: invalid signature";
-        /// Another key than the one held, pinned, or belonging to that id: shown as an invalid signature.
+        /// The peer's key differs from the stored or pinned key, or belongs to another peer id. Users see this as an
+        /// invalid signature.
         KeyChanged, "handshake failed: invalid signature";
         NodeLimitExceeded, "handshake failed: node limit exceeded";
         AlreadyExists, "peer already exists in cluster";
@@ -43,7 +46,7 @@ words! {
         Revoked, "handshake failed: peer has been removed from the cluster";
         AwaitingApproval, "handshake failed: this host is waiting for approval by an operator of the other cluster";
         Rejected, "handshake failed: an operator of the other cluster has rejected this host";
-        /// The responder understands no proof of the license, and nothing shows that it may have the license itself.
+        /// The responder does not support license proofs, and nothing shows that it may be sent the license itself.
         OlderRelease, "handshake failed: the peer runs an older release, which must be sent the secret license first";
         InvitationUnknown, "the invitation is unknown: it is of another cluster, or the member was restarted since";
         InvitationUsed, "the invitation was used by another host: each is good for one";
@@ -52,12 +55,12 @@ words! {
 }
 
 impl Reason {
-    /// The text without the words that all of them begin with, for lists of reasons.
+    /// Returns the error text without the prefix `handshake failed: `, for use in lists of reasons.
     pub fn short(self) -> &'static str {
         self.text().trim_start_matches("handshake failed: ")
     }
 
-    /// The code of the API (api.md §1, §4).
+    /// Returns the API error code (api.md §1, §4).
     pub fn code(self) -> Code {
         match self {
             Reason::LicenseMismatch => Code::LicenseMismatch,
@@ -70,7 +73,8 @@ impl Reason {
         }
     }
 
-    /// Whether this reason ends the trust in a peer that has signed it. See [`Failure::ends_trust`].
+    /// Returns whether a signed refusal with this reason ends trust in the peer that sent it. See
+    /// [`Failure::ends_trust`].
     pub fn ends_trust(self, was_heard: bool) -> bool {
         match self {
             Reason::Revoked => true,
@@ -81,7 +85,7 @@ impl Reason {
         }
     }
 
-    /// What the operator who tried to add a peer can do about it.
+    /// Returns advice for the operator who tried to add the peer.
     fn hint(self) -> Option<&'static str> {
         match self {
             Reason::AwaitingApproval => Some(
@@ -99,7 +103,7 @@ impl Reason {
         }
     }
 
-    /// Whether the answer would be the same a moment later or at another endpoint: not retried.
+    /// Returns whether the failure is permanent, so that neither a retry nor another endpoint would help.
     pub fn is_definite(self) -> bool {
         !self.is_dial_failure()
             && !matches!(
@@ -124,16 +128,17 @@ impl Reason {
         )
     }
 
-    /// Why whoever was called refuses.
+    /// Returns the reason in an error response from another agent.
     pub fn of_answer(body: &ErrorBody) -> Reason {
         Self::from_remote(body, Direction::Forward)
     }
 
-    /// What a remote refusal means here. The remote's words only select one of ours.
+    /// Maps another agent's error response to a local reason. The remote text only selects a reason and is never shown.
     fn from_remote(body: &ErrorBody, direction: Direction) -> Reason {
         let named = Reason::ALL.into_iter().find(|r| body.error.eq_ignore_ascii_case(r.text()));
         match named {
-            // Only this side can know that the peer exists here, and only a reverse call can have failed to connect there.
+            // Only this agent can know that the peer already exists here, and only the responder's callback can fail to
+            // connect.
             Some(Reason::AlreadyExists) => Reason::UnexpectedAnswer,
             Some(reason) if reason.is_dial_failure() && direction == Direction::Forward => Reason::UnexpectedAnswer,
             Some(reason) => reason,
@@ -154,24 +159,25 @@ impl Reason {
 }
 
 words! {
-    /// Which of the two calls failed: the initiator's, or the responder's call back.
+    /// Which connection failed: the initiator's request, or the responder's callback.
     pub enum Direction {
         Forward, "forward";
         Reverse, "reverse";
     }
 }
 
-/// Why one side goes no further.
+/// One side's decision to abort a handshake, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Refusal {
     pub reason: Reason,
     pub direction: Direction,
-    /// The endpoint of the failed call back.
+    /// The endpoint at which the responder's callback failed.
     pub endpoint: Option<Endpoint>,
-    /// For the local log; never sent.
+    /// Details for the local log. They are never sent to the peer.
     pub cause: Option<String>,
-    /// The responder's signature, if it knows which handshake it refuses.
+    /// The responder's signature over the refusal. It is absent if the responder cannot tell which handshake it is
+    /// refusing.
     pub signature: Option<Box<Signature>>,
 }
 
@@ -190,14 +196,14 @@ impl Refusal {
     }
 
     fn details(&self) -> Value {
-        let mut details = place(self.endpoint.as_ref(), self.direction);
+        let mut details = endpoint_details(self.endpoint.as_ref(), self.direction);
         if let Some(signature) = &self.signature {
             details[REFUSAL_SIGNATURE] = json!(signature);
         }
         details
     }
 
-    /// The form in which it travels, with the status of its code.
+    /// Returns the body of the error response. The HTTP status follows from the error code.
     pub fn to_body(&self) -> ErrorBody {
         ErrorBody {
             error: self.reason.text().into(),
@@ -219,7 +225,7 @@ impl From<Reason> for Refusal {
     }
 }
 
-/// What a call with an unreadable body is answered.
+/// Builds the refusal for a request whose body cannot be read.
 impl From<MessageError> for Refusal {
     fn from(error: MessageError) -> Self {
         let reason = match error {
@@ -230,23 +236,24 @@ impl From<MessageError> for Refusal {
     }
 }
 
-fn place(endpoint: Option<&Endpoint>, direction: Direction) -> Value {
+fn endpoint_details(endpoint: Option<&Endpoint>, direction: Direction) -> Value {
     match endpoint {
         Some(endpoint) => json!({"endpoint": endpoint, "direction": direction.text()}),
         None => json!({"direction": direction.text()}),
     }
 }
 
-/// One endpoint's part in a failure.
+/// The failure of a handshake at one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tried {
-    /// The endpoint that was called: of the target, or, in reverse, of this agent.
+    /// The endpoint that was called: the target's, or this agent's if the callback failed.
     pub endpoint: Endpoint,
     pub direction: Direction,
     pub reason: Reason,
-    /// For the local log.
+    /// Details for the local log.
     pub cause: Option<String>,
-    /// The reason rests on a message that the peer signed or sealed. Anybody on the path can cause the other failures.
+    /// Whether the reason comes from a message that the peer signed or encrypted. Anybody on the network path can cause
+    /// the other failures.
     pub is_authentic: bool,
 }
 
@@ -261,7 +268,8 @@ impl Tried {
         }
     }
 
-    /// A refusal by the peer behind `called`. An endpoint named in it is kept only if it reads as one.
+    /// Reads a refusal from the peer at endpoint `called`. An endpoint named in the refusal is kept only if it is
+    /// valid.
     pub(super) fn remote(called: Endpoint, body: &ErrorBody) -> Self {
         let detail = |name: &str| body.details.as_ref()?.get(name)?.as_str();
         let reverse = detail("direction") == Some(Direction::Reverse.text());
@@ -276,7 +284,7 @@ impl Tried {
         }
     }
 
-    /// How far the call got: an answer says more than a connection that failed.
+    /// Ranks how informative the failure is. A response says more than a failed connection.
     fn weight(&self) -> u8 {
         if self.reason.is_definite() {
             2
@@ -286,43 +294,46 @@ impl Tried {
     }
 }
 
-/// How a handshake of this agent's own ended without trust.
+/// The outcome of a failed handshake that this agent initiated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Failure {
     pub reason: Reason,
-    /// What was called in vain; `None` only if there was nothing to call.
+    /// The endpoint of the most informative failure. It is `None` only if there was no endpoint to try.
     pub endpoint: Option<Endpoint>,
     pub direction: Direction,
-    /// Attempts made, 1 to 3.
+    /// The number of attempts made, from 1 to 3.
     pub attempts: usize,
-    /// Every endpoint of the last attempt.
+    /// The failure at each endpoint in the last attempt.
     pub tried: Vec<Tried>,
 }
 
 impl Failure {
-    /// The most telling of the last attempt's failures; the earlier endpoint among equals.
+    /// Summarizes the last attempt by its most informative failure. The earlier endpoint wins a tie.
     pub(super) fn of_attempt(attempts: usize, tried: Vec<Tried>) -> Self {
-        let told = tried.iter().rev().max_by_key(|t| t.weight());
+        let best = tried.iter().rev().max_by_key(|t| t.weight());
         Self {
-            reason: told.map_or(Reason::ConnectionFailed, |t| t.reason),
-            endpoint: told.map(|t| t.endpoint.clone()),
-            direction: told.map_or(Direction::Forward, |t| t.direction),
+            reason: best.map_or(Reason::ConnectionFailed, |t| t.reason),
+            endpoint: best.map(|t| t.endpoint.clone()),
+            direction: best.map_or(Direction::Forward, |t| t.direction),
             attempts,
             tried,
         }
     }
 
-    /// Whether this failure of a handshake with a trusted peer ends the trust in it: the peer itself has stated that it
-    /// does not trust this agent. `was_heard`: the peer has spoken as a member, so a full cluster, another license or a
-    /// missing approval says nothing about the trust that it had.
+    /// Returns whether this failure ends trust in the peer, because the peer itself has stated that it does not trust
+    /// this agent.
+    ///
+    /// `was_heard` is true if the peer has already sent gossip as a member. In that case a full cluster, a different
+    /// license or a missing approval says nothing about its existing trust.
     pub fn ends_trust(&self, was_heard: bool) -> bool {
         self.tried.iter().any(|tried| tried.is_authentic && tried.reason.ends_trust(was_heard))
     }
 
-    /// `details` of the API error: the endpoint, the direction, and each endpoint of the last attempt.
+    /// Returns the `details` of the API error: the endpoint, the direction, and the failure at each endpoint in the
+    /// last attempt.
     pub fn details(&self) -> Value {
-        let mut details = place(self.endpoint.as_ref(), self.direction);
+        let mut details = endpoint_details(self.endpoint.as_ref(), self.direction);
         details["attempts"] = json!(self.attempts);
         details["tried"] = self
             .tried
@@ -335,7 +346,7 @@ impl Failure {
 
 impl From<&Failure> for Refused {
     fn from(f: &Failure) -> Self {
-        // A busy peer is no limit on the operator who called here.
+        // The peer is busy, but the operator who called this agent has not hit a rate limit.
         let code = if f.reason == Reason::Busy { Code::HandshakeFailed } else { f.reason.code() };
         let refused = Refused::new(code, f.reason.text()).with_details(f.details());
         Refused { hint: f.reason.hint().map(str::to_owned), ..refused }
@@ -351,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_and_codes_are_the_documented_ones() {
+    fn error_texts_and_codes_match_the_documentation() {
         let shown = |r: Reason| (r.to_string(), r.code().text(), r.code().http_status());
         let failed = |text: &str| (format!("handshake failed: {text}"), "HANDSHAKE_FAILED", 422);
         assert_eq!(shown(Reason::ConnectionRefused), failed("connection refused"));
@@ -370,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_understood_on_the_other_side_as_what_it_was() {
+    fn a_refusal_keeps_its_reason_across_the_wire() {
         for reason in Reason::ALL {
             let refusal = Refusal::reverse(reason, endpoint("10.0.0.1:81"));
             let text = serde_json::to_string(&refusal.to_body()).unwrap();
@@ -386,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_of_a_stranger_are_never_shown() {
+    fn never_shows_error_text_from_a_remote_host() {
         let body = |error: &str, code: &str, details: Value| ErrorBody {
             error: error.into(),
             code: code.into(),
@@ -413,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_telling_endpoint_names_the_failure() {
+    fn reports_the_endpoint_with_the_most_informative_failure() {
         let tried = |host: &str, reason: Reason| Tried::forward(endpoint(host), reason.into());
         let all = vec![
             tried("a", Reason::ConnectionRefused),
@@ -426,7 +437,7 @@ mod tests {
         assert_eq!(failure.details()["tried"].as_array().unwrap().len(), 4);
         assert_eq!(failure.details()["direction"], "forward");
         let first = json!({"endpoint": "a:8080", "direction": "forward", "error": "connection refused"});
-        assert_eq!(failure.details()["tried"][0], first, "the common beginning is in the error text already");
+        assert_eq!(failure.details()["tried"][0], first, "the common prefix is already in the main error text");
         assert_eq!(Failure::of_attempt(3, all[..2].to_vec()).reason, Reason::ConnectionRefused);
     }
 }

@@ -1,4 +1,4 @@
-//! The side that calls: up to three attempts, each over all endpoints in order.
+//! The initiator of a handshake. It makes up to three attempts, and each attempt tries all endpoints in order.
 
 mod compat;
 
@@ -16,38 +16,42 @@ use arctic_core::wire::handshake::{
 use compat::LicenseFallback;
 use std::{collections::BTreeSet, time::Duration};
 
-/// When the attempts begin, after the first; one that is still running delays the next.
+/// The start time of each handshake attempt, relative to the first. An attempt that is still running delays the next.
 pub const ATTEMPT_OFFSETS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
-/// Of each call.
+/// The time allowed for establishing the connection of each handshake request.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// No endpoint is called later than this after the start: with the last call, `peers add` stays below its 60 s (api.md §2).
+/// No endpoint is tried later than this after the handshake starts, so that `peers add` finishes within its 60 s limit
+/// (api.md §2).
 const LAST_CALL_AFTER: Duration = Duration::from_secs(50);
 
-/// Why the handshake is made.
+/// The reason why this agent starts a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// `peers add` by an operator: a revoked peer is taken back, a trusted one is an error unless it [has moved](Initiator::with_moved).
+    /// An operator ran `peers add`. A revoked peer is readmitted, and an already trusted peer is an error unless it
+    /// [has moved](Initiator::with_moved).
     Add,
-    /// `peers add --dry-run`: the same, until a handshake could begin. Nothing is tried again.
+    /// An operator ran `peers add --dry-run`. It behaves like `Add` up to the point where the handshake would begin,
+    /// and does not retry.
     Look,
-    /// By the agent itself, after discovery or to renew trust: a revoked peer is refused.
+    /// The agent started the handshake itself, after discovering the peer or to renew trust. A revoked peer is
+    /// rejected.
     Join,
 }
 
-/// Whom to call.
+/// The peer to start a handshake with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// In order; those beyond what a message holds (16) are left out.
+    /// The endpoints to try, in order. Only the first 16 are used, because a message holds no more.
     pub endpoints: Vec<Endpoint>,
-    /// `peers add --public-key`.
+    /// The key that the peer must have, from `peers add --public-key`.
     pub pinned_key: Option<PublicKey>,
-    /// The peer that should answer; `None` if whoever answers is meant.
+    /// The peer that must respond, or `None` to accept any peer at the endpoints.
     pub expected_peer: Option<PeerId>,
     pub purpose: Purpose,
 }
 
-/// One HTTP call that the driver makes; its outcome comes back by [`Initiator::handle_reply`].
+/// An HTTP request for the driver to send. The driver passes the outcome to [`Initiator::handle_reply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandshakeCall {
     pub endpoint: Endpoint,
@@ -70,7 +74,7 @@ impl Request {
         }
     }
 
-    /// The JSON body; empty for a GET.
+    /// Returns the JSON body of the request, which is empty for a GET.
     pub fn body(&self) -> Vec<u8> {
         let json = match self {
             Request::Identity => return Vec::new(),
@@ -81,19 +85,19 @@ impl Request {
     }
 }
 
-/// What came back.
+/// The decoded response to a handshake request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     Identity(Identity),
     Init(InitResponse),
     Finish(FinishResponse),
     Refused(ErrorBody),
-    /// Not in any documented form.
+    /// The response has no documented form.
     Unreadable,
 }
 
 impl Reply {
-    /// Reads the answer to `request`.
+    /// Decodes the HTTP response to `request`.
     pub fn decode(request: &Request, http_status: u16, body: &[u8]) -> Reply {
         let read = if (200..300).contains(&http_status) {
             match request {
@@ -110,25 +114,25 @@ impl Reply {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// Both sides trust each other.
+    /// The handshake succeeded, and both agents now trust each other.
     Done(Box<Accepted>),
     Failed(Failure),
 }
 
-/// What is waited for: the next attempt, or the answer to a call.
+/// What the initiator is waiting for: the next attempt, or the response to a request.
 enum Step {
     Waiting { due: Mono },
     Identity,
     Init { ephemeral: Ephemeral, claim: Claim, init: Box<Init> },
     Finish { key: DirectionKey, session: SessionId, claim: Claim, init: Box<Init>, sent_proof: bool },
-    Over,
+    Finished,
 }
 
-/// One handshake of this agent with one target.
+/// The state machine of one handshake that this agent initiates.
 pub struct Initiator {
     target: Target,
     moved: BTreeSet<PeerId>,
-    /// Whoever answers is trusted already.
+    /// Whether the responder is already trusted, so that this handshake only renews trust.
     is_renewal: bool,
     fallback: LicenseFallback,
     started: Mono,
@@ -142,7 +146,7 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    /// Queues the first call at once.
+    /// Creates the state machine and queues its first request.
     pub fn new(mut target: Target, now: Mono) -> Self {
         target.endpoints = bounded_endpoints(&target.endpoints);
         let mut initiator = Self {
@@ -153,7 +157,7 @@ impl Initiator {
             started: now,
             attempt: 0,
             endpoint: 0,
-            step: Step::Over,
+            step: Step::Finished,
             tried: Vec::new(),
             outbox: None,
             event: None,
@@ -163,13 +167,14 @@ impl Initiator {
         initiator
     }
 
-    /// Trusted peers that are not known to be at these endpoints: an operator who adds one of them tells where it is now.
+    /// Sets the trusted peers that are not yet known at the target's endpoints. Adding such a peer is not an error, but
+    /// announces its new endpoint.
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
     }
 
-    /// Whether the key of the responder was known before it answered.
+    /// Returns whether the responder's key was known before the handshake.
     pub fn knows_responder(&self) -> bool {
         self.is_renewal || self.target.pinned_key.is_some() || self.target.expected_peer.is_some()
     }
@@ -182,7 +187,7 @@ impl Initiator {
         self.event.take()
     }
 
-    /// The next attempt, while one is due. While a call is out, its timeouts are the driver's.
+    /// Returns when the next attempt is due. The driver is responsible for the timeouts of a pending request.
     pub fn poll_timeout(&self) -> Option<(Mono, &'static str)> {
         if self.outbox.is_some() || self.event.is_some() {
             return Some((self.last_now, "output is queued"));
@@ -202,14 +207,14 @@ impl Initiator {
         }
     }
 
-    /// The outcome of the call that is out; ignored if none is.
+    /// Handles the outcome of the pending request. It does nothing if no request is pending.
     pub fn handle_reply(&mut self, here: Here<'_>, reply: Result<Reply, Reason>, now: Mono, rng: &mut Rng) {
         self.last_now = now;
-        if matches!(self.step, Step::Waiting { .. } | Step::Over) || self.outbox.is_some() {
+        if matches!(self.step, Step::Waiting { .. } | Step::Finished) || self.outbox.is_some() {
             return;
         }
         let Some(endpoint) = self.target.endpoints.get(self.endpoint).cloned() else { return };
-        let step = std::mem::replace(&mut self.step, Step::Over);
+        let step = std::mem::replace(&mut self.step, Step::Finished);
         let outcome = match (step, reply) {
             (_, Err(failure)) => Err(self.dial_reason(failure).into()),
             (step, Ok(Reply::Refused(body))) => return self.take_refusal(here, &step, endpoint, &body, now),
@@ -260,10 +265,10 @@ impl Initiator {
         self.outbox = Some(HandshakeCall { endpoint, request });
     }
 
-    /// Next endpoint, next attempt, or the end.
+    /// Records a failure, then tries the next endpoint, schedules the next attempt, or ends the handshake.
     fn fail(&mut self, tried: Tried, now: Mono) {
         let ends = tried.reason.is_definite() || now >= self.started + LAST_CALL_AFTER;
-        let is_look = self.target.purpose == Purpose::Look;
+        let is_dry_run = self.target.purpose == Purpose::Look;
         self.tried.push(tried);
         self.endpoint += 1;
         if !ends && self.endpoint < self.target.endpoints.len() {
@@ -271,35 +276,36 @@ impl Initiator {
         }
         self.attempt += 1;
         match ATTEMPT_OFFSETS.get(self.attempt) {
-            Some(offset) if !ends && !is_look => {
+            Some(offset) if !ends && !is_dry_run => {
                 self.endpoint = 0;
                 self.tried.clear();
                 self.step = Step::Waiting { due: self.started + *offset };
                 self.handle_timeout(now);
             }
             _ => {
-                self.step = Step::Over;
+                self.step = Step::Finished;
                 let tried = std::mem::take(&mut self.tried);
                 self.event = Some(Event::Failed(Failure::of_attempt(self.attempt, tried)));
             }
         }
     }
 
-    /// An operator's endpoint that leads here is a mistake to be told at once; one from gossip or of a member that said
-    /// where it is may mean another host where it comes from.
+    /// Turns an endpoint that leads to this host into an immediate error if an operator entered it. An endpoint from
+    /// gossip, or one that a peer advertised, may be valid on that peer's network, so it is only skipped.
     fn dial_reason(&self, failure: Reason) -> Reason {
         match failure {
-            Reason::NotAnotherHost if self.is_wished() && self.target.pinned_key.is_none() => Reason::OwnId,
+            Reason::NotAnotherHost if self.is_operator_request() && self.target.pinned_key.is_none() => Reason::OwnId,
             other => other,
         }
     }
 
-    /// By an operator, who may take a revoked peer back.
-    fn is_wished(&self) -> bool {
+    /// Returns whether an operator requested the handshake, which allows a revoked peer to be readmitted.
+    fn is_operator_request(&self) -> bool {
         self.target.purpose != Purpose::Join
     }
 
-    /// Step 0 is answered: is this the peer that is meant, and may it become trusted?
+    /// Handles the response to step 0. Checks that the responder is the intended peer and may be trusted, then sends
+    /// step 1.
     fn take_identity(&mut self, here: Here<'_>, identity: &Identity, rng: &mut Rng) -> Result<(), Refusal> {
         let claim = Claim::of(identity).ok_or(Reason::NotBootstrapped)?;
         let Claim { peer_id, public_key, .. } = claim;
@@ -307,24 +313,25 @@ impl Initiator {
             return Err(Reason::UnexpectedPeer.into());
         }
         if self.target.pinned_key.is_some_and(|pinned| pinned != public_key) {
-            // An address may mean another host here; the peer may be at the next one.
+            // This address may belong to a different host on the local network, and the peer may be at the next
+            // endpoint.
             let is_last = self.endpoint + 1 == self.target.endpoints.len();
             return Err(if is_last { Reason::KeyChanged } else { Reason::UnexpectedPeer }.into());
         }
-        let standing = admission::identity(here, &peer_id, &public_key, self.is_wished())?;
-        if standing.trusted && self.is_wished() && !self.moved.contains(&peer_id) {
+        let prior = admission::identity(here, &peer_id, &public_key, self.is_operator_request())?;
+        if prior.trusted && self.is_operator_request() && !self.moved.contains(&peer_id) {
             return Err(Reason::AlreadyExists.into());
         }
-        self.is_renewal = standing.trusted;
-        admission::room_for_one(here, peer_id, standing)?;
+        self.is_renewal = prior.trusted;
+        admission::check_capacity(here, peer_id, prior)?;
 
         let local = here.local;
         let answered = self.target.endpoints.get(self.endpoint).cloned();
-        let told = match (standing.trusted, self.is_wished()) {
+        let told = match (prior.trusted, self.is_operator_request()) {
             (false, _) => self.target.endpoints.clone(),
-            // What else is known of it may be of before it moved.
+            // The peer's other known endpoints may date from before it moved.
             (true, true) => answered.into_iter().collect(),
-            // It has lost its database.
+            // The peer has lost its database, so it is sent all its known endpoints.
             (true, false) => answered.into_iter().chain(self.target.endpoints.iter().cloned()).collect(),
         };
         let ephemeral = Ephemeral::mint(rng);
@@ -344,7 +351,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Step 1r: the responder has proven its key; now this side proves its own key and its license, under seal.
+    /// Handles step 1r, in which the responder proves its key. Then sends step 2, which proves this agent's key and
+    /// carries its license in encrypted form.
     fn take_init(
         &mut self,
         here: Here<'_>,
@@ -370,9 +378,10 @@ impl Initiator {
         let transcript = initiator_transcript(init, response);
         let signature = transcript.sign(&here.local.key);
         let mut part = here.local.sealed_part();
-        // A key that is held has proved the license before, here or to a member that vouches for it.
-        let has_right = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
-        let sent_proof = !has_right && !self.fallback.reveals_to(claim.public_key);
+        // A peer whose key is stored has already proved that it has the license, to this agent or to a peer that
+        // vouches for it.
+        let may_see_license = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
+        let sent_proof = !may_see_license && !self.fallback.reveals_to(claim.public_key);
         if sent_proof {
             let proof = here.licenses.prove(&part.license, admission::proof_challenge(&transcript).as_bytes());
             part.license = proof.map_err(|cause| Refusal::because(Reason::LicenseInvalid, cause))?;
@@ -384,12 +393,12 @@ impl Initiator {
         Ok(())
     }
 
-    /// Step 2r, unsealed: the responder's license, members, record and voucher.
+    /// Checks the decrypted step 2r: the responder's license, member list, record and voucher.
     fn take_finish(&mut self, here: Here<'_>, claim: Claim, plain: &[u8]) -> Result<(), Refusal> {
         let ResponderPart { common, voucher } = decode(plain)?;
-        let standing = admission::identity(here, &claim.peer_id, &claim.public_key, self.is_wished())?;
+        let prior = admission::identity(here, &claim.peer_id, &claim.public_key, self.is_operator_request())?;
         let responder = admission::license(here, claim, common, None)?;
-        responder.node_limit(here, standing)?;
+        responder.node_limit(here, prior)?;
         let body = responder.record()?;
         let about_me = voucher.subject_peer_id == here.local.peer_id
             && voucher.subject_public_key == here.local.key.public()
@@ -401,15 +410,15 @@ impl Initiator {
                 "the peer returned an invalid voucher for this agent",
             ));
         }
-        self.step = Step::Over;
+        self.step = Step::Finished;
         let mut endpoints = if body.endpoints.is_empty() { self.target.endpoints.clone() } else { body.endpoints };
-        if standing.trusted && self.is_wished() {
-            // Its own word may be of before it moved.
+        if prior.trusted && self.is_operator_request() {
+            // The endpoints in the peer's own record may date from before it moved.
             endpoints.splice(0..0, self.target.endpoints.get(self.endpoint).cloned());
             endpoints = bounded_endpoints(&endpoints);
         }
         let accepted = responder.accepted(here, endpoints, voucher.subject_endpoints.clone(), voucher);
-        self.event = Some(Event::Done(Box::new(Accepted { readmitted: standing.readmitted, ..accepted })));
+        self.event = Some(Event::Done(Box::new(Accepted { readmitted: prior.readmitted, ..accepted })));
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Invitations of a member (cluster.md §11): who bears one gets the license of the cluster, once.
+//! Invitations (cluster.md §11). An invitation lets one new host fetch the cluster's license from the peer that created
+//! it.
 
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -16,10 +17,11 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
-/// A member remembers so many; the oldest goes first.
+/// The number of invitations that an agent remembers. Beyond it, the oldest is dropped.
 pub const INVITATIONS_MAX: usize = 64;
 
-/// Release 867fc11 neither sends nor accepts signed requests, so an invitation must say whether its member accepts them.
+/// Release 867fc11 neither sends nor accepts signed requests, so an invitation must say whether the agent that created
+/// it accepts them.
 mod compat {
     use arctic_core::model::Invitation;
 
@@ -37,33 +39,35 @@ mod compat {
     }
 }
 
-/// Who invites, and to what.
+/// The cluster id, signing key and license of the agent that created an invitation.
 pub struct Inviter<'a> {
     pub cluster_id: ClusterId,
     pub key: &'a SigningKey,
     pub license: &'a Value,
 }
 
-struct Made {
+struct IssuedInvitation {
     proof: Zeroizing<[u8; 32]>,
     until: Mono,
-    /// The host that has redeemed it. It may ask again with a signed request, because the answer may have been lost.
-    taken_by: Option<PublicKey>,
+    /// The key of the host that redeemed the invitation. That host may repeat its signed request, because the response
+    /// may have been lost.
+    redeemed_by: Option<PublicKey>,
 }
 
-/// What a member remembers of its invitations until it ends: two digests of each secret.
+/// The invitations that this process created. It keeps two values derived from each secret, in memory only.
 #[derive(Default)]
-pub struct Invitations(BTreeMap<InvitationId, Made>);
+pub struct Invitations(BTreeMap<InvitationId, IssuedInvitation>);
 
 impl Invitations {
-    /// Marks the invitation as one for signed requests, and remembers it.
+    /// Marks the invitation as accepting signed requests, and remembers it.
     pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
         compat::mark_for_signed_requests(invitation);
         while self.0.len() >= INVITATIONS_MAX {
             let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
             oldest.map(|id| self.0.remove(&id));
         }
-        let made = Made { proof: proof_of(invitation), until: now + INVITATION_LIFETIME, taken_by: None };
+        let made =
+            IssuedInvitation { proof: proof_of(invitation), until: now + INVITATION_LIFETIME, redeemed_by: None };
         self.0.insert(id_of(invitation), made);
     }
 
@@ -75,8 +79,8 @@ impl Invitations {
         rng: &mut Rng,
     ) -> Result<Redeemed, Reason> {
         let made = self.find(ask)?;
-        // An unsigned request only claims its key, and the key of the first host is public.
-        if made.taken_by.is_some_and(|key| key != ask.public_key || ask.signature.is_none()) {
+        // An unsigned request does not prove its key, and the key of the first host is public.
+        if made.redeemed_by.is_some_and(|key| key != ask.public_key || ask.signature.is_none()) {
             return Err(Reason::InvitationUsed);
         }
         if now >= made.until {
@@ -89,20 +93,20 @@ impl Invitations {
         let key = DirectionKey::of_secret(made.proof.as_slice(), &shared);
         let sealed = key.seal(&part, ask.public_key.as_bytes(), rng)?;
         let signature = transcript(ask, inviter.cluster_id, &ephemeral, &sealed).sign(inviter.key);
-        made.taken_by = Some(ask.public_key);
+        made.redeemed_by = Some(ask.public_key);
         Ok(Redeemed { ephemeral, sealed, signature })
     }
 
-    /// Whether this request asks for an invitation that has been redeemed already.
+    /// Returns whether this request is for an invitation that has already been redeemed.
     pub fn is_repeated(&mut self, ask: &Redeem) -> bool {
-        self.find(ask).is_ok_and(|made| made.taken_by.is_some())
+        self.find(ask).is_ok_and(|made| made.redeemed_by.is_some())
     }
 
-    fn find(&mut self, ask: &Redeem) -> Result<&mut Made, Reason> {
+    fn find(&mut self, ask: &Redeem) -> Result<&mut IssuedInvitation, Reason> {
         let Some(signature) = &ask.signature else {
             return self.0.get_mut(&ask.invitation).ok_or(Reason::InvitationUnknown);
         };
-        let fits = |made: &&mut Made| bool::from(mac_of(&made.proof, ask).0.ct_eq(&ask.invitation.0));
+        let fits = |made: &&mut IssuedInvitation| bool::from(mac_of(&made.proof, ask).0.ct_eq(&ask.invitation.0));
         let made = self.0.values_mut().find(fits).ok_or(Reason::InvitationUnknown)?;
         if request_transcript(ask).verify(&ask.public_key, signature) {
             Ok(made)
@@ -112,7 +116,7 @@ impl Invitations {
     }
 }
 
-/// A new host that redeems an invitation.
+/// The new host's side of redeeming an invitation.
 pub struct Asking<'a> {
     invitation: &'a Invitation,
     pub ask: Redeem,
@@ -120,7 +124,7 @@ pub struct Asking<'a> {
 }
 
 impl<'a> Asking<'a> {
-    /// `own`: the key of the new host.
+    /// Builds the request to redeem `invitation`. `own` is the key of the new host.
     pub fn new(invitation: &'a Invitation, own: &SigningKey, rng: &mut Rng) -> Self {
         let ephemeral = Ephemeral::mint(rng);
         let mut ask = Redeem {
@@ -130,14 +134,15 @@ impl<'a> Asking<'a> {
             signature: None,
         };
         if compat::accepts_signed_requests(invitation) {
-            // The fixed id is not sent, so a listener learns nothing with which it could spend the invitation.
+            // The fixed id is not sent, so an eavesdropper learns nothing with which it could redeem the invitation.
             ask.invitation = mac_of(&proof_of(invitation), &ask);
             ask.signature = Some(request_transcript(&ask).sign(own));
         }
         Self { invitation, ask, ephemeral }
     }
 
-    /// The license, if the answer is of the member that made the invitation.
+    /// Decrypts the license in the response. Returns `None` unless the response comes from the agent that created the
+    /// invitation.
     pub fn license_in(self, answer: &Redeemed) -> Option<Value> {
         let Self { invitation, ask, ephemeral } = self;
         let signed = transcript(&ask, invitation.cluster_id, &answer.ephemeral, &answer.sealed);
@@ -154,7 +159,8 @@ fn id_of(invitation: &Invitation) -> InvitationId {
     InvitationId(*digest(invitation, b"arctic/invitation/id/v1"))
 }
 
-/// Shows that the sender of `ask` knows the secret, and fits no request with other keys.
+/// Computes a MAC that proves that the sender of `ask` knows the invitation's secret. It is valid only for the keys in
+/// this request.
 fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
     let mut mac = [0; 32];
     let info: [&[u8]; 3] = [b"arctic/invitation/mac/v1", ask.public_key.as_bytes(), ask.ephemeral.as_bytes()];
@@ -164,7 +170,7 @@ fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
     InvitationId(mac)
 }
 
-/// Never sent.
+/// Derives the key material that proves knowledge of the invitation's secret. It is never sent.
 fn proof_of(invitation: &Invitation) -> Zeroizing<[u8; 32]> {
     digest(invitation, b"arctic/invitation/proof/v1")
 }
@@ -216,12 +222,12 @@ mod tests {
         }
     }
 
-    /// The host of this seed, which has the invitation.
+    /// Returns a new host that holds the invitation, with a key derived from `seed`.
     fn host(seed: u8, invitation: &Invitation) -> Asking<'_> {
         Asking::new(invitation, &SigningKey::from_seed([seed; 32]), &mut Rng::from_seed([seed; 32]))
     }
 
-    /// The same host when it runs an older release.
+    /// Returns the same host as `host` does, but running an older release.
     fn older_host(seed: u8, invitation: &Invitation) -> Asking<'_> {
         let mut asking = host(seed, invitation);
         (asking.ask.invitation, asking.ask.signature) = (id_of(invitation), None);
@@ -229,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_invitation_gives_nothing_to_a_host_that_names_the_key_of_the_first() {
+    fn a_used_invitation_rejects_a_host_that_claims_the_first_hosts_key() {
         for first in [host, older_host] {
             let mut member = Member::new(1);
             let invitation = member.invite(NOW);
@@ -248,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overheard_request_does_not_let_another_host_spend_the_invitation() {
+    fn an_intercepted_request_does_not_let_another_host_redeem_the_invitation() {
         let mut member = Member::new(1);
         let invitation = member.invite(NOW);
         let (overheard, key) = (host(7, &invitation).ask, SigningKey::from_seed([8; 32]));
@@ -267,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_gets_the_license_as_often_as_it_asks_and_no_other_does() {
+    fn only_the_first_host_can_redeem_an_invitation_and_it_may_retry() {
         let mut member = Member::new(1);
         let invitation = member.invite(NOW);
         for _ in 0..2 {
@@ -279,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_after_an_hour_and_is_good_at_its_own_cluster_only() {
+    fn an_invitation_expires_after_an_hour_and_works_only_in_its_cluster() {
         let mut member = Member::new(1);
         let invitation = member.invite(NOW);
         let ask = host(7, &invitation).ask;
@@ -289,10 +295,10 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_somebody_else_or_for_somebody_else_holds_no_license() {
+    fn a_response_from_or_for_another_host_yields_no_license() {
         let (mut member, mut other) = (Member::new(1), Member::new(2));
         let mut invitation = member.invite(NOW);
-        // Who has read the word knows its secret, but has not the member's key.
+        // An attacker who has read the invitation knows its secret, but not the inviter's private key.
         other.made.add(&mut invitation, NOW);
         let asking = host(7, &invitation);
         let forged = other.answer(&asking.ask, NOW).unwrap();
@@ -304,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_word_alone_does_not_open_what_was_recorded() {
+    fn the_invitation_alone_cannot_decrypt_a_recorded_exchange() {
         let mut member = Member::new(1);
         let invitation = member.invite(NOW);
         let asking = host(7, &invitation);
@@ -315,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_where_there_are_too_many() {
+    fn drops_the_oldest_invitations_beyond_the_limit() {
         let mut member = Member::new(1);
         let invitations: Vec<Invitation> =
             (0..=INVITATIONS_MAX as u64).map(|ms| member.invite(NOW + Duration::from_millis(ms))).collect();

@@ -1,8 +1,10 @@
-//! The handshake (cluster.md §3 boundary, §4): how two agents prove keys and licenses to each other and come to trust.
-//! Two pure machines: a [`Responder`] per agent, an [`Initiator`] per target. Time and randomness are arguments.
+//! The handshake (cluster.md §3, §4), in which two agents prove their keys and licenses to each other and establish
+//! trust. It has two state machines without I/O: one [`Responder`] per agent and one [`Initiator`] per target. Time and
+//! randomness are arguments.
 //!
-//! What a stranger can cost: one verification (a license that is not this agent's own is checked before any other
-//! signature), and one of 64 sessions of at most 4 KiB for at most 30 s.
+//! An untrusted host can cost an agent at most one signature verification, because a license that differs from the
+//! agent's own is checked before any other signature. It can also occupy one of 64 sessions, of at most 4 KiB, for at
+//! most 30 s.
 
 mod admission;
 mod failure;
@@ -36,7 +38,7 @@ pub use waiting::{WaitingHost, WaitingHosts};
 use arctic_core::model::{ClusterId, Endpoint, LicenseId, PeerId, PublicKey};
 use arctic_core::wire::record::{Record, Voucher};
 
-/// What a handshake is judged against on this side.
+/// The local state against which a handshake is checked.
 #[derive(Clone, Copy)]
 pub struct Here<'a> {
     pub local: &'a Local,
@@ -44,29 +46,32 @@ pub struct Here<'a> {
     pub licenses: &'a dyn LicenseCheck,
 }
 
-/// A peer that has proven its key and its license: what to store.
+/// The data to store about a peer that has proved its key and its license.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Accepted {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// Where the peer can be reached, in order: its own list, or where it was found if it has none. Where an operator tells that
-    /// it has moved, the new one comes first.
+    /// The peer's endpoints in order of preference. They are the peer's own list or, if it has none, the endpoints at
+    /// which it was found. If an operator reported that the peer has moved, the new endpoint comes first.
     pub endpoints: Vec<Endpoint>,
-    /// Its own `peer` record, verified.
+    /// The peer's verified `peer` record.
     pub record: Record,
-    /// Everyone it trusts, itself included. Hearsay: each still needs a voucher and a handshake of its own.
+    /// The peers that this peer trusts, including itself. The list is unverified: each entry still needs its own
+    /// voucher and handshake.
     pub members: Vec<PeerId>,
     pub license_id: LicenseId,
-    /// What its license allows.
+    /// The node limit of the peer's license.
     pub max_nodes: u32,
-    /// The licenses are different issues for one customer: a warning in log and response.
+    /// Whether the two agents have different licenses of the same customer. This causes a warning in the log and in the
+    /// response.
     pub license_differs: bool,
-    /// Its cluster; the smaller id of the two wins (cluster.md §3).
+    /// The id of the peer's cluster. The smaller of the two cluster ids wins (cluster.md §3).
     pub cluster_id: ClusterId,
-    /// The responder's word about the initiator: issued here, or received.
+    /// The responder's voucher for the initiator, which this agent either issued or received.
     pub voucher: Voucher,
-    /// Where the other side reaches this agent; for an agent that knows no endpoint of its own.
+    /// The endpoints at which the peer reaches this agent. An agent that knows none of its own endpoints learns them
+    /// from this list.
     pub own_endpoints: Vec<Endpoint>,
-    /// The peer stood revoked and the operator takes it back: write a `readmission`.
+    /// Whether an operator is readmitting a revoked peer. If so, the caller must write a `readmission` record.
     pub readmitted: bool,
 }

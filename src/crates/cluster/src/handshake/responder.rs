@@ -1,4 +1,4 @@
-//! The side that is called.
+//! The responder of a handshake.
 
 use super::admission::{self, Licensed};
 use super::failure::{Reason, Refusal};
@@ -13,40 +13,44 @@ use arctic_core::wire::handshake::{
 use arctic_core::wire::{record::PeerBody, sign::Transcript};
 use std::{net::IpAddr, time::Duration};
 
-/// Time for the whole call back, over all endpoints: the initiator waits 5 s for the answer to step 2.
+/// The time allowed for the responder's callback across all endpoints. The initiator waits only 5 s for the response to
+/// step 2.
 pub const REVERSE_BUDGET: Duration = Duration::from_secs(4);
 
-/// A proven initiator that must now be reached at its own endpoints: `GET /v1/cluster/identity`.
+/// A verified initiator that the responder must now call back at its endpoints with `GET /v1/cluster/identity`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReverse {
     pub session: SessionId,
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// To be dialled in order, all within [`REVERSE_BUDGET`]; never empty.
+    /// The endpoints to try in order, all within [`REVERSE_BUDGET`]. The list is never empty.
     pub endpoints: Vec<Endpoint>,
-    /// The address that it called from, with the port of its API.
+    /// The initiator's source address, combined with the port of its API.
     pub seen_at: Endpoint,
 }
 
 impl PendingReverse {
-    /// Where to call after these answers, until the right peer has given one: the endpoints in order; after them, where
-    /// each was a name that means no other host here, as one that only its operator's host knows, the address it called
-    /// from.
+    /// Returns the next endpoint for the callback given the results so far, or `None` once the right peer has
+    /// responded.
+    ///
+    /// The initiator's endpoints are tried in order. If all of them are names that do not resolve to another host here,
+    /// such as names known only on the operator's machine, the initiator's source address is tried last.
     pub fn next(&self, answers: &[ReverseAnswer]) -> Option<&Endpoint> {
         if answers.last().is_some_and(|last| self.is_decided_by(last)) {
             return None;
         }
-        let means_nothing = |answer: &ReverseAnswer| {
+        let is_unusable_name = |answer: &ReverseAnswer| {
             let failure = answer.result.as_ref().err();
             let is_name = answer.endpoint.ip().is_none();
             is_name && matches!(failure, Some(Reason::NameNotFound | Reason::NotAnotherHost))
         };
         let called_all = answers.len() == self.endpoints.len();
-        let seen_at = || Some(&self.seen_at).filter(|_| called_all && answers.iter().all(means_nothing));
+        let seen_at = || Some(&self.seen_at).filter(|_| called_all && answers.iter().all(is_unusable_name));
         self.endpoints.get(answers.len()).or_else(seen_at)
     }
 
-    /// The answer that counts: that of the right peer, else the last one at an endpoint that the initiator named.
+    /// Returns the result that decides the callback: the response of the right peer, or else the last result at an
+    /// endpoint that the initiator listed.
     pub fn decisive(&self, mut answers: Vec<ReverseAnswer>) -> ReverseAnswer {
         if !answers.last().is_some_and(|last| self.is_decided_by(last)) {
             answers.truncate(self.endpoints.len());
@@ -60,13 +64,13 @@ impl PendingReverse {
         answer.result.as_ref().is_ok_and(|identity| self.is_answered_by(identity))
     }
 
-    /// Whether this is the right peer.
+    /// Returns whether `identity` has the initiator's peer id and key.
     pub fn is_answered_by(&self, identity: &Identity) -> bool {
         identity.peer_id == Some(self.peer_id) && identity.public_key == Some(self.public_key)
     }
 }
 
-/// How the call back ended, at the endpoint that decided it.
+/// The result of the responder's callback at one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReverseAnswer {
     pub endpoint: Endpoint,
@@ -74,14 +78,14 @@ pub struct ReverseAnswer {
 }
 
 pub(super) enum Phase {
-    /// Step 1r is sent; step 2 is awaited.
+    /// Step 1r has been sent, and the responder is waiting for step 2.
     Opened { keys: SessionKeys, transcript: Transcript },
-    /// The initiator is proven; the call back is under way.
+    /// The initiator has been verified, and the callback is in progress.
     Reversing { reply_key: DirectionKey, initiator: Box<Licensed> },
 }
 
 impl Responder {
-    /// Step 1. Opens a session; nothing but ids and keys is told.
+    /// Handles step 1 and opens a session. The response reveals only ids and keys.
     pub fn handle_init(
         &mut self,
         here: Here<'_>,
@@ -93,8 +97,8 @@ impl Responder {
         self.handle_timeout(now);
         init.check()?;
         let signed = |reason: Reason| Refusal::from(reason).signed(&here.local.key, init);
-        let standing = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
-        admission::room_for_one(here, init.peer_id, standing).map_err(signed)?;
+        let prior = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
+        admission::check_capacity(here, init.peer_id, prior).map_err(signed)?;
         if self.is_repeated(&init.challenge) {
             return Err(Reason::SessionExpired.into());
         }
@@ -114,16 +118,17 @@ impl Responder {
         response.signature = responder_transcript(init, &response).sign(&local.key);
         let keys = ephemeral.agree(&init.ephemeral, init, &response).ok_or(Reason::InvalidSignature)?;
 
-        if !self.make_room(source.into(), standing.trusted) {
+        if !self.make_room(source.into(), prior.trusted) {
             return Err(Reason::Busy.into());
         }
         let phase = Phase::Opened { keys, transcript: initiator_transcript(init, &response) };
-        let (init, trusted) = (init.clone(), standing.trusted);
+        let (init, trusted) = (init.clone(), prior.trusted);
         self.open.insert(response.session, OpenHandshake { opened: now, address: source, trusted, init, phase });
         Ok(response)
     }
 
-    /// Step 2. Only who holds the session's keys can use the session up; everyone else leaves it as it was.
+    /// Handles step 2. Only a sender that has the session's keys can consume the session; any other request leaves it
+    /// unchanged.
     pub fn handle_finish(&mut self, here: Here<'_>, finish: &Finish, now: Mono) -> Result<PendingReverse, Refusal> {
         self.handle_timeout(now);
         finish.check()?;
@@ -163,7 +168,8 @@ impl Responder {
         Ok(pending)
     }
 
-    /// Step 2r, after the call back. What could have changed meanwhile is judged again; the session ends either way.
+    /// Builds step 2r after the callback. It repeats the checks whose inputs may have changed in the meantime. The
+    /// session ends whether or not they pass.
     pub fn confirm_reverse(
         &mut self,
         here: Here<'_>,
@@ -182,8 +188,8 @@ impl Responder {
 
         check_answer(&init, answer).map_err(|reason| Refusal::reverse(reason, answer.endpoint.clone()))?;
         let signed = |reason: Reason| Refusal::from(reason).signed(&here.local.key, &init);
-        let standing = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
-        initiator.node_limit(here, standing).map_err(signed)?;
+        let prior = admission::identity(here, &init.peer_id, &init.public_key, false).map_err(signed)?;
+        initiator.node_limit(here, prior).map_err(signed)?;
 
         let mut endpoints = dial_back(&init, address)?;
         if !endpoints.contains(&answer.endpoint) {
@@ -197,7 +203,8 @@ impl Responder {
     }
 }
 
-/// License, limits, signature, record: in this order, so that a stranger costs one verification.
+/// Checks the initiator's license, the node limits, its signature and its record. This order means that an unlicensed
+/// host costs only one signature verification.
 fn prove(
     here: Here<'_>,
     init: &Init,
@@ -205,9 +212,9 @@ fn prove(
     signature: &Signature,
     part: InitiatorPart,
 ) -> Result<(Licensed, PeerBody), Refusal> {
-    let standing = admission::identity(here, &init.peer_id, &init.public_key, false)?;
+    let prior = admission::identity(here, &init.peer_id, &init.public_key, false)?;
     let initiator = admission::license(here, init.into(), part, Some(transcript))?;
-    initiator.node_limit(here, standing)?;
+    initiator.node_limit(here, prior)?;
     if !transcript.verify(&init.public_key, signature) {
         return Err(Reason::InvalidSignature.into());
     }
@@ -223,8 +230,8 @@ fn check_answer(init: &Init, answer: &ReverseAnswer) -> Result<(), Reason> {
     if identity.public_key != Some(init.public_key) { Err(Reason::KeyChanged) } else { Ok(()) }
 }
 
-/// Where to call back: the initiator's own list without what cannot be a host, else the address it called from with
-/// the port of its API (cluster.md §2).
+/// Returns the endpoints for the callback (cluster.md §2). They are the initiator's list without unspecified and
+/// multicast addresses or, if none remain, its source address with the port of its API.
 fn dial_back(init: &Init, source: IpAddr) -> Result<Vec<Endpoint>, Refusal> {
     let is_host = |e: &&Endpoint| !e.ip().is_some_and(|ip| ip.is_unspecified() || ip.is_multicast());
     let named: Vec<Endpoint> = init.endpoints.iter().filter(is_host).cloned().collect();
@@ -239,12 +246,13 @@ fn seen_at(init: &Init, source: IpAddr) -> Result<Endpoint, Refusal> {
     seen.map_err(|_| Reason::MalformedMessage.into())
 }
 
-/// What the seal of step 2 is bound to: a seal does not fit another session or signature.
+/// Returns the associated data for the encryption of step 2, which ties the ciphertext to one session and one
+/// signature.
 pub(super) fn bound_to_finish(session: &SessionId, signature: &Signature) -> Vec<u8> {
     [&session.0[..], signature.as_bytes()].concat()
 }
 
-/// Memory that an open session of `init` takes.
+/// Returns how many bytes of memory an open session for `init` uses.
 #[cfg(test)]
 pub(super) fn kept_bytes(init: &Init) -> usize {
     const TRANSCRIPT_BYTES: usize = 512;

@@ -1,4 +1,5 @@
-//! The sealed parts: XChaCha20-Poly1305 under keys that exist for one session only (cluster.md §4).
+//! Encrypts the sealed parts of a handshake with XChaCha20-Poly1305, under keys that exist for one session only
+//! (cluster.md §4).
 
 use super::failure::Reason;
 use arctic_core::model::{Rng, X25519Public};
@@ -16,7 +17,7 @@ use zeroize::{Zeroize, Zeroizing};
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
-/// An X25519 key pair of one session; the secret half is wiped on drop.
+/// The X25519 key pair of one session. The private key is zeroed on drop.
 pub(super) struct Ephemeral(StaticSecret);
 
 impl Ephemeral {
@@ -31,12 +32,13 @@ impl Ephemeral {
         X25519Public(PublicKey::from(&self.0).to_bytes())
     }
 
-    /// What both halves make; `None` if the other one is of small order, so that it would be all zero.
+    /// Returns the Diffie-Hellman shared secret, or `None` if the other key has small order and the secret would be all
+    /// zeros.
     pub fn shared(self, other: &X25519Public) -> Option<SharedSecret> {
         Some(self.0.diffie_hellman(&PublicKey::from(other.0))).filter(SharedSecret::was_contributory)
     }
 
-    /// The keys of a session; `None` as with `shared`.
+    /// Derives the session keys. Returns `None` if the other public key has small order.
     pub fn agree(self, other: &X25519Public, init: &Init, response: &InitResponse) -> Option<SessionKeys> {
         let shared = self.shared(other)?;
         let mut okm = Zeroizing::new([0; 64]);
@@ -52,7 +54,8 @@ impl Ephemeral {
     }
 }
 
-/// One key per direction. Neither `Debug` nor `Serialize`; wiped on drop.
+/// The encryption keys of a handshake session, one per direction. They implement neither `Debug` nor `Serialize`, and
+/// are zeroed on drop.
 pub(super) struct SessionKeys {
     pub to_responder: DirectionKey,
     pub to_initiator: DirectionKey,
@@ -61,7 +64,7 @@ pub(super) struct SessionKeys {
 pub(super) struct DirectionKey(Zeroizing<[u8; 32]>);
 
 impl DirectionKey {
-    /// For who knows a secret and took part in the exchange of ephemeral keys.
+    /// Derives a key that requires both an invitation's secret and the shared secret of an ephemeral key exchange.
     pub fn of_secret(secret: &[u8], shared: &SharedSecret) -> Self {
         let mut key = Zeroizing::new([0; 32]);
         Hkdf::<Sha256>::new(Some(secret), shared.as_bytes())
@@ -70,7 +73,7 @@ impl DirectionKey {
         Self(key)
     }
 
-    /// Seals `part`; `bound` is authenticated with it.
+    /// Encrypts `part`, with `bound` as authenticated associated data.
     pub fn seal(&self, part: &(impl Message + Serialize), bound: &[u8], rng: &mut Rng) -> Result<Sealed, Reason> {
         part.check().map_err(|_| Reason::TooLarge)?;
         let plain = Zeroizing::new(serde_json::to_vec(part).map_err(|_| Reason::TooLarge)?);
@@ -85,7 +88,8 @@ impl DirectionKey {
         Ok(Sealed([&nonce[..], &sealed].concat()))
     }
 
-    /// Opens without reading: `None` unless it was sealed under this key and bound to `bound`.
+    /// Decrypts `sealed` without parsing it. Returns `None` unless it was encrypted with this key and the associated
+    /// data `bound`.
     pub fn open(&self, sealed: &Sealed, bound: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, text) = sealed.0.split_first_chunk::<NONCE_BYTES>()?;
         let plain = self.cipher().decrypt(&XNonce::from(*nonce), Payload { msg: text, aad: bound }).ok()?;
@@ -97,7 +101,7 @@ impl DirectionKey {
     }
 }
 
-/// Whether the two keys differ from each other, and both sides have the same.
+/// Returns whether both sides derived the same keys, and the keys of the two directions differ.
 #[cfg(test)]
 pub(super) fn keys_agree(a: &SessionKeys, b: &SessionKeys) -> bool {
     let differ = a.to_responder.0 != a.to_initiator.0;
@@ -110,7 +114,7 @@ mod tests {
     use arctic_core::wire::handshake::decode;
 
     #[test]
-    fn each_direction_has_a_key_of_its_own_and_a_seal_fits_only_what_it_is_bound_to() {
+    fn a_sealed_part_opens_only_with_its_directions_key_and_associated_data() {
         let keys = SessionKeys { to_responder: key_of(1), to_initiator: key_of(2) };
         let mut rng = Rng::from_seed([3; 32]);
         let identity =

@@ -1,4 +1,5 @@
-//! The responder's open sessions and who loses one when there are too many (cluster.md §4, §6; security.md §2).
+//! The responder's open sessions, and which session is evicted when there are too many (cluster.md §4, §6;
+//! security.md §2).
 
 use super::{WaitingHosts, responder::Phase};
 use arctic_core::model::Mono;
@@ -12,12 +13,13 @@ use std::{
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(30);
 pub const SESSIONS_MAX: usize = 64;
 pub const SESSIONS_PER_SOURCE_MAX: usize = 4;
-/// Sessions that ids not yet trusted never get.
+/// The number of sessions that are reserved for initiators that claim a trusted peer id.
 pub const RESERVED_SESSIONS: usize = 16;
-/// Challenges of used sessions that are remembered for a session's lifetime; the oldest goes first.
+/// The limit on remembered challenges of used sessions. Each is kept for one session lifetime, and the oldest is
+/// dropped first.
 pub const SPENT_CHALLENGES_MAX: usize = 1024;
 
-/// What counts as one source: an IPv4 address or an IPv6 /64. 4-in-6 addresses are IPv4.
+/// The unit for per-source limits: an IPv4 address or an IPv6 /64. IPv4-mapped IPv6 addresses count as IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SourcePrefix(IpAddr);
 
@@ -30,19 +32,20 @@ impl From<IpAddr> for SourcePrefix {
     }
 }
 
-/// One open session with what the responder keeps for it.
+/// The responder's state for one open session.
 pub(super) struct OpenHandshake {
     pub opened: Mono,
-    /// That the initiator called from.
+    /// The initiator's source address.
     pub address: IpAddr,
-    /// The initiator claims an id that is trusted. A claim only, hence a reserve and not a privilege over others.
+    /// Whether the initiator claims a trusted peer id. The claim is unverified, so it gives access to the reserved
+    /// sessions rather than a privilege over other peers.
     pub trusted: bool,
     pub init: Init,
     pub phase: Phase,
 }
 
 impl OpenHandshake {
-    /// The initiator has proven its key and license; such a session is not given away.
+    /// Returns whether the initiator has proved its key and license. Such a session is never evicted.
     pub fn is_proven(&self) -> bool {
         matches!(self.phase, Phase::Reversing { .. })
     }
@@ -52,7 +55,8 @@ impl OpenHandshake {
     }
 }
 
-/// All sessions that others have opened with this agent: at most 64, one use each.
+/// The responder's state machine. It holds at most 64 sessions that other agents have opened, and each can be used
+/// once.
 #[derive(Default)]
 pub struct Responder {
     pub(super) open: BTreeMap<SessionId, OpenHandshake>,
@@ -66,7 +70,7 @@ impl Responder {
         self.open.contains_key(session)
     }
 
-    /// Sessions in use.
+    /// Returns the number of open sessions.
     pub fn open_sessions(&self) -> usize {
         self.open.len()
     }
@@ -81,12 +85,13 @@ impl Responder {
         ends.min().map(|end| (end, "handshake session expires"))
     }
 
-    /// Whether the challenge belongs to a session that is open or was used within the last 30 s.
+    /// Returns whether the challenge belongs to a session that is open or was used within the last 30 s.
     pub(super) fn is_repeated(&self, challenge: &Challenge) -> bool {
         self.spent.contains_key(challenge) || self.open.values().any(|s| s.init.challenge == *challenge)
     }
 
-    /// Makes room for one more session of `source`, or says that there is none. Changes nothing if there is none.
+    /// Evicts a session if necessary so that `source` can open another. Returns false, without changing anything, if no
+    /// session can be evicted.
     pub(super) fn make_room(&mut self, source: SourcePrefix, trusted: bool) -> bool {
         let strangers = self.open.values().filter(|s| !s.trusted).count();
         let full = self.open.len() >= SESSIONS_MAX || (!trusted && strangers >= SESSIONS_MAX - RESERVED_SESSIONS);
@@ -100,7 +105,7 @@ impl Responder {
         victim.is_some_and(|id| self.open.remove(&id).is_some())
     }
 
-    /// Takes a session out: it serves once.
+    /// Removes a session and remembers its challenge, so that the session cannot be used again.
     pub(super) fn take(&mut self, id: &SessionId, now: Mono) -> Option<OpenHandshake> {
         let session = self.open.remove(id)?;
         if self.spent.len() >= SPENT_CHALLENGES_MAX
@@ -116,15 +121,16 @@ impl Responder {
         self.open.values().filter(|s| s.source() == source).count()
     }
 
-    /// Sessions that a newcomer may displace: a stranger only strangers.
-    fn displaceable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &OpenHandshake)> {
+    /// Returns the sessions that a new initiator may evict. An untrusted initiator may evict only other untrusted
+    /// initiators.
+    fn evictable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &OpenHandshake)> {
         self.open.iter().filter(move |(_, s)| !s.is_proven() && (by_trusted || !s.trusted))
     }
 
-    /// The source with most displaceable sessions; among equals the one that holds the oldest.
+    /// Returns the source with the most evictable sessions. The source with the oldest session wins a tie.
     fn busiest(&self, by_trusted: bool) -> Option<SourcePrefix> {
         let mut sources: BTreeMap<SourcePrefix, (usize, Mono)> = BTreeMap::new();
-        for (_, session) in self.displaceable(by_trusted) {
+        for (_, session) in self.evictable(by_trusted) {
             let entry = sources.entry(session.source()).or_insert((0, session.opened));
             *entry = (entry.0 + 1, entry.1.min(session.opened));
         }
@@ -132,9 +138,9 @@ impl Responder {
         sources.into_iter().max_by_key(|(_, load)| order(*load)).map(|(source, _)| source)
     }
 
-    /// The oldest displaceable session of a source, strangers first.
+    /// Returns the oldest evictable session of a source, preferring those of untrusted initiators.
     fn oldest_of(&self, source: SourcePrefix, by_trusted: bool) -> Option<SessionId> {
-        self.displaceable(by_trusted)
+        self.evictable(by_trusted)
             .filter(|(_, s)| s.source() == source)
             .min_by_key(|(_, s)| (s.trusted, s.opened))
             .map(|(id, _)| *id)

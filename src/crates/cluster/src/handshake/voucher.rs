@@ -1,4 +1,4 @@
-//! Vouchers: a trusted peer's signed word about a third one (cluster.md §4).
+//! Vouchers: a trusted peer's signed statement of another peer's key and endpoints (cluster.md §4).
 
 use super::{KnownPeers, Local};
 use arctic_core::model::{CustomerId, Endpoint, PeerId, PublicKey, Signature, UnixTime};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 pub const VOUCHER_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Signs for a peer that `local` has itself handshaken.
+/// Signs a voucher for a peer with which `local` has itself completed a handshake.
 pub fn issue(local: &Local, peer: PeerId, key: PublicKey, endpoints: Vec<Endpoint>, now: UnixTime) -> Voucher {
     let mut voucher = Voucher {
         subject_peer_id: peer,
@@ -23,8 +23,8 @@ pub fn issue(local: &Local, peer: PeerId, key: PublicKey, endpoints: Vec<Endpoin
     voucher
 }
 
-/// Judges a voucher about a third peer. Where it is good, the subject's key counts as held; trust still needs a
-/// handshake. The caller holds the key with [`KnownPeers::hold`]. Otherwise says why it is void.
+/// Validates a voucher and returns its subject's id and key, or the reason why it is invalid. The caller should store
+/// the key with [`KnownPeers::hold`]. Trusting the subject still requires a handshake.
 pub fn accept_voucher(
     voucher: &Voucher,
     held: &KnownPeers,

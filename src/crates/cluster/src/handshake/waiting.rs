@@ -1,36 +1,37 @@
-//! Hosts that called in with only the license while the cluster required approval (cluster.md §13).
+//! Hosts that tried to join with only the license while the cluster required approval (cluster.md §13).
 
 use super::SourcePrefix;
 use arctic_core::model::{Endpoint, Mono, PeerId, PublicKey};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-/// A host is forgotten this long after its last call.
+/// A waiting host is forgotten this long after its last attempt to join.
 pub const WAITING_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 pub const WAITING_MAX: usize = 64;
-/// One source can make any number of identities, and must not push other hosts off the list with them.
+/// The limit on waiting hosts per source. One source can create any number of identities, and must not push other hosts
+/// off the list with them.
 pub const WAITING_PER_SOURCE_MAX: usize = 8;
 
-/// A host that has proved its key and its license, and nothing else.
+/// A host that has proved its key and its license, and is waiting for an operator's approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitingHost {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// The name that it gives itself, if that is a valid one.
+    /// The name that the host gave itself, if the name is valid.
     pub name: Option<String>,
-    /// The address that it called from.
+    /// The source address of the host's last attempt to join.
     pub source: IpAddr,
-    /// Where it says that it can be reached.
+    /// The endpoints that the host advertises.
     pub endpoints: Vec<Endpoint>,
     pub last_call: Mono,
     pub is_rejected: bool,
 }
 
-/// The hosts that called this agent. The list is kept in memory only.
+/// The hosts that are waiting for approval at this agent. The list is kept in memory only.
 #[derive(Debug, Default)]
 pub struct WaitingHosts(BTreeMap<PeerId, WaitingHost>);
 
 impl WaitingHosts {
-    /// Records a call, and says whether an operator has rejected the host.
+    /// Records an attempt to join, and returns whether an operator has rejected the host.
     pub(super) fn handle_call(&mut self, mut host: WaitingHost) -> bool {
         self.0.retain(|_, known| known.is_current(host.last_call));
         match self.0.get(&host.peer_id) {
@@ -55,7 +56,7 @@ impl WaitingHosts {
         }
     }
 
-    /// Ordered by peer id.
+    /// Returns the waiting hosts that have not expired, ordered by peer id.
     pub fn list(&self, now: Mono) -> Vec<WaitingHost> {
         self.0.values().filter(|host| host.is_current(now)).cloned().collect()
     }
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_bounded_and_one_source_displaces_only_its_own_hosts() {
+    fn the_list_is_bounded_and_one_source_evicts_only_its_own_hosts() {
         let mut waiting = WaitingHosts::default();
         waiting.handle_call(host(0, 1));
         for number in 1..100 {
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_call_changes_neither_the_key_nor_a_rejection() {
+    fn a_later_attempt_changes_neither_the_key_nor_a_rejection() {
         let mut waiting = WaitingHosts::default();
         assert!(!waiting.handle_call(host(1, 1)));
         waiting.handle_call(WaitingHost { peer_id: host(1, 1).peer_id, ..host(2, 2) });

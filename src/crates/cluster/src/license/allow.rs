@@ -1,32 +1,33 @@
 use super::{Entitlement, State};
 use arctic_core::model::{Code, Refused};
 
-/// Installs the renewed license of a vendor on every member, which ends every restriction.
+/// The command that installs a vendor's renewed license on every peer, which lifts all restrictions.
 pub const RENEWAL_COMMAND: &str = "arctic license update --license-file license.json --all";
-/// Renews a self-made license on every member. It works in any directory of the host that has `license.key`.
+/// The command that renews a self-made license on every peer. It works in any directory on the host that has
+/// `license.key`.
 pub const OWN_RENEWAL_COMMAND: &str =
     "arctic license create --renew --out - | arctic license update --license-file - --all";
 
-/// What a request or message does, cut as the allow-lists of licensing.md §3 are.
+/// A class of requests, matching one row of the allow-lists in licensing.md §3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EndpointGroup {
-    /// `/livez`, `/readyz`, `/v1/cluster/identity`.
+    /// The health and identity endpoints: `/livez`, `/readyz` and `/v1/cluster/identity`.
     Probe,
-    /// `/ui/`: its files alone; what they show has groups of its own.
+    /// The dashboard's static files under `/ui/`. The data that they display belongs to other groups.
     Dashboard,
-    /// `/metrics`, `/v1/openapi.json`, `/.well-known/*`.
+    /// The published documents: `/metrics`, `/v1/openapi.json` and `/.well-known/*`.
     Published,
-    /// `POST /v1/oauth/token`.
+    /// Requesting an access token with `POST /v1/oauth/token`.
     Token,
-    /// `GET` and `PUT /v1/license`.
+    /// Reading or replacing the license with `GET` or `PUT /v1/license`.
     License,
-    /// `DELETE /v1/peers/self`.
+    /// Leaving the cluster with `DELETE /v1/peers/self`.
     LeaveCluster,
-    /// Every other `GET`, `routes/explain`, diag, `cluster/sync`, lock.
+    /// Every other `GET` request, plus `routes/explain`, diagnostics, `cluster/sync` and the cluster lock.
     Read,
-    /// Creating or updating peers, services, routes: the block that no recovery token lifts.
+    /// Creating or updating peers, services and routes. The recovery token does not unblock these requests.
     CreateOrUpdate,
-    /// Deleting peers, services, routes; credentials and their rotation; `cluster/init`.
+    /// Deleting peers, services and routes, managing and rotating credentials, and `cluster/init`.
     Administer,
     /// Gossip between trusted peers.
     Gossip,
@@ -34,7 +35,7 @@ pub enum EndpointGroup {
     HandshakeKnownPeer,
     /// A handshake that would add a peer.
     HandshakeNewPeer,
-    /// Anything without a row of its own.
+    /// Any request that belongs to no other group.
     Unlisted,
 }
 
@@ -55,7 +56,7 @@ impl EndpointGroup {
         EndpointGroup::Unlisted,
     ];
 
-    /// The last state in which the group is served.
+    /// Returns the most restricted license state in which requests of this group are still served.
     fn served_until(self) -> State {
         match self {
             Self::Probe | Self::Dashboard | Self::Token | Self::License | Self::LeaveCluster => State::Suspended,
@@ -64,21 +65,23 @@ impl EndpointGroup {
         }
     }
 
-    /// Whether a valid recovery token opens the group in every state. Messages between peers carry none.
+    /// Returns whether a valid recovery token unblocks this group in every license state. Messages between peers carry
+    /// no such token.
     fn opens_to_recovery(self) -> bool {
         !matches!(self, Self::CreateOrUpdate | Self::Gossip | Self::HandshakeKnownPeer | Self::HandshakeNewPeer)
     }
 }
 
 impl Entitlement {
-    /// Whether a request of `group` is served in the present state. `recovery`: it carries a valid recovery token.
+    /// Rejects a request of `group` unless the current license state allows it. `recovery` is true if the request
+    /// carries a valid recovery token.
     pub fn check(&self, group: EndpointGroup, recovery: bool) -> Result<(), Refused> {
         if self.state <= group.served_until() || (recovery && group.opens_to_recovery()) {
             return Ok(());
         }
         let (state, since) = (self.state.spoken(), self.state_since);
         let text = match group {
-            // These texts are fixed by the specification.
+            // The compatibility contract fixes these texts.
             EndpointGroup::HandshakeKnownPeer | EndpointGroup::HandshakeNewPeer => {
                 format!("handshake failed: license {state}")
             }

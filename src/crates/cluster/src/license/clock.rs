@@ -3,21 +3,23 @@ use arctic_core::model::{Mono, UnixTime};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How often the driver ticks (licensing.md §3).
+/// How often the driver updates the license clock (licensing.md §3).
 pub const TICK_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the driver persists the snapshot, besides at stop and when `is_suspect` changes (licensing.md §4).
+/// How often the driver saves the clock snapshot. It also saves it at shutdown and when `is_suspect` changes
+/// (licensing.md §4).
 pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// How far the wall clock may run ahead of monotonic time before it is doubted.
+/// How far the wall clock may run ahead of monotonic time before it is considered suspect.
 const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long, in uptime, a larger lead must last to be believed without peers.
-const LEAD_BELIEVED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// How much uptime a suspect jump of the wall clock must last before it is accepted without confirmation by peers.
+const LEAD_ACCEPTED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 const PEERS_AGREE_WITHIN: Duration = Duration::from_secs(5 * 60);
 
-/// The time that licensing goes by: max(wall clock, high-water mark), where the mark believes no sudden jump ahead
-/// (licensing.md §4).
+/// The clock that license checks use. Its time is the later of the wall clock and a high-water mark, and the mark does
+/// not follow sudden forward jumps (licensing.md §4).
 ///
-/// The anchor is the last confirmed pair of wall and monotonic time: the start, an agreement with the peers, or a lead
-/// that lasted. Between confirmations the wall clock may gain `LEAD_ALLOWED` in all, not per tick.
+/// The anchor is the last confirmed pair of wall-clock and monotonic time. It is set at startup, when peers agree with
+/// the wall clock, and when a jump has lasted long enough. Between confirmations, the wall clock may gain
+/// `LEAD_ALLOWED` in total, not per tick.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EffectiveClock {
     wall: UnixTime,
@@ -28,28 +30,30 @@ pub struct EffectiveClock {
     lead: Option<Lead>,
 }
 
-/// What survives a restart.
+/// The part of the license clock that is saved across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockSnapshot {
     pub mark: UnixTime,
     pub lead: Option<Lead>,
 }
 
-/// A wall clock that is further ahead than time has passed.
+/// A suspect forward jump: the wall clock has advanced further than the elapsed time explains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
     uptime_ms: u64,
-    /// The smallest lead seen, carried along with the uptime: only this much has really lasted.
+    /// The wall-clock time implied by the smallest lead seen, advanced by the uptime. Only this much of the jump has
+    /// persisted throughout.
     lasting: UnixTime,
 }
 
 impl EffectiveClock {
-    /// The clock of an agent that has no snapshot yet: bootstrap takes the wall clock as it is.
+    /// Creates the clock of an agent that has no snapshot yet. Bootstrap trusts the wall clock.
     pub fn start(now: UnixTime, mono: Mono) -> Self {
         Self { wall: now, mono, mark: now, anchor: now, anchor_mono: mono, lead: None }
     }
 
-    /// The clock after a restart. Nobody knows how long the agent was away, so the mark is the last confirmed time.
+    /// Restores the clock after a restart. The downtime is unknown, so the saved high-water mark is the last confirmed
+    /// time.
     pub fn resume(snapshot: &ClockSnapshot, now: UnixTime, mono: Mono) -> Self {
         let ClockSnapshot { mark, lead } = *snapshot;
         let mut clock = Self { wall: now, mono, mark, anchor: mark, anchor_mono: mono, lead };
@@ -61,14 +65,15 @@ impl EffectiveClock {
         ClockSnapshot { mark: self.mark, lead: self.lead }
     }
 
-    /// Takes the present time of both clocks and, where healthy peers are known, the median of theirs.
+    /// Advances the clock to the current wall-clock and monotonic time. `peers_median` is the median time of the
+    /// healthy peers, if there are any.
     pub fn handle_tick(&mut self, now: UnixTime, mono: Mono, peers_median: Option<UnixTime>) {
         let elapsed = mono - self.mono;
         (self.wall, self.mono) = (now, self.mono.max(mono));
         if peers_median.is_some_and(|median| differ_by(median, now) <= PEERS_AGREE_WITHIN) {
             return self.confirm(now);
         }
-        if now <= self.believable().max(self.mark) {
+        if now <= self.latest_plausible_time().max(self.mark) {
             self.lead = None;
             self.mark = self.mark.max(now);
             return;
@@ -81,10 +86,10 @@ impl EffectiveClock {
             }
         };
         self.lead = Some(lead);
-        if Duration::from_millis(lead.uptime_ms) >= LEAD_BELIEVED_AFTER {
+        if Duration::from_millis(lead.uptime_ms) >= LEAD_ACCEPTED_AFTER {
             self.confirm(lead.lasting);
-            // What came on top of the lasting lead starts its own day.
-            if now > self.believable() {
+            // Any further jump beyond the accepted lead must last for a day of its own.
+            if now > self.latest_plausible_time() {
                 self.lead = Some(Lead { uptime_ms: 0, lasting: now });
             } else {
                 self.mark = self.mark.max(now);
@@ -92,13 +97,13 @@ impl EffectiveClock {
         }
     }
 
-    /// The time T of licensing.md §4.
+    /// Returns the later of the wall clock and the high-water mark, which is the time T of licensing.md §4.
     pub fn effective_time(&self) -> UnixTime {
         self.wall.max(self.mark)
     }
 
-    /// The time that is sure to have come: T, or the mark while the wall clock is in doubt. A renewal is measured
-    /// against it, so that a clock gone wrong cannot make every license look expired.
+    /// Returns a time that has certainly been reached: the effective time, or the high-water mark while the wall clock
+    /// is suspect. Renewals are checked against it, so that a wrong clock cannot make every license look expired.
     pub fn trusted_time(&self) -> UnixTime {
         if self.is_suspect() { self.mark } else { self.effective_time() }
     }
@@ -107,18 +112,19 @@ impl EffectiveClock {
         self.lead.is_some()
     }
 
-    /// The high-water mark; never falls.
+    /// Returns the high-water mark of the time, which never decreases.
     pub fn mark(&self) -> UnixTime {
         self.mark
     }
 
-    /// The state of a license at the effective time; a clock in doubt makes nothing worse than `read_only`.
+    /// Returns the state of a license at the effective time. A suspect clock alone cannot make the state worse than
+    /// `read_only`.
     pub fn state(&self, expires_at: UnixTime) -> State {
         let state = state_at(expires_at, self.effective_time());
         if self.is_suspect() { state.min(state_at(expires_at, self.mark).max(State::ReadOnly)) } else { state }
     }
 
-    fn believable(&self) -> UnixTime {
+    fn latest_plausible_time(&self) -> UnixTime {
         self.anchor.plus(self.mono - self.anchor_mono).plus(LEAD_ALLOWED)
     }
 
@@ -129,8 +135,8 @@ impl EffectiveClock {
     }
 }
 
-/// The middle one of what the healthy peers say the time is; of two in the middle the earlier, so that no single peer
-/// can vouch for a jump ahead.
+/// Returns the median of the times that the healthy peers report. With an even count it returns the earlier middle
+/// value, so that one of two peers cannot confirm a forward jump.
 pub fn median_time(mut times: Vec<UnixTime>) -> Option<UnixTime> {
     times.sort_unstable();
     times.get(times.len().saturating_sub(1) / 2).copied()

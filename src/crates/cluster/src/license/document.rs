@@ -15,14 +15,14 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use std::str::FromStr;
 
-/// Largest license document, in bytes (licensing.md §1).
+/// The maximum size of a license document, in bytes (licensing.md §1).
 pub const LICENSE_MAX_BYTES: usize = 64 * 1024;
 const KEY_ID_HEX_CHARS: usize = 16;
 const SIGNATURE: &str = "signature";
-/// In a license of an open build: the key of its owner.
+/// The field of a self-made license that holds its owner's public key.
 const OWNER_KEY: &str = "public_key";
 
-/// Why a document is not a valid license. The API code of all of them is `LICENSE_INVALID`.
+/// The reason why a document is not a valid license. All variants have the API code `LICENSE_INVALID`.
 #[derive(Debug, thiserror::Error)]
 pub enum LicenseError {
     #[error("license is too large: it has {bytes} bytes, and the limit is {LICENSE_MAX_BYTES} bytes")]
@@ -61,7 +61,7 @@ pub enum LicenseError {
 }
 
 impl LicenseError {
-    /// The reason with its cause, for readers who see only one line.
+    /// Returns the error and its causes as a single line.
     pub fn reason(&self) -> String {
         model::with_causes(self)
     }
@@ -86,8 +86,8 @@ pub struct Terms {
     pub features: Features,
 }
 
-/// A license whose form has been checked; `verify` checks who signed it. Keeps the document as it was, extra fields
-/// included, because the signature covers them (licensing.md §1).
+/// A well-formed license whose signature has not necessarily been checked; `verify` does that. The original document is
+/// kept, including unknown fields, because the signature covers them (licensing.md §1).
 #[derive(Debug, Clone, PartialEq)]
 pub struct LicenseDocument {
     value: Value,
@@ -97,7 +97,7 @@ pub struct LicenseDocument {
 }
 
 impl LicenseDocument {
-    /// Reads the bytes of a license file or request.
+    /// Parses the contents of a license file or request.
     pub fn parse(bytes: &[u8]) -> Result<Self, LicenseError> {
         if bytes.len() > LICENSE_MAX_BYTES {
             return Err(LicenseError::TooLarge { bytes: bytes.len() });
@@ -110,8 +110,8 @@ impl LicenseDocument {
         Self::from_value(&value)
     }
 
-    /// Reads a document that is already a JSON value. The value must come from `parse_strict_json` or from our own
-    /// serialization: an ordinary parser has dropped repeated keys without a word.
+    /// Reads a license from a JSON value. The value must come from `parse_strict_json` or from Arctic's own
+    /// serialization, because an ordinary parser silently drops duplicate keys.
     pub fn from_value(value: &Value) -> Result<Self, LicenseError> {
         let fields = Fields(value.as_object().ok_or(LicenseError::NotAnObject)?);
         let bytes = canonical::to_canonical(value).map_err(LicenseError::NotCanonical)?.len();
@@ -137,19 +137,21 @@ impl LicenseDocument {
         Ok(Self { value: value.clone(), terms, key_id, signature })
     }
 
-    /// A license for open builds, signed by its owner. The customer is that of the key, so that nobody else can make one.
+    /// Creates a self-made license for builds without vendor keys. The customer id is derived from `key`, so nobody
+    /// else can create a license for that customer.
     pub fn certify(key: &SigningKey, terms: Terms) -> Result<Self, LicenseError> {
         let owner = key.public();
         let terms = Terms { customer_id: customer_of(&owner), ..terms };
         Self::issue_with_extra_fields(key, terms, Map::from_iter([(OWNER_KEY.to_owned(), json!(owner))]))
     }
 
-    /// Signs `terms`: the vendor's side, and tests.
+    /// Signs a license with these terms. Vendors and tests use this.
     pub fn issue(key: &SigningKey, terms: Terms) -> Result<Self, LicenseError> {
         Self::issue_with_extra_fields(key, terms, Map::new())
     }
 
-    /// As `issue`, with fields that this version does not know; they must not repeat known ones.
+    /// Signs a license like `issue`, with extra fields that this version does not know. They must not repeat known
+    /// fields.
     pub fn issue_with_extra_fields(
         key: &SigningKey,
         terms: Terms,
@@ -172,7 +174,7 @@ impl LicenseDocument {
         Self::from_value(&Value::Object(value))
     }
 
-    /// Strict Ed25519 verification against the trust roots; needs no network.
+    /// Verifies the Ed25519 signature strictly against the trust roots. It needs no network access.
     pub fn verify(&self, roots: &TrustRoots) -> Result<(), LicenseError> {
         let (license_id, key_id) = (self.license_id(), self.key_id.clone());
         let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
@@ -184,7 +186,7 @@ impl LicenseDocument {
         }
     }
 
-    /// The key that must have signed the document for this build to accept it.
+    /// Returns the key that must have signed the document for this build to accept it.
     pub fn issuer(&self, roots: &TrustRoots) -> Result<PublicKey, LicenseError> {
         let license_id = self.license_id();
         let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
@@ -197,12 +199,12 @@ impl LicenseDocument {
         }
     }
 
-    /// The message that the signature covers.
+    /// Returns the message that the license's signature covers.
     pub fn signed_message(&self) -> Result<Transcript, LicenseError> {
         transcript(self.value.as_object().ok_or(LicenseError::NotAnObject)?)
     }
 
-    /// The key in the document, if the license is for its customer.
+    /// Returns the owner's key from a self-made license, after checking that it matches the key id and the customer id.
     fn owner(&self, fields: &Fields<'_>) -> Result<PublicKey, LicenseError> {
         let (license_id, customer_id) = (self.license_id(), self.customer_id());
         let owner: PublicKey = fields.text(OWNER_KEY, "a base64-encoded Ed25519 key", |text| text.parse().ok())?;
@@ -215,18 +217,18 @@ impl LicenseDocument {
         Ok(owner)
     }
 
-    /// Whether its owner signed it with `arctic license create`, as opposed to a vendor.
+    /// Returns whether the license was signed by its owner with `arctic license create`, rather than by a vendor.
     pub fn is_self_made(&self) -> bool {
         self.owner_key().is_some()
     }
 
-    /// The public key that renews a self-made license. None for the license of a vendor.
+    /// Returns the public key that can renew a self-made license, or `None` for a vendor's license.
     pub fn owner_key(&self) -> Option<PublicKey> {
         self.owner(&Fields(self.value.as_object()?)).ok()
     }
 
-    /// The state in which the license stays when it is never renewed. The grace period of a self-made license does not
-    /// end, so that the loss of its key cannot stop a cluster (licensing.md §3).
+    /// Returns the final state of the license if it is never renewed. The grace period of a self-made license never
+    /// ends, so that losing its key cannot stop a cluster (licensing.md §3).
     pub fn last_state(&self) -> State {
         if self.is_self_made() { State::GracePeriod } else { State::Suspended }
     }
@@ -235,7 +237,7 @@ impl LicenseDocument {
         state_at(self.expires_at(), at).min(self.last_state())
     }
 
-    /// The whole document, unchanged.
+    /// Returns the complete original license document.
     pub fn as_value(&self) -> &Value {
         &self.value
     }
@@ -263,20 +265,21 @@ impl LicenseDocument {
     pub fn features(&self) -> &Features {
         &self.terms.features
     }
-    /// The id of the key that the document claims to be signed by: 16 lower-case hex digits.
+    /// Returns the id of the key that the document names as its signer, as 16 lower-case hex digits.
     pub fn key_id(&self) -> &str {
         &self.key_id
     }
 }
 
-/// The customer of an open build's license: nobody else can have this id without the key.
+/// Derives the customer id of a self-made license from its owner's key. Nobody can use this id without the key.
 fn customer_of(owner: &PublicKey) -> CustomerId {
     let digest: [u8; 32] = Sha256::digest(owner.as_bytes()).into();
-    let (_, id) = digest.split_last_chunk().expect("32 bytes hold 16");
+    let (_, id) = digest.split_last_chunk().expect("a 32-byte digest contains 16 bytes");
     CustomerId::from_bytes(*id)
 }
 
-/// What is signed: `arctic/license/v1`, a zero byte, and the canonical JSON of all fields but the signature.
+/// Builds the signed message: `arctic/license/v1`, a zero byte, and the canonical JSON of all fields except the
+/// signature.
 fn transcript(fields: &Map<String, Value>) -> Result<Transcript, LicenseError> {
     let mut signed = fields.clone();
     signed.remove(SIGNATURE);
@@ -291,7 +294,7 @@ impl Fields<'_> {
         self.0.get(field).ok_or(LicenseError::MissingField(field))
     }
 
-    /// What `read` makes of a text.
+    /// Parses a string field with `read`. `expected` describes the valid format for the error message.
     fn text<T>(
         &self,
         field: &'static str,
@@ -312,7 +315,7 @@ impl Fields<'_> {
         self.text(field, "16 lower-case hex digits", |text| Some(text).filter(is_one).map(str::to_owned))
     }
 
-    /// Only the one spelling that we print: prefixed and upper case.
+    /// Parses an id field. Only the canonical spelling, with its prefix and in upper case, is accepted.
     fn id<T: FromStr + ToString>(&self, field: &'static str, expected: &'static str) -> Result<T, LicenseError> {
         self.text(field, expected, |text| text.parse::<T>().ok().filter(|id| id.to_string() == text))
     }

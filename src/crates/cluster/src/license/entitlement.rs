@@ -5,11 +5,11 @@ use super::{
 use arctic_core::model::{Code, CustomerId, Finding, Refused, UnixTime};
 use std::{sync::Arc, time::Duration};
 
-/// How far ahead of our time a license may be issued (licensing.md §4).
+/// How far in the future a license's issue time may be, by the local clock (licensing.md §4).
 const ISSUED_AHEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Whether `offered` may become the license of this agent: at bootstrap, where there is no customer yet, and at update,
-/// which keeps the customer (licensing.md §4, §5).
+/// Checks whether `offered` may become this agent's license. At bootstrap there is no customer yet; an update must keep
+/// the same customer (licensing.md §4, §5).
 pub fn check_admission(
     offered: &LicenseDocument,
     roots: &TrustRoots,
@@ -44,7 +44,8 @@ fn is_issued_in_future(document: &LicenseDocument, clock: &EffectiveClock) -> bo
     document.issued_at() > clock.effective_time().plus(ISSUED_AHEAD_ALLOWED)
 }
 
-/// What the agent may do now: an immutable snapshot, made anew at every tick and renewal and published to all gates.
+/// An immutable snapshot of what the license currently allows. It is rebuilt at every tick and renewal, and published
+/// to all code that enforces the license.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Entitlement {
     pub document: Arc<LicenseDocument>,
@@ -69,7 +70,7 @@ impl Entitlement {
         }
     }
 
-    /// Whether the engines carry traffic.
+    /// Returns whether the license allows the data plane to carry traffic.
     pub fn data_plane_runs(&self) -> bool {
         self.state < State::Suspended
     }
@@ -79,30 +80,31 @@ impl Entitlement {
     pub fn read_only_ends_at(&self) -> UnixTime {
         read_only_ends_at(self.enforced_expiry())
     }
-    /// The date from which the restrictions are counted. A self-made license never reaches it.
+    /// Returns the date from which the license's restrictions are counted. A self-made license never reaches it.
     fn enforced_expiry(&self) -> UnixTime {
         if self.document.is_self_made() { UnixTime::MAX } else { self.document.expires_at() }
     }
-    /// The command that renews this kind of license on every member.
+    /// Returns the command that renews this kind of license on every peer.
     pub fn renewal_command(&self) -> &'static str {
         if self.document.is_self_made() { OWN_RENEWAL_COMMAND } else { RENEWAL_COMMAND }
     }
-    /// The command that raises a limit, which `flag` of `arctic license create` sets for a self-made license.
+    /// Returns the command that raises a license limit. `flag` is the option of `arctic license create` that sets the
+    /// limit in a self-made license.
     pub fn command_to_raise(&self, flag: &str) -> String {
         self.renewal_command().replace("--renew", &format!("--renew {flag} N"))
     }
-    /// How long until the license enters its next state, if the clock goes on; None in the last one.
+    /// Returns the time until the license enters its next state, or `None` if it is in the last state.
     pub fn until_next_state(&self) -> Option<Duration> {
         let expires_at = self.document.expires_at();
-        let borders = [warning_begins_at(expires_at), expires_at, self.grace_ends_at(), self.read_only_ends_at()];
-        let next = borders.into_iter().find(|border| *border > self.effective_time)?;
+        let boundaries = [warning_begins_at(expires_at), expires_at, self.grace_ends_at(), self.read_only_ends_at()];
+        let next = boundaries.into_iter().find(|boundary| *boundary > self.effective_time)?;
         Some(next.saturating_since(self.effective_time))
     }
     pub fn days_left(&self) -> i64 {
         days_left(self.document.expires_at(), self.effective_time)
     }
 
-    /// What the operator should know; empty when all is well.
+    /// Returns the license and clock problems that the operator should know about.
     pub fn findings(&self) -> Vec<Finding> {
         let expires_at = self.document.expires_at();
         let state = match self.state {
@@ -139,7 +141,7 @@ impl Entitlement {
         [state, jumped, future].into_iter().flatten().collect()
     }
 
-    /// The same in sentences.
+    /// Returns each of the license's findings as one line of text with its fix.
     pub fn warnings(&self) -> Vec<String> {
         let sentence = |Finding { id, cause, fix }| match id {
             "license.state" => format!("{cause}; renew it: {fix}"),

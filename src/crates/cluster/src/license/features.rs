@@ -2,11 +2,11 @@ use arctic_core::model::{ServiceBody, Transport};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeSet;
 
-/// The feature names that this version knows (licensing.md §1). Others may stand in a license and mean nothing.
+/// The feature names that this version knows (licensing.md §1). A license may list other names, which are ignored.
 pub const KNOWN_FEATURES: [&str; 5] = [KCP, IP_TUNNEL, "transparent_mode", "macvlan", "qos"];
-/// The transport of that name. Without it `auto` is `tcp`.
+/// The license feature for the `kcp` transport. Without it, `auto` always uses `tcp`.
 pub const KCP: &str = "kcp";
-/// What carries all but TCP.
+/// The license feature for the IP tunnel, which carries all traffic except TCP.
 pub const IP_TUNNEL: &str = "ip_tunnel";
 const EVERY_FEATURE: &str = "*";
 
@@ -14,7 +14,7 @@ const EVERY_FEATURE: &str = "*";
 #[error("`*` means every feature, so it cannot be combined with other feature names")]
 pub struct FeaturesError;
 
-/// The feature set of a license: names, or `["*"]` for all, also those of later versions.
+/// The features that a license enables: a list of names, or `["*"]` for all features including those of later versions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Features(BTreeSet<String>);
 
@@ -29,18 +29,18 @@ impl Features {
     pub fn allows(&self, feature: &str) -> bool {
         self.0.contains(EVERY_FEATURE) || self.0.contains(feature)
     }
-    /// The first feature that a service asks for and the license lacks.
+    /// Returns the first feature that the service needs and the license lacks.
     pub fn missing_for(&self, service: &ServiceBody) -> Option<&'static str> {
         features_of(service).find(|feature| !self.allows(feature))
     }
-    /// The names as licensed, sorted; `*` stays `*`.
+    /// Returns the feature names in the license, sorted. `*` is not expanded.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
 }
 
-/// The features that a service asks for by its fields (licensing.md §5). `ip_tunnel` is not among them: it decides about
-/// the traffic of a service, not about the service.
+/// Returns the license features that a service's settings require (licensing.md §5). `ip_tunnel` is never included,
+/// because it limits which traffic a service carries, not whether the service may exist.
 pub fn features_of(service: &ServiceBody) -> impl Iterator<Item = &'static str> {
     let asked = [
         (service.transport_type == Transport::Kcp, KCP),

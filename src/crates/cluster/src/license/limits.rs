@@ -1,13 +1,14 @@
 use super::{LicenseDocument, features_of};
 use arctic_core::model::{Code, Refused, ServiceBody};
 
-/// Whether a request is within the terms of the license (licensing.md §5).
+/// Checks of whether a request is within the terms of the license (licensing.md §5).
 impl LicenseDocument {
-    /// `used_after`: trusted peers that are not removed, the local one included, once the request is granted.
+    /// Checks the node limit. `used_after` is the number of trusted peers, including the local peer, if the request is
+    /// granted.
     pub fn check_nodes(&self, used_after: usize) -> Result<(), Refused> {
         check_limit("node", self.max_nodes(), used_after, Code::NodeLimitExceeded)
     }
-    /// `used_after`: services in the cluster once the request is granted.
+    /// Checks the service limit. `used_after` is the number of services in the cluster if the request is granted.
     pub fn check_services(&self, used_after: usize) -> Result<(), Refused> {
         check_limit("service", self.max_services(), used_after, Code::ServiceLimitExceeded)
     }
@@ -18,7 +19,7 @@ impl LicenseDocument {
         let text = format!("the license does not include the feature {feature}");
         Err(Refused::new(Code::LicenseFeatureDisabled, text))
     }
-    /// Whether the license includes every feature that the service asks for.
+    /// Checks that the license includes every feature that the service needs.
     pub fn check_features_of(&self, service: &ServiceBody) -> Result<(), Refused> {
         features_of(service).try_for_each(|feature| self.check_feature(feature))
     }

@@ -1,5 +1,5 @@
-//! The license: its document, the keys that vouch for it, the state it is in at a time, and what that state permits
-//! (licensing.md). Pure: files, clocks and sockets are the business of the callers.
+//! The license: its document, the keys that may sign it, its state at a given time, and what each state permits
+//! (licensing.md). This module does no I/O; callers handle files, clocks and sockets.
 
 mod allow;
 mod clock;

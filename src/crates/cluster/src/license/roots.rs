@@ -2,13 +2,14 @@ use arctic_core::model::{PublicKey, hex};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// The id by which licenses name a key: the first 16 hex digits of SHA-256 of its 32 bytes (licensing.md §1).
+/// Returns the id by which a license names its signing key: the first 16 hex digits of the SHA-256 of the 32-byte key
+/// (licensing.md §1).
 pub fn key_id(key: &PublicKey) -> String {
     hex(&Sha256::digest(key.as_bytes())[..8])
 }
 
-/// The keys that may sign licenses. A running agent has those of its build and no way to change them (licensing.md §2).
-/// Without any, in an open build, a license is signed by its owner.
+/// The vendor keys that may sign licenses. They are compiled into the agent and cannot be changed at run time
+/// (licensing.md §2). An open build has none, and accepts licenses signed by their owner instead.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TrustRoots(BTreeMap<String, PublicKey>);
 
@@ -16,7 +17,7 @@ impl TrustRoots {
     pub fn from_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
         Self(keys.into_iter().map(|k| (key_id(&k), k)).collect())
     }
-    /// Sorted.
+    /// Returns the ids of the trusted keys, sorted.
     pub fn key_ids(&self) -> Vec<String> {
         self.0.keys().cloned().collect()
     }

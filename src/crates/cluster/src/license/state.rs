@@ -19,7 +19,7 @@ json_words! {
 }
 
 impl State {
-    /// The word of sentences: `license read-only`.
+    /// Returns the state as it is written in a sentence, such as `read-only` in `license read-only`.
     pub fn spoken(self) -> &'static str {
         match self {
             State::GracePeriod => "in its grace period",
@@ -27,19 +27,19 @@ impl State {
             other => other.text(),
         }
     }
-    /// Whether the operator should be told to renew.
+    /// Returns whether the operator should be warned to renew the license.
     pub fn warns(self) -> bool {
         self > State::Valid
     }
 }
 
-/// The state at the effective time `at` of a license that expires at `expires_at`.
+/// Returns the state, at the effective time `at`, of a license that expires at `expires_at`.
 pub fn state_at(expires_at: UnixTime, at: UnixTime) -> State {
     let has_begun = |state: &State| at >= state_since(UnixTime::default(), expires_at, *state);
     State::ALL.into_iter().rfind(has_begun).unwrap_or(State::Valid)
 }
 
-/// When a license issued at `issued_at` enters `state`.
+/// Returns the time at which a license with these dates enters `state`.
 pub fn state_since(issued_at: UnixTime, expires_at: UnixTime, state: State) -> UnixTime {
     match state {
         State::Valid => issued_at,
@@ -60,7 +60,7 @@ pub fn read_only_ends_at(expires_at: UnixTime) -> UnixTime {
     expires_at.plus(READ_ONLY_UNTIL_AFTER)
 }
 
-/// Whole days until expiry, rounded down; negative from the moment of expiry's passing.
+/// Returns the number of whole days until expiry, rounded down. The result is negative once the license has expired.
 pub fn days_left(expires_at: UnixTime, at: UnixTime) -> i64 {
     let day_ms = DAY.as_millis() as i64;
     (expires_at.as_ms() as i64 - at.as_ms() as i64).div_euclid(day_ms)

@@ -1,4 +1,4 @@
-//! JSON with one reading only: a repeated key, which parsers resolve differently, is an error.
+//! An unambiguous JSON parser. It rejects duplicate keys, because different parsers resolve them differently.
 
 use arctic_core::model::{EncodingError, clip, decode};
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
@@ -15,7 +15,8 @@ pub enum JsonError {
     DuplicateKey(String),
 }
 
-/// Parses one JSON text with nothing after it. The caller bounds its size; nesting is bounded by serde_json (128).
+/// Parses one JSON value without trailing data. The caller must limit the input size; serde_json limits nesting to 128
+/// levels.
 pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     let text = decode(text)?;
     let duplicate = RefCell::new(None);
@@ -92,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_repeated_key_is_refused_at_any_depth_and_in_any_spelling() {
+    fn rejects_a_duplicate_key_at_any_depth_and_in_any_spelling() {
         for text in [r#"{"a":1,"a":1}"#, r#"{"x":[{"b":{"a":1,"c":2,"a":3}}]}"#, r#"{"a":1,"\u0061":2}"#] {
             assert!(matches!(parse(text.as_bytes()), Err(JsonError::DuplicateKey(k)) if k == "a"), "{text}");
         }

@@ -1,9 +1,10 @@
-//! The cluster lock (cluster.md §9): a lease that its holder signs and gossip spreads. Sans-IO; `node/cluster/lock.rs` asks the
-//! peers.
+//! The cluster lock (cluster.md §9), which is a lease that its holder signs and gossip distributes. This module does no
+//! I/O; `node/cluster/lock.rs` sends the requests to the peers.
 //!
-//! What holds: a lease is held once every healthy peer has granted it. A peer grants one at a time; only what it asks for
-//! itself gives way, to a smaller rank. So of agents that ask each other, or a common third, at most one comes to hold it.
-//! Leases of both sides of a split meet later: the smaller rank stands. Only this agent's monotonic clock ends a lease.
+//! A lease is held once every healthy peer has granted it. A peer grants one lease at a time, and only its own pending
+//! claim yields to a claim of smaller rank. So at most one of several agents gets the lock, provided that they can
+//! reach each other or a common third peer. If leases from both sides of a partition meet later, the smaller rank wins.
+//! A lease expires only by this agent's monotonic clock.
 
 #[cfg(test)]
 mod tests;
@@ -18,18 +19,20 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long a lease that was asked for waits for its record: gossip repairs a lost push within one heartbeat, 12 s at most.
+/// How long a granted claim stays valid without its lease record. Gossip repairs a lost push within one heartbeat
+/// interval, which is at most 12 s.
 pub const ASKED_LIFETIME: Duration = Duration::from_secs(20);
-/// A clearing is kept at least so long, and for as long as the record of its lease is about.
+/// The minimum time for which the record that clears a lease is kept. It is also kept while the cleared lease's record
+/// exists.
 pub const CLEARING_MEMORY: Duration = Duration::from_secs(60);
 
-/// A lease that stands.
+/// A lease that is currently held or claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveLease {
     pub lease: Lease,
-    /// Until then, if nothing renews it.
+    /// When the lease expires unless it is renewed.
     pub until: Mono,
-    /// Otherwise it is only asked for.
+    /// Whether the lease is held, rather than only claimed.
     pub is_held: bool,
 }
 
@@ -40,15 +43,15 @@ pub struct ActiveLease {
 )]
 pub struct Unsound;
 
-/// The lock as one agent knows it.
+/// One agent's view of the cluster lock.
 #[derive(Debug, Clone)]
 pub struct Lock {
     local: PeerId,
-    /// What each peer holds or asks for.
+    /// The lease that each peer holds or has claimed.
     leases: BTreeMap<PeerId, ActiveLease>,
-    /// Newest version of each peer's lease record, tombstones included: an older one is never news.
+    /// The newest version of each peer's lease record, tombstones included. Older versions are ignored.
     versions: BTreeMap<PeerId, u64>,
-    /// Since when each lease is known to be cleared.
+    /// The tokens of cleared leases, with the time at which this agent learned of each clearing.
     cleared: BTreeMap<Digest, Mono>,
 }
 
@@ -57,8 +60,8 @@ impl Lock {
         Self { local, leases: BTreeMap::new(), versions: BTreeMap::new(), cleared: BTreeMap::new() }
     }
 
-    /// Takes every `lock` record that the store holds, tombstones included. A version that is new here starts the life of
-    /// its lease anew.
+    /// Updates the view from all `lock` records in the store, tombstones included. A new version of a lease record
+    /// restarts the lease's TTL.
     pub fn handle_records(&mut self, records: &[Record], now: Mono) {
         let clearings = records.iter().filter_map(cleared_by);
         self.cleared = clearings.map(|token| (token, self.cleared.get(&token).copied().unwrap_or(now))).collect();
@@ -74,9 +77,10 @@ impl Lock {
             let known = self.leases.get(&owner);
             let asked = known.filter(|known| !known.is_held && known.until > now);
             match lease_of(record) {
-                // The record of an earlier lease took longer than the question about this one.
+                // The record of an earlier lease arrived after the claim for the current lease.
                 Some(lease) if asked.is_some_and(|asked| asked.lease.rank() > lease.rank()) => {}
-                // An own one that this process did not ask for is from before a restart: how long ago, no clock here knows.
+                // A local lease that this process did not claim dates from before a restart. Its age is unknown, so it
+                // is ignored.
                 Some(lease)
                     if owner != self.local || known.is_some_and(|k| k.lease.token == lease.token && k.until > now) =>
                 {
@@ -96,13 +100,14 @@ impl Lock {
         });
     }
 
-    /// The lease that stands now.
+    /// Returns the lease that currently has the lock. Held leases come before claims, and then the smaller rank wins.
     pub fn standing(&self, now: Mono) -> Option<&ActiveLease> {
         let live = self.leases.values().filter(|known| known.until > now);
         live.min_by_key(|known| (!known.is_held, known.lease.rank()))
     }
 
-    /// Whether a single write may be made: nobody has the lock, or `token` is the holder's.
+    /// Allows a write if nobody has the lock or `token` is the holder's. Otherwise returns the lease that blocks the
+    /// write.
     pub fn check_write(&self, token: Option<Digest>, now: Mono) -> Result<(), Box<ActiveLease>> {
         match self.standing(now) {
             Some(standing) if Some(standing.lease.token) != token => Err(standing.clone().into()),
@@ -110,14 +115,15 @@ impl Lock {
         }
     }
 
-    /// A lease of this agent, to be asked for at every healthy peer.
+    /// Registers this agent's claim to the lock, which the driver must then send to every healthy peer.
     pub fn ask(&mut self, lease: Lease, now: Mono) -> Result<(), Box<ActiveLease>> {
         self.check_write(None, now)?;
         self.leases.insert(self.local, ActiveLease { lease, until: now + ASKED_LIFETIME, is_held: false });
         Ok(())
     }
 
-    /// Every healthy peer has granted the lease under `token`; what stands instead, if it was not to be.
+    /// Marks the claim with `token` as held after every healthy peer has granted it. If the claim has been lost, it
+    /// fails with the competing lease, if any.
     pub fn hold(&mut self, token: Digest, now: Mono) -> Result<(), Option<Box<ActiveLease>>> {
         self.renewable(token, now)?;
         if let Some(own) = self.leases.get_mut(&self.local) {
@@ -126,7 +132,8 @@ impl Lock {
         Ok(())
     }
 
-    /// The lease of this agent under `token`, whose record renews it; otherwise what stands instead.
+    /// Returns this agent's lease with `token`, so that writing its record can renew it. If the lease has been lost, it
+    /// fails with the competing lease, if any.
     pub fn renewable(&self, token: Digest, now: Mono) -> Result<Lease, Option<Box<ActiveLease>>> {
         match self.standing(now) {
             Some(s) if s.lease.token == token && s.lease.holder_peer == self.local => Ok(s.lease.clone()),
@@ -134,7 +141,7 @@ impl Lock {
         }
     }
 
-    /// Answers a peer whose signature on the question has been checked.
+    /// Handles a peer's claim or withdrawal. The caller must have verified the request's signature.
     pub fn handle_request(&mut self, from: PeerId, request: &LockRequest, now: Mono) -> Result<LockReply, Unsound> {
         let is_cleared = |lease: &Lease| self.cleared.contains_key(&lease.token);
         let lease = match request {
@@ -147,15 +154,15 @@ impl Lock {
                 return Ok(LockReply::Granted);
             }
         };
-        let is_in_the_way = |known: &&ActiveLease| match known.lease.holder_peer {
-            // This question is older, and came late.
+        let conflicts = |known: &&ActiveLease| match known.lease.holder_peer {
+            // A delayed claim must not replace the same peer's newer lease.
             holder if holder == from => known.lease.rank() > lease.rank(),
-            // Whoever asks for it here hears of the other one.
+            // This agent's own claim yields to a smaller rank, and its client then learns of the winner.
             holder if holder == self.local => known.is_held || known.lease.rank() < lease.rank(),
             _ => true,
         };
         let live = || self.leases.values().filter(|known| known.until > now);
-        if let Some(other) = live().filter(is_in_the_way).min_by_key(|known| (!known.is_held, known.lease.rank())) {
+        if let Some(other) = live().filter(conflicts).min_by_key(|known| (!known.is_held, known.lease.rank())) {
             return Ok(LockReply::Refused { lease: other.lease.clone(), held: other.is_held });
         }
         if !live().any(|known| known.lease.token == lease.token) {
@@ -165,15 +172,15 @@ impl Lock {
         Ok(LockReply::Granted)
     }
 
-    /// What `holder` held or asked for under `token` is over, whatever its record says.
+    /// Ends the lease or claim that `holder` has under `token`, whatever its record says.
     pub fn end(&mut self, holder: PeerId, token: Digest) {
         if self.leases.get(&holder).is_some_and(|known| known.lease.token == token) {
             self.leases.remove(&holder);
         }
     }
 
-    /// Own records that say nothing any more, and the lease each is about: one that does not stand, or a clearing of which
-    /// nothing is left.
+    /// Returns the id and lease token of each local lock record that should be deleted: a lease that no longer has the
+    /// lock, or a clearing that is no longer needed.
     pub fn stale(&self, records: &[Record], now: Mono) -> Vec<(&'static str, Digest)> {
         let standing = self.standing(now).map(|standing| standing.lease.token);
         let is_published = |token| records.iter().filter_map(lease_of).any(|lease| lease.token == token);
@@ -184,7 +191,7 @@ impl Lock {
         leases.map(|token| (LEASE_ID, token)).chain(clearings.map(|token| (CLEARING_ID, token))).collect()
     }
 
-    /// When something ends by time alone: a lease, or the use of a clearing.
+    /// Returns the next time at which a lease expires or a clearing may no longer be needed.
     pub fn poll_timeout(&self, now: Mono) -> Option<Mono> {
         let leases = self.leases.values().map(|known| known.until);
         let clearings = self.cleared.values().map(|since| *since + CLEARING_MEMORY);
@@ -192,7 +199,7 @@ impl Lock {
     }
 }
 
-/// The lease that a record tells of: its owner's.
+/// Returns the lease in a record, if the lease is valid and belongs to the record's owner.
 fn lease_of(record: &Record) -> Option<Lease> {
     match record.body_as().ok().filter(|_| !record.deleted && record.key.id == LEASE_ID)? {
         LockBody::Lease(lease) if lease.holder_peer == record.key.owner && lease.is_sound() => Some(lease),

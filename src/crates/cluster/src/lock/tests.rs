@@ -1,4 +1,5 @@
-//! The rules one by one, then many agents with lost and late messages, splits, restarts and clocks that are 10 min off.
+//! Tests the lock's rules one by one, then simulates many agents with lost and delayed messages, partitions, restarts
+//! and clocks that are 10 min off.
 
 use super::*;
 use arctic_core::{
@@ -55,33 +56,37 @@ fn refused(lease: &Lease, held: bool) -> LockReply {
 }
 
 #[test]
-fn a_lease_that_was_granted_keeps_others_out_until_it_expires_or_is_released() {
+fn a_granted_lease_blocks_others_until_it_expires_or_is_released() {
     let [mut a, mut b, mut c] = [1, 2, 3].map(|n| Lock::new(peer(n)));
-    let wish = lease(1, 100);
-    a.ask(wish.clone(), at(0)).unwrap();
+    let requested = lease(1, 100);
+    a.ask(requested.clone(), at(0)).unwrap();
     for other in [&mut b, &mut c] {
-        assert_eq!(other.handle_request(peer(1), &asked(&wish), at(0)), Ok(LockReply::Granted));
-        assert_eq!(other.check_write(None, at(0)).unwrap_err().lease, wish, "at once, before its record comes");
+        assert_eq!(other.handle_request(peer(1), &asked(&requested), at(0)), Ok(LockReply::Granted));
+        assert_eq!(
+            other.check_write(None, at(0)).unwrap_err().lease,
+            requested,
+            "the claim blocks writes before its record arrives"
+        );
     }
-    a.hold(wish.token, at(1)).unwrap();
+    a.hold(requested.token, at(1)).unwrap();
     for machine in [&mut a, &mut b, &mut c] {
-        machine.handle_records(&[published(&wish, 7)], at(10));
-        assert_eq!(machine.check_write(None, at(20)).unwrap_err().lease, wish);
-        assert!(machine.check_write(Some(wish.token), at(20)).is_ok());
-        assert_eq!(machine.ask(lease(9, 1), at(20)).unwrap_err().lease, wish);
+        machine.handle_records(&[published(&requested, 7)], at(10));
+        assert_eq!(machine.check_write(None, at(20)).unwrap_err().lease, requested);
+        assert!(machine.check_write(Some(requested.token), at(20)).is_ok());
+        assert_eq!(machine.ask(lease(9, 1), at(20)).unwrap_err().lease, requested);
     }
-    // A renewal is the same lease in a later version; an old version tells nothing.
-    b.handle_records(&[published(&wish, 8)], at(50_000));
-    c.handle_records(&[published(&wish, 7)], at(50_000));
+    // A renewal is the same lease with a higher version. Seeing an old version again has no effect.
+    b.handle_records(&[published(&requested, 8)], at(50_000));
+    c.handle_records(&[published(&requested, 7)], at(50_000));
     assert!(b.check_write(None, at(60_011)).is_err() && c.check_write(None, at(60_011)).is_ok());
-    assert!(b.check_write(None, at(110_000)).is_ok(), "it expires by itself");
-    b.handle_records(&[published(&wish, 9)], at(110_000));
+    assert!(b.check_write(None, at(110_000)).is_ok(), "the lease expires without a renewal");
+    b.handle_records(&[published(&requested, 9)], at(110_000));
     b.handle_records(&[record(peer(1), LEASE_ID, 10, None)], at(110_001));
     assert!(b.check_write(None, at(110_001)).is_ok(), "released");
 }
 
 #[test]
-fn of_two_claims_at_once_the_smaller_rank_is_granted_whatever_order_the_questions_take() {
+fn the_smaller_rank_wins_between_simultaneous_claims_in_any_order() {
     for a_is_first in [true, false] {
         let [mut a, mut b] = [1, 2].map(|n| Lock::new(peer(n)));
         let (small, large) = (lease(1, 5), lease(2, 6));
@@ -100,9 +105,9 @@ fn of_two_claims_at_once_the_smaller_rank_is_granted_whatever_order_the_question
     }
 }
 
-/// An agent that comes back, with a clock that is behind, does not know of it.
+/// Such a claim can come from an agent that was offline, has a slow clock and does not know about the lease.
 #[test]
-fn a_held_lease_stands_before_a_claim_of_smaller_rank() {
+fn a_held_lease_beats_a_claim_of_smaller_rank() {
     let (mut holder, mut third) = (Lock::new(peer(1)), Lock::new(peer(3)));
     let (held, early) = (lease(1, 50), lease(2, 5));
     holder.ask(held.clone(), at(0)).unwrap();
@@ -114,7 +119,7 @@ fn a_held_lease_stands_before_a_claim_of_smaller_rank() {
 }
 
 #[test]
-fn leases_of_both_sides_of_a_split_meet_and_the_larger_rank_is_lost() {
+fn the_smaller_rank_wins_when_leases_meet_after_a_partition() {
     let (mut a, mut b) = (Lock::new(peer(1)), Lock::new(peer(2)));
     let (early, late) = (lease(1, 5), lease(2, 6));
     for (machine, own) in [(&mut a, &early), (&mut b, &late)] {
@@ -129,12 +134,12 @@ fn leases_of_both_sides_of_a_split_meet_and_the_larger_rank_is_lost() {
     }
     assert!(a.renewable(early.token, at(1_001)).is_ok() && a.stale(&both, at(1_001)).is_empty());
     assert_eq!(b.renewable(late.token, at(1_001)).unwrap_err().unwrap().lease, early);
-    assert_eq!(b.stale(&both, at(1_001)), [(LEASE_ID, late.token)], "its record is to be withdrawn");
+    assert_eq!(b.stale(&both, at(1_001)), [(LEASE_ID, late.token)], "the lease's record must be deleted");
     assert!(b.check_write(Some(late.token), at(1_001)).is_err());
 }
 
 #[test]
-fn a_cleared_lease_is_gone_everywhere_and_is_not_renewed() {
+fn a_cleared_lease_ends_everywhere_and_cannot_be_renewed() {
     let mut a = Lock::new(peer(1));
     let held = lease(2, 5);
     a.handle_records(&[published(&held, 1)], at(0));
@@ -142,45 +147,52 @@ fn a_cleared_lease_is_gone_everywhere_and_is_not_renewed() {
     a.handle_records(&[published(&held, 1), clearing.clone()], at(10));
     assert!(a.check_write(None, at(11)).is_ok());
     a.handle_records(&[published(&held, 2), clearing.clone()], at(20));
-    assert!(a.check_write(None, at(21)).is_ok(), "a renewal that comes late changes nothing");
+    assert!(a.check_write(None, at(21)).is_ok(), "a late renewal changes nothing");
     assert_eq!(a.handle_request(peer(2), &asked(&held), at(22)), Err(Unsound));
     let alone = std::slice::from_ref(&clearing);
     assert!(a.stale(alone, at(60_009)).is_empty());
-    assert!(a.stale(&[published(&held, 2), clearing.clone()], at(60_010)).is_empty(), "its record is still about");
+    assert!(
+        a.stale(&[published(&held, 2), clearing.clone()], at(60_010)).is_empty(),
+        "the clearing is kept while the lease's record exists"
+    );
     assert_eq!(a.stale(alone, at(60_010)), [(CLEARING_ID, held.token)]);
 }
 
 #[test]
-fn a_restart_of_the_holder_ends_its_lease_and_keeps_those_of_others() {
+fn a_restart_ends_the_agents_own_lease_and_keeps_other_leases() {
     let mut a = Lock::new(peer(1));
     let (own, other) = (lease(1, 5), lease(2, 6));
     let records = [published(&own, 3), published(&other, 9)];
     a.handle_records(&records, at(0));
     assert_eq!(a.renewable(own.token, at(1)).unwrap_err().unwrap().lease, other);
-    assert_eq!(a.stale(&records, at(1)), [(LEASE_ID, own.token)], "its record is to be withdrawn");
-    assert_eq!(a.standing(at(59_999)).unwrap().lease, other, "a life from the moment it is known");
+    assert_eq!(a.stale(&records, at(1)), [(LEASE_ID, own.token)], "the lease's record must be deleted");
+    assert_eq!(
+        a.standing(at(59_999)).unwrap().lease,
+        other,
+        "the TTL counts from when this agent learned of the lease"
+    );
     assert_eq!(a.standing(at(60_000)), None);
 }
 
-/// Whatever became of its record, and if that is written at last, it is withdrawn.
+/// The state of the lease's record does not matter. If the record is written afterwards, it is deleted again.
 #[test]
-fn an_own_claim_or_lease_that_is_ended_is_over_at_once() {
+fn ending_a_local_claim_or_lease_takes_effect_immediately() {
     let mut a = Lock::new(peer(1));
-    let wish = lease(1, 100);
-    a.ask(wish.clone(), at(0)).unwrap();
-    a.end(peer(1), wish.token);
-    assert_eq!(a.hold(wish.token, at(1)), Err(None));
-    a.ask(wish.clone(), at(3)).unwrap();
-    a.hold(wish.token, at(3)).unwrap();
-    a.end(peer(1), wish.token);
+    let requested = lease(1, 100);
+    a.ask(requested.clone(), at(0)).unwrap();
+    a.end(peer(1), requested.token);
+    assert_eq!(a.hold(requested.token, at(1)), Err(None));
+    a.ask(requested.clone(), at(3)).unwrap();
+    a.hold(requested.token, at(3)).unwrap();
+    a.end(peer(1), requested.token);
     assert_eq!(a.standing(at(4)), None);
-    let late = [published(&wish, 7)];
+    let late = [published(&requested, 7)];
     a.handle_records(&late, at(5));
-    assert_eq!((a.standing(at(5)), a.stale(&late, at(5))), (None, vec![(LEASE_ID, wish.token)]));
+    assert_eq!((a.standing(at(5)), a.stale(&late, at(5))), (None, vec![(LEASE_ID, requested.token)]));
 }
 
 #[test]
-fn unsound_claims_change_nothing() {
+fn invalid_claims_change_nothing() {
     let mut a = Lock::new(peer(1));
     for wrong in [
         lease(3, 1),
@@ -192,7 +204,7 @@ fn unsound_claims_change_nothing() {
     ] {
         assert_eq!(a.handle_request(peer(2), &asked(&wrong), at(0)), Err(Unsound));
     }
-    // A record may speak for its owner only, and one peer's claims never add up.
+    // A record can publish only its owner's lease, and the claims of one peer never accumulate.
     let forged = record(peer(3), LEASE_ID, 1, Some(&LockBody::Lease(lease(2, 1))));
     a.handle_records(&[forged], at(0));
     for n in 0..100 {
@@ -200,16 +212,16 @@ fn unsound_claims_change_nothing() {
     }
     assert_eq!(a.leases.len(), 1);
     a.handle_request(peer(3), &LockRequest::Withdraw(lease(2, 99).token), at(0)).unwrap();
-    assert!(a.check_write(None, at(1)).is_err(), "only the claimant withdraws");
+    assert!(a.check_write(None, at(1)).is_err(), "only the claimant can withdraw a claim");
     a.handle_request(peer(2), &LockRequest::Withdraw(lease(2, 99).token), at(0)).unwrap();
     assert!(a.check_write(None, at(1)).is_ok());
     a.handle_request(peer(2), &asked(&lease(2, 1)), at(0)).unwrap();
-    assert!(a.check_write(None, at(20_000)).is_ok(), "what no record follows ends by itself");
+    assert!(a.check_write(None, at(20_000)).is_ok(), "a claim without a record expires");
 }
 
-/// Each knows only the third one: their clocks are too far apart for signed requests.
+/// The two claimants can reach only the third peer, because their clocks are too far apart for signed requests.
 #[test]
-fn a_common_third_grants_one_lease_at_a_time() {
+fn a_common_third_peer_grants_one_lease_at_a_time() {
     let mut third = Lock::new(peer(3));
     let (first, early) = (lease(2, 50), lease(1, 5));
     assert_eq!(third.handle_request(peer(2), &asked(&first), at(0)), Ok(LockReply::Granted));
@@ -219,7 +231,7 @@ fn a_common_third_grants_one_lease_at_a_time() {
 }
 
 #[test]
-fn a_question_that_comes_late_takes_nothing_from_a_lease() {
+fn a_delayed_claim_does_not_weaken_a_held_lease() {
     let mut a = Lock::new(peer(1));
     let (failed, held) = (lease(2, 5), Lease { ttl_s: 600, ..lease(2, 9) });
     a.handle_request(peer(2), &asked(&held), at(0)).unwrap();
@@ -230,17 +242,17 @@ fn a_question_that_comes_late_takes_nothing_from_a_lease() {
 }
 
 #[test]
-fn the_record_of_an_earlier_lease_takes_nothing_from_a_grant() {
+fn the_record_of_an_earlier_lease_does_not_cancel_a_granted_claim() {
     let mut a = Lock::new(peer(1));
-    let (earlier, wish) = (lease(2, 5), lease(2, 9));
-    a.handle_request(peer(2), &asked(&wish), at(0)).unwrap();
+    let (earlier, requested) = (lease(2, 5), lease(2, 9));
+    a.handle_request(peer(2), &asked(&requested), at(0)).unwrap();
     a.handle_records(&[published(&earlier, 1)], at(10));
     a.handle_records(&[record(peer(2), LEASE_ID, 2, None)], at(20));
-    assert_eq!(a.handle_request(peer(3), &asked(&lease(3, 1)), at(30)), Ok(refused(&wish, false)));
+    assert_eq!(a.handle_request(peer(3), &asked(&lease(3, 1)), at(30)), Ok(refused(&requested, false)));
 }
 
 #[test]
-fn a_renewal_that_is_written_too_late_renews_nothing() {
+fn a_renewal_written_after_expiry_has_no_effect() {
     let mut a = Lock::new(peer(1));
     let own = lease(1, 5);
     a.ask(own.clone(), at(0)).unwrap();
@@ -250,15 +262,16 @@ fn a_renewal_that_is_written_too_late_renews_nothing() {
     assert_eq!((a.standing(at(60_150)), a.stale(&late, at(60_150))), (None, vec![(LEASE_ID, own.token)]));
 }
 
-/// How long connected agents may both believe to hold the lock after they were split: one round of gossip.
-const MEETING: Duration = Duration::from_secs(15);
+/// How long two agents may both believe that they hold the lock after a partition heals. This allows for one gossip
+/// round.
+const OVERLAP_AFTER_HEALING: Duration = Duration::from_secs(15);
 const ROUND: Duration = Duration::from_secs(10);
-/// As `node/cluster/lock.rs` has them.
+/// These timings mirror those in `node/cluster/lock.rs`.
 const RETRY: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(5);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum What {
+enum Action {
     Arrive {
         from: usize,
         to: usize,
@@ -270,7 +283,7 @@ enum What {
         nth: usize,
     },
     Round(usize),
-    /// Asks those again that have not granted a claim.
+    /// Resends the agent's claim to the peers that have not granted it.
     Pump(usize),
     Renew(usize),
     Claim(usize),
@@ -284,13 +297,13 @@ struct Agent {
     machine: Lock,
     disk: BTreeMap<RecordKey, Record>,
     version: u64,
-    /// How far its wall clock is ahead of 20 min before the truth.
+    /// The agent's wall-clock offset, from 0 to 20 min.
     skew: Duration,
-    /// When it heard of each other agent last.
+    /// When this agent last heard from each other agent.
     heard: Vec<Mono>,
-    /// What it asks for, who has granted it, and until when it waits.
+    /// The agent's pending claim, the peers that have granted it, and its deadline.
     claim: Option<(Lease, BTreeSet<PeerId>, Mono)>,
-    /// What its client believes to hold, and how often it will still renew.
+    /// The token of the lease that the agent's client believes it holds, and the number of renewals left.
     client: Option<(Digest, u32)>,
 }
 
@@ -298,10 +311,10 @@ struct World {
     rng: Rng,
     now: Mono,
     agents: Vec<Agent>,
-    queue: BinaryHeap<std::cmp::Reverse<(Mono, u64, What)>>,
+    queue: BinaryHeap<std::cmp::Reverse<(Mono, u64, Action)>>,
     sent: u64,
     loss_percent: u64,
-    /// Agents whose bit is set are apart from the others, since then.
+    /// A bit mask of the agents that are partitioned from the others, and the time of the last change.
     split: (u8, Mono),
     calls: Vec<(LockRequest, Option<LockReply>)>,
     wins: usize,
@@ -336,11 +349,11 @@ impl World {
             wins: 0,
             faults: true,
         };
-        (0..count).for_each(|n| world.later(Duration::from_secs(1), ROUND, What::Round(n)));
+        (0..count).for_each(|n| world.later(Duration::from_secs(1), ROUND, Action::Round(n)));
         world
     }
 
-    fn later(&mut self, least: Duration, spread: Duration, what: What) {
+    fn later(&mut self, least: Duration, spread: Duration, what: Action) {
         let by = least + Duration::from_millis(self.rng.below(spread.as_millis() as u64 + 1));
         self.sent += 1;
         self.queue.push(std::cmp::Reverse((self.now + by, self.sent, what)));
@@ -350,7 +363,8 @@ impl World {
         (self.split.0 >> a) & 1 == (self.split.0 >> b) & 1
     }
 
-    /// As heartbeats show it: a silent peer counts for 30 s, a returned one after its next heartbeat.
+    /// Returns the peers that agent `of` considers healthy. A silent peer counts for 30 s, and a returning peer counts
+    /// after its next heartbeat.
     fn healthy(&self, of: usize) -> BTreeSet<PeerId> {
         let counts = |other: usize| self.now - self.agents[of].heard[other] < Duration::from_secs(30);
         (0..self.agents.len()).filter(|o| *o != of && counts(*o)).map(|o| self.agents[o].machine.local).collect()
@@ -361,11 +375,11 @@ impl World {
         self.rng.below(100) < percent
     }
 
-    /// Some come so late that whoever sent them has given up.
+    /// Sends a request with a random delay. Some requests arrive after their sender has given up.
     fn send(&mut self, from: usize, to: usize, request: LockRequest) {
-        let spread = if self.faults && self.rng.below(20) == 0 { 8 * PATIENCE } else { RETRY };
+        let spread = if self.faults && self.rng.below(20) == 0 { 8 * CLAIM_TIMEOUT } else { RETRY };
         self.calls.push((request, None));
-        self.later(Duration::from_millis(1), spread, What::Arrive { from, to, nth: self.calls.len() - 1 });
+        self.later(Duration::from_millis(1), spread, Action::Arrive { from, to, nth: self.calls.len() - 1 });
     }
 
     fn publish(&mut self, n: usize, id: &str, body: Option<&LockBody>) {
@@ -427,7 +441,7 @@ impl World {
         for to in waiting {
             self.send(n, to, LockRequest::Claim(lease.clone()));
         }
-        self.later(RETRY, Duration::ZERO, What::Pump(n));
+        self.later(RETRY, Duration::ZERO, Action::Pump(n));
     }
 
     fn give_up(&mut self, n: usize) {
@@ -443,20 +457,20 @@ impl World {
         self.wins += 1;
         for other in (0..self.agents.len()).filter(|o| *o != n && self.holds(*o)) {
             let was_asked = self.healthy(n).contains(&self.agents[other].machine.local);
-            assert!(!was_asked, "agent {n} won while agent {other} held, which it had to ask");
+            assert!(!was_asked, "agent {n} won the lock while agent {other}, whose grant it needed, held it");
         }
         let renewals = u32::try_from(self.rng.below(6)).unwrap();
         self.agents[n].claim = None;
         self.agents[n].client = Some((lease.token, renewals));
         self.publish(n, LEASE_ID, Some(&LockBody::Lease(lease)));
-        self.later(Duration::from_secs(20), Duration::ZERO, What::Renew(n));
+        self.later(Duration::from_secs(20), Duration::ZERO, Action::Renew(n));
     }
 
     fn step(&mut self) {
         let Some(std::cmp::Reverse((due, _, what))) = self.queue.pop() else { return };
         self.now = due;
         self.act(what);
-        if self.now - self.split.1 > MEETING {
+        if self.now - self.split.1 > OVERLAP_AFTER_HEALING {
             let holders: Vec<usize> = (0..self.agents.len()).filter(|n| self.holds(*n)).collect();
             for (i, a) in holders.iter().enumerate() {
                 for b in &holders[i + 1..] {
@@ -466,10 +480,10 @@ impl World {
         }
     }
 
-    fn act(&mut self, what: What) {
+    fn act(&mut self, what: Action) {
         let now = self.now;
         match what {
-            What::Arrive { from, to, nth } => {
+            Action::Arrive { from, to, nth } => {
                 if !self.connected(from, to) || self.is_lost() {
                     return;
                 }
@@ -478,10 +492,10 @@ impl World {
                 self.calls[nth].1 = reply.ok();
                 if !self.is_lost() {
                     let by = self.agents[to].machine.local;
-                    self.later(Duration::from_millis(1), RETRY, What::Answer { to: from, by, nth });
+                    self.later(Duration::from_millis(1), RETRY, Action::Answer { to: from, by, nth });
                 }
             }
-            What::Answer { to, by, nth } => {
+            Action::Answer { to, by, nth } => {
                 let (LockRequest::Claim(asked), Some(reply)) = self.calls[nth].clone() else { return };
                 let Some((lease, granted, _)) = self.agents[to].claim.as_mut() else { return };
                 if lease.token != asked.token {
@@ -495,7 +509,7 @@ impl World {
                     LockReply::Refused { .. } => {}
                 }
             }
-            What::Round(n) => {
+            Action::Round(n) => {
                 for other in 0..self.agents.len() {
                     if other != n && self.connected(n, other) {
                         self.spread(n, other);
@@ -503,14 +517,14 @@ impl World {
                         self.agents[other].heard[n] = now;
                     }
                 }
-                self.later(ROUND, Duration::ZERO, What::Round(n));
+                self.later(ROUND, Duration::ZERO, Action::Round(n));
             }
-            What::Pump(n) => self.pump(n),
-            What::Renew(n) => self.renew(n),
-            What::Claim(n) => self.begin(n),
-            What::Split(sides) => self.split = (sides, now),
-            What::Heal => self.split = (0, now),
-            What::Restart(n) => {
+            Action::Pump(n) => self.pump(n),
+            Action::Renew(n) => self.renew(n),
+            Action::Claim(n) => self.begin(n),
+            Action::Split(sides) => self.split = (sides, now),
+            Action::Heal => self.split = (0, now),
+            Action::Restart(n) => {
                 self.agents[n].machine = Lock::new(self.agents[n].machine.local);
                 self.agents[n].claim = None;
                 self.load(n);
@@ -523,21 +537,21 @@ impl World {
         let agent = &mut self.agents[n];
         let acquired_at = UnixTime::from_secs(1_800_000_000).plus(now.since_start()).plus(agent.skew);
         let token = Digest(self.rng.bytes());
-        let wish = Lease { holder_peer: agent.machine.local, token, acquired_at, ..lease(0, 0) };
-        if agent.machine.ask(wish.clone(), now).is_ok() {
-            agent.claim = Some((wish, BTreeSet::new(), now + PATIENCE));
+        let requested = Lease { holder_peer: agent.machine.local, token, acquired_at, ..lease(0, 0) };
+        if agent.machine.ask(requested.clone(), now).is_ok() {
+            agent.claim = Some((requested, BTreeSet::new(), now + CLAIM_TIMEOUT));
             self.pump(n);
         }
     }
 
-    /// The client renews, gives the lock back, or is never heard of again.
+    /// Makes the client renew its lease, release it, or disappear.
     fn renew(&mut self, n: usize) {
         let Some((token, left)) = self.agents[n].client else { return };
         match (self.agents[n].machine.renewable(token, self.now), left) {
             (Ok(lease), 1..) => {
                 self.agents[n].client = Some((token, left - 1));
                 self.publish(n, LEASE_ID, Some(&LockBody::Lease(lease)));
-                self.later(Duration::from_secs(20), Duration::ZERO, What::Renew(n));
+                self.later(Duration::from_secs(20), Duration::ZERO, Action::Renew(n));
             }
             (outcome, _) => {
                 self.agents[n].client = None;
@@ -564,24 +578,24 @@ fn two_never_win(seed: u64, count: usize, loss_percent: u64) -> usize {
     for _ in 0..40 {
         let n = world.rng.below(count as u64) as usize;
         let what = match world.rng.below(12) {
-            0 => What::Split(u8::try_from(world.rng.below(1 << count)).unwrap()),
-            1 => What::Heal,
-            2 => What::Restart(n),
-            _ => What::Claim(n),
+            0 => Action::Split(u8::try_from(world.rng.below(1 << count)).unwrap()),
+            1 => Action::Heal,
+            2 => Action::Restart(n),
+            _ => Action::Claim(n),
         };
-        let rival = matches!(what, What::Claim(_)).then(|| world.rng.below(count as u64) as usize);
+        let rival = matches!(what, Action::Claim(_)).then(|| world.rng.below(count as u64) as usize);
         world.later(Duration::ZERO, minutes, what);
         if let Some(rival) = rival {
-            // A rival at nearly the same moment is what the rule is about.
+            // Add a competing claim at nearly the same moment, which is the case that matters most.
             let std::cmp::Reverse((due, ..)) = *world.queue.iter().max_by_key(|e| e.0.1).unwrap();
             world.sent += 1;
             let late = Duration::from_millis(world.rng.below(100));
-            world.queue.push(std::cmp::Reverse((due + late, world.sent, What::Claim(rival))));
+            world.queue.push(std::cmp::Reverse((due + late, world.sent, Action::Claim(rival))));
         }
     }
     world.run_until(world.now + minutes);
 
-    // Faults stop; whatever is held runs out, and then anyone can take the lock.
+    // Faults stop and all leases expire, after which any agent can take the lock.
     world.faults = false;
     world.split = (0, world.now);
     world.run_until(world.now + Duration::from_secs(300));
@@ -591,19 +605,19 @@ fn two_never_win(seed: u64, count: usize, loss_percent: u64) -> usize {
     let wins = world.wins;
     let lucky = world.rng.below(count as u64) as usize;
     world.begin(lucky);
-    world.run_until(world.now + PATIENCE);
-    assert_eq!(world.wins, wins + 1, "a free lock is taken at once");
+    world.run_until(world.now + CLAIM_TIMEOUT);
+    assert_eq!(world.wins, wins + 1, "a free lock is acquired immediately");
     assert!(world.agents.iter().all(|a| a.machine.check_write(None, world.now).is_err()));
     wins
 }
 
 #[test]
-fn no_two_connected_agents_win_under_loss_splits_restarts_and_skew() {
+fn no_two_connected_agents_win_under_loss_partitions_restarts_and_skew() {
     let mut wins = 0;
     for seed in 0..100 {
         wins += two_never_win(seed, 2 + (seed % 4) as usize, (seed % 3) * 15);
     }
-    assert!(wins > 100, "the lock is taken often enough to mean something: {wins}");
+    assert!(wins > 100, "the lock was acquired only {wins} times, too rarely for a meaningful test");
 }
 
 proptest! {

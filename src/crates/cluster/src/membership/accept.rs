@@ -1,4 +1,5 @@
-//! Taking peers in: after a handshake as trusted ones, after a voucher as candidates for one (cluster.md §3, §4).
+//! Stores new peers: as trusted peers after a handshake, or as candidates for a handshake after a voucher
+//! (cluster.md §3, §4).
 
 use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval};
 use crate::handshake::{self, Accepted, Reason};
@@ -11,12 +12,13 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// How often a member looks for own vouchers that are half over.
+/// How often an agent looks for its own vouchers that are past half their lifetime.
 pub const VOUCHER_CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// More wait for the next look: half the life of a voucher has 84.
+/// The limit on vouchers renewed in one check. The rest wait for the next check; half a voucher's lifetime spans 84
+/// checks.
 const RENEWED_AT_ONCE_MAX: usize = 64;
 
-/// A peer that has proven itself, to be stored.
+/// A peer that has passed a handshake and is ready to be stored.
 #[derive(Debug, Clone)]
 pub struct Acceptance {
     pub accepted: Accepted,
@@ -24,22 +26,22 @@ pub struct Acceptance {
     pub now: UnixTime,
 }
 
-/// Who began the handshake.
+/// Who initiated a handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum By {
-    /// The other side.
+    /// The remote peer initiated the handshake.
     Peer,
-    /// With the name by which the peer is called here.
+    /// A local operator requested the handshake, optionally with a local name for the peer.
     Operator(Option<String>),
-    /// This one, of its own accord.
+    /// This agent initiated the handshake automatically.
     Agent,
 }
 
-/// Stores a proven peer: trust, its record, our voucher for it, and what the two clusters become. Gives the records that
-/// the gossip machine has to know before it is told of the trust.
+/// Stores a peer after a successful handshake: its trust, its record, this agent's voucher for it, and the merged
+/// cluster id. Returns the records that the gossip state machine must receive before it learns of the new trust.
 ///
-/// Revocations, the license, the admission mode and the node limits are judged once more: they may have changed since
-/// the handshake did, and two handshakes may have passed the limit at the same time.
+/// Revocations, the license, the admission mode and the node limits are checked again. They may have changed since the
+/// handshake, and two concurrent handshakes may each have passed the limit.
 pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<Record>, Refused> {
     let context = handshake_context(ledger, own).map_err(Into::into)?;
     let context = context.ok_or_else(|| Refused::new(Code::NotBootstrapped, "agent is not bootstrapped"))?;
@@ -86,16 +88,16 @@ fn store<L: Ledger>(
     Ok(brought)
 }
 
-/// Keeps the own voucher for a peer. One that says the same and is not half over stays as it is.
+/// Stores this agent's voucher for a peer, unless the stored voucher has the same contents and is still fresh.
 fn vouch<L: Ledger>(ledger: &L, author: &Author, voucher: &Voucher, now: UnixTime) -> Result<(), L::Error> {
     let peer = voucher.subject_peer_id;
-    let is_said = own_voucher(ledger, author, peer)?.is_some_and(|held| {
+    let is_current = own_voucher(ledger, author, peer)?.is_some_and(|held| {
         held.subject_public_key == voucher.subject_public_key
             && held.subject_endpoints == voucher.subject_endpoints
             && held.customer_id == voucher.customer_id
             && is_fresh(&held, now)
     });
-    if !is_said {
+    if !is_current {
         ledger.put_own(author, kind::VOUCHER, &peer.to_string(), voucher)?;
     }
     Ok(())
@@ -107,14 +109,16 @@ fn own_voucher<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<O
     Ok(held.and_then(|record| record.body_as().ok()))
 }
 
-/// Neither half over nor from a clock that was ahead.
+/// Returns whether a voucher has more than half its lifetime left and was not issued in the future.
 fn is_fresh(voucher: &Voucher, now: UnixTime) -> bool {
     voucher.expires_at > now.plus(handshake::VOUCHER_LIFETIME / 2) && voucher.issued_at <= now
 }
 
-/// Gives the own voucher for trusted peers anew where it is half over, so that members which a long split has kept apart
-/// still introduce their newcomers to each other. At most [`RENEWED_AT_ONCE_MAX`] of them, the lowest ids first; gives
-/// how many. A contested copy of an identity gives none.
+/// Renews this agent's vouchers for trusted peers once they are past half their lifetime, and returns how many it
+/// renewed. Peers can therefore still introduce new members to each other after a long partition.
+///
+/// It renews at most [`RENEWED_AT_ONCE_MAX`] vouchers, lowest peer ids first, and none while this agent's identity is
+/// contested.
 pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<usize, L::Error> {
     let Some(context) = handshake_context(ledger, own)? else { return Ok(0) };
     if ledger.is_contested()? {
@@ -137,9 +141,11 @@ pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Res
     Ok(due.len())
 }
 
-/// How others reach this agent (cluster.md §2): `told` by the peer that called it, the list given to `peers add`, comes
-/// before what is known, of which nothing is given up; what a called peer has `told` is the address that it saw, and
-/// counts where nothing is known.
+/// Updates this agent's endpoints from the list `told` that a peer sent in a handshake (cluster.md §2).
+///
+/// If the peer initiated the handshake, `told` is the list given to `peers add`. It goes in front of the known
+/// endpoints, none of which is dropped. If the peer responded, `told` is the address that it saw, and is used only if
+/// no endpoint is known.
 pub fn learn_own_endpoints<L: Ledger>(
     ledger: &L,
     own: Own<'_>,
@@ -160,7 +166,7 @@ pub fn learn_own_endpoints<L: Ledger>(
     list_endpoints(ledger, own.author, row, endpoints)
 }
 
-/// Says in the own record, which the row `own` carries, where this agent is reached.
+/// Publishes `endpoints` in this agent's `peer` record. `own` is the local peer's row, which carries that record.
 pub(super) fn list_endpoints<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -174,8 +180,8 @@ pub(super) fn list_endpoints<L: Ledger>(
     ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), &body).map(drop)
 }
 
-/// Keeps a peer that a trusted one vouches for: the endpoints at which a handshake with it is now worth an attempt.
-/// None where there is nothing to attempt.
+/// Stores the subject of a voucher as a candidate, and returns its id and the endpoints for a handshake. Returns `None`
+/// if the voucher is invalid or no handshake is needed.
 pub fn discovered<L: Ledger>(
     ledger: &L,
     own: Own<'_>,
@@ -194,16 +200,16 @@ pub fn discovered<L: Ledger>(
         return Ok(None);
     }
     let endpoints = voucher.subject_endpoints.clone();
-    // Of a peer that was met in a handshake before, this remains known.
+    // Keep the license id of a peer that completed a handshake in the past.
     let license_id = ledger.peer(peer)?.and_then(|row| row.license_id);
     let row = PeerRow { trusted: false, license_id, ..PeerRow::trusted(peer, key, endpoints.clone(), now) };
     ledger.put_peer(&row)?;
     Ok(Some((peer, endpoints)))
 }
 
-/// Forgets candidates for whom no voucher of a trusted peer stands any more: it was withdrawn, has expired, or its issuer is
-/// trusted no longer. Where others vouch for the same peer with another key, that counts from now on; gives the endpoints
-/// at which a handshake is worth an attempt, as [`discovered`] does.
+/// Forgets candidates whose vouchers have all been withdrawn, have expired, or come from peers that are no longer
+/// trusted. If other peers vouch for the same id with a different key, that key now applies. Returns the peers and
+/// endpoints to try a handshake with, as [`discovered`] does.
 pub fn forget_unvouched<L: Ledger>(
     ledger: &L,
     own: Own<'_>,
@@ -225,7 +231,7 @@ pub fn forget_unvouched<L: Ledger>(
     Ok(met)
 }
 
-/// What trusted peers say of this one now.
+/// Returns the unexpired vouchers for `peer` that trusted peers have issued.
 fn vouchers_for<L: Ledger>(
     ledger: &L,
     peer: PeerId,

@@ -1,8 +1,8 @@
-//! The admission mode of the cluster, and the keys that this member has agreed to let in (cluster.md §13).
+//! The admission mode of the cluster, and the keys that this agent has approved to join (cluster.md §13).
 //!
-//! No member owns the mode. Each one that changes it writes an `admission` record of its own. A record that asks for
-//! approval stands until a record that opens the cluster names it. The result depends on neither clocks nor the order
-//! of arrival, and `approval` wins when two changes race or two clusters merge.
+//! No peer owns the mode. Each peer that changes it writes its own `admission` record. A record that requires approval
+//! applies until a record that reopens the cluster lists it. The result depends on neither clocks nor arrival order,
+//! and `approval` wins when two changes race or two clusters merge.
 
 use super::{Author, Ledger, LedgerView};
 use crate::handshake::Ground;
@@ -12,12 +12,12 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// How long a key that was invited or approved may take to join.
+/// How long an invited or approved host has to join the cluster.
 pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The id of every `admission` record.
 const MODE_ID: &str = "mode";
 
-/// The change of the mode that is in force.
+/// The change of the admission mode that is currently in effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModeChange {
     pub by: PeerId,
@@ -33,11 +33,11 @@ fn changes<L: LedgerView>(ledger: &L) -> Result<Vec<(LiftedRecord, AdmissionBody
     Ok(read.collect())
 }
 
-/// None if nobody has ever changed the mode.
+/// Returns the change that determines the current admission mode, or `None` if the mode has never been changed.
 pub fn mode_change<L: LedgerView>(ledger: &L) -> Result<Option<ModeChange>, L::Error> {
     let changes = changes(ledger)?;
     let standing = changes.iter().filter(|(record, _)| !changes.iter().any(|(_, body)| body.lifts.contains(record)));
-    // The time only chooses which of several changes to the same mode is shown.
+    // The timestamp only selects which of several changes to the same mode is shown.
     let decisive = standing.max_by_key(|(_, body)| (body.mode == AdmissionMode::Approval, body.changed_at));
     Ok(decisive.map(|(record, body)| ModeChange { by: record.owner, body: body.clone() }))
 }
@@ -46,7 +46,8 @@ pub fn admission_mode<L: LedgerView>(ledger: &L) -> Result<AdmissionMode, L::Err
     Ok(mode_change(ledger)?.map_or(AdmissionMode::License, |change| change.body.mode))
 }
 
-/// Changes the mode of the cluster. `removed_peer` is the name of the peer whose removal causes the change.
+/// Changes the cluster's admission mode. `removed_peer` is the name of the peer whose removal caused the change, if
+/// any.
 pub fn set_admission_mode<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -63,10 +64,12 @@ pub fn set_admission_mode<L: Ledger>(
     ledger.put_own(author, kind::ADMISSION, MODE_ID, &body).map(drop)
 }
 
-/// The records of a peer go when it leaves or is removed. If the mode rested on one of them, this member repeats it.
+/// Preserves the admission mode after a peer's records were dropped because it left or was removed. If the mode
+/// depended on one of those records, this agent writes it again.
 pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<ModeChange>) -> Result<(), L::Error> {
     let Some(ModeChange { body, .. }) = before else { return Ok(()) };
-    // A removed peer may have lifted its own removal's record in advance, so a removal is never overruled here.
+    // The removed peer may have overridden the record of its own removal in advance, so a mode set by a removal is
+    // never reverted here.
     let is_closed_by_removal = mode_change(ledger)?.is_some_and(|now| now.body.removed_peer.is_some());
     if admission_mode(ledger)? == body.mode || is_closed_by_removal || ledger.is_contested()? {
         return Ok(());
@@ -74,7 +77,7 @@ pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<M
     set_admission_mode(ledger, author, body.mode, body.removed_peer, body.changed_at)
 }
 
-/// Lets the holder of `key` join through this member, whatever the mode is.
+/// Lets the holder of `key` join through this agent, whatever the admission mode is.
 pub fn approve_key<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -86,7 +89,7 @@ pub fn approve_key<L: Ledger>(
     ledger.put_own(author, kind::APPROVAL, &key.to_string(), &body).map(drop)
 }
 
-/// Ends the approval of `key`, if there is one: it was used, or it is withdrawn.
+/// Deletes the approval of `key`, if there is one, because it was used or withdrawn.
 pub fn end_approval<L: Ledger>(ledger: &L, author: &Author, key: PublicKey) -> Result<(), L::Error> {
     let record = RecordKey { kind: kind::APPROVAL.into(), id: key.to_string(), owner: author.peer_id };
     if ledger.record(&record)?.is_some_and(|held| !held.deleted) {
@@ -104,7 +107,7 @@ pub(super) fn expire_approvals<L: Ledger>(ledger: &L, author: &Author, now: Unix
     expired.try_for_each(|approval| end_approval(ledger, author, approval.public_key))
 }
 
-/// The keys that this member lets in, each with the reason.
+/// Returns the keys that this agent has approved to join, each with the reason.
 pub(super) fn approved_keys<L: LedgerView>(ledger: &L, own: PeerId) -> Result<Vec<(PublicKey, Ground)>, L::Error> {
     let ground = |approval: &ApprovalBody| if approval.is_invited { Ground::Invitation } else { Ground::Approval };
     Ok(own_approvals(ledger, own)?.iter().map(|approval| (approval.public_key, ground(approval))).collect())

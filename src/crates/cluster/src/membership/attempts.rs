@@ -1,4 +1,4 @@
-//! Handshakes of the agent's own accord: with whom one is due, and when a failed one is worth another (cluster.md §4).
+//! Schedules the handshakes that the agent starts automatically, and the retries of failed ones (cluster.md §4).
 
 use super::PeerRow;
 use arctic_core::{
@@ -7,29 +7,32 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Handshakes of the agent's own accord at one time; others wait their turn.
+/// The limit on automatic handshakes that run concurrently. Further handshakes wait.
 pub const JOINS_AT_ONCE_MAX: usize = 16;
-/// After a handshake of its own accord the agent lets so long pass before it begins another one because that one failed
-/// or because of what that peer does, twice as long after each, up to [`RENEWAL_PAUSE_MAX`]: a 401 may have other reasons than a lost database,
-/// and two that refuse each other must not go on for ever.
+/// The initial backoff between automatic handshakes with one peer. It doubles after each retry, up to
+/// [`RENEWAL_PAUSE_MAX`].
+///
+/// It applies to retries after a failure and to handshakes that the peer's behaviour triggers. A 401 can have causes
+/// other than a lost database, and two agents that reject each other must not loop forever.
 pub const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
 pub const RENEWAL_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Course {
+struct PeerSchedule {
     attempt: Attempt,
-    /// From the end of the attempt until another one is worth it, if it failed or that peer shows itself.
+    /// The current backoff: the time from the end of an attempt until a failure or contact from the peer may trigger
+    /// another.
     pause: Duration,
-    /// Nothing has changed since the last one failed.
+    /// Whether the current attempt only retries a failure, with no new information since.
     is_repetition: bool,
 }
 
-impl Course {
+impl PeerSchedule {
     fn new(attempt: Attempt) -> Self {
         Self { attempt, pause: RENEWAL_PAUSE, is_repetition: false }
     }
 
-    /// Makes another attempt due if the pause since the last one is over.
+    /// Schedules another attempt if the backoff has elapsed, and returns whether it did.
     fn renew(&mut self, endpoints: Vec<Endpoint>, now: Mono) -> bool {
         let Attempt::Ended { at, .. } = &self.attempt else { return false };
         let rested = now - *at;
@@ -43,7 +46,8 @@ impl Course {
         true
     }
 
-    /// A fault that outlasted the attempt, or news that came later there than here, must not keep two members strangers.
+    /// Retries a failed attempt once the backoff has elapsed. Otherwise a long fault, or a record that reached the
+    /// other peer late, could keep two peers from ever trusting each other.
     fn try_again(&mut self, now: Mono) {
         if let Attempt::Ended { failed: true, called, .. } = &self.attempt {
             let called = called.clone();
@@ -61,12 +65,13 @@ impl Attempt {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Attempt {
     Due(Vec<Endpoint>),
-    /// One at a time; `then` are endpoints that became known meanwhile, tried if these fail.
+    /// A handshake is running. `then` holds endpoints that were learned in the meantime, which are tried if this
+    /// attempt fails.
     Running {
         called: Vec<Endpoint>,
         then: Option<Vec<Endpoint>>,
     },
-    /// Done, or of no avail until something changes or the pause is over.
+    /// The handshake has ended. After a failure, it is retried when something changes or the backoff has elapsed.
     Ended {
         called: Vec<Endpoint>,
         failed: bool,
@@ -74,23 +79,23 @@ enum Attempt {
     },
 }
 
-/// At most one attempt a peer: as many as there are known peers.
+/// The state of automatic handshakes, with at most one entry per known peer.
 #[derive(Debug, Clone, Default)]
 pub struct Attempts {
-    by_peer: BTreeMap<PeerId, Course>,
+    by_peer: BTreeMap<PeerId, PeerSchedule>,
 }
 
 impl Attempts {
-    /// After a start every handshake that has not succeeded is made anew.
+    /// Schedules a handshake with every known but untrusted peer after the agent starts.
     pub fn resume(&mut self, peers: &[PeerRow]) {
         for row in peers.iter().filter(|p| !p.trusted) {
             self.begin(row.peer_id, row.all_endpoints());
         }
     }
 
-    /// A trusted peer vouches for this one, which is not trusted here.
+    /// Schedules a handshake with an untrusted peer that a trusted peer vouches for.
     pub fn handle_voucher(&mut self, peer: PeerId, endpoints: Vec<Endpoint>) {
-        match self.by_peer.get_mut(&peer).map(|course| &mut course.attempt) {
+        match self.by_peer.get_mut(&peer).map(|schedule| &mut schedule.attempt) {
             Some(Attempt::Running { called, then }) => {
                 let more = endpoints.iter().any(|e| !called.contains(e));
                 *then = more.then_some(endpoints).or(then.take());
@@ -99,81 +104,83 @@ impl Attempts {
         }
     }
 
-    /// A peer that is known and not trusted tells of endpoints, by gossip: its word only, so they come before those known
-    /// so far and take none away. Says whether a handshake is due now because of them.
+    /// Adds the endpoints that a known but untrusted peer announced through gossip. They are unverified, so they are
+    /// tried first but replace no known endpoint. Returns whether they make a handshake due.
     pub fn handle_endpoints(&mut self, row: &PeerRow, told: &[Endpoint]) -> bool {
-        let Some(course) = self.by_peer.get_mut(&row.peer_id).filter(|_| !row.trusted) else { return false };
-        let (Attempt::Due(called) | Attempt::Running { called, .. } | Attempt::Ended { called, .. }) = &course.attempt;
+        let Some(schedule) = self.by_peer.get_mut(&row.peer_id).filter(|_| !row.trusted) else { return false };
+        let (Attempt::Due(called) | Attempt::Running { called, .. } | Attempt::Ended { called, .. }) =
+            &schedule.attempt;
         if told.iter().all(|endpoint| called.contains(endpoint)) {
             return false;
         }
         let mut endpoints = told.to_vec();
         endpoints.extend(row.all_endpoints());
         let endpoints = bounded_endpoints(&endpoints);
-        match &mut course.attempt {
+        match &mut schedule.attempt {
             Attempt::Due(called) => *called = endpoints,
             Attempt::Running { then, .. } => *then = Some(endpoints),
-            Attempt::Ended { failed: true, .. } => *course = Course::new(Attempt::Due(endpoints)),
+            Attempt::Ended { failed: true, .. } => *schedule = PeerSchedule::new(Attempt::Due(endpoints)),
             Attempt::Ended { failed: false, .. } => return false,
         }
         true
     }
 
     fn begin(&mut self, peer: PeerId, endpoints: Vec<Endpoint>) {
-        self.by_peer.insert(peer, Course::new(Attempt::Due(endpoints)));
+        self.by_peer.insert(peer, PeerSchedule::new(Attempt::Due(endpoints)));
     }
 
-    /// A trusted peer answers that it does not know this agent: it has lost its database. Says whether a handshake is
-    /// due now.
+    /// Handles a trusted peer's response that it does not know this agent, which means that it has lost its database.
+    /// Returns whether a handshake is now due.
     pub fn handle_unknown_there(&mut self, row: &PeerRow, now: Mono) -> bool {
         row.trusted && self.renew(row, now)
     }
 
-    /// A peer whose handshake failed shows itself. Says whether another one is due now.
+    /// Handles contact from a peer whose last handshake failed. Returns whether another handshake is now due.
     pub fn handle_contact(&mut self, row: &PeerRow, now: Mono) -> bool {
-        let attempt = self.by_peer.get(&row.peer_id).map(|course| &course.attempt);
+        let attempt = self.by_peer.get(&row.peer_id).map(|schedule| &schedule.attempt);
         let has_failed = attempt.is_some_and(Attempt::has_failed);
         !row.trusted && has_failed && self.renew(row, now)
     }
 
     fn renew(&mut self, row: &PeerRow, now: Mono) -> bool {
-        let Some(course) = self.by_peer.get_mut(&row.peer_id) else {
+        let Some(schedule) = self.by_peer.get_mut(&row.peer_id) else {
             self.begin(row.peer_id, row.all_endpoints());
             return true;
         };
-        course.renew(row.all_endpoints(), now)
+        schedule.renew(row.all_endpoints(), now)
     }
 
-    /// A handshake with the peer succeeded, whoever began it: none is due any more, also if the peer has yet to store
-    /// what it was answered and does not know this agent for a moment.
+    /// Cancels any scheduled handshake with `peer` after one has succeeded, whichever side initiated it. The backoff
+    /// also covers the moment in which the peer has not stored the result yet and still rejects this agent.
     pub fn handle_trusted(&mut self, peer: PeerId, now: Mono) {
         let ended = Attempt::Ended { called: Vec::new(), failed: false, at: now };
-        let course = self.by_peer.entry(peer).or_insert_with(|| Course::new(ended.clone()));
-        if !matches!(course.attempt, Attempt::Running { .. }) {
-            course.attempt = ended;
+        let schedule = self.by_peer.entry(peer).or_insert_with(|| PeerSchedule::new(ended.clone()));
+        if !matches!(schedule.attempt, Attempt::Running { .. }) {
+            schedule.attempt = ended;
         }
     }
 
-    /// The own license changed: what it refused may succeed now. Says whether a handshake is due.
+    /// Reschedules all failed handshakes after the local license changed, because they may succeed now. Returns whether
+    /// any is due.
     pub fn handle_license_change(&mut self) -> bool {
-        let failed = self.by_peer.values_mut().filter(|course| course.attempt.has_failed());
-        failed.fold(false, |_, course| {
-            if let Attempt::Ended { called, .. } = &mut course.attempt {
-                *course = Course::new(Attempt::Due(std::mem::take(called)));
+        let failed = self.by_peer.values_mut().filter(|schedule| schedule.attempt.has_failed());
+        failed.fold(false, |_, schedule| {
+            if let Attempt::Ended { called, .. } = &mut schedule.attempt {
+                *schedule = PeerSchedule::new(Attempt::Due(std::mem::take(called)));
             }
             true
         })
     }
 
-    /// At most `room` peers whose handshake is due; it is taken to begin now.
+    /// Returns at most `room` peers whose handshake is due, and marks those handshakes as running.
     pub fn take_due(&mut self, room: usize, now: Mono) -> Vec<(PeerId, Vec<Endpoint>)> {
         let mut due = Vec::new();
-        for (peer, course) in &mut self.by_peer {
+        for (peer, schedule) in &mut self.by_peer {
             if due.len() == room {
                 break;
             }
-            course.try_again(now);
-            let attempt = &mut course.attempt;
+            schedule.try_again(now);
+            let attempt = &mut schedule.attempt;
             if let Attempt::Due(endpoints) = attempt {
                 let called = std::mem::take(endpoints);
                 due.push((*peer, called.clone()));
@@ -183,20 +190,20 @@ impl Attempts {
         due
     }
 
-    /// When [`Attempts::take_due`] gives more by time alone: a failed handshake is tried again. What is due and was not
-    /// given has to wait for room.
+    /// Returns when the next retry of a failed handshake is due. Handshakes that are already due but exceeded the limit
+    /// of [`Attempts::take_due`] are not included.
     pub fn poll_timeout(&self) -> Option<Mono> {
-        let retry = |course: &Course| match &course.attempt {
-            Attempt::Ended { failed: true, at, .. } => Some(*at + course.pause),
+        let retry = |schedule: &PeerSchedule| match &schedule.attempt {
+            Attempt::Ended { failed: true, at, .. } => Some(*at + schedule.pause),
             _ => None,
         };
         self.by_peer.values().filter_map(retry).min()
     }
 
-    /// The handshake that [`Attempts::take_due`] gave has ended.
+    /// Records the end of a handshake that [`Attempts::take_due`] returned.
     pub fn handle_end(&mut self, peer: PeerId, failed: bool, now: Mono) {
-        // Without a running one the peer was forgotten meanwhile.
-        let Some(Course { attempt, .. }) = self.by_peer.get_mut(&peer) else { return };
+        // If no handshake is running, the peer was forgotten in the meantime.
+        let Some(PeerSchedule { attempt, .. }) = self.by_peer.get_mut(&peer) else { return };
         let Attempt::Running { called, then } = attempt else { return };
         let called = std::mem::take(called);
         *attempt = match then.take() {
@@ -205,17 +212,17 @@ impl Attempts {
         };
     }
 
-    /// Forgets peers that are gone.
+    /// Drops the state of peers that are no longer known.
     pub fn retain(&mut self, is_known: impl Fn(PeerId) -> bool) {
         self.by_peer.retain(|peer, _| is_known(*peer));
     }
 
-    /// Where the handshake with a peer that is not trusted stands.
+    /// Returns the status of an untrusted peer, based on its handshake attempts.
     pub fn status(&self, peer: PeerId) -> PeerStatus {
-        let Some(course) = self.by_peer.get(&peer) else { return PeerStatus::Discovered };
-        match course.attempt {
+        let Some(schedule) = self.by_peer.get(&peer) else { return PeerStatus::Discovered };
+        match schedule.attempt {
             Attempt::Ended { failed: false, .. } => PeerStatus::Discovered,
-            Attempt::Due(_) | Attempt::Running { .. } if !course.is_repetition => PeerStatus::Handshaking,
+            Attempt::Due(_) | Attempt::Running { .. } if !schedule.is_repetition => PeerStatus::Handshaking,
             _ => PeerStatus::Unreachable,
         }
     }
@@ -249,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn one_handshake_at_a_time_and_endpoints_that_came_meanwhile_get_the_next() {
+    fn runs_one_handshake_at_a_time_and_tries_newer_endpoints_next() {
         let peer = row(false).peer_id;
         let mut attempts = Attempts::default();
         attempts.handle_voucher(peer, endpoints(&["a"]));
@@ -258,7 +265,7 @@ mod tests {
         assert_eq!(attempts.take_due(4, NOW).len(), 1);
         attempts.handle_voucher(peer, endpoints(&["a", "b"]));
         attempts.handle_voucher(peer, endpoints(&["a"]));
-        assert_eq!(attempts.take_due(4, NOW), [], "one is running");
+        assert_eq!(attempts.take_due(4, NOW), [], "a handshake is already running");
         attempts.handle_end(peer, true, NOW);
         assert_eq!(attempts.take_due(4, NOW), [(peer, endpoints(&["a", "b"]))]);
         attempts.handle_end(peer, true, NOW);
@@ -266,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_handshake_rests_until_something_changes() {
+    fn a_failed_handshake_is_retried_when_something_changes() {
         let peer = row(false);
         let mut by_license = failed(&peer);
         assert!(by_license.handle_license_change());
@@ -275,13 +282,13 @@ mod tests {
         by_voucher.handle_voucher(peer.peer_id, endpoints(&["b"]));
         assert_eq!(by_voucher.take_due(1, NOW).len(), 1);
         let mut by_contact = failed(&peer);
-        assert!(!by_contact.handle_contact(&peer, NOW), "two that refuse each other do not go on for ever");
+        assert!(!by_contact.handle_contact(&peer, NOW), "two agents that reject each other must back off");
         assert!(by_contact.handle_contact(&peer, NOW + RENEWAL_PAUSE));
         assert_eq!(by_contact.take_due(1, NOW).len(), 1);
     }
 
     #[test]
-    fn a_handshake_that_failed_is_tried_again_after_a_pause() {
+    fn a_failed_handshake_is_retried_after_a_backoff() {
         let peer = row(false).peer_id;
         for failed in [true, false] {
             let mut attempts = Attempts::default();
@@ -291,31 +298,38 @@ mod tests {
             assert_eq!(attempts.take_due(1, NOW), []);
             let status = attempts.status(peer);
             assert_eq!(attempts.take_due(1, NOW + RENEWAL_PAUSE).len(), usize::from(failed));
-            assert_eq!(attempts.status(peer), status, "nothing has changed");
+            assert_eq!(attempts.status(peer), status, "a plain retry does not change the status");
         }
     }
 
     #[test]
-    fn endpoints_that_an_unreachable_peer_tells_of_are_called_at_once_before_the_old_ones() {
+    fn tries_an_unreachable_peers_new_endpoints_immediately_and_first() {
         let peer = row(false);
         let mut attempts = failed(&peer);
-        assert!(!attempts.handle_endpoints(&peer, &endpoints(&["a"])), "nothing new");
+        assert!(!attempts.handle_endpoints(&peer, &endpoints(&["a"])), "the endpoint is already known");
         assert!(attempts.handle_endpoints(&peer, &endpoints(&["b"])));
-        assert!(attempts.handle_endpoints(&peer, &endpoints(&["c"])), "the last word counts");
+        assert!(attempts.handle_endpoints(&peer, &endpoints(&["c"])), "the latest announcement wins");
         assert_eq!(attempts.take_due(1, NOW), [(peer.peer_id, endpoints(&["c", "a"]))]);
         assert!(attempts.handle_endpoints(&peer, &endpoints(&["d"])));
         attempts.handle_end(peer.peer_id, true, NOW);
         assert_eq!(attempts.take_due(1, NOW), [(peer.peer_id, endpoints(&["d", "a"]))]);
         attempts.handle_end(peer.peer_id, true, NOW);
         let later = NOW + RENEWAL_PAUSE;
-        assert_eq!(attempts.take_due(1, later), [(peer.peer_id, endpoints(&["d", "a"]))], "and are called again");
+        assert_eq!(
+            attempts.take_due(1, later),
+            [(peer.peer_id, endpoints(&["d", "a"]))],
+            "the new endpoints are used for retries too"
+        );
         attempts.handle_end(peer.peer_id, false, later);
-        assert!(!attempts.handle_endpoints(&row(true), &endpoints(&["e"])), "it is trusted");
-        assert!(!Attempts::default().handle_endpoints(&peer, &endpoints(&["e"])), "nobody wants it");
+        assert!(!attempts.handle_endpoints(&row(true), &endpoints(&["e"])), "the peer is already trusted");
+        assert!(
+            !Attempts::default().handle_endpoints(&peer, &endpoints(&["e"])),
+            "no handshake with the peer was ever scheduled"
+        );
     }
 
     #[test]
-    fn the_next_try_has_its_time() {
+    fn poll_timeout_returns_the_time_of_the_next_retry() {
         let peer = row(false);
         let mut attempts = Attempts::default();
         assert_eq!(attempts.poll_timeout(), None);
@@ -323,7 +337,7 @@ mod tests {
         let (mut now, mut pause) = (NOW, RENEWAL_PAUSE);
         for _ in 0..8 {
             assert_eq!(attempts.take_due(1, now).len(), 1);
-            assert_eq!(attempts.poll_timeout(), None, "one is running");
+            assert_eq!(attempts.poll_timeout(), None, "a handshake is running");
             attempts.handle_end(peer.peer_id, true, now);
             assert_eq!(attempts.poll_timeout(), Some(now + pause));
             now = now + pause;
@@ -331,11 +345,11 @@ mod tests {
         }
         assert_eq!(attempts.take_due(1, now).len(), 1);
         attempts.handle_end(peer.peer_id, false, now);
-        assert_eq!(attempts.poll_timeout(), None, "it succeeded");
+        assert_eq!(attempts.poll_timeout(), None, "the handshake succeeded");
     }
 
     #[test]
-    fn a_handshake_that_the_peer_began_saves_the_own_one() {
+    fn a_handshake_initiated_by_the_peer_cancels_the_scheduled_one() {
         let peer = row(false).peer_id;
         let mut attempts = Attempts::default();
         attempts.handle_voucher(peer, endpoints(&["a"]));
@@ -349,21 +363,24 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_was_just_accepted_has_time_to_store_it() {
+    fn a_newly_accepted_peer_gets_time_to_store_the_handshake() {
         let peer = row(true);
         let mut attempts = Attempts::default();
         attempts.handle_trusted(peer.peer_id, NOW);
         assert!(!attempts.handle_unknown_there(&peer, NOW));
-        assert!(attempts.handle_unknown_there(&peer, NOW + RENEWAL_PAUSE), "it has lost its database since");
+        assert!(
+            attempts.handle_unknown_there(&peer, NOW + RENEWAL_PAUSE),
+            "after the backoff, a 401 means that the peer has lost its database"
+        );
     }
 
     #[test]
-    fn trust_is_renewed_at_most_once_in_a_pause() {
+    fn trust_is_renewed_at_most_once_per_backoff() {
         let peer = row(true);
         let mut attempts = Attempts::default();
         assert!(!attempts.handle_unknown_there(&row(false), NOW));
         assert!(attempts.handle_unknown_there(&peer, NOW));
-        assert!(!attempts.handle_unknown_there(&peer, NOW), "it is due already");
+        assert!(!attempts.handle_unknown_there(&peer, NOW), "a handshake is already due");
         attempts.take_due(1, NOW);
         attempts.handle_end(peer.peer_id, false, NOW);
         assert!(
@@ -372,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_between_renewals_doubles_up_to_its_bound_and_begins_anew_after_a_rest() {
+    fn the_backoff_doubles_up_to_its_limit_and_resets_after_a_quiet_period() {
         let peer = row(true);
         let (mut attempts, mut now) = (Attempts::default(), NOW);
         assert!(attempts.handle_unknown_there(&peer, now));
@@ -397,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_peer_leaves_nothing_behind() {
+    fn a_forgotten_peer_leaves_no_state() {
         let peer = row(false).peer_id;
         let mut attempts = Attempts::default();
         attempts.handle_voucher(peer, endpoints(&["a"]));

@@ -1,10 +1,11 @@
-//! What two clusters become (cluster.md §3), and how every member comes to know it.
+//! Merges the ids of two clusters and spreads the result to every peer (cluster.md §3).
 //!
-//! The ids of a cluster form a set that only grows, and its id is the smallest of them: in whatever order merges happen
-//! and are heard of, all members end with the same. Each peer keeps the `cluster` record that its own bootstrap made, and
-//! adds to it the ids it goes by later: so whoever trusts a peer knows every id that may stand in a token of that peer.
+//! A cluster's ids form a set that only grows, and the smallest is the cluster id. All peers therefore end up with the
+//! same id, in whatever order they learn of merges. Each peer keeps the `cluster` record from its own bootstrap and
+//! appends the ids that it uses later. Any agent that trusts the peer thus knows every id that can appear in that
+//! peer's tokens.
 
-use super::{Author, Ledger, past::was_deleted_here, removal::end_what_is_for_removed};
+use super::{Author, Ledger, own_records::was_deleted_here, removal::clean_up_after_removed};
 use arctic_core::{
     model::{ClusterId, UnixTime},
     wire::record::{ClusterBody, Record, kind},
@@ -12,21 +13,22 @@ use arctic_core::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Aliases kept; beyond them new ones are not taken.
+/// The limit on stored aliases of the cluster id. Further aliases are ignored.
 pub const ALIASES_MAX: usize = 16_384;
-/// Later ids in a peer's own record: the last ones, tokens under earlier ids have long expired.
+/// The limit on later cluster ids in a peer's own `cluster` record. The newest are kept, because tokens issued under
+/// earlier ids have long expired.
 pub const LATER_IDS_MAX: usize = 64;
 
-/// The cluster this peer belongs to. Present exactly when the peer is bootstrapped.
+/// The cluster that this peer belongs to. It exists if and only if the peer is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFacts {
     pub cluster_id: ClusterId,
     pub created_at: UnixTime,
-    /// Ids of clusters that were merged into this one; tokens issued under them still work.
+    /// The ids of clusters that were merged into this cluster. Tokens issued under them still work.
     pub aliases: Vec<ClusterId>,
 }
 
-/// Stores verified records that gossip brought.
+/// Stores verified records that arrived through gossip.
 pub fn merge_records<L: Ledger>(ledger: &L, author: &Author, records: &[Record]) -> Result<(), L::Error> {
     for record in records {
         if was_deleted_here(ledger, author, record)? {
@@ -35,23 +37,23 @@ pub fn merge_records<L: Ledger>(ledger: &L, author: &Author, records: &[Record])
             ledger.put_verified(record)?;
         }
     }
-    end_what_is_for_removed(ledger, author, records)?;
+    clean_up_after_removed(ledger, author, records)?;
     let met: BTreeSet<ClusterId> = records.iter().filter_map(cluster_of).flat_map(ids).collect();
     take_ids(ledger, author, &met)
 }
 
-/// The own cluster is also known by these ids: the smallest of all wins.
+/// Adds `met` to the ids of the local cluster. The smallest id becomes the cluster id, and the others become aliases.
 pub(super) fn take_ids<L: Ledger>(ledger: &L, author: &Author, met: &BTreeSet<ClusterId>) -> Result<(), L::Error> {
     let Some(facts) = ledger.cluster()? else { return Ok(()) };
     let winner = met.first().map_or(facts.cluster_id, |smallest| facts.cluster_id.min(*smallest));
     let known: BTreeSet<ClusterId> = facts.aliases.iter().copied().chain([winner]).collect();
     let met = met.iter().copied().chain([facts.cluster_id]);
-    let news: BTreeSet<ClusterId> = met.filter(|id| !known.contains(id)).collect();
-    if news.is_empty() {
+    let new_ids: BTreeSet<ClusterId> = met.filter(|id| !known.contains(id)).collect();
+    if new_ids.is_empty() {
         return Ok(());
     }
     let mut aliases = facts.aliases;
-    for alias in news {
+    for alias in new_ids {
         tracing::info!(%winner, %alias, "clusters merged");
         aliases.push(alias);
     }
@@ -61,8 +63,8 @@ pub(super) fn take_ids<L: Ledger>(ledger: &L, author: &Author, met: &BTreeSet<Cl
     if has_another { publish_id(ledger, author) } else { Ok(()) }
 }
 
-/// Adds the id by which the cluster goes now to the newest own `cluster` record, if it does not say so yet. A contested
-/// copy of an identity leaves it for later.
+/// Appends the current cluster id to this agent's newest `cluster` record, unless it is already there. This is
+/// postponed while the agent's identity is contested.
 pub(super) fn publish_id<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     let Some(ClusterFacts { cluster_id: winner, .. }) = ledger.cluster()? else { return Ok(()) };
     if ledger.is_contested()? {
@@ -80,7 +82,7 @@ pub(super) fn publish_id<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L
     ledger.put_own(author, kind::CLUSTER, &body.cluster_id.to_string(), &body).map(drop)
 }
 
-/// A live `cluster` record, if it is about its id.
+/// Returns the body of a live `cluster` record, if the body is valid and matches the record's id.
 fn cluster_of(record: &Record) -> Option<ClusterBody> {
     let live = record.key.kind == kind::CLUSTER && !record.deleted;
     let body: ClusterBody = live.then(|| record.body_as().ok())??;

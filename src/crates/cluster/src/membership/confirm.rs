@@ -1,4 +1,4 @@
-//! Commit-confirm (compose.md §5): an owner keeps the state of its services before they are changed, and puts it back
+//! Commit-confirm (compose.md §5). A peer saves the state of its services before they are changed, and rolls them back
 //! unless the change is confirmed in time.
 
 use super::{Author, Ledger, LedgerView};
@@ -9,15 +9,16 @@ use arctic_core::{
 };
 use serde::{Deserialize, Serialize};
 
-/// How many ids of routes a service skips that was deleted and comes back: nobody remembers which it gave before it went.
+/// How many route ids are skipped when a rollback restores a deleted service. There is no record of the ids that it
+/// assigned before its deletion.
 const ROUTE_IDS_SKIPPED: u32 = 1000;
 
-/// What is undone at the deadline.
+/// An unconfirmed change, with the state to roll back to at its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingConfirm {
-    /// One for all owners of one change.
+    /// The id of the change, which is the same on every peer that it affects.
     pub id: String,
-    /// None: the recovery token.
+    /// The credential that made the change, or `None` for the recovery token.
     pub client_id: Option<ClientId>,
     pub created_at: UnixTime,
     pub deadline: UnixTime,
@@ -27,9 +28,9 @@ pub struct PendingConfirm {
 /// The state of one service before the change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// As it was named: by id or name.
+    /// The id or name by which the request referred to the service.
     pub named: String,
-    /// None: there was no service of this name.
+    /// The service before the change, or `None` if no service had this name.
     pub was: Option<KeptService>,
 }
 
@@ -39,7 +40,7 @@ pub struct KeptService {
     pub body: ServiceBody,
 }
 
-/// How much was put back.
+/// The numbers of services that a rollback restored and deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Restored {
     pub put_back: usize,
@@ -47,7 +48,7 @@ pub struct Restored {
 }
 
 impl PendingConfirm {
-    /// Adds the present state of what is not kept yet.
+    /// Adds the saved state of further services. A service that is already saved keeps its earlier state.
     pub fn add(&mut self, more: Vec<Kept>) {
         let id_of = |kept: &Kept| kept.was.as_ref().map(|was| was.id);
         for new in more {
@@ -59,7 +60,7 @@ impl PendingConfirm {
     }
 }
 
-/// The present state of own services, by id or name. A name that is free is kept as such.
+/// Returns the current state of this peer's services with these ids or names. An unused name is recorded as unused.
 pub fn keep_services<L: LedgerView>(ledger: &L, author: &Author, named: &[String]) -> Result<Vec<Kept>, Refused> {
     let services = ledger.services().map_err(Into::into)?;
     named.iter().map(|name| keep(&services, author, name)).collect()
@@ -80,16 +81,18 @@ fn keep(services: &[Service], author: &Author, named: &str) -> Result<Kept, Refu
             }
             Some(service)
         }
-        // One of this name at another owner may be about to move here.
+        // A service with this name on another peer is ignored, because it may be about to move here.
         None => services.iter().filter(own).find(|s| s.body.name.eq_ignore_ascii_case(named)),
     };
     let was = found.map(|s| KeptService { id: s.id, body: s.body.clone() });
     Ok(Kept { named: named.to_owned(), was })
 }
 
-/// Puts back what was kept: services that were changed or deleted become what they were, those that were made since
-/// under a name that was given go, whether it was free or its service was replaced. What leads to a peer that was removed
-/// meanwhile stays as it is: it went with that peer. Ids of routes are not used twice, whatever happened.
+/// Rolls back an unconfirmed change. Changed or deleted services return to their saved state. Services that were
+/// created since under one of the saved names are deleted, whether the name was unused or its service was replaced.
+///
+/// Targets that were removed from the cluster in the meantime are not restored, nor is a service that has no other
+/// target. Route ids are never reused.
 pub fn restore_services<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -162,16 +165,16 @@ mod tests {
         PendingConfirm { id: "cfm_1".into(), client_id: None, created_at: NOW, deadline: LATER, kept }
     }
 
-    /// By id, without what a restoration may move.
+    /// Returns the services by id, without the fields that a rollback may advance.
     fn state(ledger: &MemoryLedger) -> BTreeMap<ServiceId, ServiceBody> {
         let plain = |body: ServiceBody| ServiceBody { next_route_id: 0, updated_at: BEFORE, ..body };
         ledger.services().unwrap().into_iter().map(|s| (s.id, plain(s.body))).collect()
     }
 
     proptest! {
-        /// Whatever was done to the named services, they become what they were, and a second time changes nothing.
+        /// A rollback restores the named services whatever was done to them, and a second rollback changes nothing.
         #[test]
-        fn what_was_named_comes_back_whatever_was_done_to_it(seed in any::<[u8; 32]>()) {
+        fn a_rollback_restores_the_named_services_after_any_changes(seed in any::<[u8; 32]>()) {
             let (ledger, author, _) = owner();
             let mut rng = Rng::from_seed(seed);
             let names = ["a", "b", "c"];
@@ -216,7 +219,7 @@ mod tests {
             prop_assert_eq!(&state(&ledger), &before);
             for service in ledger.services().unwrap() {
                 let highest = used.get(&service.id).copied().unwrap_or(0);
-                prop_assert!(service.body.next_route_id >= highest, "no id of a route is used twice");
+                prop_assert!(service.body.next_route_id >= highest, "a route id must not be reused");
             }
             restore_services(&ledger, &author, &pending, LATER).unwrap();
             prop_assert_eq!(state(&ledger), before);
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_state_counts_and_others_are_left_alone() {
+    fn a_rollback_uses_the_first_saved_state_and_ignores_other_services() {
         let (ledger, author, mut rng) = owner();
         let (a, other) = (ServiceId::mint(BEFORE, &mut rng), ServiceId::mint(BEFORE, &mut rng));
         let plain = |name: &str, at| ServiceBody::plain(name, author.peer_id, author.peer_id, at);
@@ -233,7 +236,7 @@ mod tests {
         let mut pending = begin(&ledger, &author, &["A", "fresh"]);
         put(&ledger, &author, a, &ServiceBody { bandwidth_limit_mbps: 5, ..plain("a", BEFORE) });
         pending.add(begin(&ledger, &author, &[&a.to_string(), "other"]).kept);
-        assert_eq!(pending.kept.len(), 3, "one state of each service, the first");
+        assert_eq!(pending.kept.len(), 3, "only the first state of each service is saved");
         put(&ledger, &author, other, &plain("fresh", BEFORE));
         put(&ledger, &author, ServiceId::mint(NOW, &mut rng), &plain("unnamed", NOW));
         restore_services(&ledger, &author, &pending, LATER).unwrap();
@@ -247,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_whose_target_was_removed_meanwhile_does_not_come_back() {
+    fn a_rollback_does_not_restore_a_service_whose_target_was_removed() {
         let (ledger, author, mut rng) = owner();
         let mut target = |name: &str, seed: u8| {
             let (peer, id) = (PeerId::mint(BEFORE, &mut rng), ServiceId::mint(BEFORE, &mut rng));

@@ -1,4 +1,4 @@
-//! What a handshake is judged against on this side, as of one state of the ledger.
+//! Builds the local state against which a handshake is checked, from one consistent view of the ledger.
 
 use super::{Author, LedgerView, PeerRow, admission_mode, approval::approved_keys};
 use crate::{
@@ -12,19 +12,20 @@ use arctic_core::{
 use serde_json::{Value, json};
 use std::num::NonZeroU16;
 
-/// This agent, as far as it is not in the ledger.
+/// The facts about this agent that are not stored in the ledger.
 #[derive(Clone, Copy)]
 pub struct Own<'a> {
     pub author: &'a Author,
     pub entitlement: &'a Entitlement,
     pub licenses: &'a dyn LicenseCheck,
-    /// Port of the own API.
+    /// The port of this agent's API.
     pub api_port: NonZeroU16,
-    /// `ADVERTISE_ENDPOINTS` says where this agent is reached; what others say changes nothing.
+    /// Whether `ADVERTISE_ENDPOINTS` sets this agent's endpoints, in which case endpoints that peers report are
+    /// ignored.
     pub endpoints_are_set: bool,
 }
 
-/// This side of a handshake.
+/// The local agent's state for a handshake.
 pub struct HandshakeContext {
     pub local: Local,
     pub held: KnownPeers,
@@ -52,7 +53,7 @@ impl LicenseCheck for TrustRoots {
 
     fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String> {
         let knowledge = serde_json::from_value(proof["signature"].clone()).map_err(|e| e.to_string())?;
-        // The form of the other fields is checked as in any license. The placeholder is never verified.
+        // The other fields are validated as in any license. The placeholder signature is never verified.
         let mut document = proof.clone();
         document["signature"] = json!(Signature([0; SIGNATURE_BYTES]));
         let document = LicenseDocument::from_value(&document).map_err(|e| e.to_string())?;
@@ -73,7 +74,7 @@ fn claims(document: &LicenseDocument) -> PeerLicense {
     }
 }
 
-/// None before bootstrap.
+/// Reads the local state for a handshake from the ledger. Returns `None` before bootstrap.
 pub fn handshake_context<L: LedgerView>(ledger: &L, own: Own<'_>) -> Result<Option<HandshakeContext>, L::Error> {
     let Own { author, entitlement, api_port, .. } = own;
     let key = RecordKey { kind: kind::PEER.into(), id: author.peer_id.to_string(), owner: author.peer_id };
@@ -112,11 +113,11 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
     }
     ledger.vouched()?.into_iter().for_each(|peer| held.count_in(peer));
     approved_keys(ledger, own)?.into_iter().for_each(|(key, ground)| held.approve(key, ground));
-    // A restored database may be older than a change of the mode.
+    // A restored database may predate a change of the admission mode.
     if admission_mode(ledger)? == AdmissionMode::Approval || ledger.is_behind()? {
         held.require_approval();
-        // A voucher is withdrawn when trust ends, so an expired one still shows that a member let the host in. It may look
-        // expired only because its issuer's clock was wrong.
+        // A voucher is withdrawn when trust ends, so an expired voucher still shows that a peer admitted the host. It
+        // may look expired only because its issuer's clock was wrong.
         let is_of_stranger = |record: &&Record| record.key.id.parse().is_ok_and(|id| held.key_of(&id).is_none());
         let vouchers = ledger.records_of(kind::VOUCHER)?;
         let live = vouchers.iter().filter(|record| !record.deleted && held.trusts(&record.key.owner));

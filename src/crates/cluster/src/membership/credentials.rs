@@ -1,4 +1,4 @@
-//! API credentials as the cluster shares them (cluster.md §3, api.md §7): each is a record of the peer that issued it.
+//! The cluster's API credentials (cluster.md §3, api.md §7). Each credential is a record that its issuing peer owns.
 
 use super::{Author, Ledger, LedgerView};
 use arctic_core::{
@@ -7,12 +7,12 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// How long the secret before the last rotation stays valid.
+/// How long a credential's previous secret stays valid after a rotation.
 pub const ROTATION_OVERLAP: Duration = Duration::from_secs(24 * 3600);
-/// Secrets of one credential that are valid at one time; of more the oldest go.
+/// The limit on secrets of one credential that are valid at the same time. Beyond it, the oldest are dropped.
 const SECRETS_MAX: usize = 8;
 
-/// A credential of this peer, to be.
+/// The parameters of a credential that this peer is about to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCredential {
     pub client_id: ClientId,
@@ -21,7 +21,7 @@ pub struct NewCredential {
     pub license_id: LicenseId,
 }
 
-/// A live credential with its place.
+/// A live credential with its issuer and record version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credential {
     pub issuer: PeerId,
@@ -50,8 +50,8 @@ pub fn issue_credential<L: Ledger>(
     ledger.put_own(author, kind::CREDENTIAL, &new.client_id.to_string(), &body).map(drop)
 }
 
-/// Revokes a credential: an own one by its tombstone, that of another issuer by a revocation, which counts everywhere
-/// until the issuer writes the tombstone.
+/// Revokes a credential. A credential that this peer issued gets a tombstone. Any other gets a revocation record, which
+/// applies on all peers until the issuer writes the tombstone.
 pub fn revoke_credential<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -73,14 +73,14 @@ pub fn revoke_credential<L: Ledger>(
     ledger.put_own(author, kind::REVOCATION, &id, &body).map(drop)
 }
 
-/// Client ids that are revoked by whichever peer.
+/// Returns the client ids that any peer has revoked.
 pub fn revoked_clients<L: LedgerView>(ledger: &L) -> Result<BTreeSet<ClientId>, L::Error> {
     let records = ledger.records_of(kind::REVOCATION)?;
     Ok(records.iter().filter_map(|r| r.body_as::<RevocationBody>().ok()?.client_id).collect())
 }
 
-/// Writes the tombstones of own credentials that other peers have revoked. A contested copy of an identity leaves them for
-/// later: the revocations count without them.
+/// Writes tombstones for this peer's credentials that other peers have revoked. This is postponed while the agent's
+/// identity is contested; the revocations apply regardless.
 pub fn retire_revoked_credentials<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         return Ok(());
@@ -97,7 +97,8 @@ pub fn retire_revoked_credentials<L: Ledger>(ledger: &L, author: &Author) -> Res
     Ok(())
 }
 
-/// The credential that the members share: the live one that the `cluster` record of the smallest id names.
+/// Returns the cluster's shared credential. It is the live credential named by the `cluster` record with the smallest
+/// id.
 pub fn shared_credential<L: LedgerView>(ledger: &L) -> Result<Option<Credential>, L::Error> {
     let trusted: BTreeSet<PeerId> = ledger.trusted_peers()?.into_iter().map(|p| p.peer_id).collect();
     let revoked = revoked_clients(ledger)?;
@@ -118,7 +119,7 @@ pub fn shared_credential<L: LedgerView>(ledger: &L) -> Result<Option<Credential>
     Ok(None)
 }
 
-/// Gives an own credential a new secret. The one before stays valid for [`ROTATION_OVERLAP`].
+/// Gives a credential of this peer a new secret. The previous secret stays valid for [`ROTATION_OVERLAP`].
 pub fn rotate_credential<L: Ledger>(
     ledger: &L,
     author: &Author,

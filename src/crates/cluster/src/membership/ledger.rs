@@ -1,4 +1,4 @@
-//! What the decisions read and write.
+//! The ledger, which is the storage interface that membership decisions read and write.
 
 use super::ClusterFacts;
 use crate::gossip::{RevocationStatus, Revocations};
@@ -11,11 +11,11 @@ use arctic_core::{
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// What an operator does about two live copies of one identity (cluster.md §7).
+/// The advice for an operator when two running agents use one identity (cluster.md §7).
 pub const IDENTITY_CONFLICT_HINT: &str = "stop one of the two agents; to keep both, delete peer.key and the database on one host and add that \
          host as a new peer";
 
-/// Another live copy of this peer's identity is heard, and peers stay with that one.
+/// The error for a write while peers accept another running agent with this agent's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("another running agent uses the same identity, so this agent will not change cluster state")]
 pub struct IdentityConflict;
@@ -26,52 +26,53 @@ impl From<IdentityConflict> for Refused {
     }
 }
 
-/// Who signs what this host writes.
+/// The peer id and key with which this agent signs its records.
 #[derive(Clone)]
 pub struct Author {
     pub peer_id: PeerId,
     pub key: SigningKey,
 }
 
-/// Who gave a record to this host.
+/// Where a stored record came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// Written here.
+    /// This agent wrote the record.
     Written,
-    /// From a peer.
+    /// The record was received from a peer.
     Taken,
 }
 
-/// What became of a record that was offered.
+/// The result of trying to store a received record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Put {
     Stored,
-    /// The held head is equal or newer.
+    /// The stored version of the record is the same or newer.
     Superseded,
 }
 
-/// One known peer, the local one included.
+/// What is stored about one known peer, which may be the local peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRow {
     pub peer_id: PeerId,
-    /// From a handshake or a voucher.
+    /// The peer's key, as learned from a handshake or a voucher.
     pub public_key: PublicKey,
-    /// A handshake with it has succeeded and no revocation stands.
+    /// Whether a handshake with the peer has succeeded and the peer is not revoked.
     pub trusted: bool,
-    /// Where it was reached or is said to be, in order; its own record has the final word.
+    /// The endpoints at which the peer was reached or reported, in order. Those in the peer's own record take
+    /// precedence.
     pub endpoints: Vec<Endpoint>,
-    /// As it showed in a handshake; None for one that is only vouched for.
+    /// The license that the peer presented in a handshake, or `None` if it is known only from a voucher.
     pub license_id: Option<LicenseId>,
-    /// Set by the operator on this peer; never gossiped.
+    /// The name that a local operator gave the peer. It is never gossiped.
     pub local_name: Option<String>,
     pub qos_enabled: bool,
     pub created_at: UnixTime,
-    /// Its own signed record, where one is held.
+    /// The body of the peer's signed `peer` record, if that is stored.
     pub body: Option<PeerBody>,
 }
 
 impl PeerRow {
-    /// A peer as a handshake leaves it.
+    /// Creates the row of a peer that has just completed a handshake.
     pub fn trusted(peer_id: PeerId, public_key: PublicKey, endpoints: Vec<Endpoint>, created_at: UnixTime) -> Self {
         Self {
             peer_id,
@@ -86,29 +87,29 @@ impl PeerRow {
         }
     }
 
-    /// Not trusted, and never was: its key and endpoints are the word of others.
+    /// Returns whether the peer has never been trusted, so that its key and endpoints are known only from other peers.
     pub fn is_candidate(&self) -> bool {
         !self.trusted && self.license_id.is_none()
     }
 
-    /// The key of its own record.
+    /// Returns the key of the peer's `peer` record.
     pub fn record_key(&self) -> RecordKey {
         RecordKey { kind: kind::PEER.into(), id: self.peer_id.to_string(), owner: self.peer_id }
     }
 
-    /// With what its own record says, if that is held.
+    /// Sets `body` from the peer's `peer` record, if a live record is given.
     pub fn with_record(mut self, record: Option<&Record>) -> Self {
         self.body = record.filter(|r| !r.deleted).and_then(|r| r.body_as().ok());
         self
     }
 
-    /// The local name, else the self-given one, else the id.
+    /// Returns the peer's local name if it has one, otherwise the name that it gave itself, and otherwise its id.
     pub fn display_name(&self) -> String {
         let own = self.body.as_ref().map(|b| b.name.clone()).filter(|n| !n.is_empty());
         self.local_name.clone().or(own).unwrap_or_else(|| self.peer_id.to_string())
     }
 
-    /// Where to reach it, in order: its own record's list, then others that are known.
+    /// Returns the peer's endpoints in order: first those in its own record, then any others that are known.
     pub fn all_endpoints(&self) -> Vec<Endpoint> {
         let mut all = self.body.as_ref().map(|b| b.endpoints.clone()).unwrap_or_default();
         for endpoint in &self.endpoints {
@@ -120,37 +121,40 @@ impl PeerRow {
     }
 }
 
-/// Reading access to one consistent state.
+/// Read access to one consistent state of the ledger.
 pub trait LedgerView {
     type Error: std::error::Error + From<RecordError> + From<IdentityConflict> + Into<Refused>;
 
-    /// Every known peer, ordered by id, the local one included.
+    /// Returns every known peer, including the local peer, ordered by id.
     fn peers(&self) -> Result<Vec<PeerRow>, Self::Error>;
     fn peer(&self, id: PeerId) -> Result<Option<PeerRow>, Self::Error>;
     fn record(&self, key: &RecordKey) -> Result<Option<Record>, Self::Error>;
-    /// Records of one kind, tombstones included, ordered by id and owner.
+    /// Returns all records of one kind, including tombstones, ordered by id and owner.
     fn records_of(&self, kind: &str) -> Result<Vec<Record>, Self::Error>;
-    /// Records of one kind and id, whoever owns them, tombstones included.
+    /// Returns the records of all owners that have this kind and id, including tombstones.
     fn records_about(&self, kind: &str, id: &str) -> Result<Vec<Record>, Self::Error> {
         Ok(self.records_of(kind)?.into_iter().filter(|r| r.key.id == id).collect())
     }
-    /// Every record, tombstones included.
+    /// Returns every record, including tombstones.
     fn all_records(&self) -> Result<Vec<Record>, Self::Error>;
-    /// Records of one owner above a version, tombstones included, oldest first.
+    /// Returns the records of `owner` with a version above `version`, including tombstones, oldest first.
     fn records_since(&self, owner: PeerId, version: u64) -> Result<Vec<Record>, Self::Error>;
-    /// None before bootstrap.
+    /// Returns the cluster that this peer belongs to, or `None` before bootstrap.
     fn cluster(&self) -> Result<Option<ClusterFacts>, Self::Error>;
-    /// The highest version this peer has given to a record of its own.
+    /// Returns the highest version that this peer has assigned to one of its records.
     fn own_version(&self) -> Result<u64, Self::Error>;
-    /// Peers refuse this one because another live copy of its identity is heard: it writes nothing (cluster.md §7).
+    /// Returns whether peers reject this agent because another running agent uses its identity. A contested agent
+    /// writes no records (cluster.md §7).
     fn is_contested(&self) -> Result<bool, Self::Error>;
-    /// Records of `owner` that came from peers. Of this peer: what an earlier database wrote.
+    /// Returns the keys of the records of `owner` that were received from peers. For the local peer, these were written
+    /// with an earlier database.
     fn taken_of(&self, owner: PeerId) -> Result<BTreeSet<RecordKey>, Self::Error>;
-    /// How often an agent was started on this ledger.
+    /// Returns how many times an agent has started with this ledger.
     fn starts(&self) -> Result<u64, Self::Error>;
 
-    /// The ledger was restored from a backup, and peers may hold newer versions of its own services. It leaves those
-    /// services alone until it has caught up (operations.md §6). Only a ledger on disk can be restored.
+    /// Returns whether the ledger was restored from a backup and has not caught up yet. Peers may then have newer
+    /// versions of this peer's services, so the agent leaves those services alone (operations.md §6). Only a ledger on
+    /// disk can be restored.
     fn is_behind(&self) -> Result<bool, Self::Error> {
         Ok(false)
     }
@@ -159,25 +163,26 @@ pub trait LedgerView {
         Ok(self.record(key)?.map(|record| record.head()).transpose()?)
     }
 
-    /// Trusted peers, ordered by id, the local one included: the nodes that count.
+    /// Returns the trusted peers, including the local peer, ordered by id. These count against the license's node
+    /// limit.
     fn trusted_peers(&self) -> Result<Vec<PeerRow>, Self::Error> {
         Ok(self.peers()?.into_iter().filter(|p| p.trusted).collect())
     }
 
-    /// What the held records say of who is revoked.
+    /// Computes which peers are revoked from the stored revocations and readmissions.
     fn revocations(&self) -> Result<Revocations, Self::Error> {
         let (revocations, readmissions) = (self.records_of(kind::REVOCATION)?, self.records_of(kind::READMISSION)?);
         Ok(Revocations::of(revocations.iter().chain(&readmissions)))
     }
 
-    /// Identities with a standing revocation.
+    /// Returns the id and key of every peer that is currently revoked or has left.
     fn revoked_identities(&self) -> Result<BTreeSet<(PeerId, PublicKey)>, Self::Error> {
         let revocations = self.revocations()?;
         let stands = |(id, key): &(PeerId, PublicKey)| revocations.standing(*id, Some(key)) != RevocationStatus::Clear;
         Ok(revocations.subjects().filter(stands).collect())
     }
 
-    /// Peers that a trusted one vouches for.
+    /// Returns the peers that a trusted peer vouches for.
     fn vouched(&self) -> Result<BTreeSet<PeerId>, Self::Error> {
         let trusted: BTreeSet<PeerId> = self.trusted_peers()?.into_iter().map(|p| p.peer_id).collect();
         let vouchers = self.records_of(kind::VOUCHER)?;
@@ -185,20 +190,20 @@ pub trait LedgerView {
         Ok(live.filter_map(|r| r.key.id.parse().ok()).collect())
     }
 
-    /// Live services, ordered by id. A record is no service if its owner is neither trusted nor one that left by itself,
-    /// or is not its service's source.
+    /// Returns the live services, ordered by id. A record counts only if its owner is the service's source peer, and is
+    /// trusted or left voluntarily.
     fn services(&self) -> Result<Vec<Service>, Self::Error> {
         self.services_among(self.records_of(kind::SERVICE)?)
     }
 
-    /// Those of the records that are live services, in the same order.
+    /// Returns the live services among `records`, in the same order.
     fn services_among(&self, mut records: Vec<Record>) -> Result<Vec<Service>, Self::Error> {
         let counted = self.owners_that_count(records.iter().map(|r| r.key.owner))?;
         records.retain(|r| counted.contains(&r.key.owner));
         Ok(records.iter().filter_map(read_service).collect())
     }
 
-    /// Those of the owners whose services count: the trusted ones, and those that left by themselves.
+    /// Returns the owners whose services count, which are the trusted peers and the peers that left voluntarily.
     fn owners_that_count(&self, owners: impl Iterator<Item = PeerId>) -> Result<BTreeSet<PeerId>, Self::Error> {
         let trusted: BTreeSet<PeerId> = self.trusted_peers()?.into_iter().map(|p| p.peer_id).collect();
         let (mut counted, others): (BTreeSet<_>, BTreeSet<_>) = owners.partition(|owner| trusted.contains(owner));
@@ -214,15 +219,16 @@ pub trait LedgerView {
     }
 }
 
-/// Writing access within one transaction: reads see the writes before them, and an error undoes them all.
+/// Write access to the ledger within one transaction. Reads see earlier writes, and an error rolls back all writes.
 pub trait Ledger: LedgerView {
-    /// Inserts or replaces what is known of a peer, except its local name and QoS switch, which stay if it is known.
+    /// Inserts or replaces a peer's row. A known peer keeps its local name and QoS setting.
     fn put_peer(&self, row: &PeerRow) -> Result<(), Self::Error>;
-    /// Drops a peer from the local view: trust, key, name.
+    /// Deletes a peer's row, including its trust, key and local name.
     fn forget_peer(&self, id: PeerId) -> Result<(), Self::Error>;
-    /// Stores a record whatever is held under its key.
+    /// Stores a record, overwriting any record with the same key regardless of version.
     fn put_record(&self, record: &Record, origin: Origin) -> Result<(), Self::Error>;
-    /// Drops a record without a trace: one of a removed owner, or a tombstone that its owner lets go.
+    /// Deletes a record without leaving a tombstone. This is for records of removed owners and for garbage-collected
+    /// tombstones.
     fn forget_record(&self, key: &RecordKey) -> Result<(), Self::Error>;
     fn set_cluster(&self, facts: &ClusterFacts) -> Result<(), Self::Error>;
     fn set_own_version(&self, version: u64) -> Result<(), Self::Error>;
@@ -236,7 +242,7 @@ pub trait Ledger: LedgerView {
         Ok(record)
     }
 
-    /// Signs and stores the tombstone of an own record.
+    /// Signs and stores the tombstone of one of this peer's records.
     fn delete_own(&self, author: &Author, kind: &str, id: &str) -> Result<Record, Self::Error> {
         let key = RecordKey { kind: kind.into(), id: id.into(), owner: author.peer_id };
         let record = Record::sign_tombstone(&author.key, key, self.next_own_version()?)?;
@@ -244,9 +250,9 @@ pub trait Ledger: LedgerView {
         Ok(record)
     }
 
-    /// Stores a record that someone else signed, if it is newer than what is held. The caller has verified it.
+    /// Stores a received record if it is newer than the stored version. The caller must have verified its signature.
     fn put_verified(&self, record: &Record) -> Result<Put, Self::Error> {
-        if !record.head()?.is_news(self.record_head(&record.key)?) {
+        if !record.head()?.is_newer(self.record_head(&record.key)?) {
             return Ok(Put::Superseded);
         }
         self.put_record(record, Origin::Taken)?;
@@ -263,7 +269,7 @@ pub trait Ledger: LedgerView {
     }
 }
 
-/// The service in a live record of its source peer.
+/// Returns the service in a record, if the record is live and its owner is the service's source peer.
 pub fn read_service(record: &Record) -> Option<Service> {
     if record.deleted {
         return None;

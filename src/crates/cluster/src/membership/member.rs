@@ -1,12 +1,12 @@
-//! What a member does when gossip, a handshake or an operator speaks.
+//! How an agent reacts to gossip events, handshakes and operator commands that affect membership.
 //!
-//! Each input is decided in one transaction of the [`Ledger`] and followed once that is committed:
+//! Each input is decided in one transaction of the [`Ledger`], and its follow-up actions run after the commit:
 //!
 //! ```text
 //! input --> Member::commit, ::accept, ::remove_peer, … (ledger) --> Vec<Then> --> committed --> Member::follow
 //! ```
 //!
-//! What fails has led to nothing: an event of the gossip machine stays the next one until it is done.
+//! A failed transaction has no effect. A gossip event stays at the head of the queue until it has been committed.
 
 use super::{
     Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, approval, discovered,
@@ -25,39 +25,40 @@ use arctic_core::{
 use serde_json::json;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// What follows from a decision once it is committed.
+/// A follow-up action to run after a membership decision has been committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Then {
-    /// Who is trusted may have changed. These records came past the gossip machine, which has to know them first: trust
-    /// may rest on them.
+    /// The set of trusted peers may have changed. These records bypassed the gossip state machine, which must receive
+    /// them first because trust may depend on them.
     Trust(Vec<Record>),
-    /// A handshake with the peer succeeded, whoever began it.
+    /// A handshake with the peer succeeded, whichever side initiated it.
     Accepted(PeerId),
-    /// A trusted peer vouches for this one: a handshake at these endpoints is worth an attempt.
+    /// A trusted peer vouches for the given peer, so a handshake at these endpoints should be attempted.
     Vouched(PeerId, Vec<Endpoint>),
-    /// Gossip tells where a peer is now.
+    /// Gossip has reported new endpoints for the peer.
     Moved(PeerId, Vec<Endpoint>),
-    /// A peer has begun a handshake.
+    /// The peer has initiated a handshake with this agent.
     Contacted(PeerId),
-    /// A trusted peer does not know this one: it has lost its database (cluster.md §4).
+    /// The trusted peer no longer knows this agent, which means that it has lost its database (cluster.md §4).
     Unknown(PeerId),
-    /// Peers may have been forgotten.
+    /// Some peers may have been deleted from the ledger, so their handshake attempts must be dropped.
     Forgotten,
 }
 
-/// A running member of a cluster, as far as it is not in its ledger.
+/// The in-memory state of a running member of a cluster.
 #[derive(Debug)]
 pub struct Member {
     pub gossip: Gossip,
     pub attempts: Attempts,
     id: PeerId,
-    /// What the gossip machine decided and the ledger does not have yet.
+    /// The gossip event that has been taken from the state machine but not yet committed to the ledger.
     uncommitted: Option<Arc<Event>>,
 }
 
-/// Decisions, each to be run in one transaction.
+/// Membership decisions. Each must run in one transaction.
 impl Member {
-    /// What an event of the gossip machine leads to where it changes nothing in the ledger; None for one to commit.
+    /// Handles a gossip event that does not change the ledger, and returns its follow-up actions. Returns `None` if the
+    /// event must be committed instead.
     pub fn note(event: &Event) -> Option<Vec<Then>> {
         match event {
             Event::PeerStatus { peer, status } => tracing::info!(%peer, ?status, "peer status changed"),
@@ -79,7 +80,7 @@ impl Member {
                     retire_revoked_credentials(ledger, author)?;
                 }
                 if records.iter().any(ends_a_voucher) {
-                    return forget_strangers(ledger, own, now);
+                    return forget_unvouched_candidates(ledger, own, now);
                 }
             }
             Event::Revoked { peer, void } => {
@@ -122,19 +123,19 @@ impl Member {
         Ok(Vec::new())
     }
 
-    /// Takes a proven peer in.
+    /// Stores a peer that has passed a handshake.
     pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<Then>, Refused> {
         let peer = acceptance.accepted.peer_id;
         if acceptance.begun == By::Agent && ledger.peer(peer).map_err(Into::into)?.is_none() {
-            // The key that it was to have went while the handshake ran.
+            // The voucher for the peer's key was withdrawn or expired while the handshake was running.
             return Err(Refused::new(Code::HandshakeFailed, format!("no trusted peer vouches for {peer} any longer")));
         }
         let brought = accept(ledger, own, acceptance)?;
         Ok(vec![Then::Accepted(peer), Then::Trust(brought)])
     }
 
-    /// `peers delete` of a remote peer. None if it is not known. The host keeps the license, so the cluster switches to
-    /// the admission mode `approval`.
+    /// Removes a remote peer for `peers delete`. Returns `None` if the peer is unknown. The removed host still has the
+    /// license, so the cluster switches to the admission mode `approval`.
     pub fn remove_peer<L: Ledger>(
         ledger: &L,
         own: Own<'_>,
@@ -149,7 +150,7 @@ impl Member {
         end_of_trust(ledger, own, now).map(Some)
     }
 
-    /// A trusted peer will not have this agent: trust in it ends here too, until one is added to the other again.
+    /// Stops trusting a peer that has rejected this agent, until an operator adds either peer to the other again.
     pub fn withdraw_trust<L: Ledger>(
         ledger: &L,
         own: Own<'_>,
@@ -163,8 +164,8 @@ impl Member {
         end_of_trust(ledger, own, now)
     }
 
-    /// A trusted peer does not trust this one, and gives revocations as the reason: it has removed it, or, without one
-    /// that counts, lost its database.
+    /// Handles a trusted peer's response that it does not trust this agent. A valid revocation in `grounds` means that
+    /// this agent was removed. Without one, the peer has lost its database.
     pub fn take_refusal<L: Ledger>(
         ledger: &L,
         own: Own<'_>,
@@ -175,8 +176,9 @@ impl Member {
         Ok(vec![if revocations.is_empty() { Then::Unknown(peer) } else { Then::Trust(revocations) }])
     }
 
-    /// Keeps what this agent says of its peers valid, and what others say of strangers (cluster.md §4), and the number of
-    /// its tombstones in bounds: every [`VOUCHER_CHECK_INTERVAL`](super::VOUCHER_CHECK_INTERVAL).
+    /// Runs periodic maintenance: renews this agent's vouchers, drops expired approvals and candidates without a
+    /// voucher (cluster.md §4), and trims tombstones. Call it every
+    /// [`VOUCHER_CHECK_INTERVAL`](super::VOUCHER_CHECK_INTERVAL).
     pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
         let count = renew_vouchers(ledger, own, now)?;
         if count > 0 {
@@ -184,12 +186,12 @@ impl Member {
         }
         approval::expire_approvals(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
-        forget_strangers(ledger, own, now)
+        forget_unvouched_candidates(ledger, own, now)
     }
 }
 
 impl Member {
-    /// From what the ledger holds; `facts` as [`facts`] gives them.
+    /// Builds the in-memory state from the ledger. The argument `facts` comes from the function [`facts`].
     pub fn start<L: LedgerView>(
         ledger: &L,
         author: &Author,
@@ -206,8 +208,8 @@ impl Member {
         Ok(Self { gossip, attempts, id: author.peer_id, uncommitted: None })
     }
 
-    /// What the gossip machine has decided, the same until it is [`committed`](Self::committed): the machine holds it
-    /// already and would never ask for it again.
+    /// Returns the next gossip event. It returns the same event until [`committed`](Self::committed) is called, because
+    /// the state machine has already applied the event and would never emit it again.
     pub fn next_event(&mut self) -> Option<Arc<Event>> {
         self.uncommitted = self.uncommitted.take().or_else(|| self.gossip.poll_event().map(Arc::new));
         self.uncommitted.clone()
@@ -217,19 +219,19 @@ impl Member {
         self.uncommitted = None;
     }
 
-    /// Whether the gossip machine is ahead of the ledger.
+    /// Returns whether the gossip state machine has applied an event that is not yet committed to the ledger.
     pub fn is_ahead(&self) -> bool {
         self.uncommitted.is_some()
     }
 
-    /// Does what follows from a committed decision; says whether a handshake is due because of it.
+    /// Runs the follow-up actions of a committed decision. Returns whether they make a handshake due.
     pub fn follow<L: LedgerView>(&mut self, ledger: &L, steps: Vec<Then>, now: Mono) -> Result<bool, L::Error> {
         let mut is_due = false;
         for step in steps {
             let attempts = &mut self.attempts;
             is_due |= match step {
                 Then::Trust(brought) => {
-                    self.tell_trust(ledger, brought, now)?;
+                    self.sync_trust(ledger, brought, now)?;
                     false
                 }
                 Then::Accepted(peer) => {
@@ -261,7 +263,7 @@ impl Member {
         Ok(is_due)
     }
 
-    fn tell_trust<L: LedgerView>(&mut self, ledger: &L, brought: Vec<Record>, now: Mono) -> Result<(), L::Error> {
+    fn sync_trust<L: LedgerView>(&mut self, ledger: &L, brought: Vec<Record>, now: Mono) -> Result<(), L::Error> {
         let mut records = ledger.records_since(self.id, self.gossip.told_version())?;
         records.extend(brought.into_iter().filter(|record| record.key.owner != self.id));
         let trusted = ledger.trusted_peers()?.into_iter().map(|row| (row.peer_id, row.public_key)).collect();
@@ -270,9 +272,9 @@ impl Member {
         Ok(())
     }
 
-    /// Tells the gossip machine of own records that were written since, all of them: what it says of its own version has
-    /// no gaps. Comes before it takes anything from a peer: what returns of an own past is judged by what was written
-    /// here since.
+    /// Passes all newly written local records to the gossip state machine, so that its view of local versions has no
+    /// gaps. Call it before handling input from a peer, because old local records that peers return are compared with
+    /// these writes.
     pub fn tell_own_changes<L: LedgerView>(&mut self, ledger: &L, now: Mono) -> Result<(), L::Error> {
         let told = self.gossip.told_version();
         if ledger.own_version()? > told {
@@ -284,18 +286,18 @@ impl Member {
         Ok(())
     }
 
-    /// Whether a handshake of the own accord that failed in this way ends the trust in the peer.
+    /// Returns whether this failure of an automatic handshake ends trust in the peer.
     pub fn ends_trust(&self, peer: PeerId, failure: &Failure) -> bool {
         failure.ends_trust(self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()))
     }
 
-    /// The median of the healthy peers' clocks, brought forward to now; None without any.
+    /// Returns the median of the healthy peers' clocks, extrapolated to now, or `None` if no peer is healthy.
     pub fn median_peer_time(&self, now: Mono) -> Option<UnixTime> {
         median_time(self.gossip.peer_times(now).collect())
     }
 }
 
-/// What heartbeats say of this agent.
+/// Returns the facts about this agent that its heartbeats carry.
 pub fn facts<L: LedgerView>(ledger: &L, own: Own<'_>, instance: &str, now: UnixTime) -> Result<Facts, L::Error> {
     let row = ledger.peer(own.author.peer_id)?;
     Ok(Facts {
@@ -308,7 +310,7 @@ pub fn facts<L: LedgerView>(ledger: &L, own: Own<'_>, instance: &str, now: UnixT
     })
 }
 
-/// What a peer is told whose request the gossip machine does not take.
+/// Builds the error response for a gossip request that the state machine rejected.
 impl From<Reject> for Refused {
     fn from(reject: Reject) -> Self {
         let refused = |code| Refused::new(code, reject.to_string());
@@ -324,13 +326,13 @@ impl From<Reject> for Refused {
 }
 
 fn end_of_trust<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
-    let mut steps = forget_strangers(ledger, own, now)?;
+    let mut steps = forget_unvouched_candidates(ledger, own, now)?;
     steps.insert(0, Then::Trust(Vec::new()));
     Ok(steps)
 }
 
-/// Candidates for whom nobody who is trusted vouches any more go.
-fn forget_strangers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+/// Forgets the candidates that no trusted peer vouches for any longer, and returns the follow-up actions.
+fn forget_unvouched_candidates<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
     let met = forget_unvouched(ledger, own, now)?;
     let met = met.into_iter().map(|(peer, endpoints)| Then::Vouched(peer, endpoints));
     Ok(std::iter::once(Then::Forgotten).chain(met).collect())
@@ -340,7 +342,7 @@ fn revokes_client(record: &Record) -> bool {
     record.key.kind == kind::REVOCATION && record.body_as::<RevocationBody>().is_ok_and(|body| body.client_id.is_some())
 }
 
-/// Whether somebody who vouched for peers may do so no longer.
+/// Returns whether this record may invalidate a voucher, by deleting it or by revoking its issuer.
 fn ends_a_voucher(record: &Record) -> bool {
     record.key.kind == kind::REVOCATION || (record.key.kind == kind::VOUCHER && record.deleted)
 }

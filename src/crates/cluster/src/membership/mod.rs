@@ -1,14 +1,20 @@
-//! What a change of membership means (cluster.md §2-4, §8): who is trusted, which cluster this is, what goes with a peer
-//! that leaves. Decisions over a [`Ledger`], each to be run within one transaction; the node brings the bytes and the
-//! clock, the store (or a ledger in memory) keeps the outcome. [`Member`] says which decision follows from what.
+//! Membership decisions (cluster.md §2-4, §8): which peers are trusted, which cluster this is, and what is deleted when
+//! a peer leaves.
 //!
-//! What holds after each of them: a trusted peer is not revoked; the cluster id is the smallest ever met, and every other
-//! one an alias; refusals come before the first write, so that a refused change has changed nothing.
+//! Each decision runs in one transaction of a [`Ledger`]. The agent supplies the messages and the time, and the store
+//! (or a ledger in memory) keeps the result. [`Member`] maps each input to its decision.
+//!
+//! These invariants hold after every decision:
+//!
+//! - No trusted peer is revoked.
+//! - The cluster id is the smallest id ever seen, and every other id is an alias.
+//! - All checks come before the first write, so a rejected change has no effect.
 
 mod accept;
+mod addresses;
 mod approval;
 mod attempts;
-mod birth;
+mod bootstrap;
 mod cluster;
 mod confirm;
 mod context;
@@ -16,8 +22,7 @@ mod credentials;
 mod ledger;
 mod member;
 mod new_cluster;
-mod past;
-mod places;
+mod own_records;
 mod reached;
 mod removal;
 #[cfg(test)]
@@ -26,11 +31,12 @@ mod tests;
 pub use accept::{
     Acceptance, By, VOUCHER_CHECK_INTERVAL, accept, discovered, forget_unvouched, learn_own_endpoints, renew_vouchers,
 };
+pub use addresses::{Places, Whereabouts, follow_host};
 pub use approval::{
     APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, end_approval, mode_change, set_admission_mode,
 };
 pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
-pub use birth::{Birth, FirstWords, OwnSettings, publish_settings};
+pub use bootstrap::{Birth, FirstWords, OwnSettings, publish_settings};
 pub use cluster::{ClusterFacts, merge_records};
 pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services};
 pub use context::{HandshakeContext, Own, handshake_context};
@@ -43,8 +49,7 @@ pub use ledger::{
 };
 pub use member::{Member, Then, facts};
 pub use new_cluster::{begin_anew, creator_of};
-pub use past::{forget, resume_writing, trim_tombstones, write_anew};
-pub use places::{Places, Whereabouts, follow_host};
+pub use own_records::{forget, resume_writing, trim_tombstones, write_anew};
 pub use reached::{Detour, Reached};
 pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,

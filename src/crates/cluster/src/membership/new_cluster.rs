@@ -1,4 +1,4 @@
-//! An agent that becomes a cluster of its own (api.md §8, `cluster/init`).
+//! Turns an agent into a new cluster of one peer (api.md §8, `cluster/init`).
 
 use super::{Author, ClusterFacts, Ledger};
 use arctic_core::{
@@ -6,14 +6,15 @@ use arctic_core::{
     wire::record::{ClusterBody, CredentialBody, Record, RecordKey, kind},
 };
 
-/// Who made the cluster record of this id, as far as it is known here.
+/// Returns the peer that created the cluster with this id, if its `cluster` record is among `records`.
 pub fn creator_of(records: &[Record], id: ClusterId) -> Option<PeerId> {
     let made = records.iter().find(|r| r.key.kind == kind::CLUSTER && !r.deleted && r.key.id == id.to_string());
     made.map(|r| r.key.owner)
 }
 
-/// A new cluster id; every other peer, every record of another owner and every own service go. Own credentials and own
-/// revocations stay. `foreign`: keys of all records that others own.
+/// Starts a new cluster with the given id. It deletes all other peers, all their records and all of this peer's
+/// services, but keeps this peer's credentials and revocations. `foreign` must list the keys of all records that other
+/// peers own.
 pub fn begin_anew<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -39,7 +40,7 @@ pub fn begin_anew<L: Ledger>(
     ledger.set_cluster(&ClusterFacts { cluster_id: id, created_at: now, aliases: Vec::new() })
 }
 
-/// The own credential that becomes the shared one: the oldest.
+/// Returns this peer's oldest credential, which becomes the new cluster's shared credential.
 fn own_client<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<ClientId>, L::Error> {
     let records = ledger.records_of(kind::CREDENTIAL)?;
     let own = records.iter().filter(|r| r.key.owner == author.peer_id && !r.deleted);

@@ -1,35 +1,36 @@
-//! Where peers answered last, and so in which order their endpoints are called (cluster.md §6).
+//! Remembers where each peer last responded, which determines the order in which its endpoints are tried
+//! (cluster.md §6).
 
 use arctic_core::model::{Endpoint, Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// After this long on a fallback endpoint the first one is tried again.
+/// After this long on a fallback endpoint, the peer's first endpoint is tried again.
 const RETURN_TO_FIRST: Duration = Duration::from_secs(300);
-/// After this long on a detour the endpoints are.
+/// After this long on a reverse connection or relay, the peer's endpoints are tried again.
 const RETURN_TO_ENDPOINTS: Duration = Duration::from_secs(60);
 
-/// How a peer is called that answers at none of its endpoints.
+/// The indirect path to a peer that responds at none of its endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detour {
-    /// By connections that it keeps open for this host.
+    /// The path uses reverse connections, which the peer keeps open to this host.
     Reverse,
-    /// Through a member that both reach.
+    /// The path goes via this relay, a peer that both ends can reach.
     Relay(PeerId),
 }
 
 #[derive(Debug, Clone)]
 struct ReachedEndpoint {
     endpoint: Endpoint,
-    /// Since when it is this one.
+    /// When the peer started responding at this endpoint.
     since: Mono,
     round_trip: Duration,
 }
 
-/// No endpoint of a peer answered.
+/// The state of a peer that responded at none of its endpoints.
 #[derive(Debug, Clone)]
 struct Silence {
     tried: Mono,
-    /// What served instead, with its round trip as soon as that is known.
+    /// The indirect path that worked instead, with its RTT once that is known.
     detour: Option<(Detour, Option<Duration>)>,
 }
 
@@ -47,19 +48,20 @@ impl Reached {
         self.silent.remove(&peer);
     }
 
-    /// All endpoints were tried in vain.
+    /// Records that all endpoints of `peer` were tried without a response.
     pub fn handle_silence(&mut self, peer: PeerId, now: Mono) {
         self.silent.entry(peer).or_insert(Silence { tried: now, detour: None }).tried = now;
     }
 
-    /// Answered by a detour, or not even so.
+    /// Records the indirect path on which `peer` responded, or `None` if no indirect path worked either.
     pub fn handle_detour(&mut self, peer: PeerId, served: Option<(Detour, Option<Duration>)>) {
         if let Some(silence) = self.silent.get_mut(&peer) {
             silence.detour = served;
         }
     }
 
-    /// Whether the peer has to open connections if this host is to call it.
+    /// Returns whether none of the peer's endpoints responds, so that the peer must open reverse connections to this
+    /// host.
     pub fn is_silent(&self, peer: PeerId) -> bool {
         self.silent.contains_key(&peer)
     }
@@ -68,13 +70,14 @@ impl Reached {
         self.silent.get(&peer)?.detour.map(|(detour, _)| detour)
     }
 
-    /// Whether a detour serves, and its endpoints were tried lately.
+    /// Returns whether requests should use the indirect path, because it works and the peer's endpoints failed
+    /// recently.
     pub fn is_called_around(&self, peer: PeerId, now: Mono) -> bool {
         let served = |silence: &Silence| silence.detour.is_some() && now - silence.tried < RETURN_TO_ENDPOINTS;
         self.silent.get(&peer).is_some_and(served)
     }
 
-    /// The one that answered last comes first.
+    /// Reorders a peer's endpoints so that the endpoint that last responded comes first.
     pub fn in_order(&self, peer: PeerId, mut endpoints: Vec<Endpoint>, now: Mono) -> Vec<Endpoint> {
         if let Some(place) = self.by_peer.get(&peer).filter(|place| now - place.since < RETURN_TO_FIRST)
             && let Some(at) = endpoints.iter().position(|endpoint| *endpoint == place.endpoint)
@@ -88,7 +91,7 @@ impl Reached {
         self.by_peer.get(&peer).map(|place| place.endpoint.clone())
     }
 
-    /// The last one.
+    /// Returns the most recently measured RTT to `peer`.
     pub fn round_trip(&self, peer: PeerId) -> Option<Duration> {
         match self.silent.get(&peer).and_then(|silence| silence.detour) {
             Some((_, round_trip)) => round_trip,
@@ -96,7 +99,7 @@ impl Reached {
         }
     }
 
-    /// The peer is removed, and nothing goes to it any more.
+    /// Drops all state about a peer that was removed.
     pub fn forget(&mut self, peer: PeerId) {
         self.by_peer.remove(&peer);
         self.silent.remove(&peer);
@@ -109,19 +112,22 @@ mod tests {
     use arctic_core::model::{Rng, UnixTime};
 
     #[test]
-    fn a_detour_serves_for_a_while_and_then_endpoints_are_tried_again() {
+    fn uses_an_indirect_path_for_a_while_and_then_retries_the_endpoints() {
         let peer = PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
         let (mut reached, start, ms) = (Reached::default(), Mono::from_ms(0), Duration::from_millis(1));
         let later = start + RETURN_TO_ENDPOINTS;
         reached.handle_detour(peer, Some((Detour::Reverse, None)));
-        assert!(!reached.is_silent(peer) && reached.detour(peer).is_none(), "its endpoints were not tried");
+        assert!(
+            !reached.is_silent(peer) && reached.detour(peer).is_none(),
+            "the peer's endpoints have not been tried yet"
+        );
         reached.handle_silence(peer, start);
-        assert!(reached.is_silent(peer) && !reached.is_called_around(peer, start), "nothing else is known yet");
+        assert!(reached.is_silent(peer) && !reached.is_called_around(peer, start), "no indirect path is known yet");
         reached.handle_detour(peer, Some((Detour::Reverse, None)));
         assert!(reached.is_called_around(peer, start + (RETURN_TO_ENDPOINTS - ms)));
         assert!(!reached.is_called_around(peer, later));
         reached.handle_silence(peer, later);
-        assert!(reached.is_called_around(peer, later), "the detour is still known");
+        assert!(reached.is_called_around(peer, later), "the indirect path is still known");
         reached.handle_answer(peer, Endpoint::new("a", 8080).unwrap(), ms, start);
         assert!(!reached.is_silent(peer) && reached.detour(peer).is_none());
     }

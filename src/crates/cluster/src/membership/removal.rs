@@ -1,4 +1,4 @@
-//! Peers that go (cluster.md §8).
+//! Handles peers that leave the cluster or are removed from it (cluster.md §8).
 
 use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service};
 use crate::gossip::RevocationStatus;
@@ -11,23 +11,24 @@ use arctic_core::{
 };
 use std::collections::BTreeSet;
 
-/// Revocations that a refused peer is told of, and takes.
+/// The limit on revocations that are sent to a rejected peer, and on those that it accepts.
 const GROUNDS_MAX: usize = 8;
 
-/// What a peer leaves behind.
+/// The records and announcement that a peer produces when it leaves the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Departure {
     pub announcement: Deactivation,
-    /// Carries the announcement to the others.
+    /// The peer's revocation of itself, which carries the announcement to the other peers.
     pub revocation: Record,
-    /// One message for the others: the revocation, then the own services, live and newest first, as far as it holds them.
-    /// They stay listed, and nobody can ask for them later.
+    /// The records of the final message to the other peers: the revocation, then as many of this peer's services as
+    /// fit, live and newest first. The services stay listed, and nobody can request them later.
     pub last_words: Vec<Record>,
 }
 
-/// `peers remove-self`: the word that this peer leaves for good. None without a cluster. The caller brings it to the
-/// others, and then clears the ledger but for the own version, above which everything comes that this peer ever writes
-/// again.
+/// Writes this peer's revocation of itself for `peers remove-self`. Returns `None` if the agent is not bootstrapped.
+///
+/// The caller must send the result to the other peers, and then clear the ledger except for the version counter, so
+/// that everything this peer writes later has a higher version.
 pub fn leave<L: Ledger>(ledger: &L, author: &Author, now: UnixTime) -> Result<Option<Departure>, L::Error> {
     let Some(cluster) = ledger.cluster()? else { return Ok(None) };
     let version = ledger.own_version()? + 1;
@@ -57,7 +58,7 @@ fn last_words(mut services: Vec<Record>, revocation: &Record) -> Vec<Record> {
     std::iter::once(revocation.clone()).chain(services).collect()
 }
 
-/// Deletes, by hand, a service of a peer that has left. None if there is no such service.
+/// Deletes a service of a departed peer at an operator's request. Returns `None` if there is no such service.
 pub fn delete_service_of_departed<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -74,7 +75,7 @@ pub fn delete_service_of_departed<L: Ledger>(
     Ok(Some(tombstone))
 }
 
-/// `peers delete` of a remote peer: its revocation, and no trust here from this moment. None if it is not known.
+/// Revokes a remote peer for `peers delete` and stops trusting it immediately. Returns `None` if the peer is unknown.
 pub fn remove_peer<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -96,11 +97,13 @@ pub fn remove_peer<L: Ledger>(
     Ok(Some(revocation))
 }
 
-/// Trust that the other side does not return ends, and with it this peer's word for it and all that it owns here but
-/// revocations, which nobody else would take from here; its key stays held. Says whether there was any.
+/// Stops trusting a peer that does not trust this agent, and returns whether it was trusted. It withdraws this agent's
+/// voucher for the peer and keeps the peer's key. The peer's records are dropped, except revocations, because no other
+/// peer would accept them from this agent.
 ///
-/// Nothing is dropped where removals say what stays: of a peer that was removed or left, and by an agent that was removed
-/// itself. The gossip machine goes by the same rule ([`Gossip::handle_trust`](crate::gossip::Gossip::handle_trust)).
+/// No records are dropped if the peer was removed or left, or if this agent was removed, because the rules for removals
+/// apply instead. The gossip state machine follows the same rule
+/// ([`Gossip::handle_trust`](crate::gossip::Gossip::handle_trust)).
 pub fn withdraw_trust<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<bool, L::Error> {
     let Some(row) = ledger.peer(peer)?.filter(|row| row.trusted) else { return Ok(false) };
     ledger.put_peer(&PeerRow { trusted: false, ..row })?;
@@ -115,7 +118,7 @@ pub fn withdraw_trust<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> R
     Ok(true)
 }
 
-/// The own word for a peer ends; a contested copy of an identity leaves that for later.
+/// Deletes this agent's voucher for `peer`. This is postponed while the agent's identity is contested.
 fn withdraw_voucher<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<(), L::Error> {
     let voucher = RecordKey { kind: kind::VOUCHER.into(), id: peer.to_string(), owner: author.peer_id };
     if !ledger.is_contested()? && ledger.record(&voucher)?.is_some_and(|held| !held.deleted) {
@@ -124,15 +127,17 @@ fn withdraw_voucher<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Res
     Ok(())
 }
 
-/// The own word for peers that are known and not trusted any more ends.
+/// Deletes this agent's vouchers for all known peers that are no longer trusted.
 pub(super) fn withdraw_idle_vouchers<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     let known = ledger.peers()?;
     known.iter().filter(|row| !row.trusted).try_for_each(|row| withdraw_voucher(ledger, author, row.peer_id))
 }
 
-/// A revocation has taken effect: trust in the peer ends, and these records are void; which, the gossip machine says. Own
-/// services lose it; those without another target end, or stay listed if it left by itself. An agent that learns of its own
-/// revocation drops all others. Says whether the peer was known.
+/// Applies a revocation: stops trusting `peer` and deletes the records that gossip lists in `void`. Returns whether the
+/// peer was known.
+///
+/// The peer is removed from the targets of this agent's services. A service without another target is deleted, or stays
+/// listed if the peer left voluntarily. If `peer` is this agent, it forgets all other peers.
 pub fn peer_was_revoked<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -146,7 +151,7 @@ pub fn peer_was_revoked<L: Ledger>(
         others.into_iter().try_for_each(|id| ledger.forget_peer(id))?;
         return Ok(true);
     }
-    // An operator may have taken it back since the machine spoke.
+    // An operator may have readmitted the peer since the gossip event was emitted.
     let key = row.as_ref().map(|row| row.public_key);
     let standing = ledger.revocations()?.standing(peer, key.as_ref());
     if standing == RevocationStatus::Clear {
@@ -159,7 +164,8 @@ pub fn peer_was_revoked<L: Ledger>(
     Ok(row.is_some())
 }
 
-/// Own services lose a target that was removed or has left. Those without another one end if it was removed.
+/// Removes a departed or removed peer from the targets of this agent's services. If the peer was removed, services
+/// without another target are deleted.
 fn drop_target<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -167,7 +173,7 @@ fn drop_target<L: Ledger>(
     standing: RevocationStatus,
 ) -> Result<(), L::Error> {
     if ledger.is_contested()? || ledger.is_behind()? {
-        // `resume_writing` does it later, when the services held here are known to be the current ones.
+        // `resume_writing` does this later, when the stored services are known to be current.
         return Ok(());
     }
     for service in ledger.services()? {
@@ -184,15 +190,18 @@ fn drop_target<L: Ledger>(
     Ok(())
 }
 
-/// Own services and words end that are for a peer that was removed or has left, and it is forgotten, where these records
-/// say so or are such ones: a database that was lost may have held them, and they come back when the removal is known here
-/// already. A trusted peer is left to [`peer_was_revoked`]; one that is not is no news to the gossip machine.
-pub(super) fn end_what_is_for_removed<L: Ledger>(
+/// Cleans up after removed or departed peers that `records` refer to: drops them as targets, withdraws this agent's
+/// vouchers for them, and forgets them.
+///
+/// This is needed because services and vouchers from a lost database can return after the removal is already known.
+/// Trusted peers are left to [`peer_was_revoked`]; the gossip state machine emits no event for an untrusted peer.
+pub(super) fn clean_up_after_removed<L: Ledger>(
     ledger: &L,
     author: &Author,
     records: &[Record],
 ) -> Result<(), L::Error> {
-    let mut subjects: BTreeSet<PeerId> = records.iter().flat_map(|record| is_for(record, author.peer_id)).collect();
+    let mut subjects: BTreeSet<PeerId> =
+        records.iter().flat_map(|record| referenced_peers(record, author.peer_id)).collect();
     subjects.remove(&author.peer_id);
     if subjects.is_empty() {
         return Ok(());
@@ -209,8 +218,9 @@ pub(super) fn end_what_is_for_removed<L: Ledger>(
     Ok(())
 }
 
-/// The peers that an own service leads to, or the one that a revocation or an own voucher is about.
-fn is_for(record: &Record, own: PeerId) -> Vec<PeerId> {
+/// Returns the targets of one of this peer's services, or the subject of a revocation or of one of this peer's
+/// vouchers.
+fn referenced_peers(record: &Record, own: PeerId) -> Vec<PeerId> {
     match (record.key.kind.as_str(), record.key.owner == own) {
         (kind::SERVICE, true) => read_service(record).map(|s| s.body.targets().collect()).unwrap_or_default(),
         (kind::VOUCHER, true) | (kind::REVOCATION, _) => record.key.id.parse().into_iter().collect(),
@@ -218,8 +228,8 @@ fn is_for(record: &Record, own: PeerId) -> Vec<PeerId> {
     }
 }
 
-/// Why a peer is not trusted, for a peer that calls as if it were: the revocations of it, and of those that have
-/// readmitted it since. Revocations are signed, so that it can see who says so.
+/// Returns the revocations that explain to `peer` why it is not trusted: its own, and those of the peers that
+/// readmitted it since. They are signed, so the peer can verify who issued them.
 pub fn grounds<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Vec<Record>, L::Error> {
     let mut subjects = vec![peer];
     let mut told = Vec::new();
@@ -238,7 +248,7 @@ pub fn grounds<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Vec<Record>, L
     Ok(told)
 }
 
-/// Stores those of the records that are genuine revocations by peers that this one trusts, and news; gives them.
+/// Stores and returns those of `records` that are new, correctly signed revocations by trusted peers.
 pub fn take_grounds<L: Ledger>(ledger: &L, author: &Author, records: &[Record]) -> Result<Vec<Record>, L::Error> {
     let mut taken = Vec::new();
     for record in records.iter().filter(|record| names_its_subject(record)).take(GROUNDS_MAX) {

@@ -1,22 +1,23 @@
-//! Releases 963e031 and 867fc11 understand no proof of a license, so a handshake with them must send the license itself.
-//! The license is a secret and anybody can pose as such an agent, so the initiator sends it only under the conditions here.
+//! Releases 963e031 and 867fc11 do not support license proofs, so a handshake with them must send the license itself.
+//! The license is a secret and anybody can pose as such an agent, so the initiator sends it only under the conditions
+//! in this module.
 
 use super::{Claim, Here, Initiator, Reason, Step, Tried};
 use arctic_core::model::PublicKey;
 
 #[derive(Default)]
 pub(super) struct LicenseFallback {
-    /// The operator may read the license, and so may decide who gets it.
+    /// Whether the operator may read the license, and may therefore decide who receives it.
     may_reveal_license: bool,
-    /// The endpoint that is being called is on a private network.
+    /// Whether the current endpoint is on a private network.
     is_private_network: bool,
-    /// The key of a responder that understands no proof and is sent the license itself.
+    /// The key of the responder that does not support proofs and is sent the license itself.
     reveals_to: Option<PublicKey>,
     revealed_blindly: bool,
 }
 
-/// Returns the responder if its refusal looks like that of a released agent, which takes the proof for a malformed license
-/// and signs no refusals.
+/// Returns the responder if its refusal looks like that of an older agent, which treats the proof as a malformed
+/// license and does not sign refusals.
 pub(super) fn refused_proof<'a>(step: &'a Step, tried: &Tried) -> Option<&'a Claim> {
     let Step::Finish { claim, sent_proof: true, .. } = step else { return None };
     (tried.reason == Reason::LicenseInvalid && !tried.is_authentic).then_some(claim)
@@ -27,7 +28,7 @@ impl LicenseFallback {
     pub(super) fn begin(&mut self, here: Here<'_>, responder: &Claim, is_key_pinned: bool) -> bool {
         let was_member = here.held.revocation_names(&responder.peer_id, &responder.public_key);
         let is_confirmed = is_key_pinned || self.is_private_network;
-        // Once only, so that changing keys cannot keep the handshake going.
+        // The fallback is allowed only once, so that a responder cannot prolong the handshake by changing keys.
         let is_allowed = self.reveals_to.is_none() && (was_member || (self.may_reveal_license && is_confirmed));
         if is_allowed {
             self.reveals_to = Some(responder.public_key);
@@ -48,12 +49,13 @@ impl Initiator {
         self
     }
 
-    /// Tells whether the endpoint of the call that is out is on a private network. Only the driver can resolve names.
+    /// Sets whether the endpoint of the pending request is on a private network. The driver must report this, because
+    /// only it can resolve names.
     pub fn set_private_network(&mut self, is_private: bool) {
         self.fallback.is_private_network = is_private;
     }
 
-    /// Whether the license went to a responder whose key nobody had confirmed.
+    /// Returns whether the license was sent to a responder whose key nobody had confirmed.
     pub fn has_revealed_license_blindly(&self) -> bool {
         self.fallback.revealed_blindly
     }

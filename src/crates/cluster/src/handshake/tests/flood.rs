@@ -1,4 +1,5 @@
-//! Session limits while strangers open as many as they can (cluster.md §4, §6; security.md §2; simulation.md H2, H6).
+//! Tests the session limits while untrusted hosts open as many sessions as they can (cluster.md §4, §6; security.md §2;
+//! simulation.md H2, H6).
 
 use super::*;
 use arctic_core::model::{Rng, X25519Public};
@@ -6,7 +7,7 @@ use arctic_core::wire::handshake::{Challenge, ENDPOINTS_MAX, InitResponse};
 use proptest::prelude::*;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-/// Step 1 of a stranger; nothing in it is expensive to make.
+/// Builds step 1 for an untrusted host. Nothing in the message is expensive to generate.
 fn stranger_init(world: &World, rng: &mut Rng) -> Init {
     Init {
         protocol: handshake::PROTOCOL,
@@ -23,7 +24,7 @@ fn stranger_init(world: &World, rng: &mut Rng) -> Init {
 }
 
 fn call(world: &mut World, source: IpAddr, init: &Init) -> Result<InitResponse, Reason> {
-    // A millisecond each, so that there is an oldest one.
+    // Each request advances the clock by a millisecond, so that sessions have distinct ages.
     world.now = world.now + Duration::from_millis(1);
     let now = world.now;
     let Agent { local, held, vendor, responder, rng, .. } = &mut world.agents[1];
@@ -43,7 +44,7 @@ fn flood(world: &mut World, rng: &mut Rng, calls: u32, sources: u32) {
 }
 
 #[test]
-fn strangers_never_get_the_reserve_and_no_source_more_than_four() {
+fn untrusted_hosts_get_no_reserved_session_and_at_most_four_per_source() {
     let mut world = World::of(2);
     let mut rng = Rng::from_seed([8; 32]);
     flood(&mut world, &mut rng, 40, 1);
@@ -57,7 +58,7 @@ fn strangers_never_get_the_reserve_and_no_source_more_than_four() {
 }
 
 #[test]
-fn one_ipv6_64_and_one_ipv4_in_either_form_are_one_source() {
+fn an_ipv6_64_or_an_ipv4_address_in_either_form_counts_as_one_source() {
     let prefix = |ip: &str| SourcePrefix::from(ip.parse::<IpAddr>().unwrap());
     assert_eq!(prefix("2001:db8::1"), prefix("2001:db8::ffff:2"));
     assert_ne!(prefix("2001:db8::1"), prefix("2001:db8:0:1::1"));
@@ -75,23 +76,23 @@ fn one_ipv6_64_and_one_ipv4_in_either_form_are_one_source() {
 }
 
 #[test]
-fn the_busiest_source_loses_its_oldest_first() {
+fn evicts_the_oldest_session_of_the_busiest_source_first() {
     let mut world = World::of(2);
     let (_, _, honest, _) = hostile::exchange(&mut world);
     let mut rng = Rng::from_seed([8; 32]);
-    // 47 more strangers, some of them four to a source; then a flood from sources of four.
+    // Eight sources flood the responder up to four sessions each, and 20 more sources then exceed the total limit.
     flood(&mut world, &mut rng, 400, 8);
     for n in 0..20 {
         let init = stranger_init(&world, &mut rng);
         call(&mut world, v4(1000 + n), &init).unwrap();
     }
     assert_eq!(world.agents[1].responder.open_sessions(), SESSIONS_MAX - RESERVED_SESSIONS);
-    // The honest stranger has one session only, and is the oldest of all.
+    // The honest host's session is the oldest of all, but survives because it is its source's only session.
     assert!(world.serve_finish(1, &serde_json::to_vec(&honest).unwrap()).is_ok());
 }
 
 #[test]
-fn a_proven_session_is_not_given_away() {
+fn never_evicts_a_verified_session() {
     let mut world = World::of(2);
     world.befriend(0, 1);
     let (_, _, finish, _) = hostile::exchange(&mut world);
@@ -113,7 +114,7 @@ fn a_proven_session_is_not_given_away() {
 }
 
 #[test]
-fn strangers_displace_no_session_of_a_trusted_id() {
+fn untrusted_hosts_cannot_evict_the_session_of_a_trusted_id() {
     let mut world = World::of(5);
     for n in [0, 2, 3, 4] {
         world.befriend(n, 1);
@@ -132,7 +133,7 @@ fn strangers_displace_no_session_of_a_trusted_id() {
     flood(&mut world, &mut rng, 300, 300);
     let init = stranger_init(&world, &mut rng);
     assert_eq!(call(&mut world, v4(9999), &init), Err(Reason::Busy));
-    // Those sessions are still there: what fails is the seal, not the look-up.
+    // The sessions still exist: decryption fails, not the session lookup.
     for session in opened {
         let signature = arctic_core::model::Signature([0; 64]);
         let finish = Finish { session, signature, sealed: handshake::Sealed(vec![0; 64]) };
@@ -144,9 +145,9 @@ fn strangers_displace_no_session_of_a_trusted_id() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Whatever strangers do before and between its two calls, a trusted peer gets through at its first attempt.
+    /// A trusted peer succeeds on its first attempt, whatever untrusted hosts send before and between its two requests.
     #[test]
-    fn a_trusted_peer_gets_through_any_flood_of_strangers(
+    fn a_trusted_peer_gets_through_any_flood_from_untrusted_hosts(
         seed in any::<[u8; 32]>(),
         before in 0u32..200,
         between in 0u32..200,
@@ -169,7 +170,7 @@ proptest! {
 }
 
 #[test]
-fn what_a_stranger_can_make_the_responder_keep_is_at_most_4_kib() {
+fn a_session_of_an_untrusted_host_uses_at_most_4_kib() {
     let mut world = World::of(2);
     let mut rng = Rng::from_seed([8; 32]);
     let mut init = stranger_init(&world, &mut rng);
@@ -181,7 +182,7 @@ fn what_a_stranger_can_make_the_responder_keep_is_at_most_4_kib() {
     call(&mut world, v4(0), &init).unwrap();
     let kept = responder::kept_bytes(&init);
     assert!(kept <= 4096, "{kept} bytes");
-    // One more byte of endpoints per list is refused.
+    // A request with one more endpoint is rejected.
     init.endpoints.push(endpoint("a"));
     assert_eq!(call(&mut world, v4(1), &init), Err(Reason::MalformedMessage));
 }

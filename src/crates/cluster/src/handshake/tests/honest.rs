@@ -1,4 +1,4 @@
-//! Runs without an attacker: lost messages, dead endpoints, renewals, both at once.
+//! Tests handshakes without an attacker: lost messages, dead endpoints, renewals and simultaneous handshakes.
 
 use super::*;
 use arctic_core::model::{Code, Refused, Rng};
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 // accepts: 000-25, 000-26, 000-28, 000-30, 001-33
 #[test]
-fn both_store_each_other_and_the_answer_carries_a_voucher() {
+fn both_agents_store_each_other_and_the_response_carries_a_voucher() {
     let mut world = World::of(2);
     let seen = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
     let tape = seen.clone();
@@ -30,7 +30,7 @@ fn both_store_each_other_and_the_answer_carries_a_voucher() {
 }
 
 #[test]
-fn an_initiator_whose_name_only_its_own_host_knows_is_called_back_at_the_address_it_calls_from() {
+fn calls_back_at_the_source_address_if_the_initiators_name_does_not_resolve() {
     let mut world = World::of(2);
     let named = endpoint("only-here");
     let Agent { address, local, .. } = &world.agents[0];
@@ -40,12 +40,12 @@ fn an_initiator_whose_name_only_its_own_host_knows_is_called_back_at_the_address
     assert_eq!(
         failure(world.add(0, 1)).tried.last().unwrap().endpoint,
         named,
-        "nobody answers there: the name is told"
+        "if the source address fails too, the error names the advertised endpoint"
     );
     world.sites.insert(seen.clone(), Site::Agent(0));
     done(world.add(0, 1));
     assert_eq!(world.agents[1].stored[&world.id(0)].endpoints, [named.clone(), seen.clone()]);
-    // A name that another host answers for, or nobody now, is no such name.
+    // The source address is not tried if the name resolves, whether another host or nobody responds there.
     for site in [Site::Agent(1), Site::Dead(Reason::ConnectionRefused)] {
         world = World { sites: std::mem::take(&mut world.sites), ..World::of(2) };
         world.agents[0].local.endpoints = vec![named.clone()];
@@ -56,7 +56,7 @@ fn an_initiator_whose_name_only_its_own_host_knows_is_called_back_at_the_address
 }
 
 #[test]
-fn licenses_and_members_never_cross_in_clear() {
+fn licenses_and_member_lists_are_never_sent_unencrypted() {
     let mut world = World::of(3);
     world.befriend(1, 2);
     let third = world.id(2).to_string();
@@ -85,7 +85,7 @@ fn another_license_of_the_same_customer_is_accepted_with_a_warning() {
 }
 
 #[test]
-fn an_agent_that_knows_no_endpoint_learns_it_from_the_other_side() {
+fn an_agent_without_a_known_endpoint_learns_it_from_its_peer() {
     let mut world = World::of(2);
     for agent in &mut world.agents {
         agent.local.endpoints.clear();
@@ -103,7 +103,7 @@ fn an_agent_that_knows_no_endpoint_learns_it_from_the_other_side() {
 }
 
 #[test]
-fn trust_can_be_renewed_and_a_peer_that_lost_its_database_comes_back() {
+fn trust_can_be_renewed_and_a_peer_that_lost_its_database_can_return() {
     let mut world = World::of(2);
     done(world.add(0, 1));
     let target = world.target(1);
@@ -115,11 +115,11 @@ fn trust_can_be_renewed_and_a_peer_that_lost_its_database_comes_back() {
     done(world.run(0, target));
     world.assert_stored_both(0, 1);
     let told = &world.agents[1].stored[&world.id(0)].own_endpoints;
-    assert_eq!(told, &["n1", "outer"].map(endpoint), "others may reach it there");
+    assert_eq!(told, &["n1", "outer"].map(endpoint), "an endpoint that is dead from here may work for other peers");
 }
 
 #[test]
-fn two_that_call_each_other_at_once_both_succeed() {
+fn two_agents_that_initiate_simultaneously_both_succeed() {
     let mut world = World::of(2);
     let mut machines = [Initiator::new(world.target(1), world.now), Initiator::new(world.target(0), world.now)];
     let mut ended = [None, None];
@@ -136,7 +136,7 @@ fn two_that_call_each_other_at_once_both_succeed() {
 
 // accepts: 000-16, 000-17
 #[test]
-fn endpoints_are_tried_in_order_and_the_first_that_answers_serves() {
+fn tries_endpoints_in_order_and_uses_the_first_that_responds() {
     let mut world = World::of(2);
     world.sites.insert(endpoint("a"), Site::Dead(Reason::ConnectionRefused));
     world.sites.insert(endpoint("b"), Site::Dead(Reason::ConnectionTimeout));
@@ -147,7 +147,7 @@ fn endpoints_are_tried_in_order_and_the_first_that_answers_serves() {
 }
 
 #[test]
-fn an_operators_endpoint_that_leads_back_is_refused_at_once_and_one_from_gossip_is_passed_over() {
+fn a_local_endpoint_fails_for_an_operator_but_is_skipped_if_from_gossip() {
     for purpose in [Purpose::Add, Purpose::Join] {
         let mut world = World::of(2);
         world.sites.insert(endpoint("here"), Site::Dead(Reason::NotAnotherHost));
@@ -181,8 +181,8 @@ fn loss() -> impl Strategy<Value = Option<Loss>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// With one live endpoint on each side, whatever stands before it and whichever two calls are lost, both end up
-    /// storing each other.
+    /// If each side has one live endpoint, both agents store each other, whatever dead endpoints come first and
+    /// whichever two requests are lost.
     #[test]
     fn an_honest_run_always_ends_in_trust(
         dead_at_target in prop::collection::vec(site(), 0..4),
@@ -217,7 +217,7 @@ proptest! {
         if known > 1 {
             world.befriend(0, 1);
         }
-        // Losses hit the calls to the one live endpoint: at most two, so that one of the three attempts is whole.
+        // At most two requests to the live endpoint are lost, so one of the three attempts has no loss.
         let dead_calls = dead_at_target.len();
         let mut losses = vec![None; dead_calls + quiet_before.min(2)];
         losses.extend(lost);

@@ -1,4 +1,4 @@
-//! Attackers: changed fields, replays, reflections, strangers with keys of their own, garbage.
+//! Tests handshakes against attackers: modified fields, replays, reflections, impostors and garbage.
 
 use super::*;
 use arctic_core::model::{Rng, Signature, X25519Public};
@@ -7,13 +7,13 @@ use arctic_core::wire::record::RecordKey;
 use proptest::prelude::*;
 use std::{cell::RefCell, rc::Rc};
 
-/// Runs 0 → 1 up to the finished step 2, not yet delivered.
+/// Runs a handshake from agent 0 to agent 1 until step 2 has been built, without delivering that step.
 pub fn exchange(world: &mut World) -> (Init, InitResponse, Finish, Initiator) {
     let mut machine = Initiator::new(world.target(1), world.now);
     let mut init = None;
     let response = Rc::new(RefCell::new(None));
     loop {
-        let call = machine.poll_transmit().expect("an undisturbed exchange goes on");
+        let call = machine.poll_transmit().expect("a handshake without faults must continue");
         match &call.request {
             Request::Finish(finish) => {
                 let response = response.borrow_mut().take().unwrap();
@@ -40,7 +40,8 @@ pub fn finish_reason(world: &mut World, finish: &Finish) -> Result<FinishRespons
     world.serve_finish(1, &serde_json::to_vec(finish).unwrap()).map_err(|r| r.reason)
 }
 
-/// Changes one field of a message in place. `how` selects the kind of change; `false` if it does not apply.
+/// Changes one field of a message in place. `how` selects the kind of change. Returns false if the value stayed the
+/// same.
 pub fn mutate(value: &mut Value, how: u32) -> bool {
     let before = value.clone();
     match &mut *value {
@@ -107,7 +108,7 @@ fn the_table_of_fields_is_complete() {
     world.tamper = Box::new(|leg, value| {
         let named: BTreeSet<&str> = FIELDS.iter().find(|(l, _)| *l == leg).unwrap().1.iter().copied().collect();
         let sent: BTreeSet<&str> = value.as_object().unwrap().keys().map(String::as_str).collect();
-        // The version is information only; the call back needs only the id and the key.
+        // The version is only informational, and the callback needs only the id and the key.
         let unbound = match leg {
             Leg::Identity => BTreeSet::from(["version"]),
             Leg::ReverseIdentity => BTreeSet::from(["version", "license_id", "cluster_id"]),
@@ -118,8 +119,8 @@ fn the_table_of_fields_is_complete() {
     done(world.add(0, 1));
 }
 
-/// Runs with one field of one leg changed, wherever it occurs. Nobody may come to trust on it: only a change after the
-/// responder's consent (2r) leaves the responder's side stored.
+/// Runs a handshake in which one field of one message is changed, and fails if that leads to trust. The responder may
+/// store the initiator only if the change is in step 2r, which follows its consent.
 fn run_mutated(leg: Leg, field: &'static str, change: impl Fn(&mut Value) -> bool + 'static) -> Result<(), String> {
     let mut world = World::of(2);
     world.agents[0].local.endpoints.insert(0, endpoint("alias"));
@@ -137,7 +138,7 @@ fn run_mutated(leg: Leg, field: &'static str, change: impl Fn(&mut Value) -> boo
         return Ok(());
     }
     if matches!(event, Event::Done(_)) {
-        return Err(format!("{leg:?}.{field} changed, and the initiator trusts"));
+        return Err(format!("{leg:?}.{field} was changed, but the initiator trusts the responder"));
     }
     let signed = match leg {
         Leg::Init => ["peer_id", "public_key", "challenge", "ephemeral"].contains(&field),
@@ -145,20 +146,20 @@ fn run_mutated(leg: Leg, field: &'static str, change: impl Fn(&mut Value) -> boo
         _ => false,
     };
     if signed && world.calls.iter().any(|(_, _, path)| *path == handshake::FINISH_PATH) {
-        return Err(format!("{leg:?}.{field} changed, and the initiator shows its license"));
+        return Err(format!("{leg:?}.{field} was changed, but the initiator sent its license"));
     }
     if leg != Leg::FinishResponse && !world.agents[1].stored.is_empty() {
-        return Err(format!("{leg:?}.{field} changed, and the responder trusts"));
+        return Err(format!("{leg:?}.{field} was changed, but the responder trusts the initiator"));
     }
     let now = world.now;
     if world.agents[1].open_sessions_after_expiry(now) != 0 {
-        return Err("a session outlived its 30 s".into());
+        return Err("a session outlived its lifetime of 30 s".into());
     }
     Ok(())
 }
 
 #[test]
-fn every_missing_field_is_refused() {
+fn rejects_a_message_with_any_field_missing() {
     for (leg, fields) in FIELDS {
         for field in fields {
             run_mutated(leg, field, move |value| value.as_object_mut().unwrap().remove(*field).is_some()).unwrap();
@@ -167,15 +168,15 @@ fn every_missing_field_is_refused() {
 }
 
 #[test]
-fn an_added_unknown_field_changes_nothing() {
+fn ignores_unknown_fields() {
     let mut world = World::of(2);
     world.tamper = Box::new(|_, value| value["later"] = json!({"a": [1]}));
     done(world.add(0, 1));
     world.assert_stored_both(0, 1);
 }
 
-/// Everything the responder keeps between calls, as far as it can be seen from outside.
-fn responder_is_untouched_by(world: &mut World, open_before: usize) {
+/// Asserts that the responder has opened no further session and has stored no peer.
+fn assert_responder_untouched(world: &mut World, open_before: usize) {
     assert_eq!(world.agents[1].responder.open_sessions(), open_before);
     assert!(world.agents[1].stored.is_empty());
 }
@@ -184,7 +185,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1200))]
 
     #[test]
-    fn every_changed_field_is_refused(pick in 0usize..28, how in any::<u32>()) {
+    fn rejects_a_message_with_any_field_changed(pick in 0usize..28, how in any::<u32>()) {
         let all: Vec<_> = FIELDS.iter().flat_map(|(leg, fields)| fields.iter().map(move |f| (*leg, *f))).collect();
         prop_assert_eq!(all.len(), 28);
         let (leg, field) = all[pick];
@@ -195,21 +196,21 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
-    /// A changed step 2 does not use up the session: the genuine one still works.
+    /// A modified step 2 does not consume the session, so the genuine step 2 still works.
     #[test]
-    fn a_changed_finish_leaves_the_session_to_its_owner(pick in 0usize..3, how in any::<u32>()) {
+    fn a_modified_finish_does_not_consume_the_session(pick in 0usize..3, how in any::<u32>()) {
         let mut world = World::of(2);
         let (_, _, finish, _) = exchange(&mut world);
         let open = world.agents[1].responder.open_sessions();
         let mut value = serde_json::to_value(&finish).unwrap();
         if mutate(&mut value[["session", "signature", "sealed"][pick]], how) {
             prop_assert!(world.serve_finish(1, &serde_json::to_vec(&value).unwrap()).is_err());
-            responder_is_untouched_by(&mut world, open);
+            assert_responder_untouched(&mut world, open);
         }
         prop_assert!(finish_reason(&mut world, &finish).is_ok());
     }
 
-    /// Bytes that were never a message, in every field that takes bytes, never panic and never lead to trust.
+    /// Random bytes in any binary field never cause a panic and never lead to trust.
     #[test]
     fn garbage_never_panics(
         session in any::<[u8; 16]>(),
@@ -236,7 +237,7 @@ proptest! {
     }
 
     #[test]
-    fn any_reply_in_any_step_ends_or_goes_on(
+    fn the_initiator_survives_any_response_at_any_step(
         replies in prop::collection::vec((0u8..6, any::<u16>(), prop::collection::vec(any::<u8>(), 0..80)), 1..30),
     ) {
         let mut world = World::of(2);
@@ -268,7 +269,7 @@ proptest! {
 }
 
 #[test]
-fn replays_open_nothing_and_prove_nothing() {
+fn replayed_messages_neither_open_nor_complete_a_session() {
     let mut world = World::of(2);
     let (init, _, finish, _) = exchange(&mut world);
     assert_eq!(init_reason(&mut world, &init), Err(Reason::SessionExpired));
@@ -277,7 +278,7 @@ fn replays_open_nothing_and_prove_nothing() {
     assert_eq!(finish_reason(&mut world, &finish), Err(Reason::SessionExpired));
     assert_eq!(init_reason(&mut world, &init), Err(Reason::SessionExpired));
 
-    // Long after, a replayed step 1 opens a session that the replayed step 2 does not fit.
+    // Much later, a replayed step 1 opens a new session, but the replayed step 2 is not valid for it.
     world.now = world.now + SESSION_LIFETIME;
     let response = init_reason(&mut world, &init).unwrap();
     let replayed = Finish { session: response.session, ..finish };
@@ -285,7 +286,7 @@ fn replays_open_nothing_and_prove_nothing() {
 }
 
 #[test]
-fn an_unknown_used_or_old_session_is_refused() {
+fn rejects_an_unknown_used_or_expired_session() {
     let mut world = World::of(2);
     let (_, _, finish, _) = exchange(&mut world);
     let unknown = Finish { session: SessionId([0; 16]), ..finish.clone() };
@@ -296,7 +297,7 @@ fn an_unknown_used_or_old_session_is_refused() {
 }
 
 #[test]
-fn a_session_that_expires_during_the_call_back_ends_without_trust() {
+fn a_session_that_expires_during_the_callback_ends_without_trust() {
     let mut world = World::of(2);
     let (_, _, finish, _) = exchange(&mut world);
     let now = world.now;
@@ -311,7 +312,7 @@ fn a_session_that_expires_during_the_call_back_ends_without_trust() {
 }
 
 #[test]
-fn a_call_back_without_a_proven_session_gives_nothing_away() {
+fn confirming_a_callback_fails_without_a_verified_session() {
     let mut world = World::of(2);
     let (_, response, finish, _) = exchange(&mut world);
     let answer = ReverseAnswer { endpoint: endpoint("n0"), result: Ok(world.agents[0].identity()) };
@@ -324,13 +325,13 @@ fn a_call_back_without_a_proven_session_gives_nothing_away() {
 }
 
 #[test]
-fn another_peer_at_the_initiators_endpoint_fails_the_call_back() {
+fn the_callback_fails_if_another_peer_is_at_the_initiators_endpoint() {
     let mut world = World::of(3);
     world.sites.insert(endpoint("n0"), Site::Agent(2));
     let failed = failure(world.add(0, 1));
     assert_eq!((failed.reason, failed.direction), (Reason::UnexpectedPeer, Direction::Reverse));
     world.assert_strangers(0, 1);
-    // With the right peer behind a later endpoint it works.
+    // The handshake succeeds if the right peer is at a later endpoint.
     world.agents[0].local.endpoints.push(endpoint("late"));
     world.agents[0].sign_record();
     world.sites.insert(endpoint("late"), Site::Agent(0));
@@ -338,28 +339,28 @@ fn another_peer_at_the_initiators_endpoint_fails_the_call_back() {
 }
 
 #[test]
-fn own_messages_sent_back_are_refused() {
+fn rejects_reflected_messages() {
     let mut world = World::of(2);
     let (init, response, finish, mut machine) = exchange(&mut world);
-    // Step 1 to its own sender.
+    // Step 1 is reflected to its sender.
     let now = world.now;
     let Agent { local, held, vendor, responder, rng, address, .. } = &mut world.agents[0];
     let here = Here { local, held, licenses: vendor };
     let refused = responder.handle_init(here, *address, &init, now, rng).unwrap_err();
     assert_eq!(refused.reason, Reason::OwnId);
     assert!(responder.handle_finish(here, &finish, now).is_err());
-    // Step 2's seal as step 2r.
+    // The encrypted part of step 2 is reflected as step 2r.
     let reflected = FinishResponse { sealed: finish.sealed.clone() };
     machine.handle_reply(here, Ok(Reply::Finish(reflected)), now, rng);
     assert!(matches!(machine.poll_event(), Some(Event::Failed(f)) if f.reason == Reason::InvalidSignature));
-    // The responder's signature as the initiator's: the seal is bound to the signature, so the attacker must own the
-    // session; then the domain still differs.
+    // The responder's signature is passed off as the initiator's. The ciphertext is bound to the signature, so the
+    // attacker would need the session keys. Even then, the signature domain would differ.
     let swapped = Finish { signature: response.signature, ..finish };
     assert_eq!(finish_reason(&mut world, &swapped), Err(Reason::InvalidSignature));
 }
 
 #[test]
-fn the_keys_depend_on_everything_said_in_steps_1_and_1r() {
+fn the_session_keys_depend_on_every_field_of_steps_1_and_1r() {
     let mut world = World::of(2);
     let (init, response, ..) = exchange(&mut world);
     let pair = |n: u8| seal::Ephemeral::mint(&mut Rng::from_seed([n; 32]));
@@ -386,7 +387,7 @@ fn the_keys_depend_on_everything_said_in_steps_1_and_1r() {
     }
 }
 
-/// An attacker with a key and a session of its own.
+/// An attacker that has its own key and has opened its own session.
 struct Stranger {
     init: Init,
     response: InitResponse,
@@ -427,7 +428,7 @@ impl Stranger {
 }
 
 #[test]
-fn who_claims_anothers_id_cannot_sign_for_it_and_has_one_try() {
+fn an_impostor_cannot_sign_for_another_id_and_gets_only_one_try() {
     let mut world = World::of(2);
     let (id, key) = (world.id(0), world.agents[0].local.key.public());
     let part = world.agents[0].local.sealed_part();
@@ -435,15 +436,15 @@ fn who_claims_anothers_id_cannot_sign_for_it_and_has_one_try() {
     let finish = attacker.finish(attacker.sign(&SigningKey::from_seed([43; 32])), &part);
     assert_eq!(finish_reason(&mut world, &finish), Err(Reason::InvalidSignature));
     assert_eq!(world.agents[1].responder.open_sessions(), 0);
-    // The same seal under the genuine key would have been too late: the session is used.
+    // Even the genuine key is now too late, because the session has been consumed.
     let genuine = attacker.finish(attacker.sign(&world.agents[0].local.key), &part);
     assert_eq!(finish_reason(&mut world, &genuine), Err(Reason::SessionExpired));
 }
 
 #[test]
-fn a_signature_of_another_domain_or_by_the_responder_proves_nothing() {
+fn rejects_a_signature_from_another_domain_or_by_the_responder() {
     let key = SigningKey::from_seed([43; 32]);
-    // Its license and record are in order, so that only the signature can fail.
+    // The attacker's license and record are valid, so only the signature can fail.
     let part = |world: &World, attacker: &Stranger| {
         let mut part = world.agents[0].local.sealed_part();
         let id = attacker.init.peer_id;
@@ -463,7 +464,7 @@ fn a_signature_of_another_domain_or_by_the_responder_proves_nothing() {
     let finish = attacker.finish(attacker.response.signature, &part(&world, &attacker));
     assert_eq!(finish_reason(&mut world, &finish), Err(Reason::InvalidSignature));
 
-    // With its own signature it gets as far as the call back, which finds another peer at its endpoint.
+    // With its own signature, the attacker gets as far as the callback, which finds another peer at its endpoint.
     let mut world = World::of(2);
     let attacker = stranger(&mut world, |_| {});
     let finish = attacker.finish(attacker.sign(&key), &part(&world, &attacker));
@@ -471,7 +472,7 @@ fn a_signature_of_another_domain_or_by_the_responder_proves_nothing() {
 }
 
 #[test]
-fn a_record_of_another_peer_or_key_is_refused() {
+fn rejects_a_record_of_another_peer_or_key() {
     let key = SigningKey::from_seed([43; 32]);
     let edits: [fn(&mut Record, &SigningKey, PeerId); 5] = [
         |_, _, _| {},
@@ -486,7 +487,7 @@ fn a_record_of_another_peer_or_key_is_refused() {
     for edit in edits {
         let mut world = World::of(2);
         let attacker = stranger(&mut world, |_| {});
-        // Starts from the record of agent 0, so its body names another key.
+        // The attacker starts from the record of agent 0, so the body contains another key.
         let mut part = world.agents[0].local.sealed_part();
         edit(&mut part.record, &key, attacker.init.peer_id);
         let finish = attacker.finish(attacker.sign(&key), &part);
@@ -496,7 +497,7 @@ fn a_record_of_another_peer_or_key_is_refused() {
 }
 
 #[test]
-fn an_ephemeral_of_small_order_is_refused_by_both() {
+fn both_sides_reject_an_ephemeral_key_of_small_order() {
     let mut world = World::of(2);
     let (mut init, ..) = exchange(&mut world);
     let open = world.agents[1].responder.open_sessions();
@@ -507,9 +508,9 @@ fn an_ephemeral_of_small_order_is_refused_by_both() {
         init.ephemeral = X25519Public(point);
         assert_eq!(init_reason(&mut world, &init), Err(Reason::InvalidSignature));
     }
-    responder_is_untouched_by(&mut world, open);
+    assert_responder_untouched(&mut world, open);
 
-    // A responder that really signs such an ephemeral.
+    // This responder correctly signs an ephemeral key of small order.
     let mut world = World::of(2);
     let machine = &mut Initiator::new(world.target(1), world.now);
     for _ in 0..2 {

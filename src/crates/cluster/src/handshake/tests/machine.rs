@@ -1,21 +1,21 @@
-//! Many handshakes at once over a network that loses, repeats, delays, reorders and changes what it carries, while
-//! operators revoke, trust and renew: transition, apply, check. The letters H1 to H6 are the invariants of the design's
-//! simulation plan. `PROPTEST_CASES` scales it.
+//! A model test of many concurrent handshakes. The network loses, duplicates, delays, reorders and modifies messages
+//! while operators revoke, trust and renew. Each step is applied and then checked against invariants H1 to H6 of
+//! simulation.md. `PROPTEST_CASES` scales the test.
 
 use super::*;
 use arctic_core::model::Rng;
 use arctic_core::wire::handshake::{Finish, FinishResponse, InitResponse, initiator_transcript, responder_transcript};
 use proptest::{prelude::*, strategy::ValueTree, test_runner::TestRunner};
 
-/// Three of one customer; one of another; one that has the first one's id under its own key; one whose license nobody
-/// issued.
+/// The number of agents. Three share a customer, one has another customer, one uses the first agent's id with its own
+/// key, and one has a forged license.
 const AGENTS: usize = 6;
 const OTHER_CUSTOMER: usize = 3;
 const IMPOSTOR: usize = 4;
 const FORGER: usize = 5;
 const STEPS_MAX: usize = 90;
 
-/// What may happen next. Numbers pick among what there is.
+/// One step of a random history. The numbers select among the existing agents or messages.
 #[derive(Debug, Clone)]
 enum Step {
     Dial {
@@ -28,7 +28,7 @@ enum Step {
     Deliver(usize),
     Lose(usize),
     Duplicate(usize),
-    /// A request of long ago comes again, at any agent.
+    /// Replays an earlier request at any agent.
     Replay(usize, usize),
     Damage(usize, u32),
     Pass {
@@ -38,7 +38,7 @@ enum Step {
         at: usize,
         whom: usize,
     },
-    /// A voucher told the key.
+    /// Stores a peer's key as if a voucher had supplied it.
     Hold {
         at: usize,
         whom: usize,
@@ -74,10 +74,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What is under way.
+/// A message in flight.
 #[derive(Debug, Clone)]
 enum Flight {
-    /// `dial` is `None` where nobody waits for the answer.
+    /// A handshake request. `dial` is `None` if no initiator is waiting for the response.
     Request {
         dial: Option<usize>,
         to: usize,
@@ -88,7 +88,7 @@ enum Flight {
         status: u16,
         body: Vec<u8>,
     },
-    /// Responder `at` calls back.
+    /// The callback of responder `at`.
     Reverse {
         at: usize,
         dial: Option<usize>,
@@ -100,19 +100,19 @@ struct Dial {
     from: usize,
     machine: Initiator,
     target: Target,
-    /// The call that is out.
+    /// The initiator's pending request.
     request: Option<Request>,
 }
 
-/// What an agent knows, in the terms of the operator; the machines see it as [`KnownPeers`].
+/// The model of what an agent knows about its peers. The state machines see it as [`KnownPeers`].
 #[derive(Debug, Clone, Default)]
-struct Book {
+struct PeerModel {
     keys: BTreeMap<PeerId, PublicKey>,
     trusted: BTreeSet<PeerId>,
     revoked: BTreeSet<(PeerId, PublicKey)>,
 }
 
-impl Book {
+impl PeerModel {
     fn held(&self) -> KnownPeers {
         let mut held = KnownPeers::default();
         for (peer, key) in &self.keys {
@@ -140,7 +140,7 @@ struct Opened {
     response: InitResponse,
 }
 
-/// How often the interesting things happened.
+/// Counts of handshake outcomes, used to check the coverage of the model.
 #[derive(Debug, Default)]
 struct Seen {
     done: usize,
@@ -151,14 +151,14 @@ struct Seen {
 
 struct Network {
     world: World,
-    books: Vec<Book>,
+    books: Vec<PeerModel>,
     dials: Vec<Dial>,
     flights: Vec<Flight>,
     sent: Vec<Request>,
     opened: BTreeMap<handshake::SessionId, Opened>,
-    /// Sessions in which an honest machine of this agent made step 2.
+    /// The sessions in which an honest initiator built step 2, with that agent's index and the message.
     finished: BTreeMap<handshake::SessionId, (usize, Finish)>,
-    /// Sessions that led the responder to trust.
+    /// The sessions in which the responder accepted the initiator.
     consented: BTreeSet<handshake::SessionId>,
     served: BTreeSet<handshake::Challenge>,
     seen: Seen,
@@ -178,7 +178,7 @@ impl Network {
         world.agents.iter_mut().for_each(Agent::sign_record);
         Self {
             world,
-            books: vec![Book::default(); AGENTS],
+            books: vec![PeerModel::default(); AGENTS],
             dials: Vec::new(),
             flights: Vec::new(),
             sent: Vec::new(),
@@ -284,7 +284,7 @@ impl Network {
         (count > 0).then(|| self.flights.remove(pick % count))
     }
 
-    /// Changes one field of something under way; what is no message any more stays as it was.
+    /// Changes one field of a message in flight. A request that would no longer parse is left unchanged.
     fn damage(&mut self, pick: usize, how: u32) {
         let count = self.flights.len().max(1);
         match self.flights.get_mut(pick % count) {
@@ -316,7 +316,7 @@ impl Network {
             }
             Flight::Reverse { at, dial, pending } => {
                 let Some(Site::Agent(n)) = self.world.sites.get(&pending.endpoints[0]).copied() else {
-                    return Err(TestCaseError::fail("called back where nobody is"));
+                    return Err(TestCaseError::fail("the callback went to an endpoint without an agent"));
                 };
                 let result = Ok(self.world.agents[n].identity());
                 let answer = ReverseAnswer { endpoint: pending.endpoints[0].clone(), result };
@@ -325,7 +325,7 @@ impl Network {
         }
     }
 
-    /// Hands a reply to a machine. H6: at most one license is verified for it.
+    /// Passes a response to an initiator, and checks that it verifies at most one license (H6).
     fn answer(&mut self, dial: usize, reply: Result<Reply, Reason>) -> Result<(), TestCaseError> {
         let Dial { from, machine, request, .. } = &mut self.dials[dial];
         if request.take().is_none() {
@@ -339,7 +339,7 @@ impl Network {
         self.drive(dial)
     }
 
-    /// Takes what a machine wants done.
+    /// Sends the pending request of an initiator and handles its outcome.
     fn drive(&mut self, n: usize) -> Result<(), TestCaseError> {
         let Dial { from, machine, target, request } = &mut self.dials[n];
         let from = *from;
@@ -350,7 +350,7 @@ impl Network {
             *request = Some(call.request.clone());
             self.sent.push(call.request.clone());
             let Some(Site::Agent(to)) = self.world.sites.get(&call.endpoint).copied() else {
-                return Err(TestCaseError::fail("called where nobody is"));
+                return Err(TestCaseError::fail("the request went to an endpoint without an agent"));
             };
             self.flights.push(Flight::Request { dial: Some(n), to, request: call.request });
         }
@@ -359,9 +359,12 @@ impl Network {
                 let purpose = target.purpose;
                 prop_assert!(
                     target.pinned_key.is_none_or(|key| key == accepted.public_key),
-                    "H1: another key than pinned"
+                    "H1: accepted a key other than the pinned key"
                 );
-                prop_assert!(target.expected_peer.is_none_or(|peer| peer == accepted.peer_id), "H1: another peer");
+                prop_assert!(
+                    target.expected_peer.is_none_or(|peer| peer == accepted.peer_id),
+                    "H1: accepted a peer other than the expected peer"
+                );
                 prop_assert!(!accepted.readmitted || purpose == Purpose::Add, "R4: readmitted without an operator");
                 let both = self.consented.iter().any(|session| {
                     let (maker, _) = &self.finished[session];
@@ -421,21 +424,22 @@ impl Network {
         Ok(answer)
     }
 
-    /// H4: before step 2r nothing but ids and keys leaves the responder.
+    /// Queues a response, and checks that the responder reveals only ids and keys before step 2r (H4).
     fn reply(&mut self, at: usize, dial: Option<usize>, status: u16, body: Vec<u8>) -> Result<(), TestCaseError> {
         let text = String::from_utf8_lossy(&body);
         let local = &self.world.agents[at].local;
         let secret = local.license["signature"].as_str().unwrap_or("license");
         let members = local.members.iter().filter(|m| **m != local.peer_id).map(PeerId::to_string);
         let told = members.chain([secret.to_owned(), local.record.signature.to_string()]).find(|s| text.contains(s));
-        prop_assert!(told.is_none() || status != 200, "H4: {told:?} left before the initiator was proven");
+        prop_assert!(told.is_none() || status != 200, "H4: {told:?} was sent before the initiator was verified");
         if let Some(dial) = dial {
             self.flights.push(Flight::Answer { dial, status, body });
         }
         Ok(())
     }
 
-    /// Step 2r. H2: a session serves once and for 30 s, a challenge once. H1, H4: only after the call back succeeded.
+    /// Runs step 2r. It checks that a session is used only once and within 30 s, that a challenge is used only once
+    /// (H2), and that the callback succeeded first (H1, H4).
     fn confirm(
         &mut self,
         at: usize,
@@ -474,12 +478,12 @@ impl Network {
         prop_assert_eq!(opened.responder, at, "H2: a session of another responder");
         prop_assert!(
             self.world.now.saturating_since(opened.at) < SESSION_LIFETIME,
-            "H2: a session of over 30 s served"
+            "H2: a session older than 30 s was used"
         );
-        prop_assert!(self.consented.insert(pending.session), "H2: a session served twice");
-        prop_assert!(self.served.insert(opened.init.challenge), "H2: a challenge served twice");
+        prop_assert!(self.consented.insert(pending.session), "H2: a session was used twice");
+        prop_assert!(self.served.insert(opened.init.challenge), "H2: a challenge was used twice");
         let called_back = answer.result.as_ref().is_ok_and(|identity| pending.is_answered_by(identity));
-        prop_assert!(called_back, "H4: accepted without a call back");
+        prop_assert!(called_back, "H4: accepted without a callback");
         let Some((maker, finish)) = self.finished.get(&pending.session) else {
             return Err(TestCaseError::fail("H1: accepted an initiator that never made step 2"));
         };
@@ -487,32 +491,41 @@ impl Network {
         let (init, response) = (&opened.init, &opened.response);
         let (mine, theirs) = (initiator_transcript(init, response), responder_transcript(init, response));
         prop_assert!(mine.verify(&accepted.public_key, &finish.signature), "H3");
-        prop_assert!(!theirs.verify(&accepted.public_key, &finish.signature), "H3: passes as the responder's");
-        prop_assert!(!mine.verify(&response.public_key, &response.signature), "H3: passes as the initiator's");
+        prop_assert!(
+            !theirs.verify(&accepted.public_key, &finish.signature),
+            "H3: the initiator's signature is also valid as the responder's"
+        );
+        prop_assert!(
+            !mine.verify(&response.public_key, &response.signature),
+            "H3: the responder's signature is also valid as the initiator's"
+        );
         Ok(())
     }
 
-    /// H1 at the moment of trust, then stores it.
+    /// Checks invariant H1 at the moment a peer becomes trusted, then stores the peer.
     fn trust(&mut self, at: usize, accepted: &Accepted) -> Result<(), TestCaseError> {
         let Accepted { peer_id: peer, public_key: key, .. } = *accepted;
         let local = &self.world.agents[at].local;
         let book = &mut self.books[at];
         let was_trusted = book.trusted.contains(&peer);
-        prop_assert!(at != OTHER_CUSTOMER, "H1: nobody shares its customer");
+        prop_assert!(at != OTHER_CUSTOMER, "H1: the agent of another customer trusts a peer");
         for stranger in [OTHER_CUSTOMER, FORGER] {
-            prop_assert!(peer != self.world.agents[stranger].local.peer_id, "H1: no common genuine license");
+            prop_assert!(
+                peer != self.world.agents[stranger].local.peer_id,
+                "H1: trusted a peer without a valid license of the same customer"
+            );
         }
         match local.license_state {
             State::Valid | State::Warning | State::GracePeriod => {}
-            State::ReadOnly => prop_assert!(was_trusted, "H1: a new peer past grace"),
+            State::ReadOnly => prop_assert!(was_trusted, "H1: admitted a new peer after the grace period"),
             State::Suspended => return Err(TestCaseError::fail("H1: a handshake while suspended")),
         }
         let revoked = book.is_revoked(peer, key);
-        prop_assert_eq!(revoked, accepted.readmitted, "R4: a revoked identity came back by itself");
+        prop_assert_eq!(revoked, accepted.readmitted, "R4: a revoked identity returned without a readmission");
         prop_assert!(!revoked || book.revoked.contains(&(peer, key)), "R4: old id with new key, or the reverse");
         prop_assert!(book.keys.get(&peer).is_none_or(|k| *k == key), "H1: the key of an id changed");
         prop_assert!(!book.keys.iter().any(|(p, k)| *k == key && *p != peer), "H1: a key under a second id");
-        // One that counts this agent already adds nobody (cluster.md §3).
+        // A peer that already lists this agent as a member does not add to the count (cluster.md §3).
         if !was_trusted && !accepted.members.contains(&local.peer_id) {
             let union: BTreeSet<_> =
                 local.members.iter().chain(&accepted.members).chain([&peer, &local.peer_id]).collect();
@@ -526,7 +539,7 @@ impl Network {
         Ok(())
     }
 
-    /// What holds after every step.
+    /// Checks the invariants that must hold after every step.
     fn check(&self) -> Result<(), TestCaseError> {
         for agent in &self.world.agents {
             prop_assert!(agent.responder.open_sessions() <= SESSIONS_MAX, "H2: more than 64 sessions");
@@ -534,12 +547,12 @@ impl Network {
         Ok(())
     }
 
-    /// H5: when all is over no session is left, and no step 2 of any session proves anything.
+    /// Checks that no session is left at the end, and that no recorded step 2 is accepted any longer (H5).
     fn finish(mut self) -> Result<Seen, TestCaseError> {
         self.world.now = self.world.now + SESSION_LIFETIME;
         for n in 0..AGENTS {
             let now = self.world.now;
-            prop_assert_eq!(self.world.agents[n].open_sessions_after_expiry(now), 0, "H5: a session stays");
+            prop_assert_eq!(self.world.agents[n].open_sessions_after_expiry(now), 0, "H5: a session did not expire");
         }
         for (session, (_, finish)) in &self.finished {
             let Some(opened) = self.opened.get(session) else { continue };
@@ -553,7 +566,7 @@ impl Network {
     }
 }
 
-/// The agent whose endpoint the message names: where it is sent from.
+/// Returns the agent whose endpoint the message lists, which is treated as its sender.
 fn init_source(world: &World, init: &Init) -> usize {
     match init.endpoints.first().and_then(|e| world.sites.get(e)) {
         Some(Site::Agent(n)) => *n,
@@ -590,7 +603,7 @@ proptest! {
 }
 
 #[test]
-fn machine_reaches_trust_readmission_and_the_refusals_that_it_is_about() {
+fn machine_histories_cover_trust_readmission_and_every_relevant_refusal() {
     let mut runner = TestRunner::deterministic();
     let steps = prop::collection::vec(step(), STEPS_MAX * 3);
     let mut all = Seen::default();

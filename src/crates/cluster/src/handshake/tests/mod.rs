@@ -1,13 +1,13 @@
-//! A small world of peers whose calls are function calls: every message crosses it as JSON bytes, and a test may
-//! lose or change any of them.
+//! A test world of agents whose requests are function calls. Every message is serialized as JSON, and a test can drop
+//! or modify any message.
 
-mod answer;
 mod flood;
 mod honest;
 mod hostile;
 mod machine;
 mod refusal;
 mod secrecy;
+mod vouchers;
 
 use super::*;
 use crate::license::State;
@@ -30,7 +30,7 @@ fn endpoint(s: &str) -> Endpoint {
     s.parse().unwrap()
 }
 
-/// Accepts what [`Vendor::issue`] made, and counts.
+/// A fake license issuer. It accepts the documents that [`Vendor::issue`] made, and counts verifications.
 struct Vendor {
     secret: &'static str,
     verified: Cell<usize>,
@@ -111,7 +111,7 @@ impl Agent {
         self.stored.insert(accepted.peer_id, accepted);
     }
 
-    /// Gives the agent another license and signs its record anew.
+    /// Gives the agent a different license.
     fn license(&mut self, license_id: LicenseId, customer_id: CustomerId, max_nodes: u32) {
         self.local.license = self.vendor.issue(license_id, customer_id, max_nodes);
         self.local.license_id = license_id;
@@ -144,14 +144,14 @@ impl Agent {
     }
 }
 
-/// What is at an endpoint.
+/// What a connection to an endpoint finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Site {
     Agent(usize),
     Dead(Reason),
 }
 
-/// A message on its way, as JSON.
+/// Identifies one message of the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Leg {
     Identity,
@@ -168,22 +168,22 @@ enum Loss {
     Answer,
 }
 
-/// What a test may do to a message on its way.
+/// A hook with which a test modifies messages in flight.
 type Tamper = Box<dyn FnMut(Leg, &mut Value)>;
 
 struct World {
     agents: Vec<Agent>,
     sites: BTreeMap<Endpoint, Site>,
     now: Mono,
-    /// One per forward call, first in front; `None` delivers.
+    /// The loss to apply to each of the initiator's requests, in order. `None` delivers the request.
     losses: Vec<Option<Loss>>,
     tamper: Tamper,
-    /// Time and endpoint of each forward call.
+    /// The time, endpoint and path of each request that an initiator sent.
     calls: Vec<(Mono, Endpoint, &'static str)>,
 }
 
 impl World {
-    /// Agents n0, n1, … of one customer with one license.
+    /// Creates agents n0, n1, … that share one customer and one license.
     fn of(count: usize) -> Self {
         let mut rng = Rng::from_seed([7; 32]);
         let customer = CustomerId::mint(WALL, &mut rng);
@@ -226,7 +226,7 @@ impl World {
         failure(self.add(from, to)).reason
     }
 
-    /// Both trust each other, as after an earlier handshake.
+    /// Makes two agents trust each other, as after an earlier handshake.
     fn befriend(&mut self, a: usize, b: usize) {
         for (x, y) in [(a, b), (b, a)] {
             let (id, key) = (self.id(y), self.agents[y].local.key.public());
@@ -254,7 +254,7 @@ impl World {
         }
     }
 
-    /// Drives one initiator to its end, storing what is accepted.
+    /// Runs one initiator to completion, and stores the peer if it is accepted.
     fn run(&mut self, from: usize, target: Target) -> Event {
         let mut machine = Initiator::new(target, self.now);
         loop {
@@ -265,7 +265,7 @@ impl World {
         }
     }
 
-    /// One call or one wait.
+    /// Sends one request or waits for one timeout. Returns the outcome once the handshake has ended.
     fn step(&mut self, from: usize, machine: &mut Initiator) -> Option<Event> {
         if let Some(call) = machine.poll_transmit() {
             let reply = self.deliver(from, &call);
@@ -278,7 +278,7 @@ impl World {
             }
             return Some(event);
         } else {
-            let (due, _) = machine.poll_timeout().expect("a machine without an end waits for something");
+            let (due, _) = machine.poll_timeout().expect("an unfinished handshake must have a timeout");
             self.now = self.now.max(due);
             machine.handle_timeout(self.now);
         }
@@ -310,7 +310,7 @@ impl World {
         Err(failure)
     }
 
-    /// The HTTP side of the agent `to`.
+    /// Acts as the HTTP server of agent `to`.
     fn serve(&mut self, from: usize, to: usize, request: &Request) -> (u16, Vec<u8>) {
         let refused = |r: Refusal| (r.reason.code().http_status(), serde_json::to_vec(&r.to_body()).unwrap());
         match request {
@@ -389,7 +389,7 @@ fn agent(n: usize, name: Endpoint, license: LicenseId, customer: CustomerId, rng
         max_nodes: 10,
         cluster_id: ClusterId::mint(WALL, rng),
         endpoints: vec![name],
-        // Not the default, so that its absence shows.
+        // This is not the default port, so that tests notice if it is not transmitted.
         api_port: 9443.try_into().unwrap(),
         record,
         members: BTreeSet::from([peer_id]),
@@ -422,7 +422,7 @@ fn failure(event: Event) -> Failure {
     }
 }
 
-/// An id of the same kind, but another one.
+/// Returns a different id with the same prefix as `text`.
 fn other_id(text: &str) -> String {
     let mut rng = Rng::from_seed([99; 32]);
     let prefix = text.split('_').next().unwrap();

@@ -1,4 +1,4 @@
-//! Every documented refusal: its text, whether it is retried, and that nobody is trusted afterwards.
+//! Tests every documented refusal: its text, whether it is retried, and that no peer is trusted afterwards.
 
 use super::*;
 
@@ -8,7 +8,8 @@ fn other_customer(world: &mut World, n: usize) {
     world.agents[n].license(license, customer, 10);
 }
 
-/// Runs `peers add` from 0 to 1: refused with `reason`, at the first attempt, without trust on either side.
+/// Runs `peers add` from agent 0 to agent 1, and asserts that the first attempt fails with `reason` and neither side
+/// stores the other.
 fn refused_at_once(mut world: World, reason: Reason) -> World {
     let failed = failure(world.add(0, 1));
     assert_eq!((failed.reason, failed.attempts), (reason, 1), "{failed:?}");
@@ -34,7 +35,7 @@ fn a_closed_port_is_tried_three_times_at_0_1_and_3_seconds() {
 
 // accepts: 001-40
 #[test]
-fn silence_is_a_timeout_and_delays_the_next_attempt() {
+fn no_response_is_a_timeout_and_delays_the_next_attempt() {
     let mut world = World::of(2);
     world.sites.insert(endpoint("n1"), Site::Dead(Reason::ConnectionTimeout));
     let start = world.now;
@@ -45,7 +46,7 @@ fn silence_is_a_timeout_and_delays_the_next_attempt() {
 }
 
 #[test]
-fn many_silent_endpoints_end_within_the_minute_that_peers_add_may_take() {
+fn many_silent_endpoints_fail_within_the_time_limit_of_peers_add() {
     let mut world = World::of(2);
     let silent: Vec<Endpoint> = (0..16).map(|n| endpoint(&format!("s{n}"))).collect();
     for endpoint in &silent {
@@ -56,12 +57,12 @@ fn many_silent_endpoints_end_within_the_minute_that_peers_add_may_take() {
     let failed = failure(world.run(0, target));
     assert_eq!(failed.to_string(), "handshake failed: connection timeout");
     let called: BTreeSet<&Endpoint> = world.calls.iter().map(|(_, e, _)| e).collect();
-    assert_eq!(called.len(), 16, "each is tried at least once");
+    assert_eq!(called.len(), 16, "each endpoint is tried at least once");
     assert!(world.now - start < secs(60));
 }
 
 #[test]
-fn a_failed_call_back_names_the_direction_and_the_endpoint() {
+fn a_failed_callback_reports_its_direction_and_endpoint() {
     for (dead, text) in [
         (Reason::ConnectionRefused, "handshake failed: connection refused"),
         (Reason::ConnectionTimeout, "handshake failed: connection timeout"),
@@ -96,7 +97,7 @@ fn a_license_by_an_unknown_signer_is_invalid_and_costs_one_verification() {
 }
 
 #[test]
-fn a_license_id_that_is_not_the_documents_is_refused() {
+fn rejects_a_license_id_that_differs_from_the_document() {
     for n in 0..2 {
         let mut world = World::of(2);
         let genuine = world.agents[n].local.license.clone();
@@ -110,11 +111,11 @@ fn a_license_id_that_is_not_the_documents_is_refused() {
 }
 
 #[test]
-fn the_initiator_refuses_a_responder_of_another_customer_by_itself() {
+fn the_initiator_itself_rejects_a_responder_of_another_customer() {
     let mut world = World::of(2);
     let customer = world.agents[0].local.customer_id;
     other_customer(&mut world, 1);
-    // A responder that lets everyone in.
+    // This responder does not check the initiator's customer.
     world.agents[1].local.customer_id = customer;
     assert_eq!(world.reason_of_add(0, 1), Reason::LicenseMismatch);
     assert!(world.agents[0].stored.is_empty());
@@ -146,7 +147,7 @@ fn a_corrupted_or_replaced_key_is_an_invalid_signature() {
     let right = world.agents[1].local.key.public();
     done(world.run(0, Target { pinned_key: Some(right), ..world.target(1) }));
 
-    // Either side signs with a key that is not the one it shows.
+    // Each side in turn signs with a key other than the one that it presents.
     for n in 0..2 {
         let mut world = World::of(2);
         let genuine = world.agents[n].local.key.public();
@@ -160,14 +161,14 @@ fn a_corrupted_or_replaced_key_is_an_invalid_signature() {
         let failed = failure(world.add(0, 1));
         assert_eq!(failed.to_string(), "handshake failed: invalid signature");
         assert_eq!(failed.attempts, 1);
-        // Whoever cannot sign for the responder is not shown the license.
+        // A host that cannot sign as the responder is not sent the license.
         assert!(n == 0 || world.calls.iter().all(|(_, _, path)| *path != handshake::FINISH_PATH));
         world.assert_strangers(0, 1);
     }
 }
 
 #[test]
-fn a_held_key_under_another_id_is_refused() {
+fn rejects_a_known_key_under_another_id() {
     let mut world = World::of(3);
     let (id, key) = (world.id(2), world.agents[1].local.key.public());
     world.agents[0].held.hold(id, key);
@@ -176,8 +177,8 @@ fn a_held_key_under_another_id_is_refused() {
 
 // accepts: 001-48
 #[test]
-fn the_node_limit_of_either_side_refuses_the_union() {
-    // (members of 0, of 1, limit of 0, of 1): 0 and 1 themselves count.
+fn the_union_of_members_must_fit_the_node_limit_of_both_sides() {
+    // The columns are the other members of agents 0 and 1, then their node limits. Both agents count as nodes too.
     for (of_0, of_1, limit_0, limit_1, fits) in [
         (0, 0, 2, 2, true),
         (0, 0, 1, 9, false),
@@ -211,7 +212,7 @@ fn the_node_limit_of_either_side_refuses_the_union() {
 }
 
 #[test]
-fn shared_members_count_once_and_a_renewal_adds_nobody() {
+fn shared_members_count_once_and_a_renewal_adds_no_member() {
     let mut world = World::of(3);
     let customer = world.agents[0].local.customer_id;
     for agent in &mut world.agents {
@@ -228,7 +229,7 @@ fn shared_members_count_once_and_a_renewal_adds_nobody() {
 }
 
 #[test]
-fn the_limit_is_judged_again_after_the_call_back() {
+fn checks_the_node_limit_again_after_the_callback() {
     let mut world = World::of(2);
     let (init, response, finish, _) = hostile::exchange(&mut world);
     assert_eq!(init.peer_id, world.id(0));
@@ -248,7 +249,7 @@ fn the_limit_is_judged_again_after_the_call_back() {
 
 // accepts: 001-46
 #[test]
-fn adding_a_trusted_peer_says_that_it_exists() {
+fn adding_a_trusted_peer_reports_that_it_already_exists() {
     let mut world = World::of(2);
     done(world.add(0, 1));
     let failed = failure(world.add(0, 1));
@@ -260,12 +261,12 @@ fn adding_a_trusted_peer_says_that_it_exists() {
 }
 
 #[test]
-fn the_own_endpoint_is_refused_at_once() {
+fn rejects_the_agents_own_endpoint_immediately() {
     let mut world = World::of(2);
     world.sites.insert(endpoint("n1"), Site::Agent(0));
     let failed = failure(world.add(0, 1));
     assert_eq!((failed.reason.code().text(), failed.attempts), ("INVALID_REQUEST", 1));
-    // Where another peer is expected, the own answer only means that the endpoint is a wrong one.
+    // If another peer is expected, a response from this agent only means that the next endpoint must be tried.
     let expected = Some(world.id(1));
     world.sites.insert(endpoint("right"), Site::Agent(1));
     let endpoints = vec![endpoint("n1"), endpoint("right")];
@@ -273,8 +274,8 @@ fn the_own_endpoint_is_refused_at_once() {
 }
 
 #[test]
-fn a_revoked_peer_is_refused_everywhere_unless_the_operator_takes_it_back() {
-    // Whoever revoked does not answer either.
+fn rejects_a_revoked_peer_unless_an_operator_readmits_it() {
+    // The agent that revoked a peer also rejects it as a responder.
     let mut world = World::of(2);
     let (id, key) = (world.id(0), world.agents[0].local.key.public());
     world.agents[1].held.revoke(id, key);
@@ -291,18 +292,18 @@ fn a_revoked_peer_is_refused_everywhere_unless_the_operator_takes_it_back() {
     let target = world.target(1);
     assert_eq!(failure(world.run(0, target)).reason, Reason::Revoked);
     assert!(done(world.add(0, 1)).readmitted);
-    // One that is removed itself readmits nobody: the word of it would be void.
+    // An agent that has itself been removed cannot readmit anyone, because its readmission would be invalid.
     let mut world = revoker(1, 1);
     let (own, own_key) = (world.id(0), world.agents[0].local.key.public());
     world.agents[0].held.revoke(own, own_key);
     assert_eq!(failure(world.add(0, 1)).reason, Reason::Revoked);
-    // Neither the id under a new key nor the key under a new id comes back, not even for the operator.
+    // Not even an operator can readmit the id with a new key, or the key with a new id.
     refused_at_once(revoker(1, 2), Reason::Revoked);
     refused_at_once(revoker(2, 1), Reason::Revoked);
 }
 
 #[test]
-fn a_license_past_grace_lets_no_new_peer_in_on_either_side() {
+fn a_license_past_its_grace_period_admits_no_new_peer_on_either_side() {
     for n in 0..2 {
         let mut world = World::of(2);
         world.agents[n].local.license_state = State::ReadOnly;
@@ -322,7 +323,7 @@ fn a_license_past_grace_lets_no_new_peer_in_on_either_side() {
 }
 
 #[test]
-fn an_agent_without_a_cluster_is_asked_again() {
+fn retries_an_agent_that_is_not_bootstrapped() {
     let mut world = World::of(2);
     let mut asked = 0;
     world.tamper = Box::new(move |leg, value| {
@@ -338,7 +339,7 @@ fn an_agent_without_a_cluster_is_asked_again() {
 }
 
 #[test]
-fn an_unreadable_answer_is_retried_and_never_shown() {
+fn an_unreadable_response_is_retried_and_never_shown() {
     let mut world = World::of(2);
     world.tamper = Box::new(|leg, value| {
         if leg == Leg::Identity {
@@ -351,7 +352,7 @@ fn an_unreadable_answer_is_retried_and_never_shown() {
 }
 
 #[test]
-fn a_part_over_the_size_of_a_message_is_refused_before_it_is_sent() {
+fn an_oversized_sealed_part_fails_before_it_is_sent() {
     let mut world = World::of(2);
     let mut rng = Rng::from_seed([4; 32]);
     let Local { license_id, customer_id, .. } = world.agents[0].local;

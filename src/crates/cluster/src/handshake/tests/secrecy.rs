@@ -1,4 +1,4 @@
-//! Who is sent the license, and which refusals end the trust in a peer.
+//! Tests which responders are sent the license, and which refusals end trust in a peer.
 
 use super::*;
 use arctic_core::model::Signature;
@@ -52,7 +52,7 @@ fn call_mock(world: &mut World, mut machine: Initiator) -> (bool, Reason) {
 }
 
 #[test]
-fn an_unknown_responder_gets_the_license_only_if_an_admin_pins_its_key_or_it_is_on_a_private_network() {
+fn an_unknown_responder_gets_the_license_only_from_an_admin_if_pinned_or_private() {
     for case in 0..8 {
         let [is_admin, is_pinned, is_private] = [1, 2, 4].map(|bit| case & bit != 0);
         let mut world = World::of(2);
@@ -69,7 +69,7 @@ fn an_unknown_responder_gets_the_license_only_if_an_admin_pins_its_key_or_it_is_
 }
 
 #[test]
-fn a_former_member_of_an_older_release_can_be_taken_back() {
+fn a_former_member_of_an_older_release_can_be_readmitted() {
     let mut world = World::of(2);
     let (id, key) = (world.id(1), world.agents[1].local.key.public());
     world.agents[0].held.revoke(id, key);
@@ -78,7 +78,7 @@ fn a_former_member_of_an_older_release_can_be_taken_back() {
 }
 
 #[test]
-fn a_signed_refusal_of_the_proof_does_not_lead_to_the_license() {
+fn a_signed_refusal_of_the_proof_does_not_reveal_the_license() {
     let mut world = World::of(2);
     world.agents[1].vendor = Vendor::new("someone else");
     let mut machine = Initiator::new(world.target(1), world.now).with_license_fallback(true);
@@ -87,7 +87,7 @@ fn a_signed_refusal_of_the_proof_does_not_lead_to_the_license() {
     assert_eq!((failure(ended).reason, world.calls.len()), (Reason::LicenseInvalid, 3));
 }
 
-/// Agent 0 renews its trust in agent 1, and `forge` may replace each answer.
+/// Makes agent 0 renew its trust in agent 1 while `forge` may replace each response.
 fn renew(world: &mut World, mut forge: impl FnMut(&Request) -> Option<Reply>) -> Failure {
     let target = Target { expected_peer: Some(world.id(1)), ..world.target(1) };
     let mut machine = Initiator::new(target, world.now);
@@ -99,7 +99,7 @@ fn renew(world: &mut World, mut forge: impl FnMut(&Request) -> Option<Reply>) ->
 }
 
 #[test]
-fn an_unsigned_refusal_ends_no_trust_at_any_step() {
+fn an_unsigned_refusal_never_ends_trust() {
     for reason in [Reason::Revoked, Reason::NodeLimitExceeded, Reason::LicenseMismatch, Reason::AwaitingApproval] {
         for path in [handshake::IDENTITY_PATH, handshake::INIT_PATH, handshake::FINISH_PATH] {
             let mut world = World::of(2);
@@ -111,7 +111,7 @@ fn an_unsigned_refusal_ends_no_trust_at_any_step() {
 }
 
 #[test]
-fn an_identity_that_names_a_revoked_key_ends_no_trust() {
+fn an_identity_response_with_a_revoked_key_does_not_end_trust() {
     let mut world = World::of(3);
     world.befriend(0, 1);
     let (removed, key) = (world.id(2), world.agents[2].local.key.public());

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const EXPIRES: UnixTime = UnixTime::from_secs(1_900_000_000);
 
-/// A host: real time passes, its wall clock may be wrong.
+/// A simulated host whose wall clock may be wrong.
 struct Host {
     clock: EffectiveClock,
     wall: UnixTime,
@@ -21,7 +21,7 @@ impl Host {
         self.wall = wall;
         self.clock.handle_tick(wall, self.mono, None);
     }
-    /// Lets time pass with a tick every minute.
+    /// Advances time by `d`, with a tick every minute.
     fn run(&mut self, d: Duration) {
         let mut left = d;
         while !left.is_zero() {
@@ -46,13 +46,13 @@ impl Host {
 #[test]
 fn the_state_follows_from_expiry_and_time_to_the_millisecond() {
     let ms = Duration::from_millis(1);
-    let borders = [
+    let boundaries = [
         (EXPIRES.minus(days(30)), State::Valid, State::Warning),
         (EXPIRES, State::Warning, State::GracePeriod),
         (EXPIRES.plus(days(14)), State::GracePeriod, State::ReadOnly),
         (EXPIRES.plus(days(44)), State::ReadOnly, State::Suspended),
     ];
-    for (at, before, after) in borders {
+    for (at, before, after) in boundaries {
         assert_eq!((state_at(EXPIRES, at.minus(ms)), state_at(EXPIRES, at)), (before, after));
         assert_eq!(state_since(ISSUED, EXPIRES, after), at);
     }
@@ -73,7 +73,7 @@ fn states_are_written_in_snake_case() {
 }
 
 #[test]
-fn a_license_runs_through_its_states_while_time_passes() {
+fn a_license_passes_through_all_states_as_time_advances() {
     let mut host = Host::at(EXPIRES.minus(days(31)));
     let mut seen = vec![host.state()];
     for _ in 0..76 {
@@ -96,7 +96,7 @@ fn a_restart_resumes_in_the_state_that_was_reached() {
 }
 
 #[test]
-fn a_jump_within_a_day_is_followed_and_a_second_one_is_not() {
+fn accepts_one_jump_of_less_than_a_day_but_not_a_second() {
     let mut host = Host::at(ISSUED);
     host.set(ISSUED.plus(20 * HOUR));
     assert!(!host.clock.is_suspect());
@@ -107,7 +107,7 @@ fn a_jump_within_a_day_is_followed_and_a_second_one_is_not() {
 }
 
 #[test]
-fn a_wild_clock_is_doubted_until_a_day_of_uptime_has_passed() {
+fn a_large_jump_is_suspect_until_a_day_of_uptime_has_passed() {
     let mut host = Host::at(EXPIRES.minus(days(100)));
     host.set(EXPIRES.plus(days(500)));
     let mark = host.clock.mark();
@@ -119,7 +119,7 @@ fn a_wild_clock_is_doubted_until_a_day_of_uptime_has_passed() {
 }
 
 #[test]
-fn only_the_part_of_a_lead_that_lasted_is_believed() {
+fn accepts_only_the_part_of_a_jump_that_lasted_a_day() {
     let mut host = Host::at(ISSUED);
     host.set(ISSUED.plus(days(3)));
     host.run(23 * HOUR);
@@ -130,7 +130,7 @@ fn only_the_part_of_a_lead_that_lasted_is_believed() {
 }
 
 #[test]
-fn a_lead_keeps_its_uptime_across_restarts() {
+fn the_uptime_of_a_suspect_jump_accumulates_across_restarts() {
     let mut host = Host::at(EXPIRES);
     host.off(days(60));
     for _ in 0..3 {
@@ -143,7 +143,7 @@ fn a_lead_keeps_its_uptime_across_restarts() {
 }
 
 #[test]
-fn peers_confirm_a_lead_only_within_five_minutes() {
+fn peers_confirm_a_jump_only_if_they_agree_within_five_minutes() {
     let minutes = |n: u64| Duration::from_secs(60 * n);
     let mut host = Host::at(EXPIRES);
     host.off(days(60));
@@ -156,7 +156,7 @@ fn peers_confirm_a_lead_only_within_five_minutes() {
 }
 
 #[test]
-fn a_jump_ahead_does_not_lift_a_suspension() {
+fn a_forward_jump_does_not_lift_a_suspension() {
     let mut host = Host::at(EXPIRES.plus(days(50)));
     host.set(host.wall.plus(days(400)));
     assert_eq!((host.state(), host.clock.is_suspect()), (State::Suspended, true));
@@ -199,9 +199,9 @@ fn apply(host: &mut Host, step: &Step) {
 }
 
 proptest! {
-    /// L2.
+    /// Covers invariant L2.
     #[test]
-    fn a_clock_turned_back_gains_nothing(steps in prop::collection::vec(step(), 1..60)) {
+    fn turning_the_clock_back_does_not_extend_a_license(steps in prop::collection::vec(step(), 1..60)) {
         let mut host = Host::at(EXPIRES.minus(days(60)));
         let mut reached = host.clock.effective_time();
         for step in &steps {
@@ -216,9 +216,9 @@ proptest! {
         }
     }
 
-    /// L3: from a start before expiry.
+    /// Covers invariant L3 for a host that starts before the license expires.
     #[test]
-    fn a_jump_ahead_alone_is_at_worst_read_only_and_passes(
+    fn a_forward_jump_alone_causes_at_worst_read_only_and_is_reversible(
         start_before_expiry_days in 0..400u32,
         jump_secs in DAY.as_secs() + 1..4_000_000_000,
         uptime_secs in 0..DAY.as_secs(),
@@ -244,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn the_mark_never_falls(steps in prop::collection::vec(step(), 1..60)) {
+    fn the_high_water_mark_never_decreases(steps in prop::collection::vec(step(), 1..60)) {
         let mut host = Host::at(ISSUED);
         for step in &steps {
             let before = host.clock.mark();
@@ -255,7 +255,7 @@ proptest! {
 }
 
 #[test]
-fn of_two_peers_no_single_one_vouches_for_a_jump() {
+fn one_of_two_peers_cannot_confirm_a_jump_alone() {
     let (now, later) = (UnixTime::from_secs(1_900_000_000), UnixTime::from_secs(2_200_000_000));
     assert_eq!(median_time(vec![later, now]), Some(now));
     assert_eq!(median_time(vec![later, now, later]), Some(later));

@@ -11,7 +11,7 @@ fn refused(change: impl FnOnce(&mut Map<String, Value>)) -> LicenseError {
     LicenseDocument::parse(&with(change)).unwrap_err()
 }
 
-/// The reason that `bytes` is not a license of ours, if it is none.
+/// Returns the error if `bytes` is not a valid license of the test vendor.
 fn reject(bytes: &[u8]) -> Option<LicenseError> {
     LicenseDocument::parse(bytes).and_then(|l| l.verify(&roots())).err()
 }
@@ -29,7 +29,7 @@ fn a_license_is_accepted_only_with_the_signature_of_a_known_key() {
     let error = stranger.verify(&roots()).unwrap_err();
     assert!(matches!(&error, LicenseError::UnknownKey { key_id: id, .. } if *id == key_id(&other.public())));
 
-    // The stranger claims our key id and signs again.
+    // The forger puts the vendor's key id into a license that it signed itself.
     let mut forged = stranger.as_value().clone();
     forged["key_id"] = json!(document.key_id());
     assert!(matches!(reject(&serde_json::to_vec(&forged).unwrap()), Some(LicenseError::BadSignature { .. })));
@@ -38,20 +38,20 @@ fn a_license_is_accepted_only_with_the_signature_of_a_known_key() {
 #[test]
 fn a_self_made_license_restricts_nothing_however_long_ago_it_expired() {
     use arctic_core::model::Mono;
-    // As the releases issued them.
+    // Earlier releases issued self-made licenses for ten years.
     let terms = Terms { expires_at: ISSUED.plus(days(3650)), ..terms(2) };
     let own = LicenseDocument::certify(&SigningKey::from_seed([7; 32]), terms.clone()).unwrap();
     let of_vendor = LicenseDocument::issue(&vendor(), terms).unwrap();
     for late in [15, 45, 36_500] {
         let clock = EffectiveClock::start(own.expires_at().plus(days(late)), Mono::default());
         let entitlement = Entitlement::new(own.clone().into(), &clock);
-        assert_eq!(entitlement.state, State::GracePeriod, "{late} days late");
+        assert_eq!(entitlement.state, State::GracePeriod, "{late} days after expiry");
         assert!(entitlement.data_plane_runs());
         assert!(EndpointGroup::ALL.iter().all(|group| entitlement.check(*group, false).is_ok()));
         assert_eq!((entitlement.grace_ends_at(), entitlement.read_only_ends_at()), (UnixTime::MAX, UnixTime::MAX));
         assert_eq!(entitlement.findings()[0].fix, OWN_RENEWAL_COMMAND);
         assert!(entitlement.command_to_raise("--max-nodes").contains("create --renew --max-nodes N --out -"));
-        // New hosts can still be set up with it.
+        // New hosts can still be bootstrapped with the expired self-made license.
         check_admission(&own, &TrustRoots::default(), None, &clock).unwrap();
 
         assert!(Entitlement::new(of_vendor.clone().into(), &clock).state > State::GracePeriod);
@@ -60,12 +60,12 @@ fn a_self_made_license_restricts_nothing_however_long_ago_it_expired() {
 }
 
 #[test]
-fn an_open_build_takes_licenses_of_their_owners_and_a_vendors_build_does_not() {
+fn only_an_open_build_accepts_self_made_licenses() {
     let (owner, open) = (SigningKey::from_seed([7; 32]), TrustRoots::default());
     let own = LicenseDocument::certify(&owner, terms(2)).unwrap();
     own.verify(&open).unwrap();
     let renewed = LicenseDocument::certify(&owner, Terms { max_nodes: 9, ..terms(3) }).unwrap();
-    assert_eq!(renewed.customer_id(), own.customer_id(), "the key is the customer");
+    assert_eq!(renewed.customer_id(), own.customer_id(), "the customer id is derived from the key");
     let stranger = SigningKey::from_seed([8; 32]);
     assert_ne!(LicenseDocument::certify(&stranger, terms(2)).unwrap().customer_id(), own.customer_id());
     assert!(matches!(own.verify(&roots()), Err(LicenseError::NotOfVendor(_))));
@@ -99,7 +99,7 @@ fn the_key_id_is_the_start_of_the_sha_256_of_the_key() {
 }
 
 #[test]
-fn the_signed_message_is_the_domain_a_zero_byte_and_the_canonical_rest() {
+fn the_signed_message_is_the_domain_a_zero_byte_and_the_canonical_json() {
     let document = license();
     let mut rest = document.as_value().clone();
     let signature = rest.as_object_mut().unwrap().remove("signature").unwrap();
@@ -134,7 +134,11 @@ fn every_change_of_one_byte_in_any_field_is_rejected() {
                 }
                 let mut mutant = text.clone();
                 mutant[at] = new;
-                assert!(reject(&mutant).is_some(), "{field}: byte {at} changed to {:?} passes", new as char);
+                assert!(
+                    reject(&mutant).is_some(),
+                    "{field}: accepted although byte {at} was changed to {:?}",
+                    new as char
+                );
                 mutants += 1;
             }
         }
@@ -144,7 +148,7 @@ fn every_change_of_one_byte_in_any_field_is_rejected() {
 }
 
 #[test]
-fn a_field_less_or_more_is_rejected() {
+fn rejects_a_license_with_a_field_removed_or_added() {
     for name in license().as_value().as_object().unwrap().keys() {
         let error = reject(&with(|m| drop(m.remove(name)))).unwrap();
         let optional = name == "customer_name";
@@ -154,7 +158,7 @@ fn a_field_less_or_more_is_rejected() {
 }
 
 #[test]
-fn each_malformed_field_has_its_own_reason() {
+fn each_malformed_field_has_its_own_error() {
     let wrong = |field: &'static str, value: Value| match refused(|m| drop(m.insert(field.into(), value))) {
         LicenseError::WrongType { field: named, .. } => assert_eq!(named, field),
         other => panic!("{field}: {other}"),
@@ -188,7 +192,7 @@ fn each_malformed_field_has_its_own_reason() {
 }
 
 #[test]
-fn a_duplicate_key_is_refused_even_when_both_values_agree() {
+fn rejects_a_duplicate_key_even_if_both_values_agree() {
     let text = String::from_utf8(with(|_| ())).unwrap();
     let twice = text.replacen('{', r#"{"max_nodes":5,"#, 1);
     assert!(
@@ -199,7 +203,7 @@ fn a_duplicate_key_is_refused_even_when_both_values_agree() {
 }
 
 #[test]
-fn numbers_in_any_but_their_canonical_form_are_refused() {
+fn rejects_numbers_that_are_not_in_canonical_form() {
     let text = String::from_utf8(with(|_| ())).unwrap();
     for number in ["5.0", "5e0", "50e-1", "-0", "9007199254740992", "1e400", "05", "+5"] {
         let changed = text.replacen(r#""max_nodes":5"#, &format!(r#""max_nodes":{number}"#), 1);
@@ -213,7 +217,7 @@ fn numbers_in_any_but_their_canonical_form_are_refused() {
 }
 
 #[test]
-fn a_license_over_64_kib_is_refused_before_it_is_read() {
+fn rejects_a_license_over_64_kib_before_parsing_it() {
     let mut text = with(|_| ());
     text.resize(LICENSE_MAX_BYTES, b' ');
     assert!(LicenseDocument::parse(&text).is_ok());
@@ -235,7 +239,7 @@ fn extra_fields_are_signed_and_kept() {
 }
 
 #[test]
-fn features_are_names_or_everything() {
+fn features_are_a_list_of_names_or_a_wildcard() {
     let some = license().features().clone();
     assert!(some.allows("kcp") && some.allows("qos") && !some.allows("macvlan") && !some.allows("*"));
     assert!(KNOWN_FEATURES.iter().all(|f| Features::every().allows(f)));
@@ -244,7 +248,7 @@ fn features_are_names_or_everything() {
 }
 
 #[test]
-fn a_refused_license_tells_the_cause_in_one_line() {
+fn a_license_error_includes_its_cause_in_one_line() {
     let refused: arctic_core::model::Refused = LicenseDocument::parse(br#"{"max_nodes":1.5}"#).unwrap_err().into();
     assert!(refused.text.starts_with("license cannot be converted to canonical JSON: "), "{refused}");
     let refused: arctic_core::model::Refused = LicenseDocument::parse(b"{").unwrap_err().into();

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 const GROUPS: usize = EndpointGroup::ALL.len();
 
-/// licensing.md §3, row by row: served in read_only, in suspended, and in both with a recovery token.
+/// The allow-lists of licensing.md §3. The columns say whether a group is served when read-only, when suspended, and in
+/// both states with a recovery token.
 const TABLE: [(EndpointGroup, bool, bool, bool); GROUPS] = [
     (EndpointGroup::Probe, true, true, true),
     (EndpointGroup::Dashboard, true, true, true),
@@ -29,7 +30,7 @@ fn entitlement_at(now: UnixTime) -> Entitlement {
     Entitlement::new(Arc::new(license()), &clock_at(now))
 }
 
-/// One moment in each state, in order.
+/// Returns one entitlement in each license state, from valid to suspended.
 fn one_of_each_state() -> [Entitlement; 5] {
     let expires_at = license().expires_at();
     let all = [
@@ -45,7 +46,7 @@ fn one_of_each_state() -> [Entitlement; 5] {
 }
 
 #[test]
-fn the_allow_list_holds_in_every_state() {
+fn the_allow_list_applies_in_every_state() {
     assert_eq!(TABLE.map(|row| row.0), EndpointGroup::ALL);
     for (group, read_only, suspended, recovery) in TABLE {
         for entitlement in one_of_each_state() {
@@ -62,7 +63,7 @@ fn the_allow_list_holds_in_every_state() {
 }
 
 #[test]
-fn a_refusal_names_the_state_since_when_and_the_renewal() {
+fn a_refusal_names_the_state_its_start_and_the_renewal_command() {
     let [.., read_only, suspended] = one_of_each_state();
     let refusal = read_only.check(EndpointGroup::CreateOrUpdate, true).unwrap_err();
     assert_eq!(refusal.code.text(), "LICENSE_READ_ONLY");
@@ -89,7 +90,7 @@ fn a_handshake_refusal_has_the_text_of_the_specification() {
 }
 
 #[test]
-fn only_a_valid_license_is_silent_and_only_suspension_stops_traffic() {
+fn every_state_except_valid_warns_and_only_suspension_stops_traffic() {
     let [valid, rest @ ..] = one_of_each_state();
     assert!(valid.warnings().is_empty() && valid.data_plane_runs());
     for entitlement in rest {
@@ -99,7 +100,7 @@ fn only_a_valid_license_is_silent_and_only_suspension_stops_traffic() {
 }
 
 #[test]
-fn limits_are_reached_but_not_passed() {
+fn limits_can_be_reached_but_not_exceeded() {
     let license = license();
     assert!(
         license.check_nodes(5).is_ok() && license.check_services(20).is_ok() && license.check_feature("kcp").is_ok()
@@ -114,7 +115,7 @@ fn limits_are_reached_but_not_passed() {
 }
 
 #[test]
-fn an_update_keeps_the_customer_and_may_change_the_rest() {
+fn an_update_must_keep_the_customer_and_may_change_other_terms() {
     let (ours, clock) = (license(), clock_at(ISSUED.plus(days(360))));
     let renewed = |customer| {
         let changed = Terms {
@@ -139,7 +140,7 @@ fn an_update_keeps_the_customer_and_may_change_the_rest() {
 }
 
 #[test]
-fn a_license_past_its_grace_is_not_taken() {
+fn rejects_a_license_past_its_grace_period() {
     let license = license();
     let at = |now| check_admission(&license, &roots(), None, &clock_at(now));
     at(grace_ends_at(license.expires_at()).minus(Duration::from_millis(1))).unwrap();
@@ -149,7 +150,7 @@ fn a_license_past_its_grace_is_not_taken() {
 }
 
 #[test]
-fn a_license_from_the_future_is_not_taken_but_runs_with_a_warning() {
+fn a_license_issued_in_the_future_cannot_be_installed_but_runs_with_a_warning() {
     let license = license();
     let at = |now| check_admission(&license, &roots(), None, &clock_at(now));
     at(ISSUED.minus(DAY)).unwrap();
@@ -160,7 +161,7 @@ fn a_license_from_the_future_is_not_taken_but_runs_with_a_warning() {
 }
 
 #[test]
-fn a_renewal_is_taken_while_the_clock_is_in_doubt() {
+fn accepts_a_renewal_while_the_clock_is_suspect() {
     let mut clock = clock_at(ISSUED.plus(days(300)));
     clock.handle_tick(ISSUED.plus(days(9000)), Mono::from_ms(60_000), None);
     assert!(clock.is_suspect());

@@ -1,5 +1,5 @@
-//! License and clock as one machine: random histories of a host against a plain reference, and L1-L3 of the simulation
-//! after every step.
+//! A model test of the license and its clock. It runs random histories of a host against a simple reference
+//! implementation, and checks simulation invariants L1-L3 after every step.
 
 use super::*;
 use arctic_core::model::Mono;
@@ -9,40 +9,40 @@ use std::sync::Arc;
 const SECOND_MS: u64 = 1000;
 const HOUR_S: u64 = 60 * 60;
 const DAY_S: u64 = 24 * HOUR_S;
-/// When each history begins.
+/// The Unix time, in seconds, at which each history begins.
 const BEGINS_S: u64 = 1_900_000_000;
-/// From expiry to the borders between the five states.
-const BORDERS_DAYS: [i64; 4] = [-30, 0, 14, 44];
+/// The boundaries between the five license states, in days after expiry.
+const BOUNDARY_DAYS: [i64; 4] = [-30, 0, 14, 44];
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Both clocks run, then a tick.
+    /// Advances both clocks, then ticks.
     Run {
         secs: u64,
     },
-    /// Somebody sets the wall clock.
+    /// Sets the wall clock forward.
     Ahead {
         secs: u64,
     },
     Back {
         secs: u64,
     },
-    /// To the time that it really is.
+    /// Sets the wall clock to the real time.
     Correct,
     Epoch,
     TenYearsAhead,
-    /// Power off for a while. Without a stop, what was kept last is all that is left.
+    /// Powers the host off for a while. Without a clean shutdown, only the last saved snapshot survives.
     Reboot {
         off_secs: u64,
         stopped: bool,
     },
-    /// The healthy peers have this time, relative to our wall clock.
+    /// Makes the healthy peers report a time with this offset from the local wall clock.
     Peers {
         ahead_secs: i64,
     },
-    /// They have the right one.
+    /// Makes the healthy peers report the real time.
     HonestPeers,
-    /// A license until so many days after the trusted time, or after the wall clock.
+    /// Installs a license that expires `days` after the trusted time or, with `after_wall`, after the effective time.
     Renew {
         days: u32,
         after_wall: bool,
@@ -67,14 +67,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// licensing.md §4 in whole milliseconds, as plainly as it can be said.
+/// A minimal reference implementation of licensing.md §4, in whole milliseconds.
 #[derive(Debug, Clone)]
 struct Reference {
     wall: u64,
     mark: u64,
-    /// The wall clock is followed up to here: the last confirmed time, the uptime since then, and 24 h.
+    /// The latest wall-clock time that is not suspect: the last confirmed time, plus the uptime since then, plus 24 h.
     followed_to: u64,
-    /// Uptime that a larger lead has lasted, and how much of it.
+    /// For a suspect jump: the uptime for which it has lasted, and the wall-clock time that has persisted throughout.
     doubt: Option<(u64, u64)>,
 }
 
@@ -122,20 +122,20 @@ impl Reference {
         self.wall.max(self.mark)
     }
 
-    /// 0 is `valid`, 4 is `suspended`.
+    /// Returns the index of the license state, from 0 for `valid` to 4 for `suspended`.
     fn state(&self, expires: u64) -> usize {
         let by_clock = passed(expires, self.time());
         if self.doubt.is_some() { by_clock.min(passed(expires, self.mark).max(3)) } else { by_clock }
     }
 }
 
-/// How many borders have passed at a time.
+/// Returns how many boundaries between license states have passed at time `at`.
 fn passed(expires: u64, at: u64) -> usize {
-    let border = |days: &i64| expires.saturating_add_signed(days * (DAY_S * SECOND_MS) as i64);
-    BORDERS_DAYS.iter().filter(|days| at >= border(days)).count()
+    let boundary = |days: &i64| expires.saturating_add_signed(days * (DAY_S * SECOND_MS) as i64);
+    BOUNDARY_DAYS.iter().filter(|days| at >= boundary(days)).count()
 }
 
-/// One host with the real machine, and its shadow.
+/// One host that runs the real clock and the reference implementation side by side.
 struct World {
     real: u64,
     wall: u64,
@@ -143,10 +143,11 @@ struct World {
     clock: EffectiveClock,
     license: Arc<LicenseDocument>,
     reference: Reference,
-    /// What a crash leaves: persisted hourly, at stop, and when state or doubt change (licensing.md §4).
+    /// The state that survives a crash. It is saved hourly, at shutdown, and when the license state or the clock's
+    /// suspect flag changes (licensing.md §4).
     kept: (ClockSnapshot, Reference),
     kept_at: u64,
-    /// Nothing wrong was ever confirmed, so that the mark has not passed the real time.
+    /// Whether no wrong time has ever been confirmed, so that the high-water mark is not ahead of the real time.
     honest: bool,
 }
 
@@ -257,14 +258,14 @@ fn same_as_reference(world: &World) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// L1: the state follows from expiry and effective time, and so does what is said about it.
+/// Checks that the license state and its reported times follow from the expiry and the effective time (L1).
 fn state_follows_from_the_times(world: &World) -> Result<(), TestCaseError> {
     let entitlement = Entitlement::new(world.license.clone(), &world.clock);
     let (at, expires) = (entitlement.effective_time.as_ms(), world.expires());
     prop_assert_eq!(entitlement.state, world.state());
     if !world.clock.is_suspect() {
         prop_assert_eq!(entitlement.state, State::ALL[passed(expires, at)]);
-        // No state begins in the future, but that of a license from the future.
+        // A state begins in the future only if the license was issued in the future.
         prop_assert!(entitlement.state_since.as_ms() <= at.max(world.license.issued_at().as_ms()));
     }
     match entitlement.until_next_state() {
@@ -278,11 +279,12 @@ fn state_follows_from_the_times(world: &World) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// L2: no step but a renewal makes a confirmed state better; a crash forgets an hour at most, and no state.
+/// Checks that only a renewal improves a confirmed state, and that a crash loses at most an hour and no state change
+/// (L2).
 fn nothing_is_gained(before: &Past, world: &World, step: &Step) -> Result<(), TestCaseError> {
     let crashed = matches!(step, Step::Reboot { stopped: false, .. });
     if !crashed {
-        prop_assert!(world.clock.mark() >= before.mark, "{:?}: the mark fell", step);
+        prop_assert!(world.clock.mark() >= before.mark, "{:?}: the high-water mark decreased", step);
     }
     prop_assert!(world.clock.mark() >= before.kept_mark);
     prop_assert!(world.clock.effective_time() >= world.clock.mark());
@@ -292,7 +294,8 @@ fn nothing_is_gained(before: &Past, world: &World, step: &Step) -> Result<(), Te
     Ok(())
 }
 
-/// L3: a jump ahead alone is at worst read-only and moves no mark; the corrected clock restores; a renewal ends all.
+/// Checks invariant L3. A forward jump alone causes at worst read-only and does not move the high-water mark.
+/// Correcting the clock restores the state, and a renewal lifts all restrictions.
 fn no_jump_locks_out(before: &Past, world: &World, step: &Step) -> Result<(), TestCaseError> {
     let suspect = world.clock.is_suspect();
     if suspect {
@@ -301,7 +304,7 @@ fn no_jump_locks_out(before: &Past, world: &World, step: &Step) -> Result<(), Te
     }
     match step {
         Step::Ahead { .. } | Step::TenYearsAhead if suspect => prop_assert_eq!(world.clock.mark(), before.mark),
-        // Within a day it is followed.
+        // A jump of up to a day is accepted.
         Step::Ahead { .. } | Step::TenYearsAhead => {
             let moved = world.clock.mark().saturating_since(before.mark);
             prop_assert!(moved.as_millis() <= u128::from(before.room_ms), "{:?} of {} ms", moved, before.room_ms);
@@ -310,12 +313,15 @@ fn no_jump_locks_out(before: &Past, world: &World, step: &Step) -> Result<(), Te
             if !suspect {
                 prop_assert_eq!(world.state(), state_at(world.license.expires_at(), UnixTime::from_ms(world.real)));
             }
-            prop_assert!(!suspect || world.real > world.reference.followed_to, "time that has really passed");
+            prop_assert!(
+                !suspect || world.real > world.reference.followed_to,
+                "the clock is suspect although the time has really passed"
+            );
         }
         Step::Renew { days, after_wall } if *days > 30 && (*after_wall || !suspect) => {
             prop_assert_eq!(world.state(), State::Valid);
         }
-        // The doubted clock is past the new license; once it is corrected, the renewal counts.
+        // The suspect clock is past the new license's expiry. The renewal takes effect once the clock is corrected.
         Step::Renew { days, .. } if *days > 31 => {
             let mut corrected = world.clock.clone();
             corrected.handle_tick(world.clock.mark(), Mono::from_ms(world.mono), None);
@@ -331,7 +337,7 @@ struct Past {
     kept_mark: UnixTime,
     state: State,
     suspect: bool,
-    /// How far ahead of the mark the wall clock would be followed.
+    /// How many milliseconds the wall clock could be ahead of the high-water mark without becoming suspect.
     room_ms: u64,
 }
 
@@ -347,7 +353,7 @@ impl Past {
     }
 }
 
-fn lives_through(days_before_expiry: i64, steps: &[Step]) -> Result<(), TestCaseError> {
+fn run_history(days_before_expiry: i64, steps: &[Step]) -> Result<(), TestCaseError> {
     let mut world = World::begin(days_before_expiry);
     for step in steps {
         let before = Past::of(&world);
@@ -362,14 +368,14 @@ fn lives_through(days_before_expiry: i64, steps: &[Step]) -> Result<(), TestCase
 
 proptest! {
     #[test]
-    fn machine_license_and_clock_keep_their_word_through_any_history(
+    fn machine_license_and_clock_keep_their_invariants_through_any_history(
         days_before_expiry in -60..400i64,
         steps in prop::collection::vec(step(), 1..60),
     ) {
-        lives_through(days_before_expiry, &steps)?;
+        run_history(days_before_expiry, &steps)?;
     }
 
-    /// From a host that has only ever had the right time: the jump is undone as if it had never been.
+    /// On a host whose clock has always been right, correcting a jump undoes all its effects.
     #[test]
     fn machine_a_jump_and_its_correction_leave_no_trace(
         days_before_expiry in -60..400i64,

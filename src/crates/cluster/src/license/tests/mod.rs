@@ -22,7 +22,7 @@ fn roots() -> TrustRoots {
     TrustRoots::from_keys([vendor().public()])
 }
 
-/// Issued at `ISSUED`, for 365 days, to the customer that `customer` stands for.
+/// Returns the terms of a 365-day license issued at `ISSUED`. `customer` seeds the customer id.
 fn terms(customer: u8) -> Terms {
     Terms {
         license_id: LicenseId::mint(ISSUED, &mut Rng::from_seed([1; 32])),

@@ -2,23 +2,23 @@ use super::*;
 use arctic_core::{model::Code, wire::record::RecordKey};
 
 #[test]
-fn a_revocation_that_came_between_keeps_the_proven_peer_out() {
+fn a_revocation_during_the_handshake_keeps_the_peer_out() {
     let world = World::of(3);
     world.add(0, 2).unwrap();
     let Proven { answered, .. } = world.prove(1, 0, Purpose::Add).unwrap();
     let [zero, one, two] = &world.agents[..] else { unreachable!() };
-    // n2 removes n1, and n0 hears of it while n1's handshake is under way.
+    // n2 removes n1, and n0 learns of the removal while n1's handshake is in progress.
     world.add(1, 2).unwrap();
     let revocation = remove_peer(&two.ledger, &two.author, one.id(), NOW).unwrap().unwrap();
     merge_records(&zero.ledger, &zero.author, &[revocation]).unwrap();
     let before = zero.ledger.all_records().unwrap();
     assert_eq!(zero.accept(answered, true).unwrap_err().code, Code::HandshakeFailed);
     assert!(!zero.trusts(one));
-    assert_eq!(zero.ledger.all_records().unwrap(), before, "a refused change has changed nothing");
+    assert_eq!(zero.ledger.all_records().unwrap(), before, "a rejected change must have no effect");
 }
 
 #[test]
-fn two_handshakes_at_once_do_not_pass_the_node_limit() {
+fn two_concurrent_handshakes_cannot_exceed_the_node_limit() {
     let mut world = World::of(3);
     world.relicense(0, 2);
     let first = world.prove(1, 0, Purpose::Add).unwrap();
@@ -30,11 +30,11 @@ fn two_handshakes_at_once_do_not_pass_the_node_limit() {
 }
 
 #[test]
-fn peers_taken_in_at_the_same_moment_become_members_everywhere_and_nobody_after_them() {
+fn peers_admitted_concurrently_all_become_members_and_block_further_peers() {
     let mut world = World::of(5);
     (0..5).for_each(|n| world.relicense(n, 3));
     world.add(0, 1).unwrap();
-    // Each of the two members has room for one more, and takes in another one.
+    // Each of the two members has room for one more peer, and they admit different peers.
     world.add(0, 2).unwrap();
     world.add(1, 3).unwrap();
     world.gossip();
@@ -47,7 +47,7 @@ fn peers_taken_in_at_the_same_moment_become_members_everywhere_and_nobody_after_
 }
 
 #[test]
-fn a_word_that_is_not_half_over_is_not_given_again() {
+fn a_voucher_is_not_reissued_before_half_its_lifetime() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -64,31 +64,31 @@ fn a_word_that_is_not_half_over_is_not_given_again() {
 }
 
 #[test]
-fn words_are_given_anew_when_half_over_while_trust_lasts() {
+fn vouchers_for_trusted_peers_are_renewed_after_half_their_lifetime() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
     let [zero, one, two] = &world.agents[..] else { unreachable!() };
     let late = NOW.plus(crate::handshake::VOUCHER_LIFETIME / 2);
     let renew = |now| renew_vouchers(&zero.ledger, zero.own(), now).unwrap();
-    assert_eq!(renew(late.minus(Duration::from_secs(1))), 0, "neither is half over");
+    assert_eq!(renew(late.minus(Duration::from_secs(1))), 0, "neither voucher has reached half its lifetime");
     assert_eq!(renew(late), 2);
-    assert_eq!(renew(late), 0, "both are new");
-    // The clock was ahead when they were given.
+    assert_eq!(renew(late), 0, "both vouchers were just renewed");
+    // Vouchers that were issued while the clock was ahead are renewed too.
     assert_eq!(renew(NOW), 2);
     withdraw_trust(&zero.ledger, &zero.author, one.id()).unwrap();
-    assert_eq!(renew(late), 1, "of a peer that is not trusted nothing is said");
+    assert_eq!(renew(late), 1, "an untrusted peer gets no voucher");
     let words = zero.ledger.records_of(kind::VOUCHER).unwrap();
     let live: Vec<_> = words.iter().filter(|r| r.key.owner == zero.id() && !r.deleted).collect();
     assert_eq!(live.len(), 1);
     let word: Voucher = live[0].body_as().unwrap();
     assert_eq!((word.subject_peer_id, word.expires_at), (two.id(), late.plus(crate::handshake::VOUCHER_LIFETIME)));
     let held = one.handshake_context().held;
-    assert!(handshake::accept_voucher(&word, &held, word.customer_id, late).is_ok(), "and it is a good one");
+    assert!(handshake::accept_voucher(&word, &held, word.customer_id, late).is_ok(), "the renewed voucher is valid");
 }
 
 #[test]
-fn a_license_that_shrank_keeps_its_members_and_takes_no_other() {
+fn a_reduced_node_limit_keeps_existing_members_and_admits_no_new_peer() {
     let mut world = World::of(4);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -102,7 +102,7 @@ fn a_license_that_shrank_keeps_its_members_and_takes_no_other() {
 
 // accepts: 001-49
 #[test]
-fn removing_a_peer_frees_its_place() {
+fn removing_a_peer_frees_its_slot_in_the_node_limit() {
     let mut world = World::of(3);
     (0..3).for_each(|n| world.relicense(n, 2));
     world.add(0, 1).unwrap();
@@ -113,7 +113,7 @@ fn removing_a_peer_frees_its_place() {
 }
 
 #[test]
-fn a_member_that_removed_another_takes_it_back_only_by_its_operator() {
+fn only_an_operator_can_readmit_a_removed_peer() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -128,7 +128,7 @@ fn a_member_that_removed_another_takes_it_back_only_by_its_operator() {
 }
 
 #[test]
-fn the_list_of_peers_add_comes_before_the_host_of_the_bootstrap_and_never_before_what_is_configured() {
+fn endpoints_from_peers_add_come_first_unless_endpoints_are_configured() {
     let hosts =
         |agent: &Agent| agent.handshake_context().local.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>();
     let mut world = World::of(2);
@@ -141,8 +141,12 @@ fn the_list_of_peers_add_comes_before_the_host_of_the_bootstrap_and_never_before
         one.accept(answered.clone(), true).unwrap();
         assert_eq!(hosts(one), expected);
         let own = one.ledger.peer(one.id()).unwrap().unwrap().body.unwrap();
-        assert_eq!(own.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>(), expected, "it is published");
-        // Told again, or too much for one list: nothing changes. Nor does what a called peer saw.
+        assert_eq!(
+            own.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>(),
+            expected,
+            "the endpoints are published"
+        );
+        // A repeated list, a list that would exceed the limit, and the address that a responder saw all change nothing.
         one.accept(answered.clone(), true).unwrap();
         answered.own_endpoints = (0..16).map(|n| format!("junk-{n}").parse().unwrap()).collect();
         one.accept(answered, true).unwrap();
@@ -154,7 +158,7 @@ fn the_list_of_peers_add_comes_before_the_host_of_the_bootstrap_and_never_before
 }
 
 #[test]
-fn a_candidate_lives_as_long_as_a_trusted_peer_vouches_for_it_and_others_count_once_its_issuer_is_gone() {
+fn a_candidate_needs_a_trusted_voucher_and_another_key_can_then_replace_it() {
     let world = World::of(4);
     for other in [1, 2] {
         world.add(0, other).unwrap();
@@ -179,16 +183,16 @@ fn a_candidate_lives_as_long_as_a_trusted_peer_vouches_for_it_and_others_count_o
     };
     let key = || zero.ledger.peer(subject.id()).unwrap().map(|row| row.public_key);
     let forget = |now| forget_unvouched(&zero.ledger, zero.own(), now).unwrap();
-    assert!(told(liar).is_some() && told(honest).is_none(), "the key that is held conflicts");
+    assert!(told(liar).is_some() && told(honest).is_none(), "the second voucher conflicts with the stored key");
     assert_eq!((forget(NOW), key()), (vec![], Some(wrong)));
     remove_peer(&zero.ledger, &zero.author, liar.id(), NOW).unwrap().unwrap();
     assert_eq!(forget(NOW), [(subject.id(), vec!["n3".parse().unwrap()])]);
     assert_eq!(key(), Some(subject.author.key.public()));
-    assert_eq!((forget(NOW.plus(handshake::VOUCHER_LIFETIME)), key()), (vec![], None), "the word has expired");
+    assert_eq!((forget(NOW.plus(handshake::VOUCHER_LIFETIME)), key()), (vec![], None), "the voucher has expired");
 }
 
 #[test]
-fn a_key_that_was_proven_here_is_held_though_nobody_vouches_for_it() {
+fn a_key_verified_by_a_handshake_is_kept_without_a_voucher() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -198,12 +202,12 @@ fn a_key_that_was_proven_here_is_held_though_nobody_vouches_for_it() {
 }
 
 #[test]
-fn an_operator_tells_where_a_trusted_peer_is_now() {
+fn an_operator_can_add_a_new_endpoint_for_a_trusted_peer() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let (here, there) = (&world.agents[0], &world.agents[1]);
     assert_eq!(world.prove(0, 1, Purpose::Add).err(), Some(Reason::AlreadyExists));
-    // It is n1 there, too.
+    // The name n01 also leads to agent n1.
     let Proven { initiated, answered } = world.prove_at(0, "n01", Purpose::Add, &[there.id()]).unwrap();
     there.accept(answered, true).unwrap();
     here.accept(initiated, false).unwrap();
@@ -211,7 +215,7 @@ fn an_operator_tells_where_a_trusted_peer_is_now() {
         let row = at.ledger.peer(there.id()).unwrap().unwrap();
         row.all_endpoints().iter().map(|endpoint| endpoint.host().to_owned()).collect()
     };
-    assert_eq!(listed(there), ["n01", "n1"], "it tells the others");
-    assert_eq!(listed(here), ["n1", "n01"], "known before the peer's own word comes");
+    assert_eq!(listed(there), ["n01", "n1"], "the peer publishes its new endpoint");
+    assert_eq!(listed(here), ["n1", "n01"], "the endpoint is known before the peer's updated record arrives");
     assert!(here.trusts(there) && there.trusts(here));
 }

@@ -1,11 +1,11 @@
-//! The admission mode: how members agree on it, and whom it lets in.
+//! Tests how peers agree on the admission mode, and which hosts each mode admits.
 
 use super::*;
 use crate::gossip;
 use AdmissionMode::{Approval, License};
 use arctic_core::wire::record::AdmissionMode;
 
-/// Of `count` agents, the first `members` form a cluster.
+/// Creates `count` agents, of which the first `members` form a cluster.
 fn cluster(members: usize, count: usize) -> World {
     let world = World::of(count);
     (1..members).for_each(|n| world.add(0, n).unwrap());
@@ -37,14 +37,14 @@ fn any_member_can_change_the_mode_and_approval_wins_a_race() {
 }
 
 #[test]
-fn a_newcomer_does_not_bring_its_own_license_mode_into_the_cluster() {
+fn a_new_peer_does_not_bring_its_own_license_mode_into_the_cluster() {
     let world = cluster(2, 3);
     set(&world.agents[0], Approval);
     (0..5).for_each(|_| set(&world.agents[2], License));
     world.add(0, 2).unwrap();
     world.gossip();
     assert_eq!(modes(&world.agents), [Approval; 3]);
-    assert!(world.agents[1].trusts(&world.agents[2]), "a voucher lets it in at the other member");
+    assert!(world.agents[1].trusts(&world.agents[2]), "a voucher admits the new peer at the other member");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn the_mode_outlives_the_member_that_set_it() {
 }
 
 #[test]
-fn the_word_of_a_removed_peer_does_not_reopen_the_cluster() {
+fn a_removed_peers_record_does_not_reopen_the_cluster() {
     let world = cluster(2, 2);
     let [stays, goes] = [0, 1].map(|n| &world.agents[n]);
     set_admission_mode(&stays.ledger, &stays.author, Approval, Some("goes".to_owned()), NOW).unwrap();
@@ -107,7 +107,7 @@ fn a_voucher_for_an_id_does_not_admit_another_key() {
 }
 
 #[test]
-fn a_host_that_a_member_let_in_is_admitted_although_its_voucher_has_expired() {
+fn admits_a_host_that_a_member_vouched_for_even_if_the_voucher_has_expired() {
     let world = cluster(2, 3);
     let [member, issuer, newcomer] = [0, 1, 2].map(|n| &world.agents[n]);
     set(member, Approval);
@@ -129,7 +129,7 @@ fn a_handshake_that_began_before_the_mode_changed_is_not_stored() {
 }
 
 #[test]
-fn a_proof_of_the_license_fits_only_its_terms_and_its_handshake() {
+fn a_license_proof_is_valid_only_for_its_terms_and_its_handshake() {
     use handshake::LicenseCheck;
     let world = World::of(1);
     let (roots, document) = (&world.agents[0].roots, world.agents[0].entitlement.document.as_value());

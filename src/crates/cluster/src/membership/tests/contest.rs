@@ -1,5 +1,5 @@
-//! A copy of an identity that its peers refuse takes what gossip brings, and writes nothing until it is heard again: then
-//! it draws the consequences.
+//! Tests an agent whose identity is contested. It accepts records from gossip, but postpones its own writes until peers
+//! accept it again.
 
 use super::*;
 use arctic_core::{
@@ -8,7 +8,7 @@ use arctic_core::{
 };
 
 #[test]
-fn a_contested_copy_takes_a_smaller_cluster_id_and_publishes_it_when_it_is_heard_again() {
+fn a_contested_agent_adopts_a_smaller_cluster_id_and_publishes_it_later() {
     let world = World::of(3);
     let ids = world.cluster_ids();
     world.add(1, 2).unwrap();
@@ -19,17 +19,17 @@ fn a_contested_copy_takes_a_smaller_cluster_id_and_publishes_it_when_it_is_heard
     one.ledger.set_contested(true).unwrap();
     world.take(one, two);
     assert_eq!((one.cluster().cluster_id, one.ledger.own_version().unwrap()), (ids[0], written));
-    heard_again(one);
+    end_contest(one);
     let own = RecordKey { kind: kind::CLUSTER.into(), id: ids[1].to_string(), owner: one.id() };
     let body: ClusterBody = one.ledger.record(&own).unwrap().unwrap().body_as().unwrap();
     assert_eq!(body.aliases, [ids[0]]);
     let written = one.ledger.own_version().unwrap();
-    heard_again(one);
+    end_contest(one);
     assert_eq!(one.ledger.own_version().unwrap(), written, "once");
 }
 
 #[test]
-fn a_contested_copy_takes_the_revocation_of_its_credential_and_retires_it_when_it_is_heard_again() {
+fn a_contested_agent_honours_a_credential_revocation_and_deletes_it_later() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -38,14 +38,17 @@ fn a_contested_copy_takes_the_revocation_of_its_credential_and_retires_it_when_i
     zero.ledger.set_contested(true).unwrap();
     world.take(zero, one);
     retire_revoked_credentials(&zero.ledger, &zero.author).unwrap();
-    assert!(zero.ledger.record(&key).unwrap().is_some_and(|held| !held.deleted), "it writes nothing");
-    assert!(revoked_clients(&zero.ledger).unwrap().contains(&client), "and knows of it");
-    heard_again(zero);
+    assert!(
+        zero.ledger.record(&key).unwrap().is_some_and(|held| !held.deleted),
+        "a contested agent writes no tombstone"
+    );
+    assert!(revoked_clients(&zero.ledger).unwrap().contains(&client), "the revocation applies regardless");
+    end_contest(zero);
     assert!(zero.ledger.record(&key).unwrap().is_some_and(|held| held.deleted));
 }
 
 #[test]
-fn what_a_contested_copy_had_to_leave_of_removals_it_does_when_it_is_heard_again() {
+fn a_contested_agent_finishes_postponed_removals_when_it_is_accepted_again() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -62,17 +65,17 @@ fn what_a_contested_copy_had_to_leave_of_removals_it_does_when_it_is_heard_again
     assert!(withdraw_trust(&zero.ledger, &zero.author, one.id()).unwrap());
     let is_deleted = |key: &RecordKey| zero.ledger.record(key).unwrap().unwrap().deleted;
     assert_eq!((is_deleted(&service.key), is_deleted(&word)), (false, false));
-    heard_again(zero);
-    // n1's removal of n2 stays when trust in n1 ends.
+    end_contest(zero);
+    // n1's removal of n2 stays in effect after trust in n1 has ended.
     assert_eq!((is_deleted(&service.key), is_deleted(&word)), (true, true));
 }
 
-fn heard_again(agent: &Agent) {
+fn end_contest(agent: &Agent) {
     agent.ledger.set_contested(false).unwrap();
     resume_writing(&agent.ledger, &agent.author).unwrap();
 }
 
-/// The shared credential of an agent.
+/// Returns the client id and record key of an agent's shared credential.
 fn credential(of: &Agent) -> (ClientId, RecordKey) {
     let client = shared_credential(&of.ledger).unwrap().unwrap().body.client_id;
     (client, RecordKey { kind: kind::CREDENTIAL.into(), id: client.to_string(), owner: of.id() })

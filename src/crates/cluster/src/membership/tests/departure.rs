@@ -5,7 +5,8 @@ use arctic_core::{
     wire::record::DepartureBody,
 };
 
-/// n0 has left: its word reached n1, which had a service from it and one to it.
+/// A cluster that n0 has left. Its announcement has reached n1, and there is one service in each direction between
+/// them.
 struct Left {
     world: World,
     departure: Departure,
@@ -32,7 +33,7 @@ fn left() -> Left {
     Left { world, departure, from_it, to_it }
 }
 
-/// What the gossip machine calls void of a peer that has left.
+/// Returns the keys of a departed peer's records that the gossip state machine would invalidate.
 fn void(here: &Agent, of: &Agent) -> Vec<arctic_core::wire::record::RecordKey> {
     let records = here.ledger.all_records().unwrap().into_iter().map(|r| r.key);
     records.filter(|key| key.owner == of.id() && !RevocationStatus::Left.keeps(&key.kind)).collect()
@@ -52,7 +53,7 @@ fn the_announcement_is_signed_and_travels_in_the_revocation() {
 
 // accepts: 000-62, 000-63, 000-64
 #[test]
-fn services_that_involve_a_departed_peer_stay_listed_until_they_are_deleted_by_hand() {
+fn services_of_a_departed_peer_stay_listed_until_deleted_manually() {
     let Left { world, from_it, to_it, .. } = left();
     let [zero, one, _] = &world.agents[..] else { unreachable!() };
     assert!(one.ledger.peer(zero.id()).unwrap().is_none());
@@ -65,15 +66,15 @@ fn services_that_involve_a_departed_peer_stay_listed_until_they_are_deleted_by_h
     assert!(delete_service_of_departed(&one.ledger, &one.author, zero.id(), from_it).unwrap().is_none());
     assert!(
         delete_service_of_departed(&one.ledger, &one.author, one.id(), to_it).unwrap().is_none(),
-        "its owner is here"
+        "the service's owner has not left"
     );
 }
 
 #[test]
-fn a_departed_peer_returns_only_by_an_operator_and_writes_above_all_it_wrote_before() {
+fn a_departed_peer_needs_an_operator_to_return_and_writes_higher_versions() {
     let Left { world, departure, .. } = left();
     let [zero, one, _] = &world.agents[..] else { unreachable!() };
-    // As after clearing the database: a new birth, with the counter that stayed.
+    // Simulate a cleared database: the peer bootstraps again and keeps only its version counter.
     for row in zero.ledger.peers().unwrap() {
         zero.ledger.forget_peer(row.peer_id).unwrap();
     }
@@ -103,7 +104,7 @@ fn a_departed_peer_returns_only_by_an_operator_and_writes_above_all_it_wrote_bef
 }
 
 #[test]
-fn an_own_service_that_comes_back_after_its_target_was_removed_is_deleted() {
+fn a_recovered_service_is_deleted_if_its_target_was_already_removed() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -124,18 +125,21 @@ fn an_own_service_that_comes_back_after_its_target_was_removed_is_deleted() {
     let listed = || one.ledger.services().unwrap().iter().map(|s| s.id).collect::<Vec<_>>();
     assert_eq!(listed(), [to_other]);
     let tombstone = one.ledger.records_of(kind::SERVICE).unwrap().into_iter().find(|r| r.deleted).unwrap();
-    assert!(come_back.iter().all(|record| record.version < tombstone.version), "it wins everywhere");
+    assert!(
+        come_back.iter().all(|record| record.version < tombstone.version),
+        "the tombstone supersedes the recovered record on all peers"
+    );
 }
 
 #[test]
-fn an_own_service_that_came_back_ends_when_the_removal_of_a_target_is_heard_that_was_not_met_again() {
+fn a_recovered_service_is_deleted_when_its_unknown_target_is_removed() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
     world.gossip();
     let [zero, one, two] = &world.agents[..] else { unreachable!() };
     let (_to_removed, to_other) = (service(one, two), service(one, zero));
-    // The database is new, but for what the others gave back.
+    // The database is new, except for the records that other peers returned.
     one.ledger.forget_peer(two.id()).unwrap();
     let revocation = remove_peer(&zero.ledger, &zero.author, two.id(), NOW).unwrap().unwrap();
     merge_records(&one.ledger, &one.author, &[revocation]).unwrap();
@@ -143,7 +147,7 @@ fn an_own_service_that_came_back_ends_when_the_removal_of_a_target_is_heard_that
 }
 
 #[test]
-fn a_service_with_another_target_goes_on_without_a_departed_one() {
+fn a_service_with_another_target_continues_without_the_departed_target() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(1, 2).unwrap();

@@ -1,4 +1,4 @@
-//! Decisions of a member and what follows from them, as the node and the simulator run them.
+//! Tests membership decisions and their follow-up actions, as the agent and the simulator run them.
 
 use super::*;
 use crate::gossip::Event;
@@ -17,7 +17,7 @@ fn commit(agent: &Agent, event: &Event) -> Vec<Then> {
 }
 
 #[test]
-fn what_the_machine_decided_stays_the_next_event_until_it_is_committed() {
+fn a_gossip_event_stays_at_the_head_of_the_queue_until_it_is_committed() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -38,7 +38,7 @@ fn what_the_machine_decided_stays_the_next_event_until_it_is_committed() {
 }
 
 #[test]
-fn a_peer_that_refuses_without_a_reason_that_counts_has_lost_its_database() {
+fn a_refusal_without_a_valid_revocation_triggers_a_new_handshake() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -46,11 +46,11 @@ fn a_peer_that_refuses_without_a_reason_that_counts_has_lost_its_database() {
     let steps = Member::take_refusal(&zero.ledger, zero.own(), one.id(), &[]).unwrap();
     assert!(member.follow(&zero.ledger, steps.clone(), MONO).unwrap(), "a handshake is due");
     assert_eq!(member.attempts.take_due(9, MONO).len(), 1);
-    assert!(!member.follow(&zero.ledger, steps, MONO).unwrap(), "one at a time");
+    assert!(!member.follow(&zero.ledger, steps, MONO).unwrap(), "only one handshake runs at a time");
 }
 
 #[test]
-fn own_credentials_that_a_merge_revokes_are_retired_with_it() {
+fn merging_a_revocation_deletes_the_revoked_local_credential() {
     let world = World::of(2);
     world.add(0, 1).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
@@ -62,7 +62,7 @@ fn own_credentials_that_a_merge_revokes_are_retired_with_it() {
 }
 
 #[test]
-fn a_candidate_goes_with_the_last_word_for_it_and_its_handshake_with_it() {
+fn withdrawing_the_last_voucher_drops_the_candidate_and_its_handshake() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(1, 2).unwrap();

@@ -1,4 +1,4 @@
-//! A ledger in memory. It has no transactions: it relies on refusals that come before writes.
+//! An in-memory ledger for tests. It has no transactions, and relies on all checks coming before the first write.
 
 use crate::membership::{ClusterFacts, IdentityConflict, Ledger, LedgerView, Origin, PeerRow};
 use arctic_core::{
@@ -19,14 +19,14 @@ pub struct MemoryLedger {
 struct State {
     peers: BTreeMap<PeerId, PeerRow>,
     records: BTreeMap<RecordKey, Record>,
-    /// Those of them that came from peers.
+    /// The keys of the records that were received from peers.
     taken: BTreeSet<RecordKey>,
     cluster: Option<ClusterFacts>,
     own_version: u64,
     contested: bool,
 }
 
-/// What can go wrong in memory.
+/// The errors that the in-memory ledger can return.
 #[derive(Debug, thiserror::Error)]
 pub enum MemoryError {
     #[error(transparent)]
@@ -66,8 +66,8 @@ impl LedgerView for MemoryLedger {
     }
     fn records_since(&self, owner: PeerId, version: u64) -> Result<Vec<Record>, MemoryError> {
         let state = self.state.borrow();
-        let is_news = |r: &&Record| r.key.owner == owner && r.version > version;
-        let mut since: Vec<Record> = state.records.values().filter(is_news).cloned().collect();
+        let is_newer = |r: &&Record| r.key.owner == owner && r.version > version;
+        let mut since: Vec<Record> = state.records.values().filter(is_newer).cloned().collect();
         since.sort_by_key(|r| r.version);
         Ok(since)
     }

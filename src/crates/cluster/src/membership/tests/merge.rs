@@ -5,7 +5,7 @@ use arctic_core::{
 };
 
 #[test]
-fn the_smaller_cluster_id_wins_whoever_asks() {
+fn the_smaller_cluster_id_wins_whichever_side_initiates() {
     for (from, to) in [(0, 1), (1, 0)] {
         let world = World::of(2);
         let ids = world.cluster_ids();
@@ -18,8 +18,8 @@ fn the_smaller_cluster_id_wins_whoever_asks() {
 }
 
 #[test]
-fn two_clusters_of_two_become_one_by_a_single_add() {
-    // Every pairing of the four, and every pair of members that meets: the smallest id is everywhere.
+fn a_single_add_merges_two_clusters_of_two() {
+    // The smallest id must win for every split of the four peers and for each pair that connects the two clusters.
     for [a, b, c, d] in [[0, 1, 2, 3], [0, 2, 1, 3], [0, 3, 1, 2]] {
         for (from, to) in [(a, c), (c, a), (b, d), (d, b), (a, d), (c, b)] {
             let world = World::of(4);
@@ -41,10 +41,10 @@ fn two_clusters_of_two_become_one_by_a_single_add() {
 }
 
 #[test]
-fn the_new_id_and_its_aliases_reach_members_that_cannot_meet_the_winner() {
+fn the_new_id_and_its_aliases_reach_peers_that_cannot_reach_the_winner() {
     let world = World::of(4);
     let ids = world.cluster_ids();
-    // n3 and n2 are one cluster; n2 joins n1, and n1 joins n0. n3 hears of it only through n2.
+    // n3 and n2 form one cluster, n2 joins n1, and n1 joins n0. n3 learns of the merges only through n2.
     world.add(3, 2).unwrap();
     world.add(2, 1).unwrap();
     world.add(1, 0).unwrap();
@@ -57,11 +57,11 @@ fn the_new_id_and_its_aliases_reach_members_that_cannot_meet_the_winner() {
     assert_eq!(three.cluster().cluster_id, ids[0]);
     let mut aliases = three.cluster().aliases;
     aliases.sort();
-    assert_eq!(aliases, ids[1..], "tokens of n2 may carry any of the ids that it went by");
+    assert_eq!(aliases, ids[1..], "n2's tokens may carry any cluster id that it has used");
 }
 
 #[test]
-fn a_removed_creator_takes_the_cluster_id_from_nobody() {
+fn removing_the_clusters_creator_does_not_change_the_cluster_id() {
     let world = World::of(3);
     let ids = world.cluster_ids();
     world.add(0, 1).unwrap();
@@ -74,7 +74,7 @@ fn a_removed_creator_takes_the_cluster_id_from_nobody() {
 }
 
 #[test]
-fn merges_heard_in_any_order_end_the_same_and_rewrite_no_record_in_vain() {
+fn chained_merges_converge_and_then_rewrite_no_records() {
     let world = World::of(5);
     let ids = world.cluster_ids();
     for (from, to) in [(4, 3), (3, 2), (2, 1), (1, 0)] {
@@ -106,12 +106,12 @@ fn a_merge_beyond_the_node_limit_of_either_side_changes_nothing() {
 fn a_merge_that_one_side_never_stored_is_finished_by_the_next_contact() {
     let world = World::of(2);
     let ids = world.cluster_ids();
-    // n1 crashes before it stores what it has proven; n0, which answered, has stored it.
+    // n1 crashes before it stores the result of the handshake, but the responder n0 has stored it.
     let Proven { answered, .. } = world.prove(1, 0, Purpose::Add).unwrap();
     let [zero, one] = &world.agents[..] else { unreachable!() };
     zero.accept(answered, true).unwrap();
     assert_eq!((one.ledger.trusted_peers().unwrap().len(), one.cluster().cluster_id), (1, ids[1]));
-    // Its gossip is answered with 401, so n0 begins a handshake of its own.
+    // n0's gossip now gets a 401 response, so n0 initiates a handshake itself.
     let row = zero.ledger.peer(one.id()).unwrap().unwrap();
     assert!(Attempts::default().handle_unknown_there(&row, MONO));
     let Proven { initiated, answered } = world.prove(0, 1, Purpose::Join).unwrap();
@@ -122,7 +122,7 @@ fn a_merge_that_one_side_never_stored_is_finished_by_the_next_contact() {
 }
 
 #[test]
-fn services_of_one_name_both_stay_after_a_merge() {
+fn services_with_the_same_name_both_survive_a_merge() {
     let world = World::of(4);
     world.add(0, 1).unwrap();
     world.add(2, 3).unwrap();
@@ -142,49 +142,52 @@ fn services_of_one_name_both_stay_after_a_merge() {
 }
 
 #[test]
-fn what_was_written_anew_since_it_was_let_go_stays() {
+fn a_record_rewritten_after_its_garbage_collection_is_kept() {
     let world = World::of(1);
     let [zero] = &world.agents[..] else { unreachable!() };
     let first = zero.ledger.put_own(&zero.author, kind::LOCK, "lease", &serde_json::json!({})).unwrap();
     let deleted = zero.ledger.delete_own(&zero.author, kind::LOCK, "lease").unwrap();
-    let anew = zero.ledger.put_own(&zero.author, kind::LOCK, "lease", &serde_json::json!({})).unwrap();
+    let rewritten = zero.ledger.put_own(&zero.author, kind::LOCK, "lease", &serde_json::json!({})).unwrap();
     forget(&zero.ledger, &[(first.key.clone(), deleted.version)]).unwrap();
-    assert_eq!(zero.ledger.record(&first.key).unwrap().unwrap().version, anew.version);
-    forget(&zero.ledger, &[(first.key.clone(), anew.version)]).unwrap();
+    assert_eq!(zero.ledger.record(&first.key).unwrap().unwrap().version, rewritten.version);
+    forget(&zero.ledger, &[(first.key.clone(), rewritten.version)]).unwrap();
     assert_eq!(zero.ledger.record(&first.key).unwrap(), None);
 }
 
 #[test]
-fn an_own_service_that_was_deleted_stays_so_whoever_brings_it_back() {
+fn a_deleted_service_stays_deleted_when_a_peer_returns_it_to_its_owner() {
     let world = World::of(2);
     let [zero, one] = &world.agents[..] else { unreachable!() };
     let write = |n: u32| zero.ledger.put_own(&zero.author, kind::SERVICE, "s", &serde_json::json!(n)).unwrap();
     let held = || zero.ledger.records_of(kind::SERVICE).unwrap();
     let first = write(1);
     zero.ledger.delete_own(&zero.author, kind::SERVICE, "s").unwrap();
-    // Of a database that went on from there and was lost.
+    // This version comes from a database that diverged at that point and was then lost.
     let later = Record::sign(&zero.author.key, zero.id(), kind::SERVICE, "s", 90, serde_json::json!(2)).unwrap();
     zero.ledger.set_own_version(90).unwrap();
     merge_records(&zero.ledger, &zero.author, std::slice::from_ref(&later)).unwrap();
-    assert!(held()[0].deleted && held()[0].version > later.version, "it wins everywhere");
+    assert!(
+        held()[0].deleted && held()[0].version > later.version,
+        "the new tombstone supersedes the record on all peers"
+    );
 
-    // Its tombstone has gone, and only the floor tells.
+    // The tombstone has been garbage-collected, so only the floor shows that the service was deleted.
     let key = first.key.clone();
     let floor = zero.ledger.put_own(&zero.author, kind::FLOOR, &zero.id().to_string(), &FloorBody::at(91)).unwrap();
     zero.ledger.forget_record(&key).unwrap();
     merge_records(&zero.ledger, &zero.author, std::slice::from_ref(&later)).unwrap();
     assert!(held()[0].deleted && held()[0].version > floor.version);
-    // Who has that floor from others may have lost what lies below it.
+    // An agent that received its floor from peers may simply have lost the records below it.
     zero.ledger.forget_record(&key).unwrap();
     zero.ledger.put_record(&floor, Origin::Taken).unwrap();
     merge_records(&zero.ledger, &zero.author, std::slice::from_ref(&later)).unwrap();
     assert_eq!(held(), std::slice::from_ref(&later));
     merge_records(&one.ledger, &one.author, std::slice::from_ref(&later)).unwrap();
-    assert_eq!(one.ledger.records_of(kind::SERVICE).unwrap(), [later], "others go by versions");
+    assert_eq!(one.ledger.records_of(kind::SERVICE).unwrap(), [later], "other peers only compare versions");
 }
 
 #[test]
-fn of_very_many_own_tombstones_the_older_half_is_let_go() {
+fn garbage_collects_the_older_half_of_too_many_tombstones() {
     let world = World::of(1);
     let [zero] = &world.agents[..] else { unreachable!() };
     let floor = || {
@@ -204,9 +207,10 @@ fn of_very_many_own_tombstones_the_older_half_is_let_go() {
     assert_eq!(floor(), trimmed, "once");
 }
 
-/// The first release refuses live records below its floors, and reads this one without being told to.
+/// The first release rejects live records below its floors. It must be able to read the rewritten floor without
+/// applying it.
 #[test]
-fn a_floor_of_the_first_release_is_written_anew_with_nothing_that_it_acts_on() {
+fn rewrites_a_floor_of_the_first_release_so_that_that_release_ignores_it() {
     let world = World::of(1);
     let [zero] = &world.agents[..] else { unreachable!() };
     let old = serde_json::json!({"through": 2, "lineage": "a", "instance": "b"});

@@ -1,5 +1,5 @@
-//! Agents of ledgers in memory, whose handshakes are function calls and whose gossip is a copy of what one would take
-//! from another.
+//! A test world of agents with in-memory ledgers. Handshakes are function calls, and gossip copies the records that one
+//! agent would accept from another.
 
 mod accept;
 mod approval;
@@ -97,7 +97,7 @@ struct World {
 }
 
 impl World {
-    /// Clusters of one, n0, n1, …, one customer's; the cluster ids ascend with the numbers.
+    /// Creates separate agents n0, n1, … of one customer. Their cluster ids increase with their numbers.
     fn of(count: usize) -> Self {
         let mut rng = Rng::from_seed([7; 32]);
         let customer = CustomerId::mint(NOW, &mut rng);
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// Gives an agent a license for so many nodes.
+    /// Gives agent `n` a license with this node limit.
     fn relicense(&mut self, n: usize, max_nodes: u32) {
         let license = self.license(max_nodes, &mut Rng::from_seed([n as u8; 32]));
         self.agents[n].entitlement = Entitlement::new(license, &EffectiveClock::start(NOW, MONO));
@@ -157,12 +157,13 @@ impl World {
         &self.agents[endpoint.host().trim_start_matches('n').parse::<usize>().unwrap()]
     }
 
-    /// A handshake that proves both sides; nothing is stored.
+    /// Runs a handshake between two agents without storing its result.
     fn prove(&self, from: usize, to: usize, purpose: Purpose) -> Result<Proven, Reason> {
         self.prove_at(from, &format!("n{to}"), purpose, &[])
     }
 
-    /// `moved`: who is trusted and not known to be there.
+    /// Runs a handshake with the endpoint `to`. `moved` lists the trusted peers that are not yet known at that
+    /// endpoint.
     fn prove_at(&self, from: usize, to: &str, purpose: Purpose, moved: &[PeerId]) -> Result<Proven, Reason> {
         let agent = &self.agents[from];
         let target = Target { endpoints: vec![to.parse().unwrap()], pinned_key: None, expected_peer: None, purpose };
@@ -171,7 +172,10 @@ impl World {
         loop {
             match machine.poll_event() {
                 Some(Event::Done(initiated)) => {
-                    return Ok(Proven { initiated: *initiated, answered: answered.expect("the other side is proven") });
+                    return Ok(Proven {
+                        initiated: *initiated,
+                        answered: answered.expect("the responder has accepted the initiator"),
+                    });
                 }
                 Some(Event::Failed(failure)) => return Err(failure.reason),
                 None => {}
@@ -217,7 +221,7 @@ impl World {
         }
     }
 
-    /// `peers add`, up to the stores of both.
+    /// Simulates `peers add`, including storing the result on both agents.
     fn add(&self, from: usize, to: usize) -> Result<(), Reason> {
         let Proven { initiated, answered } = self.prove(from, to, Purpose::Add)?;
         self.agents[to].accept(answered, true).unwrap();
@@ -225,8 +229,8 @@ impl World {
         Ok(())
     }
 
-    /// Brings to each agent the records of whom it trusts, and lets it handshake with whom they vouch for, until nothing
-    /// is new.
+    /// Runs gossip until nothing changes. Each agent copies the records of the peers that it trusts, and starts
+    /// handshakes with the peers that they vouch for.
     fn gossip(&self) {
         for _ in 0..=self.agents.len() {
             for (n, agent) in self.agents.iter().enumerate() {
@@ -241,7 +245,7 @@ impl World {
                         .iter()
                         .any(|r| !r.deleted && r.key.id == other.id().to_string());
                     if n != m && vouched && !agent.trusts(other) {
-                        // The other one may not have heard yet who vouches for this one.
+                        // The other agent may not have received a voucher for this agent yet.
                         let Ok(Proven { initiated, answered }) = self.prove(n, m, Purpose::Join) else { continue };
                         other.accept(answered, true).unwrap();
                         agent.accept(initiated, false).unwrap();

@@ -6,7 +6,7 @@ fn voucher(of: &Agent, about: &Agent) -> RecordKey {
 }
 
 #[test]
-fn trust_that_is_not_returned_takes_the_own_word_and_what_the_peer_owns_along_but_no_revocation() {
+fn withdrawing_trust_drops_the_voucher_and_the_peers_records_except_revocations() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(1, 2).unwrap();
@@ -23,7 +23,7 @@ fn trust_that_is_not_returned_takes_the_own_word_and_what_the_peer_owns_along_bu
 }
 
 #[test]
-fn the_own_word_for_a_removed_peer_ends_with_every_member() {
+fn every_member_withdraws_its_voucher_for_a_removed_peer() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -37,14 +37,14 @@ fn the_own_word_for_a_removed_peer_ends_with_every_member() {
     merge_records(&zero.ledger, &zero.author, &[removal]).unwrap();
     peer_was_revoked(&zero.ledger, &zero.author, one.id(), &[]).unwrap();
     assert!(is_withdrawn(zero));
-    // A lost database held it, and it comes back.
+    // The voucher returns from a database that was lost.
     zero.ledger.forget_record(&earlier.key).unwrap();
     merge_records(&zero.ledger, &zero.author, &[earlier]).unwrap();
     assert!(is_withdrawn(zero));
 }
 
 #[test]
-fn a_removed_agent_keeps_what_it_holds_of_peers_that_do_not_take_it_back() {
+fn a_removed_agent_keeps_the_records_of_peers_that_reject_it() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -58,8 +58,8 @@ fn a_removed_agent_keeps_what_it_holds_of_peers_that_do_not_take_it_back() {
 }
 
 #[test]
-fn a_peer_whose_readmission_is_void_learns_why_it_is_not_trusted() {
-    // n0 removes n1, n2 takes it back, n0 removes n2: n2's word is void, and n1 is out again.
+fn a_peer_whose_readmission_is_invalid_learns_why_it_is_not_trusted() {
+    // n0 removes n1, n2 readmits n1, and n0 removes n2. n2's readmission is now invalid, so n1 is revoked again.
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -75,11 +75,15 @@ fn a_peer_whose_readmission_is_void_learns_why_it_is_not_trusted() {
     assert_eq!(told, [first, second.clone()]);
     assert_eq!(take_grounds(&one.ledger, &one.author, &told).unwrap().last(), Some(&second));
     assert!(one.ledger.revoked_identities().unwrap().contains(&(one.id(), one.author.key.public())));
-    assert_eq!(take_grounds(&one.ledger, &one.author, &told).unwrap(), [], "told twice it is no news");
+    assert_eq!(
+        take_grounds(&one.ledger, &one.author, &told).unwrap(),
+        [],
+        "revocations that are already stored are not returned again"
+    );
 }
 
 #[test]
-fn grounds_count_only_from_peers_that_are_trusted_and_only_if_they_are_genuine() {
+fn accepts_revocations_in_a_refusal_only_if_valid_and_from_trusted_peers() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     let [zero, one, stranger] = &world.agents[..] else { unreachable!() };
@@ -101,7 +105,7 @@ fn grounds_count_only_from_peers_that_are_trusted_and_only_if_they_are_genuine()
 }
 
 #[test]
-fn a_peer_that_was_only_vouched_for_is_forgotten_when_its_removal_is_heard_of() {
+fn a_candidate_is_forgotten_when_its_revocation_arrives() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(1, 2).unwrap();
@@ -114,7 +118,7 @@ fn a_peer_that_was_only_vouched_for_is_forgotten_when_its_removal_is_heard_of() 
 }
 
 #[test]
-fn a_service_loses_a_removed_target_and_ends_with_the_last_one() {
+fn a_service_loses_a_removed_target_and_is_deleted_with_its_last_target() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -128,7 +132,7 @@ fn a_service_loses_a_removed_target_and_ends_with_the_last_one() {
     };
     remove_peer(&zero.ledger, &zero.author, one.id(), NOW).unwrap();
     assert_eq!(targets(), [two.id()]);
-    // A lost database held the first state, and it comes back.
+    // The service's original version returns from a database that was lost.
     zero.ledger.forget_record(&written.key).unwrap();
     merge_records(&zero.ledger, &zero.author, &[written]).unwrap();
     assert_eq!(targets(), [two.id()]);

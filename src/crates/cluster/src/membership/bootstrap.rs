@@ -1,4 +1,4 @@
-//! The first start of a peer, and what a later start brings up to date (cluster.md §2).
+//! Writes a peer's initial records at bootstrap, and updates its `peer` record on later starts (cluster.md §2).
 
 use super::{Author, ClusterFacts, Ledger, PeerRow};
 use crate::license::LicenseDocument;
@@ -7,25 +7,25 @@ use arctic_core::{
     wire::record::{ClusterBody, CredentialBody, PeerBody, SecretDigest, kind},
 };
 
-/// What the operator of a first start gives, or has it made up.
+/// The names that the operator supplies at bootstrap, or their generated defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstWords {
-    /// Self-given name of the peer.
+    /// The name that the peer gives itself.
     pub name: String,
-    /// Of the credential.
+    /// The description of the first credential.
     pub description: String,
 }
 
-/// What a peer is configured to say of itself.
+/// The settings that a peer publishes in its `peer` record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnSettings {
-    /// In order; empty if none is configured.
+    /// The configured endpoints in order of preference. The list is empty if none is configured.
     pub endpoints: Vec<Endpoint>,
     pub data_ports: DataPorts,
     pub api_access: ApiAccess,
 }
 
-/// The records of a newborn cluster of one.
+/// The initial records of a newly bootstrapped cluster of one peer.
 #[derive(Debug, Clone)]
 pub struct Birth {
     pub peer: PeerBody,
@@ -34,7 +34,8 @@ pub struct Birth {
 }
 
 impl Birth {
-    /// Mints cluster and client id. `secret` is the one the operator is shown.
+    /// Builds the initial records with a new cluster id and client id. `secret` is the client secret that the operator
+    /// is shown.
     pub fn new(
         author: &Author,
         words: FirstWords,
@@ -77,7 +78,7 @@ impl Birth {
         }
     }
 
-    /// Writes the cluster of one. The caller has seen that there is no cluster yet.
+    /// Writes the initial records to the ledger. The caller must have checked that no cluster exists yet.
     pub fn write<L: Ledger>(&self, ledger: &L, author: &Author) -> Result<(), L::Error> {
         let (peer, cluster) = (&self.peer, &self.cluster);
         ledger.set_cluster(&ClusterFacts {
@@ -95,7 +96,8 @@ impl Birth {
     }
 }
 
-/// Brings the own `peer` record, which the row `own` carries, up to what this start was configured with.
+/// Updates this agent's `peer` record to match its current settings. `own` is the local peer's row, which carries that
+/// record.
 pub fn publish_settings<L: Ledger>(
     ledger: &L,
     author: &Author,

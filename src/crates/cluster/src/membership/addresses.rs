@@ -1,30 +1,32 @@
-//! Where the host of this agent is, and was: the own record follows it, also over a restart (cluster.md §2).
+//! Tracks this host's current and former addresses, so that the endpoints in its `peer` record follow address changes,
+//! even across a restart (cluster.md §2).
 
 use super::{Ledger, Own, accept::list_endpoints};
 use arctic_core::{model::Endpoint, wire::handshake::bounded_endpoints};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16};
 
-/// So many endpoints that lead here no more are listed still: each costs who looks for this agent the time of an attempt.
-const OLD_PLACES: usize = 2;
+/// The limit on stale endpoints that stay listed. Each costs a peer that looks for this agent one connection attempt.
+const STALE_ENDPOINTS_MAX: usize = 2;
 
-/// What is kept of the addresses of this host.
+/// The saved state about this host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Places {
-    /// Those that it has, and those that it had and an endpoint still names.
+    /// The host's current addresses, plus former addresses that an endpoint still lists.
     addresses: BTreeSet<IpAddr>,
-    /// For which the record was written.
+    /// The API port for which the `peer` record was written.
     api_port: Option<NonZeroU16>,
 }
 
-/// The host as it is now.
+/// The host's current addresses and API port.
 #[derive(Debug, Clone)]
 pub struct Whereabouts {
-    /// Those that other hosts may reach.
+    /// The host's addresses that other hosts may be able to reach.
     pub addresses: BTreeSet<IpAddr>,
     pub api_port: NonZeroU16,
-    /// Those by which it calls its peers; needed where it [has moved](Places::has_moved).
+    /// The source addresses that the host uses to reach its peers. They are needed only if it [has
+    /// moved](Places::has_moved).
     pub towards_peers: Vec<IpAddr>,
 }
 
@@ -35,7 +37,8 @@ impl Whereabouts {
 }
 
 impl Places {
-    /// Whether the host has another port, or has lost an address that is listed before one that it has.
+    /// Returns whether the host's API port has changed, or it has lost an address that is listed ahead of one that it
+    /// still has.
     pub fn has_moved(&self, listed: &[Endpoint], host: &Whereabouts) -> bool {
         let last = listed.iter().rposition(|endpoint| host.has(endpoint)).unwrap_or(listed.len());
         self.api_port.is_some_and(|port| port != host.api_port) || listed[..last].iter().any(|e| self.has_lost(e, host))
@@ -45,14 +48,17 @@ impl Places {
         !host.has(endpoint) && self.knows(endpoint)
     }
 
-    /// Whether the host has this address, or had it.
+    /// Returns whether the endpoint's address is a current or remembered former address of this host.
     pub fn knows(&self, endpoint: &Endpoint) -> bool {
         endpoint.ip().is_some_and(|ip| self.addresses.contains(&ip))
     }
 
-    /// What the own record lists from now on: where the host has moved, the addresses by which it calls its peers stand in
-    /// the place of what leads here no more. That comes last, for peers that know it would tell it anew as the place where
-    /// they found this agent, and the address may return. A name, or the outer address of a router, may lead here as before.
+    /// Returns the endpoints that the `peer` record should list from now on. If the host has moved, the source
+    /// addresses that it uses to reach its peers replace the stale endpoints.
+    ///
+    /// Stale endpoints move to the end rather than being dropped, because peers that know them would report them again,
+    /// and the address may come back. Names and a router's external address stay in place, because they may still lead
+    /// to this host.
     pub fn follow(&mut self, listed: &[Endpoint], host: &Whereabouts) -> Vec<Endpoint> {
         let old_port = self.api_port.unwrap_or(host.api_port);
         let mut endpoints = listed.to_vec();
@@ -66,7 +72,7 @@ impl Places {
                 host.towards_peers.iter().filter_map(|ip| Endpoint::new(&ip.to_string(), host.api_port.get()).ok());
             let own: Vec<Endpoint> = own.filter(|endpoint| host.has(endpoint)).collect();
             current.splice(place..place, own);
-            old.truncate(OLD_PLACES);
+            old.truncate(STALE_ENDPOINTS_MAX);
             endpoints = bounded_endpoints(&[current, old].concat());
         }
         if self.api_port.is_none() || !host.towards_peers.is_empty() {
@@ -78,7 +84,7 @@ impl Places {
     }
 }
 
-/// Brings the own record to where the host is now; gives what is to be kept of that.
+/// Updates this agent's `peer` record to the host's current addresses, and returns the state to save.
 pub fn follow_host<L: Ledger>(
     ledger: &L,
     own: Own<'_>,

@@ -1,4 +1,4 @@
-//! What the responder says of itself, its word about the initiator, and words about third peers.
+//! Tests how the initiator checks the responder's final message, and how vouchers are validated.
 
 use super::*;
 use arctic_core::model::Signature;
@@ -6,12 +6,12 @@ use arctic_core::wire::handshake::{Challenge, FinishResponse, InitResponse, Sess
 use hostile::{exchange, finish_reason};
 
 #[test]
-fn a_void_voucher_about_the_initiator_is_refused() {
+fn rejects_an_invalid_voucher_for_the_initiator() {
     let mut world = World::of(2);
     let (init, response, finish, mut machine) = exchange(&mut world);
     let reply = finish_reason(&mut world, &finish).unwrap();
     let stored = world.agents[1].stored[&init.peer_id].clone();
-    // The attacker is the responder itself; it seals a voucher that says something else.
+    // The attacker is the responder itself, which sends a voucher with altered contents.
     let key = world.agents[1].local.key.clone();
     let edits: [fn(&mut Voucher, &World); 4] = [
         |v, w| v.subject_peer_id = w.id(1),
@@ -25,7 +25,7 @@ fn a_void_voucher_about_the_initiator_is_refused() {
         voucher.signature = voucher.transcript().sign(&key);
         let mut agent_world = World::of(2);
         let part = |local: &Local| handshake::ResponderPart { common: local.sealed_part(), voucher: voucher.clone() };
-        let failed = answered_by_hand(&mut agent_world, part);
+        let failed = run_with_mock_responder(&mut agent_world, part);
         assert_eq!(failed.reason, Reason::InvalidSignature);
     }
     let (now, agent) = (world.now, &mut world.agents[0]);
@@ -34,8 +34,8 @@ fn a_void_voucher_about_the_initiator_is_refused() {
     assert_eq!(done(machine.poll_event().unwrap()).peer_id, response.peer_id);
 }
 
-/// A responder made by hand, so that it can seal whatever it likes.
-fn answered_by_hand(world: &mut World, part: impl Fn(&Local) -> handshake::ResponderPart) -> Failure {
+/// Runs a handshake against a mock responder that sends whatever `part` returns in step 2r.
+fn run_with_mock_responder(world: &mut World, part: impl Fn(&Local) -> handshake::ResponderPart) -> Failure {
     let mut machine = Initiator::new(world.target(1), world.now);
     let mut rng = Rng::from_seed([45; 32]);
     let mut session = None;
@@ -75,7 +75,7 @@ fn answered_by_hand(world: &mut World, part: impl Fn(&Local) -> handshake::Respo
 }
 
 #[test]
-fn the_initiator_judges_what_a_lenient_responder_says_of_itself() {
+fn the_initiator_checks_the_node_limit_and_the_responders_record_itself() {
     let mut world = World::of(2);
     let initiator = world.agents[0].local.clone();
     let honest = move |local: &Local| {
@@ -88,7 +88,7 @@ fn the_initiator_judges_what_a_lenient_responder_says_of_itself() {
         part.common.members.extend((0..9).map(|n| PeerId::mint(WALL, &mut Rng::from_seed([n; 32]))));
         part
     };
-    assert_eq!(answered_by_hand(&mut world, full).reason, Reason::NodeLimitExceeded);
+    assert_eq!(run_with_mock_responder(&mut world, full).reason, Reason::NodeLimitExceeded);
     let foreign_record = |local: &Local| {
         let mut part = honest(local);
         let other = SigningKey::from_seed([1; 32]);
@@ -96,11 +96,11 @@ fn the_initiator_judges_what_a_lenient_responder_says_of_itself() {
         part.common.record = Record::sign(&other, id, kind::PEER, &id.to_string(), 9, part.common.record.body).unwrap();
         part
     };
-    assert_eq!(answered_by_hand(&mut world, foreign_record).reason, Reason::InvalidSignature);
+    assert_eq!(run_with_mock_responder(&mut world, foreign_record).reason, Reason::InvalidSignature);
 }
 
 #[test]
-fn a_voucher_is_void_when_it_says_more_than_its_issuer_may() {
+fn rejects_expired_forged_conflicting_and_untrusted_vouchers() {
     let mut world = World::of(3);
     let subject = world.agents[2].local.clone();
     let issuer = world.agents[1].local.clone();
@@ -142,7 +142,7 @@ fn a_voucher_is_void_when_it_says_more_than_its_issuer_may() {
 }
 
 #[test]
-fn a_key_held_from_a_voucher_still_needs_its_own_handshake() {
+fn a_key_from_a_voucher_is_not_trusted_until_a_handshake_succeeds() {
     let mut world = World::of(2);
     let (id, key) = (world.id(1), world.agents[1].local.key.public());
     world.agents[0].held.hold(id, key);

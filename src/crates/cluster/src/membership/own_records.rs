@@ -1,18 +1,19 @@
-//! What becomes of own records: of those that a lost database had written and peers give back, of those that are deleted
-//! (cluster.md §5, §7). A contested copy writes nothing; what was wanted waits until it is heard again.
+//! Maintains this peer's own records: those that peers return after the database was lost, and the tombstones of
+//! deleted records (cluster.md §5, §7). While the agent's identity is contested, all writes are postponed until peers
+//! accept it again.
 
 use super::{
     Author, Ledger,
     cluster::publish_id,
     credentials::retire_revoked_credentials,
-    removal::{end_what_is_for_removed, withdraw_idle_vouchers},
+    removal::{clean_up_after_removed, withdraw_idle_vouchers},
 };
 use arctic_core::wire::record::{FloorBody, Record, RecordKey, kind};
 
-/// Beyond so many own tombstones the older half goes.
+/// When this peer has more tombstones than this, the older half is garbage-collected.
 const TOMBSTONES_MAX: usize = 4096;
 
-/// Makes the changes to own records that were put off while this copy of the identity was contested, or while its restored
+/// Makes the changes to this peer's records that were postponed while its identity was contested, or while its restored
 /// ledger was behind the cluster.
 pub fn resume_writing<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     publish_id(ledger, author)?;
@@ -20,10 +21,10 @@ pub fn resume_writing<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::E
     withdraw_idle_vouchers(ledger, author)?;
     let mut own = ledger.records_of(kind::SERVICE)?;
     own.extend(ledger.records_of(kind::VOUCHER)?);
-    end_what_is_for_removed(ledger, author, &own)
+    clean_up_after_removed(ledger, author, &own)
 }
 
-/// Writes an own record anew, above an earlier state that peers still have.
+/// Rewrites one of this peer's records with a new version, to supersede outdated content that peers still have.
 pub fn write_anew<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Result<(), L::Error> {
     match ledger.record(key)?.filter(|held| !held.deleted) {
         Some(held) if !ledger.is_contested()? => ledger.put_own(author, &key.kind, &key.id, &held.body).map(drop),
@@ -31,7 +32,7 @@ pub fn write_anew<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Re
     }
 }
 
-/// Drops records without a trace, each up to a version: what was written meanwhile under the key of one stays.
+/// Deletes records without leaving tombstones. A record is kept if its stored version is higher than the given version.
 pub fn forget<L: Ledger>(ledger: &L, gone: &[(RecordKey, u64)]) -> Result<(), L::Error> {
     for (key, version) in gone {
         if ledger.record(key)?.is_some_and(|held| held.version <= *version) {
@@ -41,13 +42,14 @@ pub fn forget<L: Ledger>(ledger: &L, gone: &[(RecordKey, u64)]) -> Result<(), L:
     Ok(())
 }
 
-/// Whether a record that comes in is an own one that was deleted here: its tombstone is held, or has gone.
+/// Returns whether a received record is one that this peer owns and has deleted. Its tombstone is either stored or
+/// already garbage-collected.
 pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &Record) -> Result<bool, L::Error> {
     if record.key.owner != author.peer_id || record.deleted || ledger.is_contested()? {
         return Ok(false);
     }
     match ledger.record(&record.key)? {
-        // A rollback brings a deleted service back under its id, which a backup from before it cannot know.
+        // A rollback restores a deleted service under its old id, which a backup from before the rollback cannot know.
         Some(_) if record.key.kind == kind::SERVICE && ledger.is_behind()? => Ok(false),
         Some(held) => Ok(held.deleted),
         None => {
@@ -56,14 +58,15 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
     }
 }
 
-/// The own floor, and whether this database wrote it. One that another wrote says nothing of what this one lacks.
+/// Returns this peer's floor, and whether the current database wrote it. A floor from an earlier database does not show
+/// that a missing record was deleted.
 fn own_floor<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<(FloorBody, bool)>, L::Error> {
     let key = RecordKey { kind: kind::FLOOR.into(), id: author.peer_id.to_string(), owner: author.peer_id };
     let Some(floor) = ledger.record(&key)?.and_then(|held| held.body_as().ok()) else { return Ok(None) };
     Ok(Some((floor, !ledger.taken_of(author.peer_id)?.contains(&key))))
 }
 
-/// Lets the oldest own tombstones go where there are very many.
+/// Raises this peer's floor to garbage-collect its oldest tombstones if it has too many.
 pub fn trim_tombstones<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         return Ok(());
