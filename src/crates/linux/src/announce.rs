@@ -1,4 +1,4 @@
-//! Tells neighbours where an address is now: gratuitous ARP (RFC 5227 §3), unsolicited neighbour advertisement
+//! Announces new addresses to neighbours with gratuitous ARP (RFC 5227 §3) and unsolicited neighbour advertisements
 //! (RFC 4861 §7.2.6).
 
 use super::packet::{ETHERTYPE_ARP, ETHERTYPE_IPV6, sending};
@@ -6,17 +6,18 @@ use arctic_core::wire::ip::{ICMP_V6, checksum};
 use arctic_host::kernel::Mac;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// How ARP for IPv4 over Ethernet begins.
+/// The fixed start of an ARP packet for IPv4 over Ethernet.
 pub const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const BROADCAST: Mac = Mac([0xff; 6]);
-/// Of `ff02::1`.
+/// The multicast MAC address of the all-nodes group `ff02::1`.
 const ALL_NODES: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-/// Replaces what neighbours have.
+/// The flag that makes neighbours replace their cached MAC address.
 const FLAG_OVERRIDE: u8 = 0x20;
 const OPTION_TARGET_MAC: u8 = 2;
 
-/// A link that is not running tells nobody, and nobody misses it: it is told again when it is.
+/// Announces `addresses` on an interface. A failure is only logged: an interface that is not running needs no
+/// announcement, and its addresses are announced again when it comes up.
 pub fn send(index: u32, mac: Mac, addresses: &[IpAddr]) {
     if addresses.is_empty() {
         return;
@@ -43,7 +44,7 @@ fn gratuitous_arp(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
     arp(mac, address, address)
 }
 
-/// A request to all, from whoever has `sender`.
+/// Builds a broadcast ARP request for `target` from the address `sender`.
 pub fn arp(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_ARP);
     frame.extend(ARP);
@@ -62,7 +63,7 @@ pub fn unsolicited_advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
     neighbour_discovery(ethernet(ALL_NODES, mac, ETHERTYPE_IPV6), address, to, &head, address, &option)
 }
 
-/// Completes a frame by a message of neighbour discovery about `target`; its checksum is filled in.
+/// Appends an IPv6 neighbour discovery message about `target` to an Ethernet header, and fills in its checksum.
 pub fn neighbour_discovery(
     mut frame: Vec<u8>,
     from: Ipv6Addr,
@@ -90,7 +91,7 @@ mod tests {
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 9]);
 
     #[test]
-    fn an_arp_announcement_names_the_address_as_sender_and_target() {
+    fn an_arp_announcement_has_the_address_as_sender_and_target() {
         let frame = gratuitous_arp(MAC, Ipv4Addr::new(192, 0, 2, 7));
         assert_eq!(frame.len(), 42);
         assert_eq!((&frame[..6], &frame[6..12], &frame[12..14]), (&[0xff; 6][..], &MAC.0[..], &[8, 6][..]));
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_has_a_right_checksum() {
+    fn an_advertisement_has_a_correct_checksum() {
         let address: Ipv6Addr = "2001:db8::7".parse().unwrap();
         let frame = unsolicited_advertisement(MAC, address);
         let (ip, body) = (&frame[14..54], &frame[54..]);

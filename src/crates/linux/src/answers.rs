@@ -1,5 +1,6 @@
-//! What the kernel answers to the openings of captured connections: a rule gives it to the engine, which passes it on or
-//! denies the connection. A client then sees what it would see of the destination itself.
+//! Intercepts the kernel's SYN-ACKs for captured connections. An nftables rule hands each SYN-ACK to the data plane,
+//! which either forwards it to the client or resets the connection. The client therefore sees the same result as if it
+//! had connected to the destination directly.
 
 use super::{
     netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages},
@@ -15,13 +16,14 @@ use std::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// `linux/netfilter/nfnetlink_log.h`.
+/// These constants come from `linux/netfilter/nfnetlink_log.h`.
 const SUBSYSTEM: u16 = 4;
 const PACKET: u16 = 0;
 const CONFIGURE: u16 = 1;
 const BIND: u8 = 1;
 const COPY_PACKET: u8 = 2;
-/// An answer has at most 40 bytes of TCP options, and IPv4 as many.
+/// How many bytes of each packet are copied. A SYN-ACK has at most 40 bytes of TCP options and 40 bytes of IPv4
+/// options.
 const COPY_BYTES: u32 = 160;
 const MESSAGE_BYTES: u32 = 512;
 const NFGENMSG_BYTES: usize = 4;
@@ -31,12 +33,12 @@ const TCP_HEADER_BYTES: usize = 20;
 const TCP_RST: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
 
-/// The kernel's answer to a client, SYN and ACK, which has not left yet.
+/// A SYN-ACK from the kernel to a client that has been intercepted and not yet sent.
 #[derive(Debug, Clone)]
 pub struct SynAck {
     pub client: SocketAddr,
     pub dest: SocketAddr,
-    /// Of the connection.
+    /// The conntrack mark of the connection.
     pub mark: u32,
     segment: Vec<u8>,
 }
@@ -60,7 +62,8 @@ impl SynAck {
         Self { client, dest, mark: 0, segment: vec![0; TCP_HEADER_BYTES] }
     }
 
-    /// A retransmission has the same number. A new attempt of the same client gets another one.
+    /// Returns the SYN-ACK's sequence number. A retransmission has the same number, whereas a new attempt by the same
+    /// client gets a different number.
     pub fn sequence_number(&self) -> [u8; 4] {
         [self.segment[4], self.segment[5], self.segment[6], self.segment[7]]
     }
@@ -70,21 +73,23 @@ impl SynAck {
         self.sequence_number() == earlier.sequence_number()
     }
 
-    /// The number that the client expects to be acknowledged, by which it knows a denial as an answer to its opening.
+    /// Returns the acknowledgement number. A reset must carry it for the client to accept the reset as the response to
+    /// its SYN.
     fn acknowledged(&self) -> [u8; 4] {
         [self.segment[8], self.segment[9], self.segment[10], self.segment[11]]
     }
 }
 
-/// What the queue of held SYN-ACKs gave.
+/// The result of reading the queue of intercepted SYN-ACKs.
 pub enum Received {
     Answers(Vec<SynAck>),
     Empty,
-    /// The queue overflowed, and the kernel discarded some.
+    /// The queue overflowed, and the kernel discarded some SYN-ACKs.
     Overflow,
 }
 
-/// Another process that listens to the group of answers; the kernel gives each group to one.
+/// Returns the id of another process that is bound to the nflog group for SYN-ACKs. The kernel allows only one listener
+/// per group.
 pub fn other_listener() -> Option<u32> {
     let listeners = fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_log").ok()?;
     let other = |line: &str| {
@@ -97,7 +102,8 @@ pub fn other_listener() -> Option<u32> {
     listeners.lines().find_map(other)
 }
 
-/// Needs CAP_NET_ADMIN and CAP_NET_RAW, and a kernel with nft_log and nfnetlink_log.
+/// The sockets that receive intercepted SYN-ACKs and respond to clients. They need CAP_NET_ADMIN, CAP_NET_RAW, and a
+/// kernel with nft_log and nfnetlink_log.
 pub struct Answers {
     netlink: AsyncFd<Netlink>,
     to_clients: Sender,
@@ -106,7 +112,7 @@ pub struct Answers {
 }
 
 impl Answers {
-    /// Of the network namespace of this thread.
+    /// Opens the sockets in the network namespace of the calling thread.
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
@@ -118,12 +124,13 @@ impl Answers {
             w.bytes(1, &[BIND]);
             w.bytes(2, &[&COPY_BYTES.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
             w.be32(3, MESSAGE_BYTES);
-            // Each at once.
+            // A queue threshold of 1 delivers each packet immediately.
             w.be32(5, 1);
         });
         netlink.request(&w.bytes)?.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))?;
         Ok(Self {
-            // SAFETY: a `Netlink` keeps one descriptor open from its opening until it is dropped, and always returns it.
+            // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns
+            // it.
             netlink: unsafe { AsyncFd::register(netlink) }?,
             to_clients: Sender::open(mask.own(), 0)?,
             vouching: Sender::open(mask.own(), VOUCHING_PRIORITY)?,
@@ -131,7 +138,7 @@ impl Answers {
         })
     }
 
-    /// The next ones, without waiting.
+    /// Reads the next intercepted SYN-ACKs without blocking.
     pub fn try_receive(&self) -> io::Result<Received> {
         match self.netlink.get_ref().receive() {
             Ok(Some(datagram)) => {
@@ -144,7 +151,7 @@ impl Answers {
         }
     }
 
-    /// Waits for something new to arrive. The caller must then read until the queue is empty. Cancel-safe.
+    /// Waits until new SYN-ACKs arrive. The caller must then read until the queue is empty. This method is cancel-safe.
     pub async fn arrival(&self) -> io::Result<()> {
         self.netlink.readable().await.map(|mut ready| ready.clear_ready())
     }
@@ -160,21 +167,23 @@ impl Answers {
         }
     }
 
-    /// The client hears that its connection is open.
+    /// Forwards the SYN-ACK to the client, which completes the client's connection.
     pub fn pass_on(&self, answer: &SynAck) -> io::Result<()> {
         self.to_clients.send(answer.dest, answer.client, answer.segment.clone())
     }
 
-    /// The same, and for `VOUCHED_FOR` the kernel answers the next clients of that destination by itself.
+    /// Forwards the SYN-ACK to the client and enables the fast path: for `VOUCHED_FOR`, the kernel sends SYN-ACKs for
+    /// this destination directly.
     pub fn vouch(&self, answer: &SynAck) -> io::Result<()> {
         self.vouching.send(answer.dest, answer.client, answer.segment.clone())
     }
 
-    /// The client hears that the port is closed, and the kernel that nobody waits for its answer.
+    /// Rejects the connection. The client gets a reset as if the port were closed, and the kernel gets a reset that
+    /// discards the half-open connection.
     pub fn deny(&self, answer: &SynAck) -> io::Result<()> {
         let acknowledged = answer.acknowledged();
         let left = segment(answer.client, answer.dest, acknowledged, [0; 4], TCP_RST);
-        // First, or the client might be back before its old opening is forgotten.
+        // The kernel is reset first, or the client might reconnect before its old half-open connection is gone.
         self.to_listener.send(answer.client, answer.dest, left)?;
         let closed = segment(answer.dest, answer.client, [0; 4], acknowledged, TCP_RST | TCP_ACK);
         self.to_clients.send(answer.dest, answer.client, closed)
@@ -186,16 +195,16 @@ fn parse(payload: &[u8]) -> Option<SynAck> {
     SynAck::parse(attribute(payload, 9)?, mark)
 }
 
-/// A segment without data and options.
+/// Builds a TCP segment without data or options.
 fn segment(from: SocketAddr, to: SocketAddr, number: [u8; 4], acknowledged: [u8; 4], flags: u8) -> Vec<u8> {
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
     [&ports[..], &number, &acknowledged, &[(TCP_HEADER_BYTES as u8 / 4) << 4, flags], &[0; 6]].concat()
 }
 
-/// Sends whole packets, from whatever address.
+/// Raw sockets that send complete IP packets from any source address.
 struct Sender {
     v4: Socket,
-    /// Absent where IPv6 is off.
+    /// The IPv6 socket, or `None` if IPv6 is disabled.
     v6: Option<Socket>,
 }
 
@@ -222,12 +231,12 @@ impl Sender {
         let sum = checksum(&[&addresses[..], &[0, TCP], &length, &segment].concat());
         segment[16..18].copy_from_slice(&sum.to_be_bytes());
         let (socket, header) = match (to.ip(), &self.v6) {
-            // The kernel writes length, number and checksum.
+            // The kernel fills in the length, id and checksum of the IPv4 header.
             (IpAddr::V4(_), _) => (&self.v4, vec![0x45, 0, 0, 0, 0, 0, 0x40, 0, HOP_LIMIT, TCP, 0, 0]),
             (IpAddr::V6(_), Some(v6)) => (v6, [&[0x60, 0, 0, 0][..], &length, &[TCP, HOP_LIMIT]].concat()),
             (IpAddr::V6(_), None) => return Err(io::ErrorKind::Unsupported.into()),
         };
-        // A raw socket takes the port for a protocol.
+        // The port must be zero, because a raw socket interprets it as a protocol number.
         let to = SockAddr::from(SocketAddr::new(to.ip(), 0));
         socket.send_to(&[header, addresses, segment].concat(), &to).map(drop)
     }
@@ -239,7 +248,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_answer_names_both_ends_of_the_connection() {
+    fn parses_both_ends_of_the_connection_from_a_syn_ack() {
         let segment = segment("[fd02::9]:80".parse().unwrap(), "[fd01::2]:4000".parse().unwrap(), [1; 4], [2; 4], 0x12);
         let ends = ["fd02::9", "fd01::2"].map(|ip| ip.parse::<std::net::Ipv6Addr>().unwrap().octets()).concat();
         let packet = [&[0x60, 0, 0, 0, 0, 20, TCP, 64][..], &ends, &segment].concat();
@@ -250,7 +259,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_packet_makes_the_reader_panic(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn parsing_never_panics(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
             if let Some(answer) = SynAck::parse(&packet, 0) {
                 prop_assert_eq!(answer.acknowledged().len(), 4);
             }

@@ -1,4 +1,4 @@
-//! Who owns the agent's state in the kernel of a network namespace.
+//! Ensures that only one agent manages Arctic's kernel state in a network namespace.
 
 use super::{capability, sockets};
 use arctic_host::system::own_user;
@@ -12,22 +12,22 @@ use std::{
 
 const NAME: &[u8] = b"arctic/kernel-state";
 
-/// Says that this process owns the agent's state in the kernel of its network namespace, until it is dropped or the
-/// process ends, however it ends.
+/// This process's exclusive claim to Arctic's kernel state in its network namespace. The claim lasts until it is
+/// dropped or the process exits for any reason.
 pub struct HostClaim {
-    /// Absent where somebody without our rights holds the name.
+    /// The socket that holds the claim, or `None` if a process that is not an agent has bound its name.
     _socket: Option<UnixListener>,
 }
 
 impl HostClaim {
-    /// Fails with `AddrInUse` while another agent runs in this network namespace.
+    /// Takes the claim. Fails with `AddrInUse` while another agent runs in this network namespace.
     pub fn take() -> io::Result<Self> {
-        // Abstract names are unique in a network namespace, exactly as far as the state reaches.
+        // Abstract socket names are scoped to a network namespace, just like the kernel state.
         let name = SocketAddr::from_abstract_name(NAME)?;
         match UnixListener::bind_addr(&name) {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse => match stranger(&name) {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse => match foreign_holder(&name) {
                 None => Err(e),
-                // Any local user may bind it, and must not keep the agent from its work by that.
+                // Any local user can bind the name, and must not be able to block the agent by doing so.
                 Some(holder) => {
                     tracing::warn!(
                         "{holder} has bound the socket @arctic/kernel-state, which agents use to detect each \
@@ -41,14 +41,15 @@ impl HostClaim {
     }
 }
 
-/// Who holds the name, if it is no agent: one who may not change the network, or does not listen. In the sandbox of the unit
-/// only root and our own user can be told from others.
-fn stranger(name: &SocketAddr) -> Option<String> {
+/// Describes the process that has bound the name, unless it is an agent. A process is not an agent if it does not
+/// listen or may not configure the network. Inside the systemd unit's sandbox, only root and the agent's own user can
+/// be recognized.
+fn foreign_holder(name: &SocketAddr) -> Option<String> {
     let stream = match UnixStream::connect_addr(name) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("another program".to_owned()),
         connected => connected.ok()?,
     };
-    // A `struct ucred`.
+    // SO_PEERCRED returns a `struct ucred`: process id, user id and group id.
     let ([process, user, _], _) = sockets::read_option(&stream, libc::SOL_SOCKET, libc::SO_PEERCRED).ok()?;
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let is_agent = [0, own_user()].contains(&user) || capability::has(&status, capability::NET_ADMIN);
@@ -60,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_of_our_own_user_is_another_agent() {
+    fn a_holder_with_the_same_user_counts_as_another_agent() {
         let name = SocketAddr::from_abstract_name(format!("arctic/test/{}", std::process::id())).unwrap();
         let _held = UnixListener::bind_addr(&name).unwrap();
-        assert!(stranger(&name).is_none());
+        assert!(foreign_holder(&name).is_none());
     }
 }

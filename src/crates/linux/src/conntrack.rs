@@ -1,4 +1,4 @@
-//! Deletes entries of the connection tracking table. The numbers are those of `linux/netfilter/nfnetlink_conntrack.h`.
+//! Deletes entries from the connection tracking table. The constants come from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use super::netlink::{Message, NLM_F_DUMP, Netlink, attribute};
 use arctic_core::wire::ip;
@@ -16,7 +16,7 @@ const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
-/// The attributes for IPv4 and for IPv6.
+/// The attribute types of the source address, for IPv4 and for IPv6.
 const SOURCE: [u16; 2] = [1, 3];
 const DEST: [u16; 2] = [2, 4];
 

@@ -1,4 +1,4 @@
-//! The UDP sockets of the data planes, in batches.
+//! The data plane's UDP sockets, which send and receive datagrams in batches.
 
 pub use arctic_core::model::Way;
 
@@ -21,22 +21,23 @@ use tokio::{
     task::coop::consume_budget,
 };
 
-/// The largest datagram, or train of datagrams.
-const TRAIN_MAX_BYTES: usize = 65_535;
+/// The maximum size of one datagram or one GSO/GRO batch of datagrams, in bytes.
+const GSO_MAX_BYTES: usize = 65_535;
 
 /// A bound UDP socket.
 pub struct Datagrams {
     socket: Arc<UdpSocket>,
-    /// Only for arrivals: the kernel would also tell of room, and wake a thread, whenever a datagram has left.
+    /// The socket's registration for readability only. Registering for writability would wake a thread after every sent
+    /// datagram.
     watched: Option<AsyncFd<Arc<UdpSocket>>>,
-    /// Replaced where the library has learned something wrong.
+    /// The UDP library's socket state. It is replaced if the library has wrongly disabled GSO.
     state: RwLock<UdpSocketState>,
     bound: SocketAddr,
     allows_fragments: AtomicBool,
 }
 
 impl Datagrams {
-    /// Of the IP tunnel. `mark` 0 = none.
+    /// Binds the IP tunnel's socket with the fwmark `mark`, where 0 means no mark.
     pub fn bind(port: u16, mark: u32) -> io::Result<Self> {
         Self::new(sockets::tunnel_datagrams(port, mark)?)
     }
@@ -49,7 +50,8 @@ impl Datagrams {
         Ok(datagrams)
     }
 
-    /// Whether arrivals wake anybody, as at first. If not, nothing is ever `readable`, and `receive` asks the kernel each time.
+    /// Sets whether arriving datagrams wake the task, which they do initially. If they do not, `readable` never
+    /// completes and every `receive` makes a system call.
     pub fn watch(&mut self, watches: bool) -> io::Result<()> {
         if watches != self.watched.is_some() {
             self.watched = watches.then(|| register(self.socket.clone(), Interest::READABLE)).transpose()?;
@@ -61,12 +63,13 @@ impl Datagrams {
         self.bound.port()
     }
 
-    /// Lets another socket take the port over, by [`sockets::wan_datagrams_after`]; this one can still send.
+    /// Lets another socket take over the port with [`sockets::wan_datagrams_after`]. This socket can still send
+    /// afterwards.
     pub fn share_port(&self) -> io::Result<()> {
         SockRef::from(&self.socket).set_reuse_address(true)
     }
 
-    /// Ready when there may be something to receive.
+    /// Waits until there may be a datagram to receive.
     pub async fn readable(&self) -> io::Result<()> {
         match &self.watched {
             Some(watched) => watched.readable().await.map(drop),
@@ -74,15 +77,15 @@ impl Datagrams {
         }
     }
 
-    /// Receives what there is, at most one batch. `WouldBlock` when there is nothing.
+    /// Receives at most one batch of waiting datagrams. Fails with `WouldBlock` if there are none.
     pub fn receive(&self, buffers: &mut Buffers) -> io::Result<()> {
         buffers.filled = 0;
         let mut receive = || {
-            let mut slices = buffers.bytes.chunks_exact_mut(TRAIN_MAX_BYTES).map(IoSliceMut::new);
+            let mut slices = buffers.bytes.chunks_exact_mut(GSO_MAX_BYTES).map(IoSliceMut::new);
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
                 std::array::from_fn(|_| slices.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
             buffers.filled = self.state().recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)?;
-            // Less than a batch was all, and the kernel need not be asked again.
+            // A partial batch means that the queue is empty, which saves another system call.
             if buffers.filled == BATCH_SIZE { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
         };
         let received = match &self.watched {
@@ -92,7 +95,7 @@ impl Datagrams {
         if buffers.filled > 0 { Ok(()) } else { received }
     }
 
-    /// For what is sent from now on. At first they are allowed.
+    /// Sets whether datagrams sent from now on may be fragmented. Fragmentation is allowed initially.
     pub fn allow_fragments(&self, allowed: bool) -> io::Result<()> {
         if self.allows_fragments.load(Relaxed) != allowed {
             sockets::allow_fragments(&self.socket, allowed)?;
@@ -101,13 +104,13 @@ impl Datagrams {
         Ok(())
     }
 
-    /// How many datagrams of one size `send` takes at once.
+    /// Returns how many datagrams of equal size `send` accepts in one GSO batch.
     pub fn train_max(&self) -> usize {
         self.state().max_gso_segments()
     }
 
-    /// Sends datagrams of `size` bytes each, the last of which may be shorter, waiting for room. `AddrNotAvailable` where the
-    /// host has lost the address that they were to leave from.
+    /// Sends datagrams of `size` bytes each, the last of which may be shorter, and waits for buffer space if necessary.
+    /// Fails with `AddrNotAvailable` if the host no longer has the source address.
     pub async fn send(&self, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
         let remote = match way.remote {
             SocketAddr::V4(v4) if self.bound.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
@@ -129,7 +132,10 @@ impl Datagrams {
             sent => sent,
         };
         match sent {
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput && way.local.is_some_and(|ip| self.forgives(ip)) => {
+            Err(e)
+                if e.kind() == io::ErrorKind::InvalidInput
+                    && way.local.is_some_and(|ip| self.recover_if_source_lost(ip)) =>
+            {
                 Err(io::ErrorKind::AddrNotAvailable.into())
             }
             sent => sent,
@@ -140,10 +146,12 @@ impl Datagrams {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The library takes any such error for a device that cannot cut trains, and sends none any more. It also comes of a
-    /// source address that the host has lost, or does not use yet, which says nothing of the device. Whether it is that.
-    fn forgives(&self, local: IpAddr) -> bool {
-        // Where `ip_nonlocal_bind` is set, it binds to any address.
+    /// Returns whether the host lacks the source address `local`, and if so enables GSO again.
+    ///
+    /// The library disables GSO after any `InvalidInput` error, assuming that the device does not support it. A source
+    /// address that is gone or not usable yet causes the same error, and says nothing about the device.
+    fn recover_if_source_lost(&self, local: IpAddr) -> bool {
+        // With `ip_nonlocal_bind`, binding succeeds for any address, so the address list is checked too.
         let is_lost = UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
             || sockets::local_addresses().is_ok_and(|addresses| !addresses.contains(&local));
         if is_lost {
@@ -152,29 +160,30 @@ impl Datagrams {
         is_lost
     }
 
-    /// After a train was refused for a cause that passes.
+    /// Enables GSO again after a batch was rejected for a temporary reason.
     pub fn try_trains_again(&self) {
-        if let Ok(anew) = prepare(&self.socket) {
-            *self.state.write().unwrap_or_else(PoisonError::into_inner) = anew;
+        if let Ok(state) = prepare(&self.socket) {
+            *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
             self.allows_fragments.store(true, Relaxed);
         }
     }
 }
 
 fn register<S: AsRawFd + Borrow<UdpSocket>>(socket: S, interest: Interest) -> io::Result<AsyncFd<S>> {
-    // SAFETY: a `UdpSocket` keeps one descriptor open until it is dropped, and always returns it.
+    // SAFETY: a `UdpSocket` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
-/// Sets the options that the library needs, but for those that forbid fragments: a path too narrow for a datagram, whose
-/// errors may be dropped on the way, is to be no black hole.
+/// Sets the socket options that the UDP library needs, but allows fragmentation. Otherwise a path with a small MTU that
+/// drops ICMP errors would be a black hole.
 fn prepare(socket: &UdpSocket) -> io::Result<UdpSocketState> {
     let state = UdpSocketState::new(UdpSockRef::from(socket))?;
     sockets::allow_fragments(socket, true)?;
     Ok(state)
 }
 
-/// The largest packet on the way to an address, as far as the kernel knows it. `mark` 0 = none.
+/// Returns the path MTU to `remote` as far as the kernel knows it. `mark` is the fwmark for the route lookup, where 0
+/// means no mark.
 pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
     let socket = Socket::new(Domain::for_address(remote), Type::DGRAM.cloexec(), Some(Protocol::UDP))?;
     if mark != 0 {
@@ -186,7 +195,7 @@ pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
     sockets::read_option(&socket, level, option).map(|([mtu], _)| mtu)
 }
 
-/// Space for one batch, and what came last.
+/// The receive buffers for one batch, which hold the most recently received datagrams.
 pub struct Buffers {
     bytes: Box<[u8]>,
     metas: [RecvMeta; BATCH_SIZE],
@@ -195,14 +204,14 @@ pub struct Buffers {
 
 impl Default for Buffers {
     fn default() -> Self {
-        let bytes = vec![0; BATCH_SIZE * TRAIN_MAX_BYTES].into();
+        let bytes = vec![0; BATCH_SIZE * GSO_MAX_BYTES].into();
         Self { bytes, metas: [RecvMeta::default(); BATCH_SIZE], filled: 0 }
     }
 }
 
 impl Buffers {
     pub fn datagrams(&mut self) -> impl Iterator<Item = (Way, &mut [u8])> {
-        let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(TRAIN_MAX_BYTES));
+        let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(GSO_MAX_BYTES));
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let way = Way { remote, local: meta.dst_ip.map(|ip| ip.to_canonical()) };

@@ -23,7 +23,7 @@ const RESOLVER_FILES: [&str; 4] = [
 const PORT: u16 = 53;
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_SERVERS: usize = 6;
-/// The limit of a response to a query without EDNS (RFC 1035 §4.2.1).
+/// The maximum size of a response to a query without EDNS (RFC 1035 §4.2.1).
 const MAX_RESPONSE_BYTES: usize = 512;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl ResolverConfig {
         }
     }
 
-    /// The names to try, in the order that libc uses by default.
+    /// Returns the names to query for `host`, in the order that libc uses by default.
     fn candidates(&self, host: &str) -> Vec<String> {
         let mut names: Vec<String> = self.search_domains.iter().map(|domain| format!("{host}.{domain}")).collect();
         names.insert(if host.contains('.') { 0 } else { names.len() }, host.to_owned());
@@ -57,7 +57,7 @@ impl ResolverConfig {
     }
 }
 
-/// The addresses of a host, or `None` if no upstream server names any.
+/// Returns the addresses of a host, or `None` if no upstream server returns any.
 pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
     let mut config = ResolverConfig::default();
     for file in RESOLVER_FILES {
@@ -80,7 +80,7 @@ pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
                 response => has_response |= response.is_some(),
             }
         }
-        // A later candidate is another host, which counts only if this name is known not to exist.
+        // A later candidate names a different host, so it is tried only if this name is known not to exist.
         if !has_response {
             return None;
         }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_upstream_servers_of_a_local_cache_are_asked_and_short_names_get_the_search_domains() {
+    fn uses_the_upstream_servers_of_a_local_cache_and_applies_search_domains() {
         let mut config = ResolverConfig::default();
         config.add_file("# stub\r\nnameserver 127.0.0.53\r\nsearch corp.example . # office\r\n");
         config.add_file("nameserver 192.0.2.53 ; first\nnameserver 2001:db8::53\nnameserver 192.0.2.53\nnameserver\n");

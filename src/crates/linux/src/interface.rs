@@ -1,4 +1,4 @@
-//! Interfaces of services: MACVLANs and their addresses, and what the kernel does on them by itself.
+//! Manages the MACVLAN interfaces of services, with their addresses and sysctl settings.
 
 use super::{
     announce, link,
@@ -16,7 +16,7 @@ use rtnetlink::{
 };
 use std::net::IpAddr;
 
-/// `kernel::Kernel::set_interface`.
+/// Creates or updates a service's interface. This implements `kernel::Kernel::set_interface`.
 pub fn set(rtnl: &Rtnl, wanted: &Interface) -> Result<InterfaceChange, KernelError> {
     let name = wanted.name();
     let mut found = find(rtnl, &name)?;
@@ -47,7 +47,7 @@ pub fn set(rtnl: &Rtnl, wanted: &Interface) -> Result<InterfaceChange, KernelErr
     })
 }
 
-/// `kernel::Kernel::remove_interface`.
+/// Deletes an interface if Arctic created it. This implements `kernel::Kernel::remove_interface`.
 pub fn remove(rtnl: &Rtnl, name: &str) -> Result<(), KernelError> {
     match find(rtnl, name)?.filter(|(_, link)| link.is_ours()) {
         Some((index, _)) => delete(rtnl, index, name),
@@ -69,7 +69,7 @@ fn create(rtnl: &Rtnl, wanted: &Interface) -> Result<(), KernelError> {
     rtnl.change(format!("creating interface {name}"), |handle| handle.link().add(link).execute())
 }
 
-/// Everything but addresses.
+/// Sets the interface's alias, MAC address, MTU and up state, but not its IP addresses.
 fn adjust(rtnl: &Rtnl, index: u32, link: &Link, wanted: &Interface) -> Result<(), KernelError> {
     let (name, alias) = (wanted.name(), wanted.alias());
     let this = || LinkUnspec::new_with_index(index);
@@ -87,7 +87,7 @@ fn adjust(rtnl: &Rtnl, index: u32, link: &Link, wanted: &Interface) -> Result<()
     }
     if link.up != wanted.up {
         if wanted.up {
-            behave(&name)?;
+            apply_sysctls(&name)?;
             set(format!("setting interface {name} up"), this().up())?;
         } else {
             set(format!("setting interface {name} down"), this().down())?;
@@ -96,18 +96,19 @@ fn adjust(rtnl: &Rtnl, index: u32, link: &Link, wanted: &Interface) -> Result<()
     Ok(())
 }
 
-/// What the kernel would do by itself on a second interface in a network: answer for the addresses of the first one,
-/// drop what the main table expects there, take router advertisements into the main table.
-fn behave(name: &str) -> Result<(), KernelError> {
+/// Disables the kernel defaults that are harmful on a second interface in one network: responding to ARP for the first
+/// interface's addresses, strict reverse path filtering, and adding routes from router advertisements to the main
+/// table.
+fn apply_sysctls(name: &str) -> Result<(), KernelError> {
     let link = || name.to_owned();
     let settings = [
         HostSetting::LooseReversePath { link: link() },
         HostSetting::OwnArpOnly { link: link() },
         HostSetting::OwnSourceOnly { link: link() },
     ];
-    sysctl::need(&settings.map(|setting| (setting.clone(), setting.value())))?;
+    sysctl::require(&settings.map(|setting| (setting.clone(), setting.value())))?;
     for key in ["accept_ra", "autoconf"] {
-        sysctl::prefer(&format!("net/ipv6/conf/{name}/{key}"), 0);
+        sysctl::set_optional(&format!("net/ipv6/conf/{name}/{key}"), 0);
     }
     Ok(())
 }
@@ -119,8 +120,8 @@ fn delete(rtnl: &Rtnl, index: u32, name: &str) -> Result<(), KernelError> {
     }
 }
 
-/// Makes the addresses exactly the wanted ones; those that were added. Deletion comes first: with the first address of a
-/// network the kernel deletes the others in it.
+/// Makes the interface's addresses match the wanted addresses, and returns those that were added. Deletions come first,
+/// because deleting the primary address of a subnet also deletes its secondary addresses.
 fn set_addresses(rtnl: &Rtnl, index: u32, name: &str, wanted: &Interface) -> Result<Vec<IpAddr>, KernelError> {
     let present = || Ok(find(rtnl, name)?.ok_or_else(|| vanished(name))?.1);
     let link = present()?;
@@ -140,7 +141,8 @@ fn add_address(rtnl: &Rtnl, index: u32, net: IpNet) -> Result<(), KernelError> {
     rtnl.change(format!("adding address {net}"), |handle| {
         let mut request = handle.address().add(index, net.addr(), net.prefix_len());
         if net.addr().is_ipv6() {
-            // Usable at once: a second of duplicate address detection would hold back its announcement.
+            // Duplicate address detection is skipped, because it would delay the address and its announcement by a
+            // second.
             request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
         request.execute()

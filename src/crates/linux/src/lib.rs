@@ -1,8 +1,8 @@
-//! The only Linux code: the kernel of the host over netlink. No external command runs.
+//! All of Arctic's Linux-specific code. It configures the host's kernel over netlink and runs no external commands.
 
+mod address_probe;
 mod announce;
 pub mod answers;
-mod ask;
 pub mod capability;
 mod claim;
 mod conntrack;
@@ -56,43 +56,43 @@ use std::{
 use sysctl::NeededBy;
 use tokio::sync::watch;
 
-/// The kernel of one network namespace: that of the thread which called `open`. A netlink socket keeps the namespace in
-/// which it was opened, and all sockets are opened there, so later calls may come from any thread.
+/// Access to the kernel in the network namespace of the thread that called `open`. All netlink sockets are opened in
+/// that call and keep their namespace, so later calls may come from any thread.
 pub struct LinuxKernel {
     sockets: Arc<Mutex<Sockets>>,
-    before: Arc<Mutex<sysctl::Before>>,
+    sysctls: Arc<Mutex<sysctl::Sysctls>>,
     monitor: Monitor,
 }
 
-/// One request at a time on each.
+/// The netlink sockets for requests. Each handles one request at a time.
 struct Sockets {
     netfilter: Netlink,
     route: Rtnl,
     tables: nft::Written,
-    /// The kernel lacks no expression; it is not asked again.
-    is_whole: bool,
+    /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
+    has_all_expressions: bool,
 }
 
 impl LinuxKernel {
-    /// Opens the sockets and starts to listen for changes. Needs CAP_NET_ADMIN and a tokio runtime.
+    /// Opens the netlink sockets and starts listening for changes. It needs CAP_NET_ADMIN and a tokio runtime.
     pub fn open() -> Result<Self, KernelError> {
         Self::open_sockets().map_err(|e| failed("opening netlink sockets", &e))
     }
 
     fn open_sockets() -> io::Result<Self> {
         let (netfilter, route) = (Netlink::open(NETLINK_NETFILTER)?, Rtnl::open_strict()?);
-        let sockets = Sockets { netfilter, route, tables: nft::Written::default(), is_whole: false };
+        let sockets = Sockets { netfilter, route, tables: nft::Written::default(), has_all_expressions: false };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
-        Ok(Self { sockets, before: Arc::default(), monitor })
+        Ok(Self { sockets, sysctls: Arc::default(), monitor })
     }
 
-    /// Keeps in `file` what settings of the host were before they were changed.
+    /// Saves the original values of changed sysctl settings in `file`.
     pub fn remembering(self, file: PathBuf) -> Self {
-        Self { before: Arc::new(Mutex::new(sysctl::Before::kept_in(file))), ..self }
+        Self { sysctls: Arc::new(Mutex::new(sysctl::Sysctls::saved_in(file))), ..self }
     }
 
-    /// Runs `work` where it may take its time: a large ruleset keeps the kernel busy for tens of milliseconds.
+    /// Runs `work` on a blocking thread, because a large ruleset keeps the kernel busy for tens of milliseconds.
     fn run<T: Send + 'static>(
         &self,
         attempted: &'static str,
@@ -100,14 +100,14 @@ impl LinuxKernel {
     ) -> BoxFuture<'_, Result<T, KernelError>> {
         let sockets = self.sockets.clone();
         Box::pin(async move {
-            // A panic leaves at worst unread answers, which the next request discards.
+            // At worst, a panic leaves unread responses, which the next request discards.
             let done = tokio::task::spawn_blocking(move || work(&mut lock(&sockets))).await;
             done.unwrap_or_else(|e| Err(KernelError::new(attempted, e.to_string())))
         })
     }
 }
 
-/// What the system said to an attempt.
+/// Converts an I/O error into a `KernelError` for the operation `attempted`.
 fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
     KernelError { attempted: attempted.into(), errno: e.raw_os_error(), reason: e.to_string() }
 }
@@ -145,13 +145,13 @@ impl Kernel for LinuxKernel {
         &'a self,
         wanted: &'a BTreeSet<HostSetting>,
     ) -> BoxFuture<'a, Result<SettingsChange, KernelError>> {
-        let (before, wanted) = (self.before.clone(), wanted.clone());
-        self.run("applying the required sysctl settings", move |_| lock(&before).set(NeededBy::Network, wanted))
+        let (sysctls, wanted) = (self.sysctls.clone(), wanted.clone());
+        self.run("applying the required sysctl settings", move |_| lock(&sysctls).set(NeededBy::Network, wanted))
     }
 
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>> {
-        let before = self.before.clone();
-        self.run("checking the sysctl settings", move |_| lock(&before).hold())
+        let sysctls = self.sysctls.clone();
+        self.run("checking the sysctl settings", move |_| lock(&sysctls).hold())
     }
 
     fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>> {
@@ -186,20 +186,20 @@ impl Kernel for LinuxKernel {
             if !found.connected {
                 return Err(KernelError::new(attempted(), "the interface is not connected to a network"));
             }
-            ask::who_has(*index, mac, address).await.map_err(|e| KernelError::new(attempted(), e.to_string()))
+            address_probe::who_has(*index, mac, address).await.map_err(|e| KernelError::new(attempted(), e.to_string()))
         })
     }
 
     fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>> {
-        let before = self.before.clone();
+        let sysctls = self.sysctls.clone();
         self.run("configuring IP forwarding", move |_| {
-            let mut before = lock(&before);
-            let wanted = if on { before.forwarding_of_both() } else { BTreeSet::new() };
-            let SettingsChange { set, restored, refused } = before.set(NeededBy::Tunnel, wanted)?;
-            // Without the other one IPv4 goes its way all the same.
+            let mut sysctls = lock(&sysctls);
+            let wanted = if on { sysctls.forwarding_settings() } else { BTreeSet::new() };
+            let SettingsChange { set, restored, refused } = sysctls.set(NeededBy::Tunnel, wanted)?;
+            // Only IPv4 forwarding is required. It works even if IPv6 forwarding cannot be enabled.
             if refused.contains(&HostSetting::Forwarding) {
                 let refusal = KernelError::from_errno("enabling IP forwarding", libc::EROFS);
-                return Err(sysctl::with_cure(refusal, &[&HostSetting::Forwarding]));
+                return Err(sysctl::with_container_hint(refusal, &[&HostSetting::Forwarding]));
             }
             Ok(!set.is_empty() || !restored.is_empty())
         })
@@ -220,17 +220,17 @@ impl Kernel for LinuxKernel {
             for family in Family::BOTH {
                 found.rules.extend(rule::read_foreign(&s.route, family)?);
             }
-            if !s.is_whole {
+            if !s.has_all_expressions {
                 found.lacks = nft::lacks(&s.netfilter)?;
-                s.is_whole = found.lacks.is_empty();
+                s.has_all_expressions = found.lacks.is_empty();
             }
             Ok(found)
         })
     }
 
     fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
-        let before = self.before.clone();
-        self.run("reading the settings for IP forwarding", move |_| Ok(lock(&before).ip_forwarding()))
+        let sysctls = self.sysctls.clone();
+        self.run("reading the settings for IP forwarding", move |_| Ok(lock(&sysctls).ip_forwarding()))
     }
 
     fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
@@ -255,8 +255,8 @@ impl Kernel for LinuxKernel {
     }
 }
 
-/// Raises the soft limit of open files to the hard one: a flow takes two, and the usual soft limit of 1,024 is meant for
-/// programs that use `select`.
+/// Raises the soft limit on open files to the hard limit. Each flow needs two descriptors, and the usual soft limit of
+/// 1,024 exists only for programs that use `select`.
 pub fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(e) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
@@ -264,12 +264,12 @@ pub fn raise_open_files() {
     }
 }
 
-/// How many files this process may have open.
+/// Returns how many files this process may have open.
 pub fn open_files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// With the time that the host has slept, which `Instant` leaves out.
+/// Returns the time since boot. Unlike `Instant`, it includes the time for which the host was suspended.
 pub fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }

@@ -10,7 +10,7 @@ use rtnetlink::packet_route::{
 };
 use std::{collections::BTreeSet, path::Path};
 
-/// Every link with its addresses.
+/// Returns every link of the host with its addresses.
 pub fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
     let mut facts = HostFacts::default();
     let links = rtnl.list("reading links", |handle| handle.link().get().execute())?;
@@ -23,7 +23,7 @@ pub fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
     Ok(facts)
 }
 
-/// Every address, with the index of its link.
+/// Returns every address of the host with the index of its link.
 pub fn addresses(rtnl: &Rtnl) -> Result<impl Iterator<Item = (u32, IpNet)> + use<>, KernelError> {
     let listed = rtnl.list("reading addresses", |handle| handle.address().get().execute())?;
     Ok(listed.into_iter().filter_map(|message| parse_address(&message)))
@@ -58,7 +58,7 @@ fn parse_link(message: &LinkMessage) -> Option<(u32, Link)> {
 
 fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let AddressMessage { header, attributes, .. } = message;
-    // On a point-to-point link IFA_ADDRESS is the other end.
+    // On a point-to-point link, IFA_ADDRESS is the address of the remote end.
     let local = attribute!(attributes, AddressAttribute::Local);
     let ip = local.or_else(|| attribute!(attributes, AddressAttribute::Address))?;
     Some((header.index, IpNet::new(*ip, header.prefix_len).ok()?))

@@ -1,5 +1,5 @@
-//! Listens for changes that others make. It only says that something changed; what, is read again. Tables that are gone
-//! are put back before anyone is told.
+//! Listens for kernel changes that other programs make. It reports only that something changed, and the reconcilers
+//! then read the actual state. If Arctic's nftables tables were deleted, it restores them before it reports the change.
 
 use super::{
     Sockets, lock,
@@ -26,14 +26,14 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Dropping it ends the listening.
+/// The tasks that listen for kernel changes. Dropping the monitor stops them.
 pub struct Monitor {
     hints: watch::Sender<Hints>,
     tasks: [JoinHandle<()>; 2],
 }
 
 impl Monitor {
-    /// Notifications caused by these sockets are our own and are ignored.
+    /// Starts listening. Notifications caused by `sockets` are the agent's own changes and are ignored.
     pub fn start(sockets: &Arc<Mutex<Sockets>>) -> io::Result<Self> {
         let (netfilter_port, route_port) = {
             let sockets = lock(sockets);
@@ -50,7 +50,7 @@ impl Monitor {
             MulticastGroup::Ipv6Route,
             MulticastGroup::Ipv6Rule,
         ])?;
-        // SAFETY: each of the two keeps one descriptor open from its opening until it is dropped, and always returns it.
+        // SAFETY: both sockets keep the same descriptor open until they are dropped, and `as_raw_fd` always returns it.
         let (netfilter, route) = unsafe { (AsyncFd::register(netfilter)?, AsyncFd::register(route)?) };
         let tasks = [
             tokio::spawn(watch_tables(netfilter, netfilter_port, hints.clone(), sockets.clone())),
@@ -76,13 +76,13 @@ async fn watch_tables(
     hints: watch::Sender<Hints>,
     sockets: Arc<Mutex<Sockets>>,
 ) {
-    // The tables were written again, and what is heard is from before that.
+    // True while the tables have been restored but the queued notifications predate the restore.
     let mut is_late = false;
     loop {
         let Ok(mut ready) = netlink.readable().await else { return };
         match netlink.get_ref().receive() {
             Ok(Some(datagram)) => {
-                // A datagram is about one transaction.
+                // Each datagram describes one transaction.
                 if messages(&datagram).next().is_some_and(|first| first.port == own_port) {
                     is_late = false;
                     continue;
@@ -120,14 +120,16 @@ async fn watch_routing(rtnl: AsyncFd<Rtnl>, own_port: u32, hints: watch::Sender<
     }
 }
 
-/// At once: until then the packets of captured connections go to destinations that know nothing of them, and whose resets
-/// end those of this host. Whether both tables are as they were written last.
+/// Restores both tables as they were last written, and returns whether that succeeded.
+///
+/// This is urgent. Without the tables, packets of captured connections reach their real destinations, which do not know
+/// those connections and reset them.
 async fn put_back(sockets: Arc<Mutex<Sockets>>) -> bool {
     let (done, put_back) = oneshot::channel();
-    // A thread of its own, whose priority ends with it.
+    // A separate thread is used so that its raised priority ends with it.
     thread::spawn(move || {
-        // Refused to some containers, and then the tables take longer: the kernel goes through all that it tracks, up to
-        // seconds beside busy programs.
+        // Some containers may not raise the priority. Restoring then takes longer, up to seconds on a busy host,
+        // because the kernel walks all tracked connections.
         let _ = rustix::process::setpriority_process(None, -20);
         let sockets = lock(&sockets);
         done.send(sockets.tables.put_back(&sockets.netfilter))
@@ -135,21 +137,22 @@ async fn put_back(sockets: Arc<Mutex<Sockets>>) -> bool {
     put_back.await.unwrap_or(false)
 }
 
-/// Notifications were lost (`ENOBUFS`), so anything may have changed.
+/// Marks everything as possibly changed after notifications were lost (`ENOBUFS`).
 fn note_loss(hints: &mut Hints) {
     hints.tables += 1;
     hints.policy += 1;
     hints.links += 1;
 }
 
-/// Counts the message if it is a hint, and returns whether it is.
+/// Counts an nftables notification if it concerns Arctic's tables, and returns whether it does.
 fn note_table(message: &Message, hints: &mut Hints) -> bool {
     let noted = nft::concerns_us(message);
     hints.tables += u64::from(noted);
     noted
 }
 
-/// Counts the message if it is a hint, and returns whether it is.
+/// Counts a notification if it concerns policy rules, Arctic's routing tables, links or addresses, and returns whether
+/// it does.
 fn note_routing(message: &NetlinkMessage<RouteNetlinkMessage>, hints: &mut Hints) -> bool {
     use RouteNetlinkMessage::{DelAddress, DelLink, DelRoute, DelRule, NewAddress, NewLink, NewRoute, NewRule};
     let NetlinkPayload::InnerMessage(change) = &message.payload else { return false };

@@ -1,5 +1,5 @@
-//! Addresses of host names, known once for all that this process calls. A known name holds nobody up: it is asked for again
-//! in the background, and what was known stays while no name server answers.
+//! A process-wide cache of host name lookups. A cached name never blocks the caller: it is refreshed in the background,
+//! and its addresses are kept while no DNS server responds.
 
 use super::dns;
 use arctic_core::model::lock;
@@ -16,25 +16,25 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// An answer is taken as it is for so long.
-const GOOD_FOR: Duration = Duration::from_secs(15);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How long the system's resolver may take before the name servers are also asked directly.
+/// How long a cached result is used before it is refreshed.
+const CACHE_TTL: Duration = Duration::from_secs(15);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the system's resolver may take before the DNS servers are also queried directly.
 const DIRECT_QUERY_DELAY: Duration = Duration::from_secs(1);
-/// Endpoints come from other members too.
+/// The limit on cached names. It is needed because other peers supply endpoints too.
 const KNOWN_MAX: usize = 16_384;
 
-/// None until there is one.
+/// The result of a lookup, or `None` while the lookup is in progress.
 type Resolution = Option<Result<Vec<IpAddr>, String>>;
 
-/// Questions that are under way.
-static ASKED: Mutex<BTreeMap<String, watch::Receiver<Resolution>>> = Mutex::new(BTreeMap::new());
+/// The lookups that are in progress, by host name.
+static IN_PROGRESS: Mutex<BTreeMap<String, watch::Receiver<Resolution>>> = Mutex::new(BTreeMap::new());
 static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
 
-/// The mark of the agent's sockets. Only the agent sets it, so the CLI uses the system's resolver alone.
+/// The fwmark of the agent's sockets. Only the agent sets it, so the CLI uses only the system's resolver.
 static OWN_MARK: OnceLock<u32> = OnceLock::new();
 
-/// Lets this process ask the name servers past Arctic's routes when the system's resolver fails.
+/// Lets this process query DNS servers directly, bypassing Arctic's routes, when the system's resolver fails.
 pub fn bypass_routes(own_mark: u32) {
     OWN_MARK.get_or_init(|| own_mark);
 }
@@ -48,14 +48,15 @@ fn known() -> MutexGuard<'static, BTreeMap<String, Known>> {
     lock(&KNOWN)
 }
 
-/// Every address of a host, in the order of the system. A name that has none is `NotFound`.
+/// Returns all addresses of a host in the resolver's order, from the cache if possible. Fails with `NotFound` if the
+/// name has none.
 pub async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![ip.to_canonical()]);
     }
     let (addresses, is_due) = match known().get_mut(host) {
         Some(known) => {
-            let is_due = known.asked.elapsed() > GOOD_FOR;
+            let is_due = known.asked.elapsed() > CACHE_TTL;
             if is_due {
                 known.asked = Instant::now();
             }
@@ -67,15 +68,15 @@ pub async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
         return look_up_anew(host).await;
     }
     if is_due {
-        ask(host);
+        start_lookup(host);
     }
     Ok(addresses)
 }
 
-/// The same by the name server alone, whatever is known.
+/// Returns all addresses of a host from a fresh lookup, ignoring the cache.
 pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
-    let mut answer = ask(host);
-    let answered = timeout(ANSWER_WITHIN, answer.wait_for(Option::is_some)).await;
+    let mut answer = start_lookup(host);
+    let answered = timeout(LOOKUP_TIMEOUT, answer.wait_for(Option::is_some)).await;
     match answered.ok().and_then(|answer| answer.ok()?.clone()) {
         Some(Ok(addresses)) => Ok(addresses),
         Some(Err(e)) => Err(io::Error::new(io::ErrorKind::NotFound, e)),
@@ -83,14 +84,14 @@ pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// Asks, unless that is under way. Each question takes a thread until the system gives up, whoever still waits for it, and
-/// the settings of the kernel need some of these threads too.
-fn ask(host: &str) -> watch::Receiver<Resolution> {
-    let mut asked = lock(&ASKED);
+/// Starts a lookup unless one for the same host is in progress. Each lookup occupies a blocking thread until the
+/// resolver gives up, even if nobody is waiting, and kernel configuration needs those threads too.
+fn start_lookup(host: &str) -> watch::Receiver<Resolution> {
+    let mut asked = lock(&IN_PROGRESS);
     if let Some(answer) = asked.get(host).filter(|answer| answer.has_changed().is_ok()) {
         return answer.clone();
     }
-    let (tell, answer) = watch::channel(None);
+    let (sender, answer) = watch::channel(None);
     let host = host.to_owned();
     asked.insert(host.clone(), answer.clone());
     tokio::spawn(async move {
@@ -103,14 +104,15 @@ fn ask(host: &str) -> watch::Receiver<Resolution> {
             known.insert(host.clone(), Known { addresses: addresses.clone(), asked: Instant::now() });
         }
         drop(known);
-        lock(&ASKED).remove(&host);
-        tell.send_replace(Some(found.map_err(|e| e.to_string())));
+        lock(&IN_PROGRESS).remove(&host);
+        sender.send_replace(Some(found.map_err(|e| e.to_string())));
     });
     answer
 }
 
-/// Prefers the system's resolver, which also knows `/etc/hosts`. Its queries may be captured by the very route whose target
-/// is being looked up, so direct queries run beside it until it has an answer or gives up.
+/// Resolves a host name, preferring the system's resolver because it also reads `/etc/hosts`. The resolver's queries
+/// may be captured by the very route whose target is being looked up, so direct queries run in parallel until it
+/// returns.
 async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     let mut system = pin!(async {
         let mut seen = BTreeSet::new();
@@ -136,7 +138,8 @@ async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// In unit tests, the name server never answers for this name. `.invalid` is reserved, so no real host has it (RFC 6761).
+/// A name for which lookups never complete in unit tests. `.invalid` is reserved, so no real host has this name (RFC
+/// 6761).
 #[cfg(any(test, feature = "test-support"))]
 pub const SILENT: &str = "silent.invalid";
 
@@ -153,23 +156,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_known_of_a_name_outlives_its_name_server() {
+    async fn cached_addresses_survive_a_failed_lookup() {
         let host = "gone.invalid";
         assert_eq!(look_up(host).await.unwrap_err().kind(), io::ErrorKind::NotFound);
         let addresses = vec!["192.0.2.1".parse().unwrap()];
-        let asked = Instant::now().checked_sub(GOOD_FOR * 2).unwrap();
+        let asked = Instant::now().checked_sub(CACHE_TTL * 2).unwrap();
         known().insert(host.to_owned(), Known { addresses: addresses.clone(), asked });
         assert_eq!(look_up(host).await.unwrap(), addresses);
         assert!(look_up_anew(host).await.is_err());
         assert_eq!(look_up(host).await.unwrap(), addresses);
     }
     #[tokio::test]
-    async fn a_name_server_that_does_not_answer_is_asked_once_at_a_time() {
-        let first = ask(SILENT);
-        assert!(first.same_channel(&ask(SILENT)));
-        // Another name still gets its answer. `look_up` would give up on a slow machine, so this waits without a deadline.
-        let found = ask("localhost").wait_for(Option::is_some).await.unwrap().clone().unwrap().unwrap();
-        assert!(!lock(&ASKED).contains_key("localhost"));
+    async fn only_one_lookup_per_name_is_in_progress() {
+        let first = start_lookup(SILENT);
+        assert!(first.same_channel(&start_lookup(SILENT)));
+        // Another name still resolves. `look_up` could time out on a slow machine, so this waits without a deadline.
+        let found = start_lookup("localhost").wait_for(Option::is_some).await.unwrap().clone().unwrap().unwrap();
+        assert!(!lock(&IN_PROGRESS).contains_key("localhost"));
         assert_eq!(look_up("localhost").await.unwrap(), found);
     }
 }

@@ -1,4 +1,5 @@
-//! The control plane's TCP on tokio sockets. Its port takes the streams of other engines as well: they begin with TLS.
+//! The control plane's TCP connections, on tokio sockets. The API port also accepts data plane connections from peers,
+//! which are recognized by their TLS handshake.
 
 use super::{
     names::{bypass_routes, look_up},
@@ -22,27 +23,27 @@ use tokio::{
     sync::mpsc,
 };
 
-/// The first byte of a TLS record with a handshake; no HTTP request begins with it.
+/// The first byte of a TLS handshake record. No HTTP request begins with this byte.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// A connection of another engine, and from where it came.
+/// A data plane connection from a peer, with its remote address.
 pub type EngineStream = (TcpStream, SocketAddr);
 
-/// Sockets that carry the agent's own mark, so that no route of a service ever captures them (dataplane.md §8).
+/// Creates sockets that carry the agent's own fwmark, so that no service's route ever captures them (dataplane.md §8).
 pub struct TokioNet {
     own_mark: Option<u32>,
     engines: Option<mpsc::Sender<EngineStream>>,
 }
 
 impl TokioNet {
-    /// `own_mark`: the fwmark of the agent's own sockets. None is for agents that share a host, in tests: no privilege is
-    /// needed, and they may call each other at its addresses.
+    /// `own_mark` is the fwmark of the agent's own sockets. Tests pass `None` for agents that share a host, which then
+    /// need no privileges and may connect to local addresses.
     pub fn new(own_mark: Option<u32>) -> Self {
         own_mark.into_iter().for_each(bypass_routes);
         Self { own_mark, engines: None }
     }
 
-    /// Gives away what begins with TLS.
+    /// Hands accepted connections that begin with a TLS handshake to the data plane through `engines`.
     pub fn with_engines(self, engines: mpsc::Sender<EngineStream>) -> Self {
         Self { engines: Some(engines), ..self }
     }
@@ -82,7 +83,7 @@ impl TokioNet {
             }
             let options = SockRef::from(&socket);
             if self.engines.is_some() {
-                // What is carried may go by it as well, if only this end can begin.
+                // This connection may become a reverse connection that carries service traffic.
                 tune_wan(&options)?;
             }
             options.set_tcp_mss(WAN_SEGMENT_BYTES)?;
@@ -145,12 +146,12 @@ impl Net for TokioNet {
     }
 }
 
-/// The socket of a connection, begun or accepted.
+/// Returns the TCP socket behind an outgoing or accepted stream.
 pub fn tcp_of(stream: BoxStream) -> io::Result<TcpStream> {
     tcp_of_any(stream.into_any())
 }
 
-/// The same for who has looked for something else in it.
+/// Returns the TCP socket behind a stream that the caller has already converted to `Any`.
 pub fn tcp_of_any(stream: Box<dyn Any + Send>) -> io::Result<TcpStream> {
     let tcp = match stream.downcast::<TcpStream>() {
         Ok(tcp) => Some(*tcp),
@@ -159,13 +160,13 @@ pub fn tcp_of_any(stream: Box<dyn Any + Send>) -> io::Result<TcpStream> {
     tcp.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the stream is not backed by a TCP socket"))
 }
 
-/// Endpoints come from operators and from other agents; neither makes this one call what listens on its own host
-/// (security.md row 17).
+/// Returns whether `ip` is a unicast address of another host. Endpoints come from operators and other agents, and
+/// neither may make this agent connect to its own host (security.md row 17).
 fn leads_to_another_host(ip: IpAddr, local: &BTreeSet<IpAddr>) -> bool {
     let ip = ip.to_canonical();
     let is_broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
     let is_no_host = ip.is_unspecified() || ip.is_multicast() || is_broadcast;
-    // Loopback is a whole network, of which interfaces name one address.
+    // The whole loopback network is local, although the interface lists only one of its addresses.
     let is_own = local.contains(&ip) || (!local.is_empty() && ip.is_loopback());
     !is_no_host && !is_own
 }
@@ -186,11 +187,12 @@ impl Listener for TokioListener {
     }
 }
 
-/// A connection to the port of the API. One that begins with TLS ends for the API, and goes to the engines.
+/// A connection accepted on the API port. If it begins with TLS, it is handed to the data plane and the API sees end of
+/// file.
 struct Accepted {
     tcp: Option<TcpStream>,
     from: SocketAddr,
-    /// Until the first byte.
+    /// The channel to the data plane. It is cleared once the first byte has been inspected.
     engines: Option<mpsc::Sender<EngineStream>>,
 }
 
@@ -207,7 +209,7 @@ impl AsyncRead for Accepted {
             let mut first = [0];
             ready!(stream.poll_peek(cx, &mut ReadBuf::new(&mut first)))?;
             if let (Some(engines), [TLS_HANDSHAKE]) = (engines.take(), first) {
-                // Where none runs, or too many wait, the connection is closed.
+                // The connection is closed if the data plane is not running or its queue is full.
                 let _ = tcp.take().map(|stream| engines.try_send((stream, *from)));
             }
         }
@@ -254,9 +256,9 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::NotFound);
     }
 
-    /// security.md row 17, as a table; whatever way an address is written.
+    /// Checks security.md row 17 against a table of addresses, including their IPv4-mapped forms.
     #[test]
-    fn only_addresses_of_another_host_are_called() {
+    fn connects_only_to_addresses_of_other_hosts() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let local = BTreeSet::from(["127.0.0.1", "::1", "10.1.0.5", "10.1.0.6", "fd00::5", "fe80::5"].map(ip));
         let refused = [
@@ -297,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_leads_to_no_other_host_is_refused_before_a_packet_leaves() {
+    async fn rejects_an_address_of_no_other_host_before_sending_a_packet() {
         let refused = TokioNet::new(None).connect(&Endpoint::new("0.0.0.0", 8080).unwrap()).await.err().unwrap();
         assert_eq!(refused.kind(), io::ErrorKind::InvalidInput);
     }

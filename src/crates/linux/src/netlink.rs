@@ -1,5 +1,5 @@
-//! Our own netlink messages, for netfilter: nftables, its packet log, and conntrack. Links, addresses, routes and policy
-//! rules go through the `rtnetlink` library instead; see `rtnl`.
+//! Encodes and decodes netlink messages for netfilter: nftables, its packet log, and conntrack. Links, addresses,
+//! routes and policy rules use the `rtnetlink` library instead; see `rtnl`.
 
 use super::{
     failed,
@@ -23,42 +23,42 @@ const NLMSG_DONE: u16 = 3;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 const HEADER_BYTES: usize = 16;
 
-/// A received message.
+/// A received netlink message.
 #[derive(Debug, Clone)]
 pub struct Message {
     pub kind: u16,
     pub flags: u16,
     pub sequence: u32,
-    /// Port of the socket that caused it.
+    /// The netlink port of the socket that caused the message.
     pub port: u32,
     pub payload: Vec<u8>,
 }
 
-/// What the kernel said no to.
+/// The kernel's error response to a netlink message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Number of the refused message in its batch, from 0.
+    /// The zero-based index of the rejected message in its batch.
     pub message: u32,
     pub errno: i32,
-    /// The kernel's own words, if any.
+    /// The kernel's explanation from the extended ACK, if there is one.
     pub detail: Option<String>,
 }
 
 impl Refusal {
-    /// The error of what was attempted, with the kernel's own words.
+    /// Converts the response into a `KernelError` for the operation `attempted`, including the kernel's explanation.
     pub fn of(self, attempted: String) -> KernelError {
         refused(attempted, self.errno, self.detail)
     }
 }
 
-/// Messages to be sent, and their attributes.
+/// A buffer in which netlink messages and their attributes are built.
 #[derive(Debug, Default)]
 pub struct Writer {
     pub bytes: Vec<u8>,
 }
 
 impl Writer {
-    /// Appends one message; `sequence` comes back in its answer.
+    /// Appends one message. The kernel echoes `sequence` in its response.
     pub fn message(&mut self, kind: u16, flags: u16, sequence: u32, body: impl FnOnce(&mut Self)) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&[0; 4]);
@@ -80,7 +80,7 @@ impl Writer {
         self.nested(kind, |w| w.bytes.extend_from_slice(value));
     }
 
-    /// NUL-terminated.
+    /// Appends a NUL-terminated string attribute.
     pub fn string(&mut self, kind: u16, value: &str) {
         self.nested(kind, |w| {
             w.bytes.extend_from_slice(value.as_bytes());
@@ -88,7 +88,7 @@ impl Writer {
         });
     }
 
-    /// Big-endian, as nf_tables wants its numbers.
+    /// Appends a 32-bit attribute in big-endian order, as nf_tables requires.
     pub fn be32(&mut self, kind: u16, value: u32) {
         self.bytes(kind, &value.to_be_bytes());
     }
@@ -97,7 +97,8 @@ impl Writer {
         self.bytes(kind, &value.to_be_bytes());
     }
 
-    /// Without the nested flag, which nobody asks for and nf_tables leaves out when it lists what it was sent.
+    /// Appends a nested attribute without the `NLA_F_NESTED` flag. The kernel does not require the flag, and nf_tables
+    /// omits it in dumps.
     pub fn nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&[0; 2]);
@@ -113,7 +114,8 @@ impl Writer {
     }
 }
 
-/// The attributes in `bytes`, without their flags; ends at the first malformed one.
+/// Returns the type, without flags, and the value of each attribute in `bytes`. It stops at the first malformed
+/// attribute.
 pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let len = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
@@ -128,7 +130,7 @@ pub fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
-/// Splits a datagram into messages; ends at the first malformed one.
+/// Splits a datagram into netlink messages. It stops at the first malformed message.
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message> {
     std::iter::from_fn(move || {
         let u32_at = |at: usize| Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
@@ -146,7 +148,8 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message> {
     })
 }
 
-/// A socket for our own messages. It belongs to the network namespace of the thread that opens it, and no call blocks.
+/// A netlink socket for messages built with `Writer`. It belongs to the network namespace of the thread that opens it,
+/// and no call blocks.
 pub struct Netlink {
     socket: NetlinkSocket,
 }
@@ -156,22 +159,23 @@ impl Netlink {
         Self::open_listening(protocol, &[])
     }
 
-    /// Also receives the notifications of these multicast groups.
+    /// Opens a socket that also receives the notifications of these multicast groups.
     pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
         Ok(Self { socket: NetlinkSocket::open_listening(protocol, groups)? })
     }
 
-    /// The port number that marks notifications caused by this socket.
+    /// Returns the netlink port that identifies notifications caused by this socket.
     pub fn port(&self) -> u32 {
         self.socket.port()
     }
 
-    /// The next datagram, if there is one. `ENOBUFS` says that notifications were lost.
+    /// Returns the next datagram, if there is one. The error `ENOBUFS` means that notifications were lost.
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         self.socket.receive()
     }
 
-    /// Sends messages of which at least the last asks for an acknowledgement. `Ok(Err(_))` is the first refusal.
+    /// Sends a batch of messages, of which at least the last must request an acknowledgement. `Ok(Err(_))` holds the
+    /// kernel's first error response.
     pub fn request(&self, bytes: &[u8]) -> io::Result<Result<(), Refusal>> {
         self.socket.send(bytes)?;
         let mut acknowledged = false;
@@ -208,7 +212,8 @@ impl Netlink {
         }
     }
 
-    /// What answers one message; nothing where it asks for a table, a set or an address family that does not exist.
+    /// Sends one request and returns the messages of its response. The list is empty if the requested table, set or
+    /// address family does not exist.
     pub fn list(
         &self,
         kind: u16,
@@ -219,7 +224,7 @@ impl Netlink {
         self.list_where(kind, flags, attempted, body, |_| true)
     }
 
-    /// The same as `list`, but only the messages that `keep` selects are held in memory.
+    /// Works like `list`, but keeps only the messages that `keep` selects in memory.
     pub fn list_where(
         &self,
         kind: u16,
@@ -233,7 +238,7 @@ impl Netlink {
         consistent_dump(attempted, || self.dump(&w.bytes, &keep))
     }
 
-    /// Sends a dump request once, and collects the messages that answer it.
+    /// Sends a dump request once, and collects the messages of its response.
     fn dump(&self, bytes: &[u8], keep: &dyn Fn(&Message) -> bool) -> io::Result<Dump<Message>> {
         self.socket.send(bytes)?;
         let mut found = vec![];
@@ -263,7 +268,7 @@ impl AsRawFd for Netlink {
     }
 }
 
-/// The refusal in an error or done message; none when it says 0.
+/// Returns the error in an `NLMSG_ERROR` or `NLMSG_DONE` message, or `None` if its code is 0.
 pub fn parse_error(message: &Message) -> Option<Refusal> {
     let code = message.payload.get(..4).and_then(|b| b.try_into().ok()).map_or(0, i32::from_ne_bytes);
     if code == 0 {
@@ -295,7 +300,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_readers_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             for message in messages(&bytes) {
                 let _ = parse_error(&message);
                 let _ = attributes(&message.payload).count();

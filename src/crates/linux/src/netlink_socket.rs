@@ -1,5 +1,5 @@
-//! A netlink socket, and what its users have in common: `netlink` for netfilter, and `rtnl` for links, addresses, routes
-//! and policy rules.
+//! The netlink socket and helpers that are shared by `netlink` (for netfilter) and `rtnl` (for links, addresses, routes
+//! and policy rules).
 
 use super::sockets;
 use arctic_host::kernel::KernelError;
@@ -9,20 +9,21 @@ use std::{
     os::fd::{AsRawFd, RawFd},
 };
 
-/// A whole ruleset goes into one datagram.
+/// The size of the send buffer. A whole ruleset must fit into one datagram.
 const SEND_BUFFER_BYTES: usize = 64 << 20;
-/// Notifications of a large commit fit: one of 10,000 routes has some 60,000 of them.
+/// The size of the receive buffer. It must hold the notifications of a large commit; 10,000 routes cause about 60,000.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
-/// The kernel splits dumps at 32 KiB.
+/// The size of the buffer for one received datagram. The kernel splits dumps at 32 KiB.
 const DATAGRAM_BYTES: usize = 64 << 10;
 /// How often a dump is attempted while concurrent changes interrupt it.
 const DUMP_TRIES: u32 = 8;
 /// The attribute of an extended ACK in which the kernel explains an error.
 pub const NLMSGERR_ATTR_MSG: u16 = 1;
 
-/// The socket belongs to the network namespace of the thread that opens it, whoever uses it later.
+/// A netlink socket. It belongs to the network namespace of the thread that opens it, whichever thread uses it later.
 ///
-/// The kernel handles a request inside `sendmsg`, so its answers wait in the socket when `send` returns: no call blocks.
+/// The kernel handles a request inside `sendmsg`, so the response is already queued when `send` returns and no call
+/// blocks.
 pub struct NetlinkSocket {
     pub socket: Socket,
     port: u32,
@@ -35,13 +36,14 @@ impl NetlinkSocket {
         socket.set_non_blocking(true)?;
         socket.set_cap_ack(true)?;
         socket.set_ext_ack(true)?;
-        // Beyond the limit of the host where we may, which an unprivileged container may not; else up to it.
+        // The buffers exceed the host's limits if the process may force that. An unprivileged container gets at most
+        // those limits.
         sockets::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
         sockets::set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
         Ok(Self { socket, port })
     }
 
-    /// Also receives the notifications of these multicast groups.
+    /// Opens a socket that also receives the notifications of these multicast groups.
     pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
         let opened = Self::open(protocol)?;
         for group in groups {
@@ -50,12 +52,12 @@ impl NetlinkSocket {
         Ok(opened)
     }
 
-    /// The port number that marks notifications caused by this socket.
+    /// Returns the netlink port that identifies notifications caused by this socket.
     pub fn port(&self) -> u32 {
         self.port
     }
 
-    /// The next datagram, if there is one. `ENOBUFS` says that notifications were lost.
+    /// Returns the next datagram, if there is one. The error `ENOBUFS` means that notifications were lost.
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
         match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
@@ -69,7 +71,7 @@ impl NetlinkSocket {
     }
 
     pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
-        // A refused batch leaves answers that were not all read; they must not be taken for those of the next request.
+        // A rejected batch can leave unread responses, which must not be mistaken for responses to this request.
         while self.receive()?.is_some() {}
         let sent = self.socket.send_to(bytes, &SocketAddr::new(0, 0), 0).map_err(|e| match e.raw_os_error() {
             Some(libc::EMSGSIZE) => io::Error::other(format!(
@@ -98,7 +100,7 @@ pub enum Dump<T> {
     Complete(Vec<T>),
     /// The objects changed during the dump (`NLM_F_DUMP_INTR`), so some may be missing or repeated.
     Interrupted,
-    /// The kernel answered with this error number.
+    /// The kernel rejected the dump with this error number.
     Refused(i32),
 }
 
@@ -118,14 +120,15 @@ pub fn consistent_dump<T>(
     Err(KernelError::new(attempted, "concurrent changes interrupted every attempt to read the kernel's state"))
 }
 
-/// The error for a request that the kernel refused. It quotes the explanation from the extended ACK, if there is one.
+/// Builds the error for a request that the kernel rejected. It quotes the explanation from the extended ACK, if there
+/// is one.
 pub fn refused(attempted: String, errno: i32, explanation: Option<String>) -> KernelError {
     let mut error = KernelError::from_errno(attempted, errno);
     error.reason.extend(explanation.map(|explanation| format!(": {explanation}")));
     error
 }
 
-/// A string attribute up to its NUL.
+/// Decodes a string attribute up to its NUL terminator.
 pub fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value.split(|b| *b == 0).next().unwrap_or_default()).into_owned()
 }

@@ -1,11 +1,12 @@
-//! Our policy routing as a whole: the rules, and the routes in the tables that they select.
+//! Reconciles Arctic's policy routing: the rules, and the routes in the tables that they select.
 
 use super::{route, rtnl::Rtnl, rule};
 use arctic_host::kernel::{Family, KernelError, PolicyChange, PolicyItem, PolicyRouting, PolicyRule};
 use rtnetlink::packet_route::{route::RouteMessage, rule::RuleMessage};
 use std::collections::BTreeSet;
 
-/// Our objects as the kernel listed them. Several of them can be the same item, such as `UnknownRoute`.
+/// Arctic's routes and rules as the kernel listed them. Several objects can map to the same item, such as
+/// `UnknownRoute`.
 #[derive(Default)]
 pub struct Installed {
     routes: Vec<(PolicyItem, RouteMessage)>,
@@ -26,7 +27,7 @@ impl Installed {
         self.routes.iter().map(|(item, _)| *item).chain(self.rules.iter().map(|(item, _)| *item)).collect()
     }
 
-    /// Deletes every object that is `item`, and forgets it. It is no error if somebody else has already deleted one.
+    /// Deletes every kernel object that maps to `item`. It is not an error if another program has already deleted one.
     fn delete(&mut self, rtnl: &Rtnl, item: &PolicyItem) -> Result<(), KernelError> {
         let routes = self.routes.extract_if(.., |(i, _)| i == item).map(|(_, found)| route::delete(rtnl, item, &found));
         let rules = self.rules.extract_if(.., |(i, _)| i == item).map(|(_, found)| rule::delete(rtnl, item, &found));
@@ -37,7 +38,7 @@ impl Installed {
     }
 }
 
-/// `kernel::Kernel::set_policy`.
+/// Makes Arctic's rules and routes match `policy`. This implements `kernel::Kernel::set_policy`.
 pub fn set(rtnl: &Rtnl, policy: &PolicyRouting) -> Result<PolicyChange, KernelError> {
     let mut installed = Installed::read(rtnl)?;
     let change = PolicyChange::between(&installed.items(), &policy.items);
@@ -48,7 +49,7 @@ pub fn set(rtnl: &Rtnl, policy: &PolicyRouting) -> Result<PolicyChange, KernelEr
                 route::add_default(rtnl, family, table, Some(device))?;
             }
             PolicyItem::Rule { family, priority, rule } => match rule::add(rtnl, family, priority, rule) {
-                // The kernel takes a copy of our rule with an extra `not`, `from`, `to` or `tos` for the same rule.
+                // The kernel treats a copy of this rule with an extra `not`, `from`, `to` or `tos` as a duplicate.
                 Err(e) if e.errno == Some(libc::EEXIST) => {
                     installed.delete(rtnl, &PolicyItem::Rule { family, priority, rule: PolicyRule::Unknown })?;
                     rule::add(rtnl, family, priority, rule)?;

@@ -1,4 +1,4 @@
-//! The port from which a connection starts, where the kernel's own choice does not serve.
+//! Chooses the source port of an outgoing connection when the kernel's own choice is not good enough.
 
 use arctic_core::model::lock;
 use socket2::{SockAddr, Socket};
@@ -20,32 +20,34 @@ use tokio::{
     time::Instant,
 };
 
-/// Only privileged programs get these, and some servers take no others (NFS, rsh, lpd).
+/// The ports that only privileged programs can bind. Some servers (NFS, rsh, lpd) accept connections only from these.
 const RESERVED: RangeInclusive<u16> = 1..=1023;
-/// Of those, the ones that clients use; below are ports of servers (rresvport(3)).
+/// The privileged ports that clients use. Lower ports are for servers (rresvport(3)).
 const RESERVED_FOR_CLIENTS: RangeInclusive<u16> = 512..=1023;
 const LOCAL_RANGE_FILE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 const LOCAL_RANGE_DEFAULT: RangeInclusive<u16> = 32_768..=60_999;
 const LOCAL_RESERVED_FILE: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
-/// What they say holds for so long.
+/// How long the sysctl settings for local ports are cached.
 const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
-/// As long as the kernel leaves a port at rest.
-const REST_S: u64 = 60;
-/// Ports tried one by one for one connection; and before the kernel looks.
+/// How long the kernel keeps a closed connection's port in TIME_WAIT, in seconds.
+const TIME_WAIT_S: u64 = 60;
+/// The limit on source ports tried for one connection. `TRIES_FIRST` limits those tried before the kernel is left to
+/// choose.
 const TRIES_MAX: usize = 512;
 const TRIES_FIRST: usize = 16;
 
-/// Whether an error says that every port is taken for a destination.
+/// Returns whether an error means that every source port is in use for a destination.
 pub fn are_exhausted(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::AddrNotAvailable
 }
 
-/// Connects from any port. `open` makes a socket for the destination's family; `begun` hears the own address as soon as
-/// the opening packet has left, and what it gives comes with the connection.
+/// Connects to `dest` from any source port. `open` creates a socket for the destination's address family. `begun` is
+/// called with the local address as soon as the SYN has been sent, and its result is returned with the connection.
 ///
-/// A connection that this end closed first keeps its port from the kernel's choice for 60 s, so that a site has some
-/// 470 new ones a second to one destination, and long before that each costs the kernel a look at thousands of ports. Asked
-/// for by its number, such a port serves again at once: timestamps tell old segments from new ones.
+/// If this end closes a connection first, the kernel does not choose its port again for 60 s (TIME_WAIT). That limits a
+/// site to about 470 new connections per second to one destination, and well below that rate the kernel scans thousands
+/// of ports for each. An explicitly bound port can be reused immediately, because TCP timestamps distinguish old
+/// segments from new ones.
 pub async fn connect<T>(
     open: impl Fn() -> io::Result<Socket>,
     dest: SocketAddr,
@@ -53,10 +55,11 @@ pub async fn connect<T>(
 ) -> io::Result<(TcpStream, T)> {
     static RECENT: Mutex<Recent> = Mutex::new(Recent { period: 0, count: 0, before: 0 });
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let recent = lock(&RECENT).add(START.elapsed().as_secs() / REST_S);
+    let recent = lock(&RECENT).add(START.elapsed().as_secs() / TIME_WAIT_S);
     let settings = Settings::now();
     let range = &settings.range;
-    // To no program does the kernel give a port that another one has asked for by its number: most are left to it.
+    // The kernel never assigns a port that another socket has bound explicitly, so only the top quarter of the range is
+    // bound first.
     let own = range.end() - (range.end() - range.start()) / 4..=*range.end();
     if recent > own.len() {
         match connect_from(settings.ports_of(own).take(TRIES_FIRST), &open, dest, &begun).await {
@@ -65,7 +68,7 @@ pub async fn connect<T>(
         }
     }
     let socket = open()?;
-    // Of every user of a port, so that another one may be bound to it.
+    // Every socket on a port needs SO_REUSEADDR, so that another socket can bind the port explicitly.
     socket.set_reuse_address(true)?;
     match connect_socket(socket, dest, &begun).await {
         Err(e) if are_exhausted(&e) => connect_from(settings.ports_of(range.clone()), open, dest, begun).await,
@@ -73,7 +76,7 @@ pub async fn connect<T>(
     }
 }
 
-/// Connections begun in this period and the one before.
+/// The numbers of connections that were started in the current and the previous TIME_WAIT period.
 struct Recent {
     period: u64,
     count: usize,
@@ -81,7 +84,7 @@ struct Recent {
 }
 
 impl Recent {
-    /// One more; how many there are now.
+    /// Counts one more connection, and returns the total for the current and the previous period.
     fn add(&mut self, period: u64) -> usize {
         if period != self.period {
             self.before = if period == self.period + 1 { self.count } else { 0 };
@@ -92,7 +95,8 @@ impl Recent {
     }
 }
 
-/// Connects from a port of the same class as the client's, as masquerading would: from the same one, if it is free.
+/// Connects from a privileged port if the client used one, as masquerading would. The client's own port is preferred if
+/// it is free.
 pub async fn connect_like<T>(
     client: u16,
     open: impl Fn() -> io::Result<Socket>,
@@ -102,7 +106,8 @@ pub async fn connect_like<T>(
     if RESERVED.contains(&client) {
         let others = RESERVED_FOR_CLIENTS.rev().filter(|port| *port != client);
         match connect_from(std::iter::once(client).chain(others), &open, dest, &begun).await {
-            // All are taken, or the agent may not have them: the server may take another one.
+            // All privileged ports are in use, or the agent may not bind them. The server may still accept another
+            // port.
             Err(e) if are_exhausted(&e) || e.kind() == io::ErrorKind::PermissionDenied => {
                 tracing::debug!("cannot use a privileged source port for a connection to {dest}: {e}");
             }
@@ -112,7 +117,7 @@ pub async fn connect_like<T>(
     connect(open, dest, begun).await
 }
 
-/// Connects from the first port that is free for the destination.
+/// Connects from the first of `ports` that is free for the destination.
 async fn connect_from<T>(
     ports: impl Iterator<Item = u16>,
     open: impl Fn() -> io::Result<Socket>,
@@ -121,7 +126,7 @@ async fn connect_from<T>(
 ) -> io::Result<(TcpStream, T)> {
     let any: IpAddr = if dest.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     for (tried, port) in ports.take(TRIES_MAX).enumerate() {
-        // The same error says that the host has no address of this family, which no port mends.
+        // The same error also means that the host has no address of this family, which no other port would fix.
         if tried == 1
             && std::net::UdpSocket::bind((any, 0)).and_then(|any| any.connect(dest)).is_err_and(|e| are_exhausted(&e))
         {
@@ -165,7 +170,7 @@ async fn connect_socket<T>(
     Ok((connected, begun))
 }
 
-/// The ports of outgoing connections, as this host's administrator has set them.
+/// The host's sysctl settings for the source ports of outgoing connections.
 struct Settings {
     range: RangeInclusive<u16>,
     reserved: Vec<RangeInclusive<u16>>,
@@ -189,7 +194,8 @@ impl Settings {
         }
     }
 
-    /// Those that are not reserved, each call beginning behind the one before: what has rested longest comes first.
+    /// Returns the ports in `range` that are not reserved. Each call continues where the previous call stopped, so the
+    /// least recently used ports come first.
     fn ports_of(&self, range: RangeInclusive<u16>) -> impl Iterator<Item = u16> {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let count = range.len();
@@ -205,7 +211,7 @@ fn parse_range(text: &str) -> Option<RangeInclusive<u16>> {
     (0 < first && first <= last).then_some(first..=last)
 }
 
-/// Of a list such as `8080,9148-9200`.
+/// Parses a list of ports and port ranges, such as `8080,9148-9200`.
 fn parse_ranges(text: &str) -> Vec<RangeInclusive<u16>> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -219,20 +225,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_ports_are_read_as_the_kernel_writes_them() {
+    fn parses_reserved_ports_in_the_kernels_format() {
         assert_eq!(parse_ranges("8080,9148-9200\n"), [8080..=8080, 9148..=9200]);
         assert_eq!(parse_ranges("\n"), []);
     }
 
     #[test]
-    fn connections_count_until_their_ports_have_rested() {
+    fn counts_connections_until_their_time_wait_has_passed() {
         let mut recent = Recent { period: 0, count: 0, before: 0 };
         let counted: Vec<_> = [0, 0, 1, 1, 2, 4].into_iter().map(|period| recent.add(period)).collect();
         assert_eq!(counted, [1, 2, 3, 4, 3, 1]);
     }
 
     #[test]
-    fn the_range_of_ports_is_read_as_the_kernel_writes_it() {
+    fn parses_the_port_range_in_the_kernels_format() {
         assert_eq!(parse_range("32768\t60999\n"), Some(32_768..=60_999));
         for bad in ["", "1024", "5 4", "0 9", "a b"] {
             assert_eq!(parse_range(bad), None, "{bad}");

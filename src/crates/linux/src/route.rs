@@ -1,4 +1,4 @@
-//! The routes in our tables, and the default route of the host.
+//! Reads and writes the routes in Arctic's routing tables, and reads the host's default route.
 
 use super::rtnl::{Rtnl, address_family, attribute};
 use arctic_host::kernel::{DefaultRoute, Family, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
@@ -11,10 +11,10 @@ use rtnetlink::{
 use std::net::IpAddr;
 
 const TABLE_MAIN: u32 = 254;
-/// In every namespace.
+/// The index of the loopback interface, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-/// Our routes of one family in all our tables, each with the message that `delete` needs.
+/// Returns Arctic's routes of one family from all its tables, each with the message that `delete` needs.
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
     let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
     let mut found = vec![];
@@ -25,7 +25,7 @@ pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage
     Ok(found)
 }
 
-/// The kernel filters by table, so a million foreign routes in other tables cost nothing.
+/// Lists the routes of one table. The kernel does the filtering, so a million routes in other tables cost nothing.
 fn list(
     rtnl: &Rtnl,
     family: Family,
@@ -47,7 +47,7 @@ fn builder(family: Family, table: u32) -> RouteMessageBuilder {
     builder
 }
 
-/// `default dev <device> table <table>`; without a device `local default dev lo table <table>`.
+/// Adds the route `default dev <device> table <table>` or, without a device, `local default dev lo table <table>`.
 pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>) -> Result<(), KernelError> {
     let (scope, kind, attempted) = match device {
         Some(device) => {
@@ -69,7 +69,7 @@ pub fn delete(rtnl: &Rtnl, item: &PolicyItem, route: &RouteMessage) -> Result<()
     rtnl.change(format!("deleting route {item:?}"), |handle| handle.route().del(route.clone()).execute())
 }
 
-/// The preferred default route in the main table.
+/// Returns the default route with the lowest metric in the main table.
 pub fn default_route(rtnl: &Rtnl, family: Family) -> Result<Option<DefaultRoute>, KernelError> {
     // The kernel cannot filter by prefix length, and the main table may hold a full BGP feed.
     let is_default = |route: &[u8]| {
@@ -80,7 +80,7 @@ pub fn default_route(rtnl: &Rtnl, family: Family) -> Result<Option<DefaultRoute>
     Ok(preferred.map(|(_, route)| route))
 }
 
-/// The metric and the next hop of a default route.
+/// Returns the metric and the next hop of a default route.
 fn parse_default(route: &RouteMessage) -> Option<(u32, DefaultRoute)> {
     let attributes = &route.attributes;
     let first_hop = || Some(attribute!(attributes, RouteAttribute::MultiPath)?.first()?.interface_index);
@@ -107,7 +107,8 @@ fn policy_item(family: Family, table: u32, route: &RouteMessage) -> PolicyItem {
     }
 }
 
-/// The header has room only for table numbers below 256, but the kernel always sends the attribute as well.
+/// Returns a route's table number from its attribute. The header holds only numbers below 256, but the kernel always
+/// sends the attribute too.
 pub fn table_of(route: &RouteMessage) -> Option<u32> {
     attribute!(route.attributes, RouteAttribute::Table).copied()
 }

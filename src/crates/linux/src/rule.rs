@@ -1,4 +1,4 @@
-//! Policy rules: ours, and those of other programs.
+//! Reads and writes Arctic's policy routing rules, and reads those of other programs.
 
 use super::rtnl::{Rtnl, address_family, attribute, opaque};
 use arctic_host::kernel::{Family, ForeignRule, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem, PolicyRule};
@@ -18,16 +18,17 @@ const FRA_IIFNAME: u16 = 3;
 const FRA_OIFNAME: u16 = 17;
 const FRA_DSCP: u16 = 25;
 const FRA_FLOWLABEL: u16 = 26;
-/// Where former agents had rules that led into no table.
+/// The priorities at which earlier releases installed rules that select no routing table.
 const FORMER_PRIORITIES: RangeInclusive<u32> = 10_000..=10_099;
 
-/// Our rules of one family, each with the message that `delete` needs.
+/// Returns Arctic's rules of one family, each with the message that `delete` needs.
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)>, KernelError> {
     let ours = list(rtnl, family)?.into_iter().filter(Listed::is_ours);
     Ok(ours.map(|rule| (PolicyItem::Rule { family, priority: rule.priority(), rule: rule.policy() }, rule.0)).collect())
 }
 
-/// The rules of other programs. It omits rules that do nothing, and the VRF rule, which matches only traffic of a VRF.
+/// Returns the rules of other programs. It omits rules that do nothing, and the VRF rule, which matches only traffic of
+/// a VRF.
 pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
     let is_relevant = |rule: &Listed| {
         let is_for_vrfs = attribute!(rule.0.attributes, RuleAttribute::L3MDev) == Some(&true);
@@ -83,7 +84,7 @@ pub fn delete(rtnl: &Rtnl, item: &PolicyItem, rule: &RuleMessage) -> Result<(), 
     rtnl.change(format!("deleting policy rule {item:?}"), |handle| handle.rule().del(rule.clone()).execute())
 }
 
-/// A rule as the kernel listed it.
+/// A policy rule as the kernel listed it.
 struct Listed(RuleMessage);
 
 impl Listed {
@@ -110,7 +111,7 @@ impl Listed {
     fn source(&self) -> Option<IpNet> {
         IpNet::new(*attribute!(self.0.attributes, RuleAttribute::Source)?, self.0.header.src_len).ok()
     }
-    /// The name in `FRA_IIFNAME` or `FRA_OIFNAME`.
+    /// Returns the interface name in the attribute `FRA_IIFNAME` or `FRA_OIFNAME`.
     fn interface(&self, kind: u16) -> Option<String> {
         self.0.attributes.iter().find_map(|attribute| match attribute {
             RuleAttribute::Iifname(name) | RuleAttribute::Oifname(name) if attribute.kind() == kind => {
@@ -128,7 +129,7 @@ impl Listed {
         self.protocol() == POLICY_PROTOCOL && (leads_to_us || FORMER_PRIORITIES.contains(&self.priority()))
     }
 
-    /// Whether the rule has a condition that `add` never writes. Attributes that we do not know are not counted, because a
+    /// Returns whether the rule has a condition that `add` never writes. Unknown attributes are not counted, because a
     /// newer kernel may attach one to every rule.
     fn has_extra_condition(&self) -> bool {
         let is_condition = |attribute: &RuleAttribute| match attribute {
@@ -148,7 +149,8 @@ impl Listed {
             || [FRA_IIFNAME, FRA_OIFNAME].into_iter().any(|kind| self.interface(kind).is_some())
     }
 
-    /// What a rule of ours does. It is `Unknown`, and therefore drift, unless it has one of the forms that `add` writes.
+    /// Classifies one of Arctic's rules. It is `Unknown`, and therefore drift, unless it has one of the forms that
+    /// `add` writes.
     fn policy(&self) -> PolicyRule {
         match (self.table().filter(|_| !self.has_extra_condition()), self.mark(), self.dest()) {
             (Some(table), Some((value, mask)), None) => PolicyRule::Lookup { value, mask, table },
@@ -157,7 +159,7 @@ impl Listed {
         }
     }
 
-    /// In the words of `ip rule`.
+    /// Formats the rule as `ip rule` would print it.
     fn text(&self) -> String {
         let inverted = self.is_inverted().then(|| "not".to_owned());
         let source = Some(self.source().map_or("from all".to_owned(), |net| format!("from {net}")));

@@ -1,6 +1,7 @@
-//! Sockets of the data plane: transparent, marked, tuned for long links; and the addresses of this host.
+//! Creates and tunes the data plane's sockets, which are transparent, carry a fwmark, or are tuned for high-latency
+//! links. It also lists the host's addresses.
 //!
-//! "WAN" sockets run between two engines; "edge" sockets face clients and servers. The buffers of both are resized while
+//! "WAN" sockets connect two peers, and "edge" sockets face clients and servers. The buffers of both are resized while
 //! they carry a flow, to fit the memory budget.
 
 mod memory;
@@ -27,36 +28,42 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
 };
 
-/// Each direction of a WAN socket; the kernel doubles it for its own overhead. The default ceilings (4 MiB sending, 6 MiB
-/// receiving, overhead included) are below two bandwidth-delay products of 200 Mbit/s x 150 ms, which loss recovery
-/// needs; a fixed size ends autotuning but also its ceiling. Memory is taken only by bytes that are there.
+/// The send and receive buffer size of a WAN socket. The kernel doubles it for its own overhead.
+///
+/// Loss recovery needs two bandwidth-delay products. At 200 Mbit/s and 150 ms, that exceeds the default limits of 4 MiB
+/// for sending and 6 MiB for receiving, overhead included. A fixed size disables autotuning, and with it those limits.
+/// Only queued bytes use memory.
 pub const WAN_BUFFER_BYTES: usize = 16 << 20;
-/// Bytes a WAN socket takes beyond what the window lets out at once: bounds the queue in front of the link.
+/// The limit on unsent bytes in a WAN socket, beyond those that the window allows in flight. It bounds the queue in
+/// front of the link.
 pub const WAN_UNSENT_BYTES: u32 = 512 << 10;
-/// Of a segment between agents, so that its packet fits every path: IPv6 knows no narrower one than 1280 bytes (RFC 8200
-/// §5), of which 60 are headers. A path that swallows larger ones without a word would stall each connection for seconds,
-/// and the kernel's remedy (`tcp_mtu_probing`) is a setting of the whole host. Costs 1 % of a path of 1500 bytes.
+/// The TCP maximum segment size between agents. Its packets fit every path, because the minimum IPv6 MTU is 1280 bytes
+/// (RFC 8200 §5), of which 60 are headers.
+///
+/// A path that silently drops larger packets would stall each connection for seconds, and the kernel's remedy
+/// (`tcp_mtu_probing`) affects the whole host. The smaller segments cost 1 % of throughput on a path with an MTU of
+/// 1500 bytes.
 pub const WAN_SEGMENT_BYTES: u32 = 1280 - 60;
-/// Each direction of the datagram socket: what arrives while the engine is busy with something else.
+/// The send and receive buffer size of a UDP socket. It holds the datagrams that arrive while the data plane is busy.
 const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
-/// dataplane.md §1.
+/// The idle time before the first TCP keepalive probe (dataplane.md §1).
 pub const KEEPALIVE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 6;
-/// As `ss` shows it for a healthy agent (operations.md §7 row 11).
+/// The listen backlog, which `ss` must show for a healthy agent (operations.md §7 row 11).
 const LISTEN_BACKLOG: i32 = 4096;
-/// `linux/in.h` and `linux/in6.h`; not in libc.
+/// These socket options come from `linux/in.h` and `linux/in6.h`. The libc crate lacks them.
 const IP_PKTOPTIONS: i32 = 9;
 const IPV6_2292PKTOPTIONS: i32 = 6;
-/// Room for the control messages of one connection.
+/// The size of the buffer for one connection's control messages, in 32-bit words.
 const CONTROL_WORDS: usize = 128;
 const CONGESTION: &[u8] = b"bbr";
-/// What most hosts send by.
-const CONGESTION_OF_MOST: &[u8] = b"cubic";
+/// The loss-based congestion control algorithm that most hosts use.
+const CONGESTION_LOSS_BASED: &[u8] = b"cubic";
 
 pub(super) fn tcp_socket(addr: SocketAddr, mark: u32) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM.nonblocking().cloexec(), Some(Protocol::TCP))?;
-    // Without the mark the agent would capture its own connections, so its failure is not passed over.
+    // Failing to set the fwmark is an error, because the agent would otherwise capture its own connections.
     if mark != 0 {
         socket.set_mark(mark)?;
     }
@@ -70,8 +77,8 @@ pub(super) fn listen(socket: Socket, addr: SocketAddr) -> io::Result<TcpListener
     TcpListener::from_std(socket.into())
 }
 
-/// A listener that accepts captured connections: `local_addr()` of an accepted socket is the original destination.
-/// Needs CAP_NET_ADMIN. Accepted sockets inherit mark and tuning.
+/// Opens a listener for captured connections, on which `local_addr()` of an accepted socket is the original
+/// destination. Accepted sockets inherit the fwmark and tuning. It needs CAP_NET_ADMIN.
 pub fn transparent_listener(addr: SocketAddr, mark: u32) -> io::Result<TcpListener> {
     let socket = tcp_socket(addr, mark)?;
     match addr {
@@ -85,7 +92,7 @@ pub fn transparent_listener(addr: SocketAddr, mark: u32) -> io::Result<TcpListen
     listen(socket, addr)
 }
 
-/// Binds to every address of both families, or of IPv4 alone where the host has no IPv6, or none of its addresses.
+/// Binds to all IPv4 and IPv6 addresses, or only to IPv4 if the host has no IPv6 support or no IPv6 address.
 pub(super) fn bind_everywhere<T>(port: u16, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
         Err(e) if matches!(e.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL)) => {
@@ -95,7 +102,7 @@ pub(super) fn bind_everywhere<T>(port: u16, bind: impl Fn(SocketAddr) -> io::Res
     }
 }
 
-/// The listener for other engines. Accepted sockets inherit mark and tuning.
+/// Opens the listener for data plane connections from peers. Accepted sockets inherit the fwmark and tuning.
 pub fn wan_listener(port: u16, mark: u32) -> io::Result<TcpListener> {
     bind_everywhere(port, |addr| {
         let socket = tcp_socket(addr, mark)?;
@@ -107,29 +114,30 @@ pub fn wan_listener(port: u16, mark: u32) -> io::Result<TcpListener> {
     })
 }
 
-/// Who may have the port of a datagram socket too.
+/// Which other socket may bind the same port as a UDP socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shared {
     Nobody,
-    /// A socket that has let others in, by [`super::datagram::Datagrams::share_port`].
+    /// The socket of a previous process, which has shared its port with [`super::datagram::Datagrams::share_port`].
     Before,
-    /// The socket of the IP tunnel and that of kcp beside it.
+    /// The IP tunnel's socket and the kcp socket share the port.
     Tunnel,
 }
 
-/// The socket for datagrams of other engines.
+/// Opens the UDP socket for data plane traffic from peers.
 pub fn wan_datagrams(port: u16, mark: u32) -> io::Result<UdpSocket> {
     wan_datagrams_with(port, mark, Shared::Nobody)
 }
 
-/// The same where a socket of a retired process still has the port: what arrives comes to the one that was bound last.
+/// Opens the UDP socket for peers while a draining process still has the port. The kernel delivers datagrams to the
+/// socket that was bound last.
 pub fn wan_datagrams_after(port: u16, mark: u32) -> io::Result<UdpSocket> {
     let socket = wan_datagrams_with(port, mark, Shared::Before)?;
     SockRef::from(&socket).set_reuse_address(false)?;
     Ok(socket)
 }
 
-/// The socket of the IP tunnel.
+/// Opens the UDP socket of the IP tunnel.
 pub(super) fn tunnel_datagrams(port: u16, mark: u32) -> io::Result<UdpSocket> {
     wan_datagrams_with(port, mark, Shared::Tunnel)
 }
@@ -152,8 +160,8 @@ fn wan_datagrams_with(port: u16, mark: u32, shared: Shared) -> io::Result<UdpSoc
     })
 }
 
-/// The socket for datagrams of the kcp transport at the port of the IP tunnel, which binds its own afterwards: the kernel
-/// gives this one what has another fourth byte than the zero of the tunnel's protocol.
+/// Opens a kcp socket on the IP tunnel's port. The tunnel must bind its own socket afterwards. A BPF program steers
+/// datagrams to the kcp socket if their fourth byte is not zero, which it always is in the tunnel's protocol.
 pub fn wan_datagrams_beside_tunnel(port: u16, mark: u32) -> io::Result<UdpSocket> {
     let socket = wan_datagrams_with(port, mark, Shared::Tunnel)?;
     let statement = |code: u32, jt, jf, k| libc::sock_filter { code: code as u16, jt, jf, k };
@@ -168,7 +176,8 @@ pub fn wan_datagrams_beside_tunnel(port: u16, mark: u32) -> io::Result<UdpSocket
     Ok(socket)
 }
 
-/// Whether datagrams that are larger than the path are cut on the way (IPv4) or here (IPv6), or get lost.
+/// Sets whether datagrams larger than the path MTU are fragmented, by routers for IPv4 and by this host for IPv6. If
+/// not, they are dropped.
 pub fn allow_fragments(socket: &UdpSocket, allowed: bool) -> io::Result<()> {
     let (v4, v6) = match allowed {
         true => (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT),
@@ -182,7 +191,7 @@ pub fn allow_fragments(socket: &UdpSocket, allowed: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// A tuned connection to another engine.
+/// Opens a tuned data plane connection to a peer.
 pub async fn connect_wan(dest: SocketAddr, mark: u32) -> io::Result<TcpStream> {
     let open = || {
         let socket = tcp_socket(dest, mark)?;
@@ -192,8 +201,8 @@ pub async fn connect_wan(dest: SocketAddr, mark: u32) -> io::Result<TcpStream> {
     ports::connect(open, dest, |_| ()).await.map(|(connected, ())| connected)
 }
 
-/// A connection from the exit to a server, for a client that has `client_port`; with what `begun` gives for the own
-/// address as soon as the opening packet has left.
+/// Connects from the target peer to a server, on behalf of a client with the source port `client_port`. `begun` is
+/// called with the local address as soon as the SYN has been sent, and its result is returned with the connection.
 pub async fn connect_edge<T>(
     client_port: u16,
     dest: SocketAddr,
@@ -203,8 +212,9 @@ pub async fn connect_edge<T>(
     ports::connect_like(client_port, || tcp_socket(dest, mark), dest, begun).await
 }
 
-/// A socket from the exit to a server, from an address that need not be of this host: the client's own port if that is free, else any. Answers
-/// come to it only where a rule gives them to it. Needs CAP_NET_ADMIN.
+/// Creates a socket from the target peer to a server that uses the client's address as its source. It uses the client's
+/// port if that is free, and any port otherwise. Replies reach the socket only if an nftables rule steers them to it.
+/// It needs CAP_NET_ADMIN.
 pub fn transparent_edge_socket(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     match transparently_bound(source, mark) {
         Err(e) if e.kind() == io::ErrorKind::AddrInUse => transparently_bound(SocketAddr::new(source.ip(), 0), mark),
@@ -220,14 +230,15 @@ fn transparently_bound(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     }
     socket.set_reuse_address(true)?;
     if source.port() == 0 {
-        // The port is chosen when the destination is known, so that many destinations share it.
+        // The port is chosen once the destination is known, so that many destinations can share it.
         set_option(&socket, libc::SOL_IP, libc::IP_BIND_ADDRESS_NO_PORT, 1)?;
     }
     socket.bind(&SockAddr::from(source))?;
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
-/// No delay, probes that find a dead neighbour, urgent bytes in their place in the stream, and a reset when it is dropped.
+/// Tunes a socket that faces a client or server. It disables Nagle's algorithm, enables keepalive probes, keeps urgent
+/// data inline, and makes dropping the socket send a reset.
 pub fn tune_edge(socket: &impl AsFd) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_out_of_band_inline(true)?;
@@ -242,19 +253,21 @@ fn tune_common(socket: &Socket) -> io::Result<()> {
     )
 }
 
-/// Must come before connect or listen: the handshake fixes window scale and segment size.
+/// Tunes a socket between peers. Call it before connect or listen, because the TCP handshake fixes the window scale and
+/// segment size.
 pub(super) fn tune_wan(socket: &Socket) -> io::Result<()> {
     tune_common(socket)?;
     set_send_buffer(socket, WAN_BUFFER_BYTES)?;
     set_receive_buffer(socket, WAN_BUFFER_BYTES)?;
     socket.set_tcp_mss(WAN_SEGMENT_BYTES)?;
     socket.set_tcp_notsent_lowat(WAN_UNSENT_BYTES)?;
-    // Absent from some kernels, and then the system's default serves; `congestion` tells the caller which it is.
+    // Some kernels lack BBR and use the system's default instead. `congestion` reports which algorithm is in use.
     let _ = socket.set_tcp_congestion(CONGESTION);
     Ok(())
 }
 
-/// The forced form passes net.core.wmem_max and needs CAP_NET_ADMIN; the plain one is clipped by it.
+/// Sets a socket's send buffer size. With CAP_NET_ADMIN the size may exceed net.core.wmem_max; otherwise it is capped
+/// at that value.
 pub(super) fn set_send_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     if set_option(&socket.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, bytes as i32).is_err() {
         SockRef::from(socket).set_send_buffer_size(bytes)?;
@@ -262,8 +275,8 @@ pub(super) fn set_send_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()
     Ok(())
 }
 
-/// The same with net.core.rmem_max. Of a connection it bounds what the other end may send ahead of the reader; what
-/// that was told before stays promised.
+/// Sets a socket's receive buffer size. With CAP_NET_ADMIN the size may exceed net.core.rmem_max. On a connection, it
+/// limits how far the sender may get ahead of the reader, but a window that was already advertised stays valid.
 pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     if set_option(&socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, bytes as i32).is_err() {
         SockRef::from(socket).set_recv_buffer_size(bytes)?;
@@ -271,8 +284,8 @@ pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// As `try_read`, but less than was asked for counts as all, and the kernel is not asked again before more arrives. Not for edge
-/// sockets: a read also ends at an urgent byte.
+/// Reads like `try_read`, but treats a short read as having emptied the socket, which saves a system call. Do not use
+/// it on edge sockets, where a read also stops at an urgent byte.
 pub fn try_read_wan(stream: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
     let mut read = None;
     let tried = stream.try_io(Interest::READABLE, || {
@@ -282,36 +295,37 @@ pub fn try_read_wan(stream: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
     read.map_or(tried, Ok)
 }
 
-/// The shortest round trip that the kernel has seen on a connection; `None` before the first.
+/// Returns the minimum RTT that the kernel has measured on a connection, or `None` before the first sample.
 pub fn shortest_round_trip(stream: &TcpStream) -> io::Result<Option<Duration>> {
     Ok(known(info(stream)?.tcpi_min_rtt))
 }
 
-/// The round trip as the kernel smooths it.
+/// Returns the kernel's smoothed RTT of a connection, or `None` before the first sample.
 pub fn round_trip(stream: &TcpStream) -> io::Result<Option<Duration>> {
     Ok(known(info(stream)?.tcpi_rtt))
 }
 
-/// Zero or all ones before the first.
+/// Converts an RTT in microseconds from `tcp_info`. The kernel reports 0 or `u32::MAX` before the first sample.
 fn known(round_trip_us: u32) -> Option<Duration> {
     (![0, u32::MAX].contains(&round_trip_us)).then(|| Duration::from_micros(round_trip_us.into()))
 }
 
-/// What queueing disciplines and firewall rules tell packets apart by. Beyond 6 it needs CAP_NET_ADMIN.
+/// Sets the socket priority, by which qdiscs and firewall rules can classify its packets. Values above 6 need
+/// CAP_NET_ADMIN.
 pub fn set_priority(socket: &impl AsRawFd, priority: u32) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority.cast_signed())
 }
 
-/// Segments with data of a connection, and its shortest round trip.
+/// A TCP connection's counters of data segments, and its minimum RTT.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DataSegments {
     pub shortest: Duration,
     pub sent: u32,
     pub sent_again: u32,
-    /// The other end has said so (RFC 2883).
+    /// The number of sent segments that the receiver reported as duplicates (D-SACK, RFC 2883).
     pub arrived_twice: u32,
     pub received: u32,
-    /// Behind a gap.
+    /// The number of segments that were received out of order.
     pub received_early: u32,
 }
 
@@ -340,17 +354,18 @@ impl DataSegments {
     }
 }
 
-/// How far the sending of a connection is, and its round trip: as the kernel smooths it, and the shortest.
+/// The sender-side counters of a TCP connection, with its smoothed and minimum RTT.
 #[derive(Debug, Clone, Copy)]
 pub struct Sending {
-    /// Segments that arrived, also behind a gap; all that left, and those of them that left again.
+    /// The number of segments delivered, including out of order. `sent` counts all data segments sent, and `sent_again`
+    /// the retransmits among them.
     pub arrived: u32,
     pub sent: u32,
     pub sent_again: u32,
     pub segment_bytes: u32,
-    /// What waits to leave for the first time.
+    /// The number of bytes that are waiting for their first transmission.
     pub unsent_bytes: u32,
-    /// How long the window of its reader has kept it back, all in all.
+    /// The total time for which the receiver's window has limited the sender.
     pub kept_back: Duration,
     pub round_trip: Duration,
     pub shortest: Duration,
@@ -372,7 +387,7 @@ impl Sending {
     }
 }
 
-/// What BBR makes of a connection's path.
+/// BBR's bandwidth estimate and current phase for a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Bbr {
     pub bytes_per_s: u64,
@@ -381,20 +396,20 @@ pub struct Bbr {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BbrPhase {
-    /// It doubles its rate with each round trip, or tries to.
+    /// BBR is trying to double its sending rate every RTT.
     Startup,
-    /// It sends next to nothing.
+    /// BBR is sending almost nothing, to measure the minimum RTT.
     ProbeRtt,
     Other,
 }
 
 impl Bbr {
-    /// None of a connection that sends otherwise.
+    /// Reads BBR's state, or returns `None` if the connection uses another congestion control algorithm.
     pub fn of(stream: &impl AsRawFd) -> Option<Self> {
-        // `tcp_bbr_info`; others have less to say.
+        // This reads `tcp_bbr_info`. Other algorithms return fewer bytes.
         let (info, length) = read_option(stream, libc::IPPROTO_TCP, libc::TCP_CC_INFO).ok()?;
         let [low, high, _, pacing_gain, window_gain] = info;
-        // In 256ths; zero until the first acknowledgement.
+        // The gains are in units of 1/256, and are zero until the first acknowledgement.
         let phase = match (pacing_gain, window_gain) {
             (0 | 513.., _) => BbrPhase::Startup,
             (_, ..=256) => BbrPhase::ProbeRtt,
@@ -404,17 +419,17 @@ impl Bbr {
     }
 }
 
-/// Bytes a second that a connection may send at most; `None` = as it finds right.
+/// Sets a connection's maximum pacing rate in bytes per second. `None` removes the limit.
 pub fn set_rate_max(stream: &impl AsRawFd, bytes_per_s: Option<u64>) -> io::Result<()> {
     set_option(stream, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, bytes_per_s.unwrap_or(u64::MAX))
 }
 
-/// Has a WAN socket take every loss for a full queue, as most senders do; or no longer.
+/// Switches a WAN socket to CUBIC, which treats every loss as congestion as most senders do, or back to BBR.
 pub fn yield_to_loss(stream: &impl AsFd, yields: bool) -> io::Result<()> {
-    SockRef::from(stream).set_tcp_congestion(if yields { CONGESTION_OF_MOST } else { CONGESTION })
+    SockRef::from(stream).set_tcp_congestion(if yields { CONGESTION_LOSS_BASED } else { CONGESTION })
 }
 
-/// How long a connection has had something to send, and how long of that the window of its reader kept it back.
+/// How long a connection has had data to send, and for how much of that time the receiver's window limited it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SendingTime {
     busy: Duration,
@@ -437,70 +452,72 @@ impl SendingTime {
     }
 }
 
-/// Has the congestion control of a WAN socket start anew; the window stays.
+/// Restarts the congestion control of a WAN socket, so that it probes for its rate again. The congestion window is
+/// kept.
 pub fn find_rate_anew(stream: &impl AsFd) -> io::Result<()> {
     yield_to_loss(stream, true)?;
     yield_to_loss(stream, false)
 }
 
-/// Segments that a connection has sent, and those of them that were sent again.
+/// Returns the number of segments that a connection has sent, and how many of them were retransmits.
 pub fn segments(stream: &impl AsRawFd) -> io::Result<(u32, u32)> {
     info(stream).map(|info| (info.tcpi_segs_out, info.tcpi_total_retrans))
 }
 
-/// The largest packet on the way of a connection, as far as the kernel knows.
+/// Returns a connection's path MTU as far as the kernel knows it.
 pub fn path_mtu(stream: &TcpStream) -> io::Result<u32> {
     info(stream).map(|info| info.tcpi_pmtu)
 }
 
-/// How long ago the other end acknowledged anything.
+/// Returns the time since the connection last received an acknowledgement.
 pub fn last_acknowledged(stream: &TcpStream) -> io::Result<Duration> {
     info(stream).map(|info| Duration::from_millis(info.tcpi_last_ack_recv.into()))
 }
 
-/// Bytes of a connection that arrived at either end.
+/// Returns the number of bytes that a connection has delivered, in both directions together.
 pub fn carried_bytes(stream: &TcpStream) -> io::Result<u64> {
     info(stream).map(|info| info.tcpi_bytes_acked + info.tcpi_bytes_received)
 }
 
-/// What an earlier kernel does not know is zero.
+/// Reads a connection's `tcp_info`. Fields that an older kernel does not know are zero.
 fn info(stream: &impl AsRawFd) -> io::Result<libc::tcp_info> {
     const WORDS: usize = size_of::<libc::tcp_info>() / size_of::<u32>();
     let (words, _) = read_option::<WORDS>(stream, libc::IPPROTO_TCP, libc::TCP_INFO)?;
-    // SAFETY: all fields are numbers, and whatever the bytes are, they are some.
+    // SAFETY: all fields of `tcp_info` are integers, so every bit pattern is valid.
     Ok(unsafe { std::mem::transmute::<[u32; WORDS], libc::tcp_info>(words) })
 }
 
-/// An option of a socket, and how many of its bytes the kernel wrote.
+/// Reads a socket option, and returns its value with the number of bytes that the kernel wrote.
 pub(super) fn read_option<const N: usize>(
     socket: &impl AsRawFd,
     level: i32,
     option: i32,
 ) -> io::Result<([u32; N], usize)> {
     let (mut words, mut length) = ([0; N], size_of::<[u32; N]>() as libc::socklen_t);
-    // SAFETY: the array is writable for the length that is given; the kernel writes no more, and says how much.
+    // SAFETY: the array is writable for the given length, and the kernel writes no more than that.
     let rc = unsafe { libc::getsockopt(socket.as_raw_fd(), level, option, words.as_mut_ptr().cast(), &raw mut length) };
     if rc == 0 { Ok((words, length as usize)) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The congestion control in use.
+/// Returns the name of the congestion control algorithm that a socket uses.
 pub fn congestion(socket: &impl AsFd) -> io::Result<String> {
     let name = SockRef::from(socket).tcp_congestion()?;
     Ok(String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned())
 }
 
-/// A socket of this host as its applications have them, to compare with.
+/// Creates a TCP socket with the host's default settings, as an ordinary application would get.
 fn plain() -> io::Result<Socket> {
     Socket::new(Domain::IPV4, Type::STREAM.cloexec(), Some(Protocol::TCP))
 }
 
-/// Whether this kernel has BBR.
+/// Returns whether this kernel supports BBR.
 pub fn offers_bbr() -> bool {
     plain().and_then(|socket| socket.set_tcp_congestion(CONGESTION)).is_ok()
 }
 
-/// Makes a connection of the agent send as an application's would: by the congestion control of the host, or by BBR all
-/// the same, and from no larger a buffer than it would be given. What is written leaves soon: `unsent_max` bytes wait.
+/// Makes a connection send like an ordinary application's. It uses the host's default congestion control, or BBR if
+/// `by_bbr` is set, and a send buffer no larger than autotuning would allow. At most `unsent_max` unsent bytes are
+/// queued.
 pub fn send_plainly(stream: &impl AsFd, by_bbr: bool, unsent_max: u32) -> io::Result<()> {
     let options = SockRef::from(stream);
     let usual = plain()?.tcp_congestion()?;
@@ -509,27 +526,28 @@ pub fn send_plainly(stream: &impl AsFd, by_bbr: bool, unsent_max: u32) -> io::Re
     options.set_tcp_notsent_lowat(unsent_max)?;
     let sizes = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem")?;
     let largest = sizes.split_whitespace().last().and_then(|size| size.parse::<usize>().ok());
-    // The kernel doubles what it is told.
+    // The kernel doubles the requested size.
     largest.map_or(Ok(()), |largest| set_send_buffer(stream, largest / 2))
 }
 
-/// How long sent bytes may stay unacknowledged; `None` = the kernel's own limit. Not for a connection whose reader may
-/// pause: since Linux 5.11 a window that stays closed this long counts too.
+/// Sets how long sent data may stay unacknowledged. `None` restores the kernel's own limit. Do not use it if the
+/// receiver may pause, because since Linux 5.11 a window that stays closed this long also ends the connection.
 pub fn set_user_timeout(stream: &TcpStream, timeout: Option<Duration>) -> io::Result<()> {
     SockRef::from(stream).set_tcp_user_timeout(timeout)
 }
 
-/// Whether dropping the socket resets the connection (true), or closes it in order behind all bytes sent (false).
+/// Sets whether dropping the socket resets the connection, rather than closing it cleanly after all data has been sent.
 pub fn set_reset_on_drop(stream: &TcpStream, reset: bool) -> io::Result<()> {
     SockRef::from(stream).set_linger(reset.then_some(Duration::ZERO))
 }
 
-/// Ends the sending direction: FIN behind all bytes sent.
+/// Shuts down the sending direction, so that a FIN follows all queued data.
 pub fn finish_sending(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).shutdown(std::net::Shutdown::Write)
 }
 
-/// The interface by which the opening packets of an accepted connection entered; none if it has gone since.
+/// Returns the interface on which the handshake of an accepted connection arrived, or `None` if that interface no
+/// longer exists.
 pub fn entered_by(stream: &TcpStream) -> io::Result<Option<String>> {
     let v4 = stream.local_addr()?.is_ipv4();
     let (level, wanted, option) = if v4 {
@@ -545,8 +563,8 @@ pub fn entered_by(stream: &TcpStream) -> io::Result<Option<String>> {
     Ok(control_index(&bytes).and_then(|index| index_to_name(stream, index).ok()))
 }
 
-/// The interface index in the control messages that the kernel keeps of a connection. Control messages are
-/// `length: usize, level: i32, kind: i32, data`, each padded to the size of a word.
+/// Returns the interface index from the control messages that the kernel keeps for a connection. Each message is
+/// `length: usize, level: i32, kind: i32, data`, padded to the word size.
 fn control_index(mut bytes: &[u8]) -> Option<u32> {
     const WORD: usize = size_of::<usize>();
     const HEADER: usize = WORD + 8;
@@ -568,13 +586,13 @@ fn control_index(mut bytes: &[u8]) -> Option<u32> {
 
 fn set_option<T>(socket: &impl AsRawFd, level: i32, option: i32, value: T) -> io::Result<()> {
     let length = size_of::<T>() as libc::socklen_t;
-    // SAFETY: the descriptor is open for as long as `socket` is borrowed; the value, with what it points to, outlives the
-    // call, and its size is given.
+    // SAFETY: the descriptor is open while `socket` is borrowed. The value and anything that it points to outlive the
+    // call, and its size is passed.
     let rc = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), length) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Every address of every interface of this network namespace.
+/// Returns every address of every interface in this network namespace.
 pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
     let found = link::addresses(&Rtnl::open()?).map_err(io::Error::other)?;
     Ok(found.map(|(_, net)| net.addr().to_canonical()).collect())
@@ -612,14 +630,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_was_read_slowly_takes_as_much_as_any_other_after_it() {
+    async fn the_window_of_a_limited_connection_can_be_restored_to_full_size() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = wan_listener(0, 0).unwrap();
         let dest = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()).into();
         let (connected, accepted) = tokio::join!(connect_wan(dest, 0), listener.accept());
         let (mut sender, (mut reader, _)) = (connected.unwrap(), accepted.unwrap());
         bound_arrivals(&reader, 64 << 10).unwrap();
-        // The kernel fits the window to the buffer as packets of other sizes arrive.
+        // The kernel adjusts the window to the buffer as packets of different sizes arrive.
         for bytes in (200..1200).step_by(50) {
             let mut sent = vec![7; bytes];
             sender.write_all(&sent).await.unwrap();
@@ -627,11 +645,14 @@ mod tests {
         }
         set_window(&reader, WAN_BUFFER_BYTES).unwrap();
         let ([window], _) = read_option(&reader, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP).unwrap();
-        assert!(window >= 32 << 20, "{window}: less than its buffer, which the kernel has doubled");
+        assert!(
+            window >= 32 << 20,
+            "the window clamp {window} is less than the buffer size, which the kernel has doubled"
+        );
     }
 
     #[tokio::test]
-    async fn a_sender_knows_whether_its_reader_keeps_it_back_and_finds_its_rate_anew() {
+    async fn a_sender_detects_a_slow_receiver_and_can_restart_its_congestion_control() {
         let listener = wan_listener(0, 0).unwrap();
         let dest = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port()).into();
         let (connected, accepted) = tokio::join!(connect_wan(dest, 0), listener.accept());
@@ -645,7 +666,9 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(120), waits).await.expect("nobody reads");
+        tokio::time::timeout(Duration::from_secs(120), waits)
+            .await
+            .expect("the sender must become limited by the receive window, because nothing reads");
         let wanted = congestion(&sender).unwrap();
         find_rate_anew(&sender).unwrap();
         assert_eq!(congestion(&sender).unwrap(), wanted);

@@ -1,4 +1,5 @@
-//! Settings of the network namespace, by their paths below `/proc/sys`, and the values that they had before we came.
+//! Reads and writes the sysctl settings of the network namespace, and remembers their original values. A key is a path
+//! below `/proc/sys`.
 
 use super::{failed, sockets, tun};
 use arctic_host::kernel::{Family, HostSetting, IpForwarding, KernelError, SettingsChange};
@@ -15,17 +16,18 @@ const V4_LINKS: &str = "/proc/sys/net/ipv4/conf";
 const V6_LINKS: &str = "/proc/sys/net/ipv6/conf";
 const V6_IS_OFF: &str = "net/ipv6/conf/all/disable_ipv6";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// `linux/socket.h`; the crate lacks it.
+/// This socket option comes from `linux/socket.h`. The libc crate lacks it.
 const SO_NETNS_COOKIE: libc::c_int = 71;
 
-/// Gives one, as `net/ipv4/ip_forward`, a value if it has another one; `KernelError::is_missing` where the kernel has no
-/// such setting.
+/// Sets a sysctl such as `net/ipv4/ip_forward`, unless it already has this value. The error satisfies
+/// `KernelError::is_missing` if the kernel has no such setting.
 pub fn set(key: &str, value: u32) -> Result<(), KernelError> {
     if read(key)? == value { Ok(()) } else { write(key, value) }
 }
 
-/// Gives links of ours values that serve as these settings. Where we may not write, what holds already may serve.
-pub fn need(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
+/// Applies settings that Arctic's own interfaces require. A setting that may not be written is no error if its current
+/// value is good enough.
+pub fn require(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
     let mut lacking = vec![];
     let mut refusal = None;
     for (setting, value) in settings {
@@ -39,11 +41,11 @@ pub fn need(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
             other => other?,
         }
     }
-    refusal.map_or(Ok(()), |e| Err(with_cure(e, &lacking)))
+    refusal.map_or(Ok(()), |e| Err(with_container_hint(e, &lacking)))
 }
 
-/// Says how whoever starts a container lets it have settings that it may not write.
-pub fn with_cure(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
+/// Extends a permission error with the `--sysctl` options that give a container the settings that it may not write.
+pub fn with_container_hint(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
     if !e.is_forbidden() {
         return e;
     }
@@ -51,8 +53,8 @@ pub fn with_cure(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
     KernelError { reason: format!("{}; start the container with{options}", e.reason), ..e }
 }
 
-/// Sets what is only tidier so.
-pub fn prefer(key: &str, value: u32) {
+/// Applies an optional setting, and only logs a failure.
+pub fn set_optional(key: &str, value: u32) {
     if let Err(e) = set(key, value) {
         tracing::debug!(error = %e, "cannot change an optional sysctl setting; continuing without it");
     }
@@ -79,7 +81,8 @@ fn path(key: &str) -> String {
     format!("/proc/sys/{key}")
 }
 
-/// Families of which br_netfilter shows frames to the rules for packets; none while it is not loaded.
+/// Returns the address families whose bridged frames br_netfilter passes to the IP firewall hooks. The set is empty if
+/// the module is not loaded.
 pub fn bridged() -> BTreeSet<Family> {
     let shown = |family: &Family| {
         let name = if *family == Family::V4 { "iptables" } else { "ip6tables" };
@@ -88,46 +91,51 @@ pub fn bridged() -> BTreeSet<Family> {
     Family::BOTH.into_iter().filter(shown).collect()
 }
 
-/// Whether IPv6 is off, perhaps only since a while, on a link that our routes need: the kernel refuses them then.
+/// Returns whether IPv6 is currently disabled on an interface that Arctic's routes need. The kernel rejects those
+/// routes in that case.
 pub fn is_v6_off() -> bool {
     let needed = |link: &String| link == "lo" || link.starts_with(tun::NAME_START);
     let is_off = |link: String| read(&format!("net/ipv6/conf/{link}/disable_ipv6")).is_ok_and(|value| value != 0);
     links_in(V6_LINKS).filter(needed).any(is_off)
 }
 
-/// What needs settings; one does not end what the other needs.
+/// The part of the agent that requires a set of sysctl settings. Each part's settings are kept independently of the
+/// other's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NeededBy {
     Network,
     Tunnel,
 }
 
-/// A value that we changed.
+/// The original value of a sysctl that the agent changed, and the value that the agent set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Changed {
     was: u32,
     ours: u32,
 }
 
-/// What was changed, by key; kept in a file, so that an agent that was killed puts it back when it runs again.
+/// The sysctl settings that the agent has changed. They are saved in a file, so that an agent that was killed can
+/// restore them on its next run.
 #[derive(Debug, Default)]
-pub struct Before {
+pub struct Sysctls {
     file: Option<PathBuf>,
-    /// Of the network namespace.
+    /// The cookie that identifies the network namespace.
     place: Option<u64>,
     changed: BTreeMap<String, Changed>,
     needed: BTreeMap<NeededBy, BTreeSet<HostSetting>>,
-    /// The keys of the forwarding settings that an agent turned on. Unlike `changed`, they outlast a clean stop.
+    /// The keys of the forwarding settings that an agent turned on. Unlike `changed`, they are kept after a clean
+    /// shutdown.
     turned_on: BTreeSet<String>,
-    /// `IpForwarding::changes`.
+    /// How many times this process has turned on a forwarding setting, for `IpForwarding::changes`.
     forwarding_changes: u64,
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Written {
-    /// A boot forgets what was set.
+struct SavedFile {
+    /// The boot id. A reboot resets all sysctl settings, which makes the saved values obsolete.
     boot: String,
-    /// So does a container that is made anew on the same volume: it has another network namespace. Absent before Linux 5.14.
+    /// The cookie of the network namespace, which is absent before Linux 5.14. A container that is recreated on the
+    /// same volume has a new namespace, which makes the saved values obsolete.
     #[serde(default)]
     place: Option<u64>,
     changed: BTreeMap<String, Changed>,
@@ -135,21 +143,22 @@ struct Written {
     turned_on: BTreeSet<String>,
 }
 
-impl Before {
-    pub fn kept_in(file: PathBuf) -> Self {
+impl Sysctls {
+    pub fn saved_in(file: PathBuf) -> Self {
         let place = namespace_cookie();
-        let Written { changed, turned_on, .. } = match read_file(&file, place) {
+        let SavedFile { changed, turned_on, .. } = match read_file(&file, place) {
             Ok(written) => written,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Written::default(),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => SavedFile::default(),
             Err(e) => {
                 tracing::warn!(file = %file.display(), error = %e, "cannot read the saved original sysctl values; settings that an earlier run changed will not \
                      be restored");
-                Written::default()
+                SavedFile::default()
             }
         };
         Self { file: Some(file), place, changed, turned_on, ..Self::default() }
     }
 
+    /// Applies the settings that `by` needs, and restores those that are no longer needed. This implements
     /// `kernel::Kernel::set_host_settings`.
     pub fn set(&mut self, by: NeededBy, wanted: BTreeSet<HostSetting>) -> Result<SettingsChange, KernelError> {
         self.needed.insert(by, wanted);
@@ -168,11 +177,12 @@ impl Before {
                 }
             }
             self.changed.remove(&key);
-            self.keep();
+            self.save();
         }
         result.map(|()| change)
     }
 
+    /// Reapplies the required settings in case another program changed them. This implements
     /// `kernel::Kernel::hold_host_settings`.
     pub fn hold(&mut self) -> Result<SettingsChange, KernelError> {
         let wanted = self.wanted();
@@ -180,7 +190,7 @@ impl Before {
         self.set_all(&wanted, &mut change).map(|()| change)
     }
 
-    /// All that is needed, with what a setting takes to harm nobody.
+    /// Returns all required settings, plus those that keep a required setting from disrupting other traffic.
     fn wanted(&self) -> BTreeSet<HostSetting> {
         let mut wanted: BTreeSet<HostSetting> = self.needed.values().flatten().cloned().collect();
         let unmarked = HostSetting::UnmarkedReversePath;
@@ -196,9 +206,9 @@ impl Before {
         for setting in wanted {
             match self.set_one(setting) {
                 Ok(set) => change.set.extend(set),
-                // The link has gone.
+                // The interface no longer exists.
                 Err(e) if e.is_missing() => {}
-                // Where these may not be written, neither may what needs them.
+                // If these settings are read-only, so is the IPv6 forwarding setting that needs them.
                 Err(e) if e.is_forbidden() && matches!(setting, HostSetting::RouterAdvertisements { .. }) => {}
                 Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),
                 Err(e) => result = result.and(Err(e)),
@@ -207,8 +217,9 @@ impl Before {
         result
     }
 
-    /// What lets the host forward packets of both families without losing the routes that it has from advertisements.
-    pub fn forwarding_of_both(&self) -> BTreeSet<HostSetting> {
+    /// Returns the settings that let the host forward IPv4 and IPv6 without losing the routes that it learns from
+    /// router advertisements.
+    pub fn forwarding_settings(&self) -> BTreeSet<HostSetting> {
         let v6 = HostSetting::ForwardingV6;
         let mut needed = BTreeSet::from([HostSetting::Forwarding]);
         if read(V6_IS_OFF).is_ok_and(|off| off == 1) {
@@ -221,6 +232,7 @@ impl Before {
         needed
     }
 
+    /// Reports for which families forwarding is off or was turned on by an agent. This implements
     /// `kernel::Kernel::read_ip_forwarding`.
     pub fn ip_forwarding(&self) -> IpForwarding {
         let mut found = IpForwarding { changes: self.forwarding_changes, ..IpForwarding::default() };
@@ -244,13 +256,13 @@ impl Before {
         let was = read(&key)?;
         let refused = |e| failed(format!("setting {key} to {ours}"), &e);
         let mut open = fs::OpenOptions::new().write(true).open(path(&key)).map_err(refused)?;
-        // Remembered first: what is not remembered is never put back.
+        // The original value is saved before the write, because an unsaved value could never be restored.
         self.changed.insert(key.clone(), Changed { was, ours });
         let is_forwarding = matches!(setting, HostSetting::Forwarding | HostSetting::ForwardingV6);
         if is_forwarding {
             self.turned_on.insert(key.clone());
         }
-        self.keep();
+        self.save();
         open.write_all(ours.to_string().as_bytes()).map_err(refused)?;
         if is_forwarding {
             self.forwarding_changes += 1;
@@ -263,7 +275,8 @@ impl Before {
         Ok(Some(format!("{key} = {ours}")))
     }
 
-    /// Someone who has set another value since keeps it.
+    /// Restores the original value of a setting, unless another program has changed it since. Forwarding settings are
+    /// never restored.
     fn restore(&self, key: &str) -> Result<Option<String>, KernelError> {
         let Some(Changed { was, ours }) = self.changed.get(key).copied() else { return Ok(None) };
         if read(key)? != ours {
@@ -281,11 +294,12 @@ impl Before {
         Ok(Some(format!("{key} = {was}")))
     }
 
-    /// Only an agent that is killed reads it again: a full disk keeps nobody from traffic.
-    fn keep(&self) {
+    /// Saves the original values to the file. A failure is only logged, because the file matters only if the agent is
+    /// killed, and a full disk must not stop traffic.
+    fn save(&self) {
         let Some(file) = &self.file else { return };
         let (changed, turned_on) = (self.changed.clone(), self.turned_on.clone());
-        let written = Written { boot: boot_id(), place: self.place, changed, turned_on };
+        let written = SavedFile { boot: boot_id(), place: self.place, changed, turned_on };
         if let Err(e) = write_file(file, &written) {
             tracing::warn!(file = %file.display(), error = %e, "cannot save the original sysctl values; they will not be restored if the agent is killed");
         }
@@ -301,20 +315,20 @@ fn boot_id() -> String {
     fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned()
 }
 
-/// What tells a network namespace from all others since the boot.
+/// Returns the cookie that distinguishes this network namespace from all others since boot.
 fn namespace_cookie() -> Option<u64> {
     let socket = UnixDatagram::unbound().ok()?;
     let (words, _) = sockets::read_option::<2>(&socket, libc::SOL_SOCKET, SO_NETNS_COOKIE).ok()?;
     words.map(u32::to_ne_bytes).as_flattened().try_into().ok().map(u64::from_ne_bytes)
 }
 
-fn read_file(file: &Path, place: Option<u64>) -> io::Result<Written> {
-    let written: Written = serde_json::from_slice(&fs::read(file)?)?;
+fn read_file(file: &Path, place: Option<u64>) -> io::Result<SavedFile> {
+    let written: SavedFile = serde_json::from_slice(&fs::read(file)?)?;
     let here = written.boot == boot_id() && (written.place.is_none() || written.place == place);
-    Ok(if here { written } else { Written::default() })
+    Ok(if here { written } else { SavedFile::default() })
 }
 
-fn write_file(file: &Path, written: &Written) -> io::Result<()> {
+fn write_file(file: &Path, written: &SavedFile) -> io::Result<()> {
     if written.changed.is_empty() && written.turned_on.is_empty() {
         return match fs::remove_file(file) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -331,26 +345,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_changed_is_known_after_a_restart_and_forgotten_after_a_boot_and_in_another_container() {
+    fn saved_values_survive_a_restart_but_not_a_reboot_or_a_new_container() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("host-settings.json");
-        let mut before = Before::kept_in(file.clone());
-        before.changed.insert("net/ipv4/ip_forward".into(), Changed { was: 0, ours: 1 });
-        before.keep();
-        assert_eq!(Before::kept_in(file.clone()).changed, before.changed);
+        let mut sysctls = Sysctls::saved_in(file.clone());
+        sysctls.changed.insert("net/ipv4/ip_forward".into(), Changed { was: 0, ours: 1 });
+        sysctls.save();
+        assert_eq!(Sysctls::saved_in(file.clone()).changed, sysctls.changed);
         let text = fs::read_to_string(&file).unwrap();
         fs::write(&file, text.replace(&boot_id(), "another boot")).unwrap();
-        assert!(Before::kept_in(file.clone()).changed.is_empty());
-        let here = format!("\"place\":{}", before.place.unwrap());
+        assert!(Sysctls::saved_in(file.clone()).changed.is_empty());
+        let here = format!("\"place\":{}", sysctls.place.unwrap());
         assert!(text.contains(&here), "{text}");
         fs::write(&file, text.replace(&here, &format!("{here}0"))).unwrap();
-        assert!(Before::kept_in(file.clone()).changed.is_empty());
+        assert!(Sysctls::saved_in(file.clone()).changed.is_empty());
         fs::write(&file, text.replace(&format!("{here},"), "")).unwrap();
-        assert_eq!(Before::kept_in(file.clone()).changed, before.changed, "written by an older version");
+        assert_eq!(
+            Sysctls::saved_in(file.clone()).changed,
+            sysctls.changed,
+            "a file from an older version without a namespace cookie is accepted"
+        );
         fs::write(&file, "{").unwrap();
-        assert!(Before::kept_in(file.clone()).changed.is_empty());
-        before.changed.clear();
-        before.keep();
+        assert!(Sysctls::saved_in(file.clone()).changed.is_empty());
+        sysctls.changed.clear();
+        sysctls.save();
         assert!(!file.exists());
     }
 }

@@ -1,4 +1,4 @@
-//! The device of the IP tunnel: one TUN device, gone when dropped. Each packet has a `virtio_net_hdr` before it.
+//! The TUN device of the IP tunnel, which is deleted when it is dropped. Each packet is preceded by a `virtio_net_hdr`.
 
 use super::{rtnl::Rtnl, sysctl};
 use arctic_host::kernel::{Family, HostSetting, KernelError, alias_network};
@@ -17,17 +17,17 @@ use std::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// The kernel puts the first free number for `%d`.
+/// The name pattern of the TUN device. The kernel replaces `%d` with the first free number.
 const NAME_PATTERN: &[u8] = b"arctic-tun%d";
-/// So their names begin.
+/// The prefix of the names of Arctic's TUN devices.
 pub const NAME_START: &str = "arctic-tun";
-/// Packets that wait to be read; the default of 500 is one burst.
+/// The length of the device's queue of packets that wait to be read. The default of 500 holds only one burst.
 const QUEUE_PACKETS: u32 = 4096;
 
-/// A TUN device of the network namespace of the thread that made it.
+/// A TUN device in the network namespace of the thread that created it.
 pub struct Tun {
     file: AsyncFd<File>,
-    /// To ask about the device.
+    /// The netlink socket for querying the device's state.
     rtnl: Rtnl,
     name: String,
     index: u32,
@@ -35,16 +35,16 @@ pub struct Tun {
 }
 
 impl Tun {
-    /// Makes the device and sets it up. Needs CAP_NET_ADMIN.
+    /// Creates the TUN device and brings it up. It needs CAP_NET_ADMIN.
     pub fn create(mtu: u16) -> io::Result<Self> {
         let file = open_clone_device()?;
         let name = attach_device(&file)?;
         let rtnl = Rtnl::open_strict()?;
         let index = read_link(&rtnl, &name)?.index;
         set_up(&rtnl, index, &name, mtu)?;
-        give_address(&rtnl, index)?;
-        let joins_datagrams = leave_checksums_and_cuts(&file)?;
-        // SAFETY: the descriptor stays open for as long as the `File` lives, and it always returns it.
+        add_address(&rtnl, index)?;
+        let joins_datagrams = enable_offloads(&file)?;
+        // SAFETY: the `File` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
         let file = unsafe { AsyncFd::register(file) }?;
         Ok(Self { file, rtnl, name, index, joins_datagrams })
     }
@@ -57,12 +57,14 @@ impl Tun {
         self.index
     }
 
-    /// Whether a frame may be several UDP datagrams of one flow, in either direction; kernels before 6.2 cannot.
+    /// Returns whether one frame may hold several UDP datagrams of one flow (UDP segmentation offload), in either
+    /// direction. Kernels before 6.2 do not support this.
     pub fn joins_datagrams(&self) -> bool {
         self.joins_datagrams
     }
 
-    /// Fails when someone has removed the device, or set it down, or taken its address, so that the routes into it are gone.
+    /// Fails if another program has removed the device, set it down or removed its address, so that the routes into it
+    /// are gone.
     pub fn check(&self) -> io::Result<()> {
         if !read_link(&self.rtnl, &self.name)?.flags.contains(LinkFlags::Up) {
             return Err(io::ErrorKind::NetworkDown.into());
@@ -80,31 +82,32 @@ impl Tun {
         Ok(())
     }
 
-    /// Ready when there may be a frame to read.
+    /// Waits until there may be a frame to read.
     pub async fn readable(&self) -> io::Result<()> {
         self.file.readable().await.map(|mut guard| guard.retain_ready())
     }
 
-    /// Reads one frame; `WouldBlock` when there is none, and then `readable` waits for the next.
+    /// Reads one frame. Fails with `WouldBlock` if there is none, after which `readable` waits for the next.
     pub fn try_read(&self, frame: &mut [u8]) -> io::Result<usize> {
         self.file.try_io(tokio::io::Interest::READABLE, |mut file| file.read(frame))
     }
 
-    /// Gives one frame to the kernel, which takes or drops it at once.
+    /// Writes one frame to the kernel, which accepts or drops it immediately.
     pub fn write(&self, frame: &[u8]) -> io::Result<()> {
         self.file.get_ref().write(frame).map(drop)
     }
 }
 
-/// Makes no device yet.
+/// Opens `/dev/net/tun` without creating a device yet.
 pub fn open_clone_device() -> io::Result<File> {
     File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")
 }
 
-/// What the kernel gives may lack its checksum, and may be a train of datagrams where that is possible.
-fn leave_checksums_and_cuts(file: &File) -> io::Result<bool> {
+/// Enables checksum offload and, if the kernel supports it, UDP segmentation offload. Frames from the kernel may then
+/// lack a checksum or hold several datagrams. Returns whether segmentation offload is enabled.
+fn enable_offloads(file: &File) -> io::Result<bool> {
     let offer = |features: libc::c_uint| {
-        // SAFETY: TUNSETOFFLOAD takes a number, no pointer; the descriptor is open.
+        // SAFETY: TUNSETOFFLOAD takes an integer rather than a pointer, and the descriptor is open.
         let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(features)) };
         if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     };
@@ -116,19 +119,19 @@ fn leave_checksums_and_cuts(file: &File) -> io::Result<bool> {
 }
 
 fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
-    // No IPv6 addresses, and nobody to ask for any.
-    // It is on here also where new links have none.
+    // The device gets no IPv6 address and solicits no routers. IPv6 is enabled on it even if new interfaces default to
+    // off.
     for (key, value) in [("disable_ipv6", 0), ("addr_gen_mode", 1), ("accept_ra", 0), ("router_solicitations", 0)] {
-        sysctl::prefer(&format!("net/ipv6/conf/{name}/{key}"), value);
+        sysctl::set_optional(&format!("net/ipv6/conf/{name}/{key}"), value);
     }
     let forwards = sysctl::set(&format!("net/ipv4/conf/{name}/forwarding"), 1);
-    forwards.map_err(|e| io::Error::other(sysctl::with_cure(e, &[&HostSetting::Forwarding])))?;
-    // Replies come out of it for which the plain route goes elsewhere. The stricter of this and of `all` counts, so
-    // that a strict host needs the loose value here.
+    forwards.map_err(|e| io::Error::other(sysctl::with_container_hint(e, &[&HostSetting::Forwarding])))?;
+    // Replies leave the tunnel from sources that the main table routes elsewhere. The kernel applies the higher
+    // `rp_filter` value of the device and of `all`, so a strict host needs the loose value here.
     let all = sysctl::read("net/ipv4/conf/all/rp_filter").map_err(io::Error::other)?;
     let loose = HostSetting::LooseReversePath { link: name.to_owned() };
     let value = if all == 0 { 0 } else { loose.value() };
-    sysctl::need(&[(loose, value)]).map_err(io::Error::other)?;
+    sysctl::require(&[(loose, value)]).map_err(io::Error::other)?;
     // The queue length is set first, because some qdiscs take their limit from it when the link comes up.
     let sizes = LinkUnspec::new_with_index(index).mtu(mtu.into()).txqueuelen(QUEUE_PACKETS);
     let flags = LinkUnspec::new_with_index(index).up().arp(false).multicast(false);
@@ -138,10 +141,11 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
     })
 }
 
-/// Wherever `rp_filter` is on, for any link, packets out of a device without an IPv4 address have to come by the device
-/// that leads back to their source (`fib_validate_source`), which replies out of the tunnel do not. The first address of
-/// the alias network is no client's.
-fn give_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
+/// Gives the device an IPv4 address: the first address of the alias network, which no client uses.
+///
+/// If `rp_filter` is enabled on any interface, the kernel applies a strict reverse path check to packets from a device
+/// without an IPv4 address (`fib_validate_source`). Replies from the tunnel would fail that check.
+fn add_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
     let added = rtnl.change("adding the address of the tunnel device".to_owned(), |handle| {
         let mut request = handle.address().add(index, alias_network(Family::V4).network(), 32);
         // With host scope, the address is never chosen as the source of packets that leave by the device.
@@ -157,7 +161,7 @@ fn read_link(rtnl: &Rtnl, name: &str) -> io::Result<LinkHeader> {
     Ok(link.header)
 }
 
-/// Keeps the error number, from which callers tell what went wrong.
+/// Converts a `KernelError` into an I/O error. It keeps the error number, from which callers tell what went wrong.
 fn os_error(error: KernelError) -> io::Error {
     error.errno.map_or_else(|| io::Error::other(error), io::Error::from_raw_os_error)
 }

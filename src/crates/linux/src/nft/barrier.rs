@@ -20,10 +20,12 @@ const HOOK_PREROUTING: u32 = 0;
 const HOOK_INPUT: u32 = 1;
 const HOOK_FORWARD: u32 = 2;
 
-/// Answers a dump request. The arguments are the message type, the address family, and the attributes that select objects.
+/// A function that performs a dump request. Its arguments are the message type, the address family, and the attributes
+/// that select objects.
 type Dump<'a> = &'a dyn Fn(u16, u8, &[u8]) -> Result<Vec<Message>, KernelError>;
 
-/// The chains that are certain to drop each packet. It fails if there are none but rules exist that cannot be read.
+/// Returns the firewall chains that are certain to drop each sample packet. Fails if it finds none but iptables-legacy
+/// rules exist, because those cannot be read.
 pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
     let found = find_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), taken)?;
     if found.is_empty() && has_legacy_filter() {
@@ -32,7 +34,7 @@ pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelErro
     Ok(found)
 }
 
-/// The chains that are certain to drop each packet, among the nftables rules that `dump` lists.
+/// Returns the chains that are certain to drop each sample packet, among the nftables rules that `dump` lists.
 pub(super) fn find_in(dump: Dump<'_>, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
     let rules = ForeignRules::read(dump)?;
     let mut found = vec![];
@@ -56,7 +58,7 @@ pub(super) fn find_in(dump: Dump<'_>, taken: &Taken) -> Result<Vec<Barrier>, Ker
     Ok(found)
 }
 
-/// Where the packet meets this chain, if it does.
+/// Returns the hook at which the packet traverses this base chain, or `None` if it does not.
 fn hook_for(packet: &SamplePacket, family: u8, base: Base) -> Option<BarrierHook> {
     let hook = match (base.hook, packet.hook) {
         (HOOK_PREROUTING, _) => BarrierHook::Prerouting,
@@ -66,7 +68,7 @@ fn hook_for(packet: &SamplePacket, family: u8, base: Base) -> Option<BarrierHook
     [FAMILY_INET, evaluate::family_of(packet)].contains(&family).then_some(hook)
 }
 
-/// Each of the interfaces, or one unknown interface.
+/// Returns each of the interfaces, or a single `None` for an unknown interface if the list is empty.
 fn choices(interfaces: &[(u32, String)]) -> impl Iterator<Item = Option<&(u32, String)>> {
     interfaces.iter().map(Some).chain(interfaces.is_empty().then_some(None))
 }

@@ -1,4 +1,4 @@
-//! What the tables hold, to be compared with what was sent.
+//! Reads and fingerprints the contents of Arctic's nftables tables, so that they can be compared with what was written.
 
 use super::{
     Batch, DELTABLE, FAMILY_ALL, FAMILY_INET, GETCHAIN, GETGEN, GETRULE, GETSET, GETSETELEM, GETTABLE, NEWCHAIN,
@@ -10,17 +10,17 @@ use sha2::{Digest as _, Sha256};
 use std::hash::{Hash, Hasher};
 
 const READING: &str = "reading tables arctic and arctic_iptun";
-/// Sets whose elements come and go by themselves.
+/// The sets whose elements expire on their own, and are therefore left out of the fingerprint.
 const EXPIRING: [&str; 3] = [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6];
 
-/// What is read once these tables are written.
+/// Returns the fingerprint that `read` returns after these tables have been written.
 pub fn expected(tables: &[Table]) -> Fingerprint {
     let mut batch = Batch::new();
     tables.iter().for_each(|table| add_table(&mut batch, table));
     fingerprint(&messages(&batch.writer.bytes).collect::<Vec<_>>())
 }
 
-/// Absent when neither table exists.
+/// Returns the fingerprint of both tables in the kernel, or `None` if neither exists.
 pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
     let mut listed = vec![];
     for table in [TABLE_TCP, TABLE_TUNNEL] {
@@ -39,34 +39,35 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
     Ok((!listed.is_empty()).then(|| fingerprint(&listed)))
 }
 
-/// Of what tells contents apart in the messages that make them, which are those that list them. Only rules are in an order
-/// that means something.
+/// Hashes the attributes that distinguish table contents. It works on both the messages that create objects and the
+/// messages that list them, which have the same form. Order matters only for rules.
 pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
-    /// The kernel lists some zeros that are not sent, and leaves out others.
+    /// Returns the values of these attributes, treating zero as absent. The kernel lists some zero attributes that were
+    /// not sent, and omits others that were.
     fn values<'a>(of: &'a [u8], kinds: &[u16]) -> Vec<Option<&'a [u8]>> {
         let value = |kind: &u16| attribute(of, *kind).filter(|value| value.iter().any(|byte| *byte != 0));
         kinds.iter().map(value).collect()
     }
-    let mut told = vec![];
+    let mut listed_values = vec![];
     for message in messages {
         let (kind, all) = (message.kind & 0xff, message.payload.get(NFGENMSG_BYTES..).unwrap_or_default());
         match kind {
-            NEWTABLE => told.push((kind, values(all, &[1]), values(all, &[2]))),
-            NEWCHAIN => told.push((kind, values(all, &[1, 3]), values(all, &[4, 5, 7]))),
-            NEWRULE => told.push((kind, values(all, &[1, 2]), values(all, &[4, 7]))),
-            NEWSET => told.push((kind, values(all, &[1, 2]), values(all, &[3, 4, 5, 6, 11]))),
+            NEWTABLE => listed_values.push((kind, values(all, &[1]), values(all, &[2]))),
+            NEWCHAIN => listed_values.push((kind, values(all, &[1, 3]), values(all, &[4, 5, 7]))),
+            NEWRULE => listed_values.push((kind, values(all, &[1, 2]), values(all, &[4, 7]))),
+            NEWSET => listed_values.push((kind, values(all, &[1, 2]), values(all, &[3, 4, 5, 6, 11]))),
             NEWSETELEM if !field(message, 2).is_some_and(|set| EXPIRING.contains(&text(set).as_str())) => {
                 for (_, element) in attributes(attribute(all, 3).unwrap_or_default()) {
                     let element = values(element, &[1, 2, 3, 6, 10]);
-                    told.push((kind, [values(all, &[1, 2]), element].concat(), vec![]));
+                    listed_values.push((kind, [values(all, &[1, 2]), element].concat(), vec![]));
                 }
             }
             _ => {}
         }
     }
-    told.sort_by(|(a, sorted_a, _), (b, sorted_b, _)| (a, sorted_a).cmp(&(b, sorted_b)));
+    listed_values.sort_by(|(a, sorted_a, _), (b, sorted_b, _)| (a, sorted_a).cmp(&(b, sorted_b)));
     let mut digest = Digest(Sha256::new());
-    told.hash(&mut digest);
+    listed_values.hash(&mut digest);
     Fingerprint(digest.0.finalize().into())
 }
 
@@ -77,16 +78,17 @@ impl Hasher for Digest {
         self.0.update(bytes);
     }
 
-    /// Nobody asks: only the whole digest tells contents apart.
+    /// Returns a dummy value. It is never called, because only the full SHA-256 digest is used.
     fn finish(&self) -> u64 {
         0
     }
 }
 
-/// What nf_tables has counted of commits in this namespace, whoever made them.
+/// Returns the nftables generation, which counts the commits of all programs in this network namespace.
 pub(super) fn generation(netlink: &Netlink) -> Result<u32, KernelError> {
-    let told = netlink.list((SUBSYSTEM << 8) | GETGEN, NLM_F_ACK, READING, |w| w.raw(&[FAMILY_ALL, 0, 0, 0]))?;
-    Ok(told.first().map_or(0, |message| number(message, 1)))
+    let listed_values =
+        netlink.list((SUBSYSTEM << 8) | GETGEN, NLM_F_ACK, READING, |w| w.raw(&[FAMILY_ALL, 0, 0, 0]))?;
+    Ok(listed_values.first().map_or(0, |message| number(message, 1)))
 }
 
 pub(super) fn dump(
@@ -101,7 +103,7 @@ pub(super) fn dump(
     })
 }
 
-/// Whether a notification is about one of our tables.
+/// Returns whether a notification is about one of Arctic's tables.
 pub fn concerns_us(message: &Message) -> bool {
     let ours = |name: &[u8]| [TABLE_TCP, TABLE_TUNNEL].contains(&text(name).as_str());
     message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours)
@@ -134,7 +136,7 @@ mod tests {
     use arctic_host::kernel::{Elements, sample_rulesets};
 
     #[test]
-    fn every_change_is_told_but_another_order_of_sets_and_chains() {
+    fn the_fingerprint_detects_every_change_except_reordered_sets_and_chains() {
         let tables = sample_rulesets().swap_remove(6).tables();
         let changed = |change: fn(&mut Table)| {
             let mut tables = tables.clone();

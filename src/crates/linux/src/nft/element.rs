@@ -1,4 +1,4 @@
-//! Sets and maps: their shapes, and the keys and data of their elements, in the very bytes that the kernel gives back.
+//! Encodes nftables sets and maps and their elements, in exactly the bytes that the kernel returns in a dump.
 
 use super::{
     NFPROTO_IPV4, NFPROTO_IPV6,
@@ -14,7 +14,7 @@ const SET_MAP: u32 = 0x8;
 const SET_TIMEOUT: u32 = 0x10;
 const SET_CONCAT: u32 = 0x80;
 const DATA_VERDICT: u32 = 0xffff_ff00;
-/// Types as the `nft` command numbers them; a concatenation has 6 bits each.
+/// The data type numbers that the `nft` command uses. A concatenation uses 6 bits for each type.
 const TYPE_NFPROTO: u32 = 2;
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
@@ -27,7 +27,7 @@ const INTERFACE_NAME_BYTES: u32 = 16;
 const RTN_LOCAL: u32 = 2;
 const RTN_BROADCAST: u32 = 3;
 const RTN_MULTICAST: u32 = 5;
-/// Tells `nft list` the byte order of the keys of a set: host order.
+/// The user data that tells `nft list` that a set's keys are in host byte order.
 const USERDATA_HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
 
 pub struct SetShape {
@@ -36,7 +36,7 @@ pub struct SetShape {
     flags: u32,
     timeout_ms: u64,
     host_order: bool,
-    /// Lengths of the fields of a key that are intervals each.
+    /// The length in bytes of each field of a key that concatenates intervals.
     fields: Vec<u32>,
 }
 
@@ -84,7 +84,7 @@ impl SetShape {
         }
     }
 
-    /// The attributes of the message that makes the set.
+    /// Writes the attributes of the message that creates the set.
     pub fn write(&self, w: &mut Writer, table: &str, name: &str, id: u32) {
         w.string(1, table);
         w.string(2, name);
@@ -116,25 +116,25 @@ fn address_type(family: Family) -> (u32, u32) {
     }
 }
 
-/// Whether some jump covers more than one pair of addresses; the map is a hash otherwise.
+/// Returns whether any jump covers more than one pair of addresses. If none does, the map can be a hash map.
 fn has_intervals(jumps: &[Jump]) -> bool {
     let wide = |net: &IpNet| net.prefix_len() < net.max_prefix_len();
     jumps.iter().any(|jump| matches!(&jump.covers, Covers::Nets(source, dest) if wide(source) || wide(dest)))
 }
 
-/// One element as the kernel holds it.
+/// One element of a set or map, in the kernel's encoding.
 #[derive(Default)]
 pub struct Element {
     key: Vec<u8>,
-    /// Of a concatenation of intervals.
+    /// The end of the key range, for a key that concatenates intervals.
     key_end: Vec<u8>,
-    /// The chain to which it jumps; empty where it is of no map.
+    /// The chain to which a map element jumps. It is empty for an element of a plain set.
     chain: String,
     userdata: Vec<u8>,
 }
 
 impl Element {
-    /// In the order in which they are sent.
+    /// Returns the elements of a set in the order in which they are sent to the kernel.
     pub fn all_of(elements: &Elements) -> Vec<Self> {
         let keys = |keys: Vec<Vec<u8>>| keys.into_iter().map(|key| Self { key, ..Self::default() }).collect();
         match elements {
@@ -160,7 +160,7 @@ impl Element {
         };
         match &jump.covers {
             Covers::Interface(name) => named(padded_name(name), jump.comment.clone()),
-            // The key is the bare address: the length is in the rule.
+            // The key is the bare address, because the rule applies the prefix length.
             Covers::Net(net) => {
                 named(octets(net.network()), jump.comment.as_ref().map(|route| format!("{net} {route}")))
             }
@@ -187,7 +187,7 @@ impl Element {
     }
 }
 
-/// Address, protocol and port, each padded to 4 bytes.
+/// Encodes a peer's address, protocol and port as a set key, with each field padded to 4 bytes.
 fn socket_key(peer: &PeerSocket) -> Vec<u8> {
     let mut key = octets(peer.ip);
     key.extend([peer.protocol, 0, 0, 0]);

@@ -1,4 +1,4 @@
-//! The expressions of rules, in the very bytes that the kernel gives back.
+//! Encodes the expressions of nftables rules, in exactly the bytes that the kernel returns in a dump.
 
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::netlink::Writer;
@@ -6,7 +6,8 @@ use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{Action, Expression, Family, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, sets};
 use ipnet::IpNet;
 
-/// Register 1 is the first 16 bytes, 8 + n the n-th 4 bytes.
+/// The nftables register numbers. Register 1 is the first 16 bytes of data, and register 8 + n is the n-th group of 4
+/// bytes.
 const REG_VERDICT: u32 = 0;
 const REG_1: u32 = 1;
 const REG_2: u32 = 2;
@@ -50,26 +51,27 @@ const NAT_SOURCE: u32 = 0;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
 const IPV6_HEADER_BYTES: u16 = 40;
-/// Comment of a rule or element in its user data.
+/// The type of a comment in the user data of a rule or element.
 const USERDATA_COMMENT: u8 = 0;
 
-/// The user data of a rule or element: its comment.
+/// Encodes a comment as the user data of a rule or element.
 pub fn comment(text: &str) -> Vec<u8> {
-    // The length is one byte; service and route ids take 53, a network in front of them at most 44.
+    // The length field is one byte. Service and route ids take 53 bytes, and a network in front of them takes at most
+    // 44.
     let mut text: Vec<u8> = text.bytes().take(usize::from(u8::MAX) - 1).collect();
     text.push(0);
-    let len = u8::try_from(text.len()).expect("cut to 255");
+    let len = u8::try_from(text.len()).expect("the comment was truncated to 255 bytes");
     [&[USERDATA_COMMENT, len], text.as_slice()].concat()
 }
 
-/// The name or kind of a link, as the kernel compares it.
+/// Pads an interface name or link kind with zeros to the length that the kernel compares.
 pub fn padded_name(name: &str) -> Vec<u8> {
     let mut padded = name.as_bytes().to_vec();
     padded.resize(IFNAME_BYTES, 0);
     padded
 }
 
-/// The data of an element that jumps to a chain.
+/// Writes the data of a map element that jumps to a chain.
 pub fn jump_verdict(w: &mut Writer, chain: &str) {
     w.nested(2, |w| {
         w.be32(1, NFT_JUMP);
@@ -77,21 +79,21 @@ pub fn jump_verdict(w: &mut Writer, chain: &str) {
     });
 }
 
-/// Where an address stands in the headers of both families.
+/// The offset of an address in the IPv4 header and in the IPv6 header.
 #[derive(Clone, Copy)]
 struct Offsets {
     v4: u32,
     v6: u32,
 }
 
-/// The expressions of one rule, being written.
+/// A builder for the expressions of one rule.
 #[derive(Default)]
 struct Expressions {
     writer: Writer,
     family: Option<Family>,
 }
 
-/// The content of the expression list attribute of a rule.
+/// Encodes a rule as the content of its expression list attribute.
 pub fn expressions(rule: &Rule) -> Vec<u8> {
     let mut e = Expressions::default();
     for m in &rule.matches {
@@ -101,8 +103,8 @@ pub fn expressions(rule: &Rule) -> Vec<u8> {
     e.writer.bytes
 }
 
-/// Of a rule that sends a copy behind each packet of at most `largest` bytes that ends what was written to a socket of this
-/// priority; of so many in a second.
+/// Encodes a rule that duplicates small TCP segments from sockets with this priority. It matches packets of at most
+/// `largest` bytes that end a write (PSH is set), up to `per_second` packets per second.
 pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -> Vec<u8> {
     let mut e = Expressions::default();
     e.add_match(&Match::Priority(priority));
@@ -111,7 +113,7 @@ pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -
         Family::V6 => (4, IPV6_HEADER_BYTES),
     };
     e.payload(REG_1, NETWORK_HEADER, length, 2);
-    // None is said of what is larger than 64 KiB.
+    // The length field is zero in packets larger than 64 KiB.
     e.compare(CMP_GTE, &1u16.to_be_bytes());
     e.compare(CMP_LTE, &(largest - headers).to_be_bytes());
     e.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
@@ -149,7 +151,7 @@ impl Expressions {
         });
     }
 
-    /// Whether our bits of the mark of the connection are those of a service, or are not.
+    /// Matches if Arctic's bits of the connection mark belong to a service or, with `inverted`, if they do not.
     fn captured(&mut self, mask: u32, inverted: bool) {
         self.connection(CT_MARK, REG_1);
         self.mask(&mask.to_ne_bytes(), &[0; 4]);
@@ -252,7 +254,7 @@ impl Expressions {
         self.compare(op, &octets(net.network()));
     }
 
-    /// Of an address in register 1; the rest of it is zero.
+    /// Loads the first `count` bits of an address into register 1, and zeroes the remaining bits.
     fn leading_bits(&mut self, family: Family, of: Offsets, count: u8) {
         self.address(REG_1, family, of);
         let mask = match family {
@@ -364,14 +366,15 @@ impl Expressions {
         self.compare(CMP_EQ, &padded_name(name));
     }
 
-    /// Compares those that open, answer and end a connection.
+    /// Compares the SYN, ACK, FIN and RST flags with `flags`.
     fn tcp_flags(&mut self, op: u32, flags: u8) {
         self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
         self.mask(&[TCP_FIN_SYN_RST_ACK], &[0]);
         self.compare(op, &[flags]);
     }
 
-    /// The first part of a key, from register 1 on; where the next two go.
+    /// Loads an address as the first field of a concatenated key, starting at register 1. Returns the registers for the
+    /// next two fields.
     fn key_address(&mut self, family: Family, of: Offsets) -> [u32; 2] {
         self.family(family);
         self.address(REG_1, family, of);
@@ -392,7 +395,7 @@ impl Expressions {
         self.lookup(set, false);
     }
 
-    /// The key of `Elements::Vouched`.
+    /// Loads the key of `Elements::Vouched` from a SYN-ACK: its source address, source port and connection mark.
     fn answering_for(&mut self, family: Family) {
         let [port, mark] = self.key_address(family, SOURCE);
         self.payload(port, TRANSPORT_HEADER, 0, 2);
@@ -405,7 +408,7 @@ impl Expressions {
         self.write_mark();
     }
 
-    /// From register 1.
+    /// Sets the packet's fwmark from register 1.
     fn write_mark(&mut self) {
         self.expression("meta", |w| {
             w.be32(2, META_MARK);
@@ -413,7 +416,7 @@ impl Expressions {
         });
     }
 
-    /// Only our bits: the rest of the mark of a connection belongs to others.
+    /// Sets Arctic's bits of the connection mark. The other bits belong to other programs and are preserved.
     fn set_connection_mark(&mut self, value: u32, mask: u32) {
         self.connection(CT_MARK, REG_1);
         self.mask(&(!mask).to_ne_bytes(), &value.to_ne_bytes());
@@ -423,7 +426,8 @@ impl Expressions {
         });
     }
 
-    /// The packet is marked first, because the rule ends at the connection's mark if conntrack has no entry for it.
+    /// Marks the packet and its connection, and accepts the packet. The packet is marked first, because the rule stops
+    /// at the connection mark if conntrack has no entry.
     fn capture(&mut self, value: u32, mask: u32) {
         self.set_mark(value, mask);
         self.set_connection_mark(value, mask);

@@ -1,4 +1,4 @@
-//! The readers of nftables replies without a netlink socket, for the fuzz target.
+//! Exposes the parsers of nftables responses to the fuzz target, without a netlink socket.
 
 pub use crate::netlink::{Message, Writer, messages};
 
@@ -6,25 +6,25 @@ use super::{Batch, NFGENMSG_BYTES, add_table, barrier, content};
 use crate::netlink::parse_error;
 use arctic_host::kernel::{Barrier, Fingerprint, Table, Taken};
 
-/// The messages that create a table. The kernel lists the table with messages of the same form.
+/// Returns the messages that create a table. The kernel lists the table with messages of the same form.
 pub fn encode(table: &Table) -> Vec<u8> {
     let mut batch = Batch::new();
     add_table(&mut batch, table);
     batch.writer.bytes
 }
 
-/// Reads a message as an error and as a notification.
+/// Parses a message both as an error and as a notification.
 pub fn read_alone(message: &Message) {
     let _ = parse_error(message).map(|refusal| refusal.of(String::new()));
     let _ = (content::concerns_us(message), content::is_deletion_of_our_table(message));
 }
 
-/// The fingerprint of the tables that these messages list.
+/// Returns the fingerprint of the tables that these messages list.
 pub fn fingerprint(listed: &[Message]) -> Fingerprint {
     content::fingerprint(listed)
 }
 
-/// Checks the firewall of a host whose kernel answers every dump request from these messages.
+/// Checks the firewall of a simulated host whose kernel serves every dump request from these messages.
 pub fn barriers(listed: &[Message], taken: &Taken) -> Vec<Barrier> {
     let dump = |request: u16, _family: u8, filter: &[u8]| {
         // The number of each NEW message is one below that of its GET request.

@@ -1,7 +1,7 @@
-//! The two tables as nf_tables messages. Numbers are those of `linux/netfilter/nf_tables.h`.
+//! Writes Arctic's two tables as nf_tables netlink messages. The constants come from `linux/netfilter/nf_tables.h`.
 //!
-//! Expressions are written in the very bytes that the kernel gives back, so that what was sent can be compared with
-//! what is there.
+//! Expressions are encoded in exactly the bytes that the kernel returns in a dump, so that the actual state can be
+//! compared with what was written.
 
 mod barrier;
 mod content;
@@ -55,12 +55,13 @@ const NFGENMSG_BYTES: usize = 4;
 
 const NF_ACCEPT: u32 = 1;
 
-/// One list attribute stays below 64 KiB: an element of a map takes up to 220 bytes.
+/// The number of set elements per message. It keeps the list attribute below 64 KiB, because a map element takes up to
+/// 220 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 200;
 
-/// Messages of one transaction, and what each is about.
+/// The messages of one nftables transaction, each with a description for error messages.
 struct Batch {
-    /// Of what is added next.
+    /// The address family of the messages that are added next.
     family: u8,
     writer: Writer,
     subjects: Vec<String>,
@@ -84,7 +85,8 @@ impl Batch {
         u32::try_from(self.subjects.len() - 1).expect("a batch has fewer than 2^32 messages")
     }
 
-    /// Every message asks for nothing but the last, whose acknowledgement says that all were applied.
+    /// Appends a message. Only the last message of a batch needs `NLM_F_ACK`, because its acknowledgement confirms all
+    /// of them.
     fn add(&mut self, kind: u16, flags: u16, subject: impl Into<String>, body: impl FnOnce(&mut Writer)) {
         let (sequence, family) = (self.next(subject.into()), self.family);
         self.writer.message((SUBSYSTEM << 8) | kind, NLM_F_REQUEST | flags, sequence, |w| {
@@ -98,7 +100,7 @@ impl Batch {
         self.send(netlink, attempted)
     }
 
-    /// Without its end, a batch is checked and nothing of it stays.
+    /// Sends the batch. If it has no end marker, the kernel validates it and then discards it.
     fn send(self, netlink: &Netlink, attempted: &str) -> Result<(), KernelError> {
         let answer = netlink.request(&self.writer.bytes).map_err(|e| failed(attempted, &e))?;
         answer.map_err(|refusal| {
@@ -109,12 +111,12 @@ impl Batch {
     }
 }
 
-/// Which expressions the kernel does not know, also after it was asked to load their modules.
+/// Returns the required expressions that the kernel does not support, even after trying to load their modules.
 pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
     let mut lacking = BTreeSet::new();
-    if !takes(netlink, &Expression::ALL)? {
+    if !supports(netlink, &Expression::ALL)? {
         for expression in Expression::ALL {
-            if !takes(netlink, &[expression])? {
+            if !supports(netlink, &[expression])? {
                 lacking.insert(expression);
             }
         }
@@ -122,8 +124,9 @@ pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
     Ok(lacking)
 }
 
-/// A table that is gone again at the end of its transaction, with a chain to which nothing leads.
-fn takes(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError> {
+/// Returns whether the kernel supports these expressions. They are tried in an unreachable chain, in a table that the
+/// same transaction deletes again.
+fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError> {
     let name = "arctic_probe";
     let rules = tried.iter().map(|expression| match expression {
         Expression::Socket => Rule::new([Match::TransparentSocket], Action::Accept, ""),
@@ -149,7 +152,7 @@ fn replace(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
     replacing(tables).commit(netlink, "replacing tables arctic and arctic_iptun")
 }
 
-/// Whether `replace` would succeed; changes nothing.
+/// Checks whether `replace` would succeed, without changing anything.
 pub fn check(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
     replacing(tables).send(netlink, "checking tables arctic and arctic_iptun")
 }
@@ -160,7 +163,7 @@ fn replacing(tables: &[Table]) -> Batch {
         remove_table(&mut batch, table.name);
         add_table(&mut batch, table);
     }
-    // The acknowledgement of a table that exists already: the last message of the batch.
+    // The last message creates a table that already exists, only to request the batch's acknowledgement.
     batch.add(NEWTABLE, NLM_F_CREATE | NLM_F_ACK, "the end of the batch", |w| w.string(1, TABLE_TCP));
     batch
 }
@@ -174,8 +177,8 @@ fn remove(netlink: &Netlink) -> Result<(), KernelError> {
     batch.commit(netlink, "removing tables arctic and arctic_iptun")
 }
 
-/// Gives the liveness elements their full timeout again. An element that exists keeps its timer, so it is deleted and
-/// added in one transaction; the first message makes it exist for the deletion.
+/// Resets the timeout of the liveness elements. Adding an existing element does not reset its timer, so each is deleted
+/// and added again in one transaction. The first message ensures that there is an element to delete.
 fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
     let mut batch = Batch::new();
     let set = Set::new(sets::LIVENESS, Elements::Liveness);
@@ -187,7 +190,7 @@ fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
     batch.commit(netlink, "refreshing the agent's liveness entry in nftables")
 }
 
-/// Deletes a table that may not exist.
+/// Adds messages that delete a table whether or not it exists.
 fn remove_table(batch: &mut Batch, name: &str) {
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
     batch.add(DELTABLE, 0, name, |w| w.string(1, name));
@@ -204,7 +207,7 @@ fn add_table(batch: &mut Batch, table: &Table) {
     for chain in &table.chains {
         batch.add(NEWCHAIN, NLM_F_CREATE, format!("chain {name} {}", chain.name), |w| write_chain(w, name, chain));
     }
-    // Elements of maps name chains, and rules name sets.
+    // Map elements refer to chains and rules refer to sets, so both are added after the objects that they name.
     for set in &table.sets {
         add_elements(batch, NEWSETELEM, NLM_F_CREATE, name, set);
     }

@@ -1,7 +1,7 @@
-//! Small segments of chosen connections leave twice: `dup` sends a copy behind each.
+//! Duplicates the small TCP segments of selected connections with the nftables `dup` statement.
 //!
-//! The tables belong to the socket that made them (`flags owner`): the kernel removes them with the process, however that
-//! ends, and neither a reconciler nor an earlier release has to know them.
+//! The tables belong to the socket that created them (`flags owner`). The kernel removes them when the process exits
+//! for any reason, so neither a reconciler nor an earlier release needs to know about them.
 
 use super::{
     Batch, NEWCHAIN, NEWRULE, NEWTABLE, NFPROTO_IPV4, NFPROTO_IPV6, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE,
@@ -13,16 +13,18 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::{io, os::fd::AsRawFd};
 
 const OWNER: u32 = 0x2;
-/// After all who change a packet.
+/// The chain priority, which places duplication after all chains that modify packets.
 const LAST: i32 = 300;
-/// Requests and answers, and the flights of a TLS handshake.
+/// The size of the largest packet that is duplicated. It covers requests, responses and the flights of a TLS handshake.
 const LARGEST_BYTES: u16 = 1000;
-/// Of a host that says much in small pieces the rest leaves once.
+/// The limit on duplicated segments per second. Further small segments are sent only once.
 const PER_SECOND: u32 = 10_000;
-/// The upper half names no queueing discipline that anybody has; the lower one counts the processes of a host, in steps of
-/// 16: the lowest bits are what a plain priority would be.
+/// The base of the socket priority that selects a connection for duplication. The upper 16 bits are a qdisc handle that
+/// nobody uses. The lower 16 bits number the agent processes of a host in steps of 16, because the lowest 4 bits act as
+/// an ordinary priority.
 const PRIORITY: u32 = 0xa7c7_0000;
-/// Earlier ones may still carry what they had.
+/// The limit on agent processes with their own duplication tables. Earlier processes may still be draining their flows
+/// after a reload.
 const PROCESSES_MAX: u32 = 16;
 
 pub struct Repeater {
@@ -35,7 +37,7 @@ impl Repeater {
         let mut number = 0;
         loop {
             match Self::numbered(number) {
-                // An earlier process has it.
+                // An earlier process still owns the tables with this number.
                 Err(e) if e.errno == Some(libc::EPERM) && number + 1 < PROCESSES_MAX => number += 1,
                 made => return made,
             }
@@ -67,7 +69,7 @@ impl Repeater {
         Ok(Self { priority, _owner: owner })
     }
 
-    /// Whether small segments of a connection leave twice from now on.
+    /// Enables or disables duplication of a connection's small segments.
     pub fn set(&self, connection: &impl AsRawFd, twice: bool) -> io::Result<()> {
         sockets::set_priority(connection, if twice { self.priority } else { 0 })
     }

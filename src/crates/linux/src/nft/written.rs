@@ -1,6 +1,7 @@
-//! The tables as they were written last, and how they read.
+//! Remembers the nftables tables that were last written, and their fingerprint.
 //!
-//! nf_tables counts what anybody commits. Where it has counted our own commits alone, nothing needs to be read again.
+//! nf_tables counts the commits of all programs. If the count shows only this agent's commits, the tables need not be
+//! read again.
 
 use super::{content, generation};
 use crate::netlink::Netlink;
@@ -8,11 +9,11 @@ use arctic_host::kernel::{Fingerprint, KernelError, Table};
 
 #[derive(Default)]
 pub struct Written {
-    /// None before the first time, and after they were removed.
+    /// The tables that were last written. It is `None` before the first write and after their removal.
     tables: Option<[Table; 2]>,
-    /// The count with which they were as written.
+    /// The nftables generation at which the tables were known to be as written.
     generation: u32,
-    /// Known once they were read.
+    /// The fingerprint of the written tables, once they have been read back.
     reads_as: Option<Fingerprint>,
 }
 
@@ -23,12 +24,12 @@ impl Written {
         if self.tables.as_ref() != Some(&tables) {
             (self.tables, self.reads_as) = (Some(tables), None);
         }
-        // Of others that came in between the count tells, as it is higher then.
+        // If another program committed in between, the kernel's generation will be higher than this.
         self.generation = following(before);
         Ok(())
     }
 
-    /// Whether the tables are there again as they were written last.
+    /// Restores the tables as they were last written, and returns whether that succeeded.
     pub fn put_back(&self, netlink: &Netlink) -> bool {
         self.tables.as_ref().is_some_and(|tables| super::replace(netlink, tables).is_ok())
     }
@@ -44,7 +45,7 @@ impl Written {
         super::remove(netlink)
     }
 
-    /// What both tables hold; absent when neither exists.
+    /// Returns the fingerprint of both tables in the kernel, or `None` if neither exists.
     pub fn read(&mut self, netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
         let before = generation(netlink)?;
         let is_ours = self.tables.is_some() && self.generation == before;
@@ -56,7 +57,7 @@ impl Written {
             if is_ours {
                 self.reads_as = found;
             } else if self.reads_as.is_some() && self.reads_as == found {
-                // Others wrote tables of their own.
+                // Other programs changed only their own tables.
                 self.generation = before;
             }
         }
@@ -64,7 +65,7 @@ impl Written {
     }
 }
 
-/// The count after one more commit; it is never 0.
+/// Returns the nftables generation after one more commit. The kernel skips 0 when the counter wraps.
 fn following(generation: u32) -> u32 {
     generation.wrapping_add(1).max(1)
 }

@@ -1,4 +1,5 @@
-//! The socket that the library reads and writes. It sees each datagram first, and records what the library would ignore.
+//! The socket that the `rtnetlink` library reads and writes. It inspects each datagram first, and records what the
+//! library would ignore.
 
 use super::opaque;
 use crate::netlink_socket::NetlinkSocket;
@@ -19,15 +20,16 @@ pub type Filter = fn(&[u8]) -> bool;
 /// What has happened on the socket since the last request was sent.
 #[derive(Default)]
 pub struct Observed {
-    /// A datagram was sent or received.
+    /// Whether a datagram was sent or received.
     pub is_active: bool,
     /// The number of links, addresses, routes and rules that were passed to the library.
     pub objects: usize,
-    /// A message had the flag `NLM_F_DUMP_INTR`.
+    /// Whether a message had the flag `NLM_F_DUMP_INTR`.
     pub is_interrupted: bool,
     /// The error with which `NLMSG_DONE` ended a dump.
     pub dump_errno: Option<i32>,
-    /// The library never sees this error. It would close the connection, which makes pending requests report success.
+    /// A socket error that is hidden from the library. The library would close the connection, which makes pending
+    /// requests report success.
     pub error: Option<io::Error>,
 }
 
@@ -56,8 +58,8 @@ impl Observed {
     }
 }
 
-/// Lends our socket to one connection of the library. It registers no waker: `Pending` means that there is nothing more
-/// to read, or that `Observed::error` is set.
+/// Lends the long-lived netlink socket to one connection of the library. It registers no waker: `Pending` means that
+/// there is nothing more to read, or that `Observed::error` is set.
 pub struct Adapter<'a> {
     socket: &'a mut NetlinkSocket,
     keep: Filter,
@@ -97,7 +99,7 @@ impl AsyncSocket for Adapter<'_> {
         sent
     }
 
-    /// The library addresses every request to the kernel.
+    /// Ignores the address, because the library addresses every request to the kernel.
     fn poll_send_to(&self, cx: &mut Context<'_>, request: &[u8], _: &SocketAddr) -> Poll<io::Result<usize>> {
         self.poll_send(cx, request)
     }

@@ -59,13 +59,14 @@ impl Rtnl {
         Ok(rtnl)
     }
 
-    /// Subscribes to `groups`. Such a socket is only for `notifications`, because a request would discard them.
+    /// Opens a socket that subscribes to `groups`. Use it only for `notifications`, because a request would discard
+    /// queued notifications.
     pub fn open_listening(groups: &[MulticastGroup]) -> io::Result<Self> {
         let groups: Vec<u32> = groups.iter().map(|group| *group as u32).collect();
         Ok(Self { socket: Mutex::new(NetlinkSocket::open_listening(NETLINK_ROUTE, &groups)?) })
     }
 
-    /// The port number that marks notifications caused by this socket.
+    /// Returns the netlink port that identifies notifications caused by this socket.
     pub fn port(&self) -> u32 {
         lock(&self.socket).port()
     }
@@ -93,7 +94,7 @@ impl Rtnl {
         self.list_where(attempted, |_| true, request)
     }
 
-    /// The same as `list`, but only the objects that `keep` selects are decoded and held in memory.
+    /// Works like `list`, but decodes and keeps only the objects that `keep` selects.
     pub fn list_where<T, S: Stream<Item = Result<T, Error>>>(
         &self,
         attempted: &str,
@@ -112,7 +113,8 @@ impl Rtnl {
         })
     }
 
-    /// The next notifications, or `None` if the socket is empty. An error such as `ENOBUFS` means that some were lost.
+    /// Returns the next notifications, or `None` if the socket is empty. An error such as `ENOBUFS` means that some
+    /// were lost.
     pub fn notifications(&self) -> io::Result<Option<Vec<NetlinkMessage<RouteNetlinkMessage>>>> {
         let mut socket = lock(&self.socket);
         let adapter = Adapter::new(&mut socket, |_| true, NOTIFICATIONS_MAX);
@@ -126,7 +128,7 @@ impl Rtnl {
         observed.is_active.then(|| all_decoded(messages, observed)).transpose()
     }
 
-    /// Polls a request and its connection in turn, until the request is complete or the socket has nothing more to give.
+    /// Polls a request and its connection alternately, until the request completes or the socket has no more data.
     fn run<F: Future>(&self, keep: Filter, request: impl FnOnce(Handle) -> F) -> io::Result<(F::Output, Observed)> {
         let mut socket = lock(&self.socket);
         let (mut connection, handle, _unsolicited) =
@@ -154,7 +156,7 @@ impl AsRawFd for Rtnl {
     }
 }
 
-/// Fails if the library dropped a message, because an incomplete list must not pass for the state of the kernel.
+/// Fails if the library dropped a message, because an incomplete list must not be mistaken for the kernel's state.
 fn all_decoded<T>(decoded: Vec<T>, observed: &Observed) -> io::Result<Vec<T>> {
     if decoded.len() == observed.objects {
         return Ok(decoded);
@@ -166,8 +168,8 @@ fn errno(error: &ErrorMessage) -> i32 {
     error.raw_code().saturating_neg()
 }
 
-/// The text of the extended ACK. The socket has `NETLINK_CAP_ACK` set, so the attributes directly follow the echoed
-/// header of the request.
+/// Returns the text of the extended ACK. The socket has `NETLINK_CAP_ACK` set, so the attributes directly follow the
+/// echoed header of the request.
 fn explanation(error: &ErrorMessage) -> Option<String> {
     let attributes = error.header.get(NetlinkHeader::default().buffer_len()..)?;
     let found = NlasIterator::new(attributes).flatten().find(|attribute| attribute.kind() == NLMSGERR_ATTR_MSG)?;
@@ -181,7 +183,7 @@ pub fn address_family(family: Family) -> AddressFamily {
     }
 }
 
-/// The value of the first attribute of a message that is the given enum variant.
+/// Returns the value of a message's first attribute that is the given enum variant.
 macro_rules! attribute {
     ($attributes:expr, $variant:path) => {
         $attributes.iter().find_map(|attribute| if let $variant(value) = attribute { Some(value) } else { None })
@@ -194,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_that_gets_no_answer_fails_instead_of_hanging() {
+    fn a_request_without_a_response_fails_instead_of_hanging() {
         let rtnl = Rtnl::open().unwrap();
         let error = rtnl.change("waiting".to_owned(), |_| std::future::pending()).unwrap_err();
         assert_eq!(error.reason, "the kernel did not respond to a netlink request");

@@ -1,9 +1,9 @@
-//! Keeps unusual attributes away from the library's decoders.
+//! Keeps unusual attributes away from the decoders of the `rtnetlink` library.
 //!
 //! The library drops a whole message if it cannot decode one attribute, such as a name that is not UTF-8 or driver data
-//! that a newer kernel has extended. It does carry attributes of an unknown type as plain bytes, in the variant `Other`.
-//! So `mark` gives an unknown type to each attribute that could cause trouble. `unmark` restores the type in a request,
-//! so that deleting an object that was read names it exactly as the kernel did.
+//! that a newer kernel has extended. It does carry attributes of an unknown type as plain bytes, in the variant
+//! `Other`. So `mark` gives an unknown type to each attribute that could cause trouble. `unmark` restores the type in a
+//! request, so that deleting an object that was read names it exactly as the kernel did.
 
 use crate::netlink_socket;
 use libc::{
@@ -51,7 +51,8 @@ pub(super) fn unmark(message: &mut [u8]) {
     }
 }
 
-/// The text of a string attribute of type `kind` that was marked because it is not UTF-8. Invalid bytes are replaced.
+/// Returns the text of a string attribute of type `kind` that was marked because it is not UTF-8. Invalid bytes are
+/// replaced.
 pub fn text(attribute: &DefaultNla, kind: u16) -> Option<String> {
     (attribute.kind() == kind | OPAQUE).then(|| {
         let mut value = vec![0; attribute.value_len()];
@@ -102,7 +103,8 @@ fn for_each(mut attributes: &mut [u8], mut edit: impl FnMut(&mut [u8])) {
     }
 }
 
-/// Edits the type in place, because `NlaBuffer::set_kind` would clear the flags that share its field.
+/// Sets or clears the `OPAQUE` bit of an attribute's type in place. `NlaBuffer::set_kind` would clear the flags that
+/// share the field.
 fn set_opaque(attribute: &mut [u8], is_opaque: bool) {
     let kind = u16::from_ne_bytes([attribute[2], attribute[3]]);
     let kind = if is_opaque { kind | OPAQUE } else { kind & !OPAQUE };
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_keeps_its_name_and_kind_whatever_its_other_attributes_hold() {
+    fn a_link_keeps_its_name_and_kind_whatever_its_other_attributes_contain() {
         let decoded = decode(message(RTM_NEWLINK, &[0; 16], |w| {
             w.bytes(IFLA_IFNAME, b"caf\xe9\0");
             w.bytes(libc::IFLA_TXQLEN, &[1]);
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_goes_back_to_the_kernel_exactly_as_it_came() {
+    fn an_object_is_sent_back_to_the_kernel_exactly_as_it_was_received() {
         let route = message(RTM_NEWROUTE, &[2; 12], |w| {
             w.bytes(RTA_TABLE, &610u32.to_ne_bytes());
             w.bytes(libc::RTA_METRICS, &[1, 2, 3]);

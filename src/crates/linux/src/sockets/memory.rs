@@ -2,7 +2,7 @@
 
 use std::{fs, io, path::Path};
 
-/// The memory of the host, or the lowest limit of the process's cgroups if that is less.
+/// Returns the host's memory in bytes, or the lowest limit of the process's cgroups if that is less.
 pub fn memory_bytes() -> io::Result<u64> {
     memory_under(Path::new("/"))
 }
@@ -17,7 +17,7 @@ fn memory_under(root: &Path) -> io::Result<u64> {
     Ok(limits.fold(total_kib << 10, u64::min))
 }
 
-/// The limits of the cgroup that one line of `/proc/self/cgroup` names, and those of its ancestors.
+/// Returns the memory limits of the cgroup that one line of `/proc/self/cgroup` names, and those of its ancestors.
 fn limits_of(mount: &Path, line: &str) -> Vec<u64> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { return vec![] };
@@ -28,7 +28,7 @@ fn limits_of(mount: &Path, line: &str) -> Vec<u64> {
     };
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
     let paths = groups.flat_map(|group| files.iter().map(move |file| group.join(file)));
-    // A group without a limit says `max`.
+    // A cgroup without a limit contains `max`, which does not parse as a number.
     paths.filter_map(|path| fs::read_to_string(hierarchy.join(path)).ok()?.trim().parse().ok()).collect()
 }
 
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_the_host_and_the_cgroups_counts() {
+    fn uses_the_lowest_limit_of_the_host_and_the_cgroups() {
         let memory = |files: &[(&str, &str)]| {
             let root = tempfile::tempdir().unwrap();
             for (name, text) in [("proc/meminfo", "MemTotal:    8000 kB\nMemFree: 1 kB\n")].iter().chain(files) {

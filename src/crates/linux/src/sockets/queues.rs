@@ -1,11 +1,11 @@
-//! What a TCP socket holds, and how much it may hold.
+//! Reads and limits the amount of data that is queued in a TCP socket.
 
 use super::{info, set_option, set_receive_buffer};
 use socket2::{SockRef, TcpKeepalive};
 use std::{io, os::fd::AsRawFd, time::Duration};
 use tokio::net::TcpStream;
 
-/// States of `tcp_info`, from `linux/tcp_states.h`.
+/// These TCP states of `tcp_info` come from `linux/tcp_states.h`.
 const FIN_WAIT_1: u8 = 4;
 const TIME_WAIT: u8 = 6;
 const CLOSE: u8 = 7;
@@ -13,16 +13,16 @@ const CLOSE_WAIT: u8 = 8;
 const LAST_ACK: u8 = 9;
 const CLOSING: u8 = 11;
 
-/// Bytes, and the FIN as one, that the other end has not acknowledged.
+/// Returns the number of queued bytes that the other end has not acknowledged. A FIN counts as one byte.
 pub fn unacknowledged_bytes(stream: &TcpStream) -> io::Result<usize> {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the request writes one integer, to a place that outlives the call.
+    // SAFETY: the ioctl writes one integer to a variable that outlives the call.
     let rc = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     if rc == 0 { Ok(usize::try_from(bytes).unwrap_or(0)) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The unacknowledged bytes that are worth waiting for. There are none on a connection that has failed, and the kernel
-/// retransmits a FIN by itself after the socket is closed.
+/// Returns the number of unacknowledged bytes that are worth waiting for. A failed connection has none. A sent FIN does
+/// not count, because the kernel retransmits it even after the socket is closed.
 pub fn undelivered_bytes(stream: &TcpStream) -> usize {
     let Ok(bytes @ 1..) = unacknowledged_bytes(stream) else { return 0 };
     let Ok(info) = info(stream) else { return 0 };
@@ -33,22 +33,22 @@ pub fn undelivered_bytes(stream: &TcpStream) -> usize {
     }
 }
 
-/// Bytes that have arrived and have not been read.
+/// Returns the number of bytes that have arrived and have not been read.
 pub fn unread_bytes(stream: &TcpStream) -> usize {
     rustix::io::ioctl_fionread(stream).map_or(0, |bytes| bytes as usize)
 }
 
-/// Whether a FIN or a reset has arrived, even if unread data comes before it.
+/// Returns whether a FIN or a reset has arrived, even if unread data comes before it.
 pub fn has_peer_ended(stream: &TcpStream) -> bool {
     info(stream).map_or(true, |info| matches!(info.tcpi_state, TIME_WAIT | CLOSE | CLOSE_WAIT | LAST_ACK | CLOSING))
 }
 
-/// Sets the receive buffer of an established connection, and ends its autotuning. The kernel doubles `bytes` for its own
-/// overhead. Before the handshake, a small buffer would fix a small window scale.
+/// Sets the receive buffer of an established connection, which disables its autotuning. The kernel doubles `bytes` for
+/// its own overhead. Before the handshake, a small buffer would fix a small window scale.
 pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     set_receive_buffer(stream, bytes)?;
-    // The kernel does not raise the clamp together with the buffer. While the window stands at the clamp, it acknowledges
-    // every second segment, so the clamp is put out of reach.
+    // The kernel does not raise the window clamp together with the buffer. While the window is at the clamp, the kernel
+    // acknowledges every second segment, so the clamp is set out of reach.
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, 2 * bytes as i32)
 }
 
@@ -65,7 +65,7 @@ pub fn set_unsent_max(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     SockRef::from(stream).set_tcp_notsent_lowat(bytes as u32)
 }
 
-/// Sets how long a connection is silent before the first keepalive probe.
+/// Sets how long a connection may be idle before the first keepalive probe.
 pub fn set_keepalive_time(stream: &TcpStream, silence: Duration) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(silence))
 }

@@ -1,4 +1,4 @@
-//! Runs one base chain for one sample packet. The numbers are those of `linux/netfilter/nf_tables.h`.
+//! Evaluates one base chain for one sample packet. The constants come from `linux/netfilter/nf_tables.h`.
 
 use super::{
     iptables::{self, Seen},
@@ -27,19 +27,19 @@ pub(super) const ROUTE_UNICAST: u32 = 1;
 const PRIORITY_MARKED: i32 = -149;
 const REGISTER_BYTES: usize = 80;
 const INTERFACE_NAME_BYTES: usize = 16;
-/// As in the kernel.
+/// The maximum depth of jumps between chains, which matches the kernel's limit.
 const JUMPS_MAX: usize = 16;
 
 pub(super) fn family_of(packet: &SamplePacket) -> u8 {
     if packet.dest.addr().is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
 }
 
-/// SYN, or SYN and ACK.
+/// Returns the TCP flags of a sample packet: SYN-ACK for a reply, and SYN otherwise.
 pub(super) fn tcp_flags(packet: &SamplePacket) -> u8 {
     if packet.is_reply { 0x12 } else { 0x02 }
 }
 
-/// How a chain may end. If neither is possible, it drops the packet.
+/// The possible outcomes of a chain for a packet. If the chain can neither accept nor return, it drops the packet.
 #[derive(Debug, Clone, Copy, Default)]
 struct Ends {
     accepts: bool,
@@ -53,7 +53,8 @@ impl Registers {
         Self([Byte::default(); REGISTER_BYTES])
     }
 
-    /// Registers 1 to 4 have 16 bytes each. Those from 8 on are the same memory in parts of 4 bytes.
+    /// Returns the byte offset of a register. Registers 1 to 4 have 16 bytes each, and registers from 8 on address the
+    /// same memory in units of 4 bytes.
     fn offset(register: u32) -> usize {
         if register <= 4 { register as usize * 16 } else { (register as usize - 4) * 4 }
     }
@@ -63,7 +64,7 @@ impl Registers {
         self.0.get(at..at + length).map_or_else(|| unknown(length), <[Byte]>::to_vec)
     }
 
-    /// The kernel pads a value with zeros to a multiple of 4 bytes.
+    /// Writes a value to a register, padded with zeros to a multiple of 4 bytes as the kernel does.
     fn write(&mut self, register: u32, mut bytes: Vec<Byte>) {
         bytes.resize(bytes.len().next_multiple_of(4), Byte { value: 0, known: 0xff });
         self.0.iter_mut().skip(Self::offset(register)).zip(bytes).for_each(|(place, byte)| *place = byte);
@@ -77,10 +78,10 @@ pub(super) struct Evaluation<'a> {
     packet: &'a SamplePacket,
     enters_by: Option<&'a (u32, String)>,
     leaves_by: Option<&'a (u32, String)>,
-    /// Unknown once a rule may have changed it.
+    /// The packet's fwmark, or `None` once a rule may have changed it.
     mark: Option<u32>,
     state: Option<u32>,
-    /// Many rules may jump to the same chain.
+    /// The cached outcome of each evaluated chain, because many rules may jump to the same chain.
     walked: BTreeMap<(String, Option<u32>), Ends>,
 }
 
@@ -136,7 +137,7 @@ impl<'a> Evaluation<'a> {
         ends
     }
 
-    /// Whether the conditions of a rule hold, and the verdicts that it may then give.
+    /// Evaluates one rule. Returns whether its conditions hold, and the verdicts that it may then give.
     fn run(&mut self, rule: &[u8]) -> (Holds, Vec<Verdict>) {
         let (mut holds, mut verdicts, mut registers) = (Holds::Yes, vec![], Registers::new());
         let plain = |code| vec![(code, String::new())];
@@ -153,7 +154,7 @@ impl<'a> Evaluation<'a> {
                 "payload" if is_load => registers.write(number(1), self.payload(number(2), number(3), number(4))),
                 // Key 3 is the mark, both of a packet and of its connection.
                 "meta" | "ct" if number(2) == 3 => self.mark = None,
-                // The address type of the destination.
+                // This loads the address type of the destination.
                 "fib" if number(2) == 3 && number(3) == 2 => {
                     registers.write(number(1), known(&ROUTE_UNICAST.to_ne_bytes()));
                 }
@@ -172,7 +173,7 @@ impl<'a> Evaluation<'a> {
                     None => registers.write(number(1), known(bytes(2))),
                 },
                 "reject" => verdicts = plain(DROP),
-                // Another program decides.
+                // A userspace program decides, so the packet may be accepted.
                 "queue" => verdicts = plain(ACCEPT),
                 "match" => {
                     let seen = Seen { packet: self.packet, mark: self.mark, state: self.state };
@@ -196,7 +197,8 @@ impl<'a> Evaluation<'a> {
         (holds, verdicts)
     }
 
-    /// Whether the key is in the set and, for a verdict map, the verdicts that it may have there.
+    /// Evaluates a set lookup. Returns whether the key is in the set and, for a verdict map, the verdicts that it may
+    /// map to.
     fn look_up(&self, data: &[u8], registers: &mut Registers) -> (Holds, Vec<Verdict>) {
         let number = |kind| attribute(data, kind).map(be32);
         let id = self.chain.sibling(attribute(data, 1).map(text).unwrap_or_default());
@@ -241,7 +243,7 @@ impl<'a> Evaluation<'a> {
             7 => name(self.leaves_by),
             15 => known(&[family]),
             16 => known(&[self.packet.protocol]),
-            // The packet type: unicast for this host's MAC address.
+            // The packet type is unicast to this host's MAC address.
             19 => known(&[0]),
             _ => unknown(16),
         }
@@ -252,7 +254,7 @@ impl<'a> Evaluation<'a> {
             0 => word(self.state),
             1 => known(&[u8::from(self.packet.is_reply)]),
             2 => STATUS_DEST_NAT.to_ne_bytes().map(|known| Byte { value: 0, known }).into(),
-            // Only a captured connection has the mark of its packets.
+            // Only a captured connection has the same mark as its packets.
             3 if self.packet.hook == BarrierHook::Input => word(self.mark),
             _ => unknown(16),
         }
@@ -265,7 +267,7 @@ impl<'a> Evaluation<'a> {
         let (protocol, addresses) = (known(&[packet.protocol]), [packet.source, packet.dest].map(address_in).concat());
         let ports = known([packet.source_port, packet.dest_port].map(u16::to_be_bytes).as_flattened());
         let header = match base {
-            // Bytes 6 and 7 say that it is no fragment. The flag "don't fragment" is not known.
+            // Bytes 6 and 7 say that the packet is not a fragment. The "don't fragment" flag is unknown.
             NETWORK if family_of(packet) == NFPROTO_IPV4 => {
                 let fragment = vec![Byte { value: 0, known: 0xbf }, Byte { value: 0, known: 0xff }];
                 [unknown(6), fragment, unknown(1), protocol, unknown(2), addresses].concat()

@@ -1,4 +1,4 @@
-//! The matches that iptables-nft puts into nftables rules. Their layouts are those of `linux/netfilter/xt_*.h`.
+//! Evaluates the matches that iptables-nft puts into nftables rules. Their layouts come from `linux/netfilter/xt_*.h`.
 
 use super::{
     evaluate::{ROUTE_UNICAST, tcp_flags},
@@ -7,18 +7,18 @@ use super::{
 use arctic_host::kernel::SamplePacket;
 
 const CONNTRACK_STATE: u16 = 1;
-/// Only says that the rule was written as `-m state`.
+/// A conntrack match flag that only records that the rule was written as `-m state`.
 const CONNTRACK_STATE_ALIAS: u16 = 1 << 13;
 const MULTIPORT_PORTS_MAX: usize = 15;
 
-/// What the matches look at. Absent values are not known.
+/// The packet properties that iptables matches test. `None` means that a value is unknown.
 pub(super) struct Seen<'a> {
     pub packet: &'a SamplePacket,
     pub mark: Option<u32>,
     pub state: Option<u32>,
 }
 
-/// `info` is the structure of the match.
+/// Returns whether an iptables match applies to the packet. `info` is the match's binary parameter structure.
 pub(super) fn matches(name: &str, revision: u32, info: &[u8], seen: &Seen<'_>) -> Holds {
     decide(name, revision, info, seen).map_or(Holds::Perhaps, Holds::from)
 }
@@ -61,7 +61,7 @@ fn decide(name: &str, revision: u32, info: &[u8], seen: &Seen<'_>) -> Option<boo
             }
             Some(is_listed != (byte(47)? != 0))
         }
-        // Only the type of the destination. No sample packet is for an address of this host.
+        // Only tests of the destination's type are supported. No sample packet is addressed to this host.
         ("addrtype", 1) if half(0)? == 0 => Some((half(2)? & (1 << ROUTE_UNICAST) != 0) != (word(4)? & 2 != 0)),
         _ => None,
     }

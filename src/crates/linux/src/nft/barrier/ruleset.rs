@@ -16,14 +16,14 @@ use std::{
 
 const TABLE_DORMANT: u32 = 1;
 const SET_INTERVAL: u32 = 0x04;
-/// Rules add elements to the set while packets pass.
+/// The flag of a set to which rules add elements as packets pass.
 const SET_DYNAMIC: u32 = 0x20;
 const SET_CONCATENATED_RANGES: u32 = 0x80;
 const ELEMENT_INTERVAL_END: u32 = 1;
 /// The longest key that the kernel allows (`NFT_DATA_VALUE_MAXLEN`).
 const KEY_MAX_BYTES: usize = 64;
 
-/// Names a chain or a set.
+/// The family, table and name that identify a chain or a set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Id {
     pub family: u8,
@@ -37,7 +37,7 @@ impl Id {
         Self { family: message.payload.first().copied().unwrap_or(FAMILY_ALL), table, name }
     }
 
-    /// Another object of the same table.
+    /// Returns the id of another object in the same table.
     pub fn sibling(&self, name: String) -> Self {
         Self { family: self.family, table: self.table.clone(), name }
     }
@@ -50,12 +50,12 @@ pub(super) struct Base {
     pub policy: u32,
 }
 
-/// A verdict code, with the chain to which it jumps.
+/// An nftables verdict code, with the name of the target chain for a jump.
 pub(super) type Verdict = (u32, String);
 
 pub(super) struct Element {
     pub key: Vec<u8>,
-    /// In a set of intervals: where this one ends, exclusive. Absent if it has no upper bound.
+    /// The exclusive end of the element's range in an interval set, or `None` if the range has no upper bound.
     pub end: Option<Vec<u8>>,
     pub verdict: Option<Verdict>,
 }
@@ -63,7 +63,7 @@ pub(super) struct Element {
 pub(super) struct Set {
     pub key_bytes: usize,
     flags: u32,
-    /// Read on first use, because block lists can be very long.
+    /// The set's elements. They are read on first use, because block lists can be very long.
     elements: OnceCell<Option<Vec<Element>>>,
 }
 
@@ -116,7 +116,7 @@ impl<'a> ForeignRules<'a> {
         Ok(found)
     }
 
-    /// The filter chains that are attached to a hook.
+    /// Returns the filter chains that are attached to a hook.
     pub fn base_chains(&self) -> impl Iterator<Item = (&Id, Base)> {
         self.bases.iter().map(|(id, base)| (id, *base))
     }
@@ -129,7 +129,7 @@ impl<'a> ForeignRules<'a> {
         self.sets.get(id)
     }
 
-    /// Absent if they cannot be read or do not tell whether a key is in the set.
+    /// Returns a set's elements, or `None` if they cannot be read or do not determine whether a key is in the set.
     pub fn elements(&self, id: &Id) -> Option<&[Element]> {
         let set = self.sets.get(id).filter(|set| set.flags & (SET_DYNAMIC | SET_CONCATENATED_RANGES) == 0)?;
         set.elements.get_or_init(|| self.read_elements(id)).as_deref()
@@ -163,12 +163,12 @@ impl<'a> ForeignRules<'a> {
     }
 }
 
-/// The bytes in a data attribute.
+/// Returns the bytes in an nftables data attribute.
 pub(super) fn value(attributes: &[u8], kind: u16) -> Option<&[u8]> {
     attribute(attribute(attributes, kind)?, 1)
 }
 
-/// The verdict in a data attribute.
+/// Returns the verdict in an nftables data attribute.
 pub(super) fn verdict(attributes: &[u8], kind: u16) -> Option<Verdict> {
     let verdict = attribute(attribute(attributes, kind)?, 2)?;
     Some((be32(attribute(verdict, 1)?), attribute(verdict, 2).map(text).unwrap_or_default()))
@@ -180,9 +180,9 @@ mod tests {
     use crate::nft::FAMILY_INET;
 
     #[test]
-    fn a_set_whose_key_is_longer_than_the_kernel_allows_is_left_out() {
+    fn ignores_a_set_whose_key_is_longer_than_the_kernel_allows() {
         for (key_bytes, is_known) in [(64, true), (65, false), (u32::MAX, false)] {
-            // A table with one base chain and one set.
+            // The dump describes a table with one base chain and one set.
             let dump = |kind: u16, _: u8, _: &[u8]| {
                 let mut w = Writer::default();
                 w.raw(&[FAMILY_INET, 0, 0, 0]);

@@ -3,7 +3,8 @@
 use ipnet::IpNet;
 use std::ops::Not;
 
-/// Whether a condition holds. The minimum of two is their conjunction, and the maximum their disjunction.
+/// Whether a condition holds, in three-valued logic. The minimum of two values is their conjunction, and the maximum is
+/// their disjunction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Holds {
     No,
@@ -35,7 +36,7 @@ impl Holds {
     }
 }
 
-/// A byte of which the bits in `known` are known. The other bits of `value` are zero.
+/// A partly known byte. `known` is the mask of the known bits, and the other bits of `value` are zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Byte {
     pub value: u8,
@@ -50,7 +51,7 @@ pub(super) fn unknown(length: usize) -> Vec<Byte> {
     vec![Byte::default(); length]
 }
 
-/// Any address of a network.
+/// Returns the bytes of an arbitrary address in `net`, in which only the prefix bits are known.
 pub(super) fn address_in(net: IpNet) -> Vec<Byte> {
     let (value, mask) = match net {
         IpNet::V4(net) => (net.network().octets().to_vec(), net.netmask().octets().to_vec()),
@@ -59,7 +60,7 @@ pub(super) fn address_in(net: IpNet) -> Vec<Byte> {
     value.into_iter().zip(mask).map(|(value, known)| Byte { value, known }).collect()
 }
 
-/// `(bytes & mask) ^ xor`.
+/// Computes `(bytes & mask) ^ xor` on partly known bytes.
 pub(super) fn masked(bytes: &[Byte], mask: &[u8], xor: &[u8]) -> Vec<Byte> {
     let one = |((byte, mask), xor): ((&Byte, &u8), &u8)| {
         let known = byte.known | !mask;
@@ -78,7 +79,7 @@ pub(super) fn equals(bytes: &[Byte], other: &[u8]) -> Holds {
     }
 }
 
-/// Compares big-endian numbers, as the kernel does.
+/// Returns whether `bytes` is less than `limit`. Both are compared as big-endian numbers, as the kernel does.
 pub(super) fn is_below(bytes: &[Byte], limit: &[u8]) -> Holds {
     let lowest = bytes.iter().map(|byte| byte.value);
     let highest = bytes.iter().map(|byte| byte.value | !byte.known);

@@ -1,5 +1,5 @@
-//! Asks a network who has an address: ARP probe (RFC 5227 §2.1.1), neighbour solicitation of duplicate address detection
-//! (RFC 4862 §5.4.2). Neither names an address of ours, so that no neighbour learns anything by it.
+//! Checks whether an address is in use on a network, with an ARP probe (RFC 5227 §2.1.1) or IPv6 duplicate address
+//! detection (RFC 4862 §5.4.2). Neither probe has a source address, so neighbours cache nothing from it.
 
 use super::{
     announce::{ARP, arp, ethernet, neighbour_discovery},
@@ -13,19 +13,21 @@ use std::{
 };
 use tokio::time::timeout;
 
-/// A neighbour in the same network answers within milliseconds; the RFC's pauses of 1 to 2 s are for those of 1982.
-const QUESTIONS: u32 = 3;
-const PAUSE: Duration = Duration::from_millis(300);
+/// The number of probes. A neighbour on a modern LAN responds within milliseconds, so the probes are sent faster than
+/// the RFC's 1 to 2 s apart.
+const PROBES: u32 = 3;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const SOLICITATION: u8 = 135;
 const ETHERNET_BYTES: usize = 14;
-/// Where the target stands in a frame of neighbour discovery.
+/// The offset of the target address in a neighbour discovery frame.
 const V6_TARGET_AT: usize = ETHERNET_BYTES + 40 + 8;
 
-/// The MAC of whoever answers for `address` on a link of ours, which has `mac`.
+/// Returns the MAC address of the neighbour that uses `address`, if any responds. `index` and `mac` identify the local
+/// interface.
 pub async fn who_has(index: u32, mac: Mac, address: IpAddr) -> io::Result<Option<Mac>> {
     let mut port = Port::of_neighbours(index, Family::of(address))?;
-    for _ in 0..QUESTIONS {
-        port.send(&question(mac, address))?;
+    for _ in 0..PROBES {
+        port.send(&probe(mac, address))?;
         let answer = async {
             loop {
                 if let Some(holder) = holder(&port.receive().await?, mac, address) {
@@ -33,14 +35,14 @@ pub async fn who_has(index: u32, mac: Mac, address: IpAddr) -> io::Result<Option
                 }
             }
         };
-        if let Ok(found) = timeout(PAUSE, answer).await {
+        if let Ok(found) = timeout(PROBE_TIMEOUT, answer).await {
             return found.map(Some);
         }
     }
     Ok(None)
 }
 
-fn question(mac: Mac, address: IpAddr) -> Vec<u8> {
+fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => arp(mac, Ipv4Addr::UNSPECIFIED, v4),
         IpAddr::V6(v6) => {
@@ -52,7 +54,8 @@ fn question(mac: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Who says in a frame that it has the address, or is about to take it: of two that ask at once the lower MAC has it.
+/// Returns the sender of a frame that shows it using or about to use `address`. If two hosts probe at the same time,
+/// the lower MAC address wins.
 fn holder(frame: &[u8], own: Mac, address: IpAddr) -> Option<Mac> {
     let mac = |at: usize| frame.get(at..at + 6)?.try_into().ok().map(Mac);
     let from = match address {
@@ -77,27 +80,31 @@ mod tests {
     const HIGHER: Mac = Mac([2, 0, 0, 0, 0, 6]);
 
     #[test]
-    fn who_names_an_address_as_its_own_has_it_and_who_asks_for_it_first_by_the_lower_mac() {
+    fn an_address_belongs_to_its_arp_sender_or_to_the_prober_with_the_lower_mac() {
         let address = Ipv4Addr::new(192, 0, 2, 7);
         let heard = |frame: Vec<u8>| holder(&frame, OWN, address.into());
         assert_eq!(heard(arp(HIGHER, address, Ipv4Addr::new(192, 0, 2, 1))), Some(HIGHER));
-        assert_eq!(heard(arp(HIGHER, Ipv4Addr::new(192, 0, 2, 1), address)), None, "it looks for it");
-        assert_eq!(heard(question(LOWER, address.into())), Some(LOWER));
-        assert_eq!(heard(question(HIGHER, address.into())), None);
-        assert_eq!(heard(question(OWN, address.into())), None);
+        assert_eq!(
+            heard(arp(HIGHER, Ipv4Addr::new(192, 0, 2, 1), address)),
+            None,
+            "this host is only resolving the address"
+        );
+        assert_eq!(heard(probe(LOWER, address.into())), Some(LOWER));
+        assert_eq!(heard(probe(HIGHER, address.into())), None);
+        assert_eq!(heard(probe(OWN, address.into())), None);
         for length in 0..42 {
             heard(arp(HIGHER, address, address)[..length].to_vec());
         }
     }
 
     #[test]
-    fn an_advertisement_tells_the_holder_of_an_ipv6_address() {
+    fn an_advertisement_identifies_the_holder_of_an_ipv6_address() {
         let address: Ipv6Addr = "2001:db8::a1b:2c3d".parse().unwrap();
         let told = super::super::announce::unsolicited_advertisement(HIGHER, address);
         assert_eq!(holder(&told, OWN, address.into()), Some(HIGHER));
         assert_eq!(holder(&told, HIGHER, address.into()), None);
         assert_eq!(holder(&told, OWN, "2001:db8::1".parse().unwrap()), None);
-        let asked = question(OWN, address.into());
+        let asked = probe(OWN, address.into());
         assert_eq!((asked.len(), &asked[..6]), (14 + 40 + 24, &[0x33, 0x33, 0xff, 0x1b, 0x2c, 0x3d][..]));
         assert_eq!(&asked[38..54], &"ff02::1:ff1b:2c3d".parse::<Ipv6Addr>().unwrap().octets());
     }
