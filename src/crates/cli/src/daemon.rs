@@ -1,5 +1,5 @@
-//! `arctic agent run`: the node on the real operating system. [`arctic_agent::node::handover`] shows the sequence of a
-//! reload.
+//! `arctic agent run`: runs the agent on the real operating system. [`arctic_agent::node::handover`] describes the
+//! sequence of a reload.
 
 pub mod ports;
 pub mod preflight;
@@ -28,11 +28,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt, util::SubscriberInitExt};
 
-/// Connections of other engines at the port of the API, until the engines take them.
+/// The most data plane connections from other peers that can be queued between the API port and the engines.
 const STREAMS_WAITING_MAX: usize = 1024;
 const SETTINGS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why the agent ends with status 1.
+/// An error that makes the agent exit with status 1.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     #[error(transparent)]
@@ -61,8 +61,8 @@ pub enum DaemonError {
     Signals(#[source] std::io::Error),
 }
 
-/// Reads the settings from the environment and runs until SIGTERM, SIGINT or SIGQUIT. The agent that it `replaces`, by the
-/// number of its process, goes on with its connections.
+/// Reads the settings from the environment and runs the agent until SIGTERM, SIGINT or SIGQUIT. `replaces` is the
+/// process id of an agent to take over from, which keeps serving its open connections.
 pub fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> BoxFuture<'static, Result<(), DaemonError>> {
     // Without the box, every crate that awaits this future would compile the whole agent's async code again.
     Box::pin(serve(replaces, trust_roots))
@@ -80,7 +80,8 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         Some(pid) => Some(take_over(pid, &config, &trust_roots).await?),
         None => None,
     };
-    // Before anything is read or written: two agents would take the tables from each other for ever.
+    // Take the host lock before reading or writing anything, because two agents would keep overwriting each other's
+    // nftables tables.
     let claim = claim()?;
     let (engines, streams) = mpsc::channel(STREAMS_WAITING_MAX);
     let env = Env::new(
@@ -104,7 +105,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let outcome = node.run(token.ok(), stop.clone()).await;
     checking.abort();
     if outcome.is_ok() && handover.is_retiring() {
-        // The data, the name and the kernel state of this host are the successor's from here on.
+        // From here on, the new process owns the data directory, the host lock and the kernel state.
         drop((held, claim));
         tracing::info!("draining: open connections continue until they close");
         if handover.drain(stop).await.is_err() {
@@ -115,7 +116,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     Ok(outcome?)
 }
 
-/// Retires the agent that runs as process `pid`, unless this process could not start in its place.
+/// Makes the agent with process id `pid` drain, after checking that this process can start in its place.
 async fn take_over(pid: u32, config: &Config, roots: &TrustRoots) -> Result<NewProcess, DaemonError> {
     let failed = |source| DaemonError::Predecessor { pid, source };
     let mut other = Other::reach(pid).map_err(failed)?;
@@ -123,16 +124,17 @@ async fn take_over(pid: u32, config: &Config, roots: &TrustRoots) -> Result<NewP
     NewProcess::take_over(other, pid).await.map_err(failed)
 }
 
-/// Replaces this process by a fresh start of the same program with the same settings, and returns only if that fails. A
-/// supervisor would start the new program with the new settings, which have just failed. `/proc/self/exe` still leads to
-/// this program after an upgrade has replaced its file.
+/// Restarts this process with the same binary and settings, and returns only if that fails. A supervisor would instead
+/// start the new binary with the new settings, which have just failed. `/proc/self/exe` still refers to the old binary
+/// after an upgrade has replaced its file.
 fn start_again() -> std::io::Error {
     tracing::error!("the new agent failed after this agent had started draining; restarting with the old settings");
     log::flush();
     Command::new("/proc/self/exe").arg0("arctic").args(["agent", "run"]).exec()
 }
 
-/// After [`start_again`] the kernel calls the process `exe`, and operators look for `arctic`.
+/// Sets the process name back to `arctic`, which operators look for, because the kernel names the process `exe` after
+/// [`start_again`].
 fn restore_process_name() {
     if std::fs::read("/proc/self/comm").is_ok_and(|name| name == b"exe\n")
         && let Err(e) = std::fs::write("/proc/self/comm", "arctic")
@@ -141,7 +143,7 @@ fn restore_process_name() {
     }
 }
 
-/// Keeps a finding for each line of the settings file that has no effect on this agent.
+/// Periodically reports a finding for each line of the settings file that has no effect on this agent.
 async fn report_settings(findings: Findings) {
     let apply = match std::env::var_os("NOTIFY_SOCKET") {
         Some(_) => "systemctl reload arctic",
@@ -155,26 +157,26 @@ async fn report_settings(findings: Findings) {
                 let unused = unused.iter().map(|problem| Finding { fix: apply.to_owned(), ..problem.finding() });
                 findings.set("settings file", file.problems().iter().map(Problem::finding).chain(unused).collect());
             }
-            // `arctic agent prepare` grants access at the next start or reload, and logs the same lines.
+            // `arctic agent prepare` grants read access at the next start or reload, and logs the same problems itself.
             Err(e) => tracing::debug!(error = %e, "cannot read {}", settings_file::PATH),
         }
         tokio::time::sleep(SETTINGS_CHECK_INTERVAL).await;
     }
 }
 
-/// Removes what an agent left in the kernel that was killed, or ran with `ON_STOP=keep`.
+/// Removes the kernel state left by an agent that was killed or that ran with `ON_STOP=keep`.
 pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
     clear_kernel_of(&Config { data_dir: data_dir.to_owned(), ..Config::default() }).await
 }
 
-/// The same for an agent whose other settings, such as `FWMARK_MASK`, are not the defaults.
+/// Removes the leftover kernel state of an agent whose settings, such as `FWMARK_MASK`, differ from the defaults.
 pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
     let kernel = LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"));
     Ok(clear_kernel_state(&kernel, config.fwmark_mask).await?)
 }
 
-/// Held by who changes kernel state; one at a time.
+/// Takes the host lock, which ensures that only one process at a time changes the agent's kernel state.
 pub fn claim() -> Result<HostClaim, DaemonError> {
     HostClaim::take().map_err(|e| match e.kind() {
         std::io::ErrorKind::AddrInUse => DaemonError::SecondAgent,
@@ -182,8 +184,9 @@ pub fn claim() -> Result<HostClaim, DaemonError> {
     })
 }
 
-/// No signal that can be taken ends the agent without leaving the kernel in order. A terminal that closes, or who wants
-/// files read anew, ends nothing.
+/// Makes SIGTERM, SIGINT and SIGQUIT shut the agent down cleanly, so that it cleans up its kernel state. SIGHUP,
+/// SIGUSR1 and SIGUSR2 are logged and ignored, so closing a terminal or asking the agent to reread its files does not
+/// stop it.
 fn stop_on_signal(stop: CancellationToken) -> std::io::Result<tokio::task::JoinHandle<()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -1,6 +1,8 @@
-//! The operator's own way in: `login`, `credentials replace`, and a credential that outlives the peer that issued it.
+//! Manages the operator's own credential: `login`, `credentials replace`, and replacing a credential before the peer
+//! that issued it is removed.
 //!
-//! A credential ends with its issuer (cluster.md §3). Whatever removes a peer therefore asks here first.
+//! A credential becomes invalid when its issuer leaves the cluster (cluster.md §3), so every command that removes a
+//! peer calls this module first.
 
 use super::{
     args::{Globals, LoginArgs},
@@ -20,12 +22,13 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use std::{path::PathBuf, slice};
 
-/// Each may take the whole time-out.
+/// The most peers that are asked for a replacement credential. Each attempt can take the full request timeout.
 const PEERS_TRIED_MAX: usize = 5;
 const LOGIN_HINT: &str =
     "pass --recovery-token-file FILE with the token from the agent's host, or --client-id ID --client-secret-file FILE";
 
-/// Stores a credential that works: a given one, or a new one where the recovery token proves who asks.
+/// Verifies and stores the given credential. If none is given, authenticates with the recovery token and stores a new
+/// credential.
 pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> {
     if globals.dry_run || given(&globals.peer).is_some() {
         return Err(CliError::usage(
@@ -47,24 +50,25 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
     session.print_result(&text, json!({ "cluster_id": cluster_id, "client_id": client_id, "peer_id": peer_id }))
 }
 
-/// A credential that the config file holds now.
+/// Describes a credential that has just been stored in the config file.
 pub struct Login {
     pub cluster_id: String,
     client_id: String,
     peer_id: String,
-    /// Name and id of the peer that was called.
+    /// The name and id of the peer that the CLI logged in to.
     agent: String,
     path: PathBuf,
 }
 
-/// A credential together with its secret.
+/// A client id together with its secret.
 pub struct IssuedCredential {
     client_id: String,
     client_secret: String,
 }
 
 impl IssuedCredential {
-    /// Takes the two fields of a response. They are absent only in a dry run, which stores nothing.
+    /// Builds the credential from the two fields of an API response. They are absent only in a dry run, which stores
+    /// nothing.
     pub fn new(client_id: Option<String>, client_secret: Option<String>) -> Self {
         Self { client_id: client_id.unwrap_or_default(), client_secret: client_secret.unwrap_or_default() }
     }
@@ -74,7 +78,8 @@ impl IssuedCredential {
     }
 }
 
-/// Where the operator gave no proof, root on the agent's host has one.
+/// Authenticates the session with the local agent's recovery token, which root can read, unless the operator passed a
+/// token.
 pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     if matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. }) {
         session.client.auth = Auth::Recovery(token_of_this_host(session).await?);
@@ -82,7 +87,8 @@ pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Stores the credential in `known`, or else that of the session. A session with another proof asks for a new credential.
+/// Stores the credential `known` in the config file, or the session's credential if `known` is `None`. A session that
+/// authenticates with a token requests a new credential to store.
 pub async fn keep_login(
     globals: &Globals,
     session: &CliSession,
@@ -96,11 +102,12 @@ pub async fn keep_login(
     }
     let license: LicenseState = session.call(ApiCall::get("/v1/license")).await?;
     let mut peers = match session.peers().await {
-        // Not every credential may list them, and no suspended agent does: the called one is enough.
+        // The credential may lack the scope to list peers, and a suspended agent lists none. The connected agent alone
+        // is enough.
         Err(e) if cannot_look(&e) => vec![Peer { id: identity.peer_id.clone(), is_local: true, ..Peer::default() }],
         peers => peers?,
     };
-    // The called agent is known to answer here.
+    // List the connected agent first, because it is known to be reachable from this machine.
     peers.sort_by_key(|p| !p.is_local);
     let made = match (known, &session.client.auth) {
         (Some(known), _) => known,
@@ -127,7 +134,7 @@ pub async fn keep_login(
     Ok(Login { cluster_id, client_id: made.client_id, peer_id: identity.peer_id, agent, path })
 }
 
-/// Root on the host of the agent needs no file name.
+/// Reads the recovery token from its file if the agent runs on this host, so that root does not have to name the file.
 async fn token_of_this_host(session: &CliSession) -> Result<String, CliError> {
     let unproven = || CliError::usage("cannot log in without a credential or a recovery token").with_hint(LOGIN_HINT);
     match session.client.agent() {
@@ -137,7 +144,8 @@ async fn token_of_this_host(session: &CliSession) -> Result<String, CliError> {
     this_host::recovery_token().await.map_err(|(file, reason)| unproven().with_fact(&file, reason))
 }
 
-/// For a secret that others may know: another credential is stored, then the old one ends with all its tokens.
+/// Replaces a credential whose secret may have leaked: stores a new credential, then revokes the old one and all its
+/// tokens.
 pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let mut session = CliSession::open(globals).await?;
@@ -158,7 +166,7 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     session.client.auth = made.auth();
     let client_id = made.client_id;
     session.client.prove().await?;
-    // Whoever issued the old one hears of the new one first.
+    // The issuer of the old credential must learn about the new one before it is asked to revoke the old one.
     tell_all(&session, None).await;
     let ended = session.call_as_newcomer::<Value>(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
     ended.map_err(|e| e.with_fact("stored", &client_id).with_hint(format!("arctic credentials revoke {old}")))?;
@@ -167,7 +175,7 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     session.print_result(&text, json!({ "client_id": client_id, "ended": old }))
 }
 
-/// What a peer takes from clients of the API when it goes.
+/// The credentials that become invalid when the peer that issued them is removed.
 pub struct Ending {
     issuer: String,
     credentials: Vec<Credential>,
@@ -189,7 +197,7 @@ impl Ending {
         Ok(Ending { issuer: issuer.to_owned(), credentials })
     }
 
-    /// For the confirmation.
+    /// Returns one line per credential for the confirmation prompt.
     pub fn words(&self, session: &CliSession) -> Vec<String> {
         let own = own_client(session);
         let words = |c: &Credential| {
@@ -205,15 +213,16 @@ impl Ending {
         client_id.is_some_and(|id| self.credentials.iter().any(|c| c.client_id == id))
     }
 
-    /// Where the caller's own credential ends, one of a peer that stays takes its place in the config file, or nothing is
-    /// removed. Without other peers there is nothing left to call.
+    /// Keeps the operator from being locked out. If the stored credential is about to become invalid, replaces it with
+    /// one issued by a remaining peer, and fails if that is not possible. If no other peer remains, no replacement is
+    /// needed.
     pub async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
         if session.writing.dry_run {
             return Ok(());
         }
         if self.has(own_client(session)) {
             return match self.replace_own(session).await {
-                // Whoever holds the recovery token of a host has a way in.
+                // An operator who has a host's recovery token can always log in again.
                 Err(e) if matches!(session.client.auth, Auth::Recovery(_)) => {
                     session.log.warn(&format!(
                         "your credential will become invalid, and no replacement could be created: {}",
@@ -233,7 +242,7 @@ impl Ending {
     async fn replace_own(&self, session: &CliSession) -> Result<(), CliError> {
         let mut staying = session.peers().await?;
         staying.retain(|p| p.id != self.issuer);
-        // An agent that has just started has not heard of anyone yet.
+        // Unhealthy peers are tried too, because an agent that has just started has not received any heartbeats yet.
         let healthy = |p: &Peer| p.status == "healthy";
         let place = |p: &Peer| {
             let mut listed = session.entry().into_iter().flat_map(ClusterEntry::peers_in_order);
@@ -265,8 +274,9 @@ fn locked_out(reason: &str) -> CliError {
     )
 }
 
-/// The credential for an agent that becomes a cluster of its own, and so drops what others issued: the stored one where it
-/// is its own, else a new one. None without a config entry.
+/// Returns the credential to use after an agent forms a new cluster and drops the credentials that other peers issued.
+/// That is the stored credential if this agent issued it, and otherwise a new one. Returns `None` if the cluster has no
+/// config entry.
 pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
     let staying = Ending::with(session, &own.id).await?;
@@ -279,7 +289,7 @@ pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<
     issue(session, None).await.map(Some)
 }
 
-/// The agent is called in its new cluster from now on, and not as a member of the old one.
+/// Moves the agent from its old cluster's entry in the config file to an entry for its new cluster.
 pub fn move_to_new_cluster(
     session: &CliSession,
     cluster_id: &str,
@@ -298,7 +308,8 @@ pub fn move_to_new_cluster(
     Config::update(path, |config| config.log_in(entry))
 }
 
-/// A credential with the scopes of the caller, issued by this peer or the called one.
+/// Requests a new credential with the caller's scopes from the peer `at`, or from the connected agent if `at` is
+/// `None`.
 async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredential, CliError> {
     let user = std::env::var("USER").map_or(String::new(), |user| format!(" of {user}"));
     let body = json!({ "description": format!("arctic{user}") });
@@ -313,7 +324,7 @@ async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredent
     Ok(IssuedCredential::new(made.client_id, made.client_secret))
 }
 
-/// Puts a new credential in the place of the stored one, and lists who issued it.
+/// Replaces the stored credential with a new one, and adds its issuer to the peers in the config file.
 fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result<(), CliError> {
     let place = session.config_path.as_ref().zip(session.cluster.as_ref());
     let (path, cluster) = place.ok_or_else(|| {
@@ -327,7 +338,7 @@ fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result
     })
 }
 
-/// A peer as the config file lists it: the called agent at the address that works from here.
+/// Builds the config file entry for a peer. The connected agent is listed with the address at which the CLI reached it.
 pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
     let is_called = peer.is_local && session.client.target.is_none();
     if let Some(agent) = session.client.agent().filter(|_| is_called) {
@@ -336,19 +347,20 @@ pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
     peer_entry(&peer.id, &peer.name, &peer.endpoints.iter().filter_map(|e| e.parse().ok()).collect::<Vec<_>>())
 }
 
-/// So that every member knows what is new, and no credential that ended; their next heartbeats tell them anyway.
+/// Triggers a cluster sync, so that every peer learns about new and revoked credentials immediately. A failure is
+/// ignored, because the next heartbeats spread the changes anyway.
 pub async fn tell_all(session: &CliSession, at: Option<PeerId>) {
     if let Err(e) = session.call::<Value>(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
         session.log.debug(&format!("cluster sync failed: {}", e.text));
     }
 }
 
-/// The client that the config file logs in as.
+/// Returns the client id of the credential stored in the config file.
 fn own_client(session: &CliSession) -> Option<String> {
     session.entry().map(|c| c.client_id.clone()).filter(|id| !id.is_empty())
 }
 
-/// The client that a given token is for.
+/// Returns the client id that the access token passed by the operator was issued to.
 fn client_of_token(session: &CliSession) -> Option<String> {
     let Auth::Token(token) = &session.client.auth else { return None };
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;

@@ -1,4 +1,4 @@
-//! Bytes and rates for people.
+//! Formats byte counts and rates for display.
 
 use arctic_agent::api::responses::{Flow, Traffic};
 
@@ -6,12 +6,12 @@ pub fn bytes_text(bytes: u64) -> String {
     scaled(bytes, "B")
 }
 
-/// Written as limits are: `8.1Mbit`.
+/// Formats a rate in the notation of bandwidth limits, such as `8.1Mbit`.
 pub fn rate_text(bits_per_second: u64) -> String {
     scaled(bits_per_second, "bit")
 }
 
-/// With three digits at least, by powers of 1000.
+/// Formats an amount with an SI prefix (powers of 1000). Prefixed values below 100 get one decimal place.
 fn scaled(amount: u64, unit: &str) -> String {
     let (mut value, mut scale) = (amount as f64, 0);
     while value >= 999.5 && scale < 5 {
@@ -22,17 +22,17 @@ fn scaled(amount: u64, unit: &str) -> String {
     format!("{value:.decimals$}{prefix}{unit}")
 }
 
-/// The bytes of a flow in both directions.
+/// Returns the bytes that a flow has carried in both directions together.
 pub fn flow_bytes(flow: &Flow) -> u64 {
     flow.bytes_to_target.saturating_add(flow.bytes_to_source)
 }
 
-/// The rate of a flow in both directions, in bits per second.
+/// Returns the rate of a flow in both directions together, in bits per second.
 pub fn flow_rate(flow: &Flow) -> u64 {
     flow.bps_to_target.saturating_add(flow.bps_to_source)
 }
 
-/// The traffic of a service in one line.
+/// Summarizes the traffic of a service in one line.
 pub fn traffic_text(traffic: &Traffic) -> String {
     let way = |bytes, bps| format!("{} at {}", bytes_text(bytes), rate_text(bps));
     let repaired = Some(traffic.repaired_total).filter(|n| *n > 0).map(|n| format!("; {n} lost datagrams recovered"));
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_have_the_largest_unit_that_fits() {
+    fn formats_amounts_with_the_largest_unit_that_fits() {
         let texts = [0, 999, 1000, 12_345, 99_960, 999_600, 8_100_000, 1_500_000_000].map(bytes_text);
         assert_eq!(texts, ["0B", "999B", "1.0kB", "12.3kB", "100kB", "1.0MB", "8.1MB", "1.5GB"]);
         assert_eq!(rate_text(u64::MAX), "18447Pbit");

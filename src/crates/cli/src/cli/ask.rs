@@ -12,11 +12,12 @@ use arctic_agent::api::responses::{ConnectionTest, Measurement, Perf, Ping, Plan
 use serde_json::json;
 use std::time::Duration;
 
-/// The agent asks for 20 s at most.
+/// The request timeout for `ping`. The agent sends probes for at most 20 s.
 const PING_PATIENCE: Duration = Duration::from_secs(30);
-/// The agent answers within a minute.
+/// The request timeout for `perf`. The agent responds within a minute.
 const PERF_PATIENCE: Duration = Duration::from_secs(65);
-/// A server that is silent costs 10 s, a target 20.
+/// The request timeout for `test`. The agent waits 10 s for an unresponsive server and 20 s for an unresponsive target
+/// peer.
 const TEST_PATIENCE: Duration = Duration::from_secs(30);
 
 const PLANE: Noun<Plane> = Noun {
@@ -42,7 +43,7 @@ fn cell_loss(plane: &Plane, _: &'static str, _: &View) -> String {
     plane.loss.map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
 }
 
-/// Where it answers, or why it does not.
+/// Returns the endpoint that responded to the probes, or the reason why none did.
 fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
     match or_empty(&plane.reason) {
         "" => or_empty(&plane.endpoint).to_owned(),
@@ -50,7 +51,8 @@ fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
     }
 }
 
-/// Exit 0 where every way answers that there is, 6 where some do, 4 where none does.
+/// Runs `arctic ping`. Exits with 0 if the peer responds to every available kind of probe, 6 if it responds to some,
+/// and 4 if it responds to none.
 pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
@@ -70,7 +72,7 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     }
 }
 
-/// Exit 0 where a way has a figure, else 4.
+/// Runs `arctic perf`. Exits with 0 if at least one measurement succeeded, and with 4 otherwise.
 pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
@@ -86,7 +88,7 @@ pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
 }
 
-/// A way a line, and what follows from them.
+/// Formats one table row per measurement, followed by the agent's conclusion.
 fn rates(answer: &Perf) -> String {
     let row = |way: &Measurement| {
         let rate = way.mbps.map_or_else(|| or_empty(&way.reason).to_owned(), |mbps| format!("{mbps:.1} Mbit/s"));
@@ -104,7 +106,8 @@ fn rates(answer: &Perf) -> String {
     }
 }
 
-/// Exit 0 where the server answers, else 1; 4 where the path to the target does not.
+/// Runs `arctic test`. Exits with 0 if the server accepts the connection, 4 if the target peer is unreachable, and 1
+/// otherwise.
 pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let body = json!({ "dest": args.dest, "src": args.src });
@@ -135,7 +138,7 @@ fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host.trim_start_matches('[').trim_end_matches(']'))
 }
 
-/// The stations of the connection, each with its time as far as that is known.
+/// Formats each hop of the test connection, with its latency if that is known.
 fn story(answer: &ConnectionTest) -> String {
     let row = |label: &str, what: &str, time: Option<f64>| {
         vec![label.to_owned(), what.to_owned(), time.map(|time| format!("{time:.1} ms")).unwrap_or_default()]
@@ -158,7 +161,7 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
 
     #[test]
-    fn what_was_measured_stands_below_each_other() {
+    fn aligns_the_results_of_test_and_perf_in_columns() {
         let answer = json!({"source":"10.71.1.10","dest":"10.71.2.10:443","result":"refused","refused_by":"server",
             "message":"destination refused the connection (peer_1)","service_id":"svc_1","service_name":"lon-tyo","transport":"tcp",
             "target_peer_name":"tokyo","took_ms":163.5,"peer_rtt_ms":150.0});

@@ -1,4 +1,5 @@
-//! `arctic backup save|inspect|restore` (operations.md §6): the agent of this host in one file.
+//! `arctic backup save|inspect|restore` (operations.md §6): saves the state of the local agent to one file and restores
+//! it.
 
 mod operator;
 
@@ -66,7 +67,7 @@ fn save_to_stdout(data_dir: &Path, host_files: &HostFiles) -> Result<HostBackup,
     let scratch = ScratchFile::new(&env::temp_dir()).map_err(|e| io_failed("cannot create a temporary file", &e))?;
     let saved = backup::save_with(data_dir, host_files, now(), &scratch.path()).map_err(failed)?;
     let content = fs::File::open(scratch.path()).map_err(cannot)?;
-    // Removed before the copy, which may be interrupted while it waits for a slow reader.
+    // Remove the temporary file before copying, because the copy may be interrupted while it waits for a slow reader.
     drop(scratch);
     files::copy_to_stdout(content).map_err(cannot)?;
     Ok(saved)
@@ -116,7 +117,7 @@ fn restore(globals: &Globals, args: &BackupRestoreArgs) -> Result<(), CliError> 
     let restored = install::while_stopped(|| {
         let outcome = backup::restore_from(&found, &data_dir, &roots, args.allow_changes).map_err(failed)?;
         kept.clone_from(&outcome.kept);
-        // Before the start, so that the operator has these files even if the agent does not come up.
+        // Restore the operator's files before the agent starts, so that they exist even if the start fails.
         let license = outcome.newer_license.as_ref().or(found.license.as_ref());
         operator::restore_files(&found, license, login, &log).map_err(|e| e.with_fact("restored", &host))?;
         Ok(outcome)
@@ -156,7 +157,7 @@ fn now() -> UnixTime {
     UnixTime::from_secs(SystemClock::new().unix().as_secs())
 }
 
-/// Of the service of this host, unless another one is named.
+/// Returns the directory given with `--data-dir`, or else the data directory of the installed agent.
 fn data_dir(named: Option<&PathBuf>) -> Result<PathBuf, CliError> {
     named.map_or_else(install::data_dir, |path| Ok(path.clone()))
 }
@@ -178,7 +179,7 @@ fn described(found: &BackupSummary) -> String {
     format!("{name} {of}, saved at {}", found.saved_at)
 }
 
-/// Lines about the license that a restored host has, each behind a line break.
+/// Describes the license that the restored host will have. Each line is preceded by a line break.
 fn license_lines(found: &HostBackup, newer: Option<&LicenseDocument>) -> String {
     let Some(license) = newer.or(found.license.as_ref()) else { return String::new() };
     let (id, state, expires_at) = (license.license_id(), license.state_at(now()), license.expires_at());
@@ -195,7 +196,7 @@ fn license_lines(found: &HostBackup, newer: Option<&LicenseDocument>) -> String 
     text
 }
 
-/// Says what an agent would refuse with this license.
+/// Warns if an agent with this license would not start, would reject changes or would carry no traffic.
 fn warn_of_license(log: &Log, roots: &TrustRoots, license: Option<&LicenseDocument>) {
     let Some(license) = license else { return };
     if let Err(e) = license.verify(roots) {

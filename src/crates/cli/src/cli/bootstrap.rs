@@ -18,7 +18,8 @@ use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 use std::path::Path;
 
-/// The license goes to the agent byte by byte: its signature covers what was signed, not what we would write.
+/// The body of a bootstrap request. The license is sent byte for byte, because serializing it again could invalidate
+/// its signature.
 #[derive(Default, Serialize)]
 pub struct BootstrapRequest<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,12 +34,12 @@ pub struct BootstrapRequest<'a> {
 
 impl BootstrapRequest<'_> {
     pub fn call(&self) -> ApiCall {
-        let body = serde_json::to_string(self).expect("texts and a license serialize");
+        let body = serde_json::to_string(self).expect("strings and raw JSON always serialize");
         ApiCall::post("/v1/bootstrap", &body).public()
     }
 }
 
-/// The recovery token from the command line or the environment.
+/// Returns the recovery token given on the command line, in the environment or in a file.
 pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliError> {
     match given(&globals.recovery_token) {
         Some(token) => Ok(Some(token.to_owned())),
@@ -46,8 +47,8 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
     }
 }
 
-/// Sends a bootstrap request. If the agent of this host asks for its recovery token and the operator gave none, the
-/// request is repeated with the token from its file.
+/// Sends a bootstrap request. If the local agent requires its recovery token and the request lacked it, sends the
+/// request again with the token from the agent's token file.
 pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Bootstrapped, CliError> {
     let needs_token = |e: &CliError| {
         e.answer
@@ -84,7 +85,7 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     }
     let license = read_license(file)?;
     let request = BootstrapRequest { license: Some(&license), name: given(&args.name), ..Default::default() };
-    // A config that cannot be written must be known before the secret is given out for its only time.
+    // Check the config file first, because the agent returns the client secret only once.
     let session = CliSession::for_bootstrap(globals, agent.clone())?;
     let token = given_recovery_token(globals)?;
     let answer = send(&session.client, || session.writing.call(request.call()), token.as_deref()).await?;
@@ -98,7 +99,7 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     save(&session, &agent, args, &license, &answer)
 }
 
-/// A license file as it was written.
+/// Reads a license file without changing its bytes.
 pub(super) fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     let text = files::read_input(file).map_err(|e| unreadable(file, &e.to_string()))?;
     let document: Box<RawValue> =
@@ -183,7 +184,7 @@ pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, answer: &Boots
     }
 }
 
-/// The command that joins the new agent to the current cluster, ready to be pasted.
+/// Returns the shell command that adds the new agent to the current cluster.
 fn add_line(agent: &Endpoint, name: Option<&str>) -> String {
     let name = name.map(|name| format!(" --name {}", shell_word(name))).unwrap_or_default();
     format!("arctic peers add {}{name}", shell_word(&agent.to_string()))
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_add_line_can_be_pasted_into_a_shell() {
+    fn quotes_the_peers_add_command_for_a_shell() {
         let agent: Endpoint = "10.0.0.2".parse().unwrap();
         assert_eq!(add_line(&agent, None), "arctic peers add 10.0.0.2:8080");
         assert_eq!(add_line(&agent, Some("tokyo-1")), "arctic peers add 10.0.0.2:8080 --name tokyo-1");
@@ -207,7 +208,7 @@ mod tests {
 
     // accepts: 000-07
     #[test]
-    fn the_license_is_sent_as_it_was_written() {
+    fn sends_the_license_byte_for_byte() {
         let text = "{\"b\":1.0,\"a\" : 1e2,\"b\":2}";
         let license: Box<RawValue> = serde_json::from_str(text).unwrap();
         let body = serde_json::to_string(&BootstrapRequest { license: Some(&license), ..Default::default() }).unwrap();

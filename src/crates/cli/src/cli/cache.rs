@@ -1,4 +1,4 @@
-//! What completions know (cli.md §4): peers and services of every cluster, in one file.
+//! The shell completion cache (cli.md §4): one file with the peers and services of every cluster.
 
 use super::{
     args::{CacheCommand, Globals},
@@ -21,7 +21,7 @@ use std::{
 };
 
 const VERSION: u32 = 1;
-/// Between two refreshes that completions ask for, whatever comes of them.
+/// The minimum time between two refreshes triggered by shell completion, whether they succeed or not.
 const REFRESH_PAUSE: Duration = Duration::from_secs(30);
 pub const TTL_DEFAULT_S: u64 = 3600;
 
@@ -33,7 +33,7 @@ pub struct Cache {
     pub clusters: BTreeMap<String, CachedCluster>,
 }
 
-/// Each with `id` and `name`.
+/// The cached peers and services of one cluster. Each object has at least an `id` and a `name`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CachedCluster {
@@ -46,7 +46,7 @@ pub fn path() -> Option<PathBuf> {
 }
 
 impl Cache {
-    /// What is there; nothing where it cannot be read.
+    /// Reads the cache file. Returns an empty cache if the file cannot be read.
     pub fn read() -> Cache {
         let text = path().and_then(|path| fs::read_to_string(path).ok());
         text.and_then(|t| serde_json::from_str(&t).ok()).filter(|c: &Cache| c.version == VERSION).unwrap_or_default()
@@ -61,7 +61,8 @@ impl Cache {
         self.age_s(now).is_none_or(|age| age > preferences.cache_ttl.unwrap_or(TTL_DEFAULT_S))
     }
 
-    /// The same. An old one is refreshed for the next completion, by a process that nobody waits for.
+    /// Returns the cache unchanged. If it is stale, starts a background process that refreshes it for the next
+    /// completion.
     pub fn refreshed_behind(self) -> Self {
         let Some(asked) = path().map(|path| path.with_file_name("completion.asked")) else { return self };
         let config = config::path_or_default(None).and_then(|path| Config::read(&path));
@@ -94,7 +95,7 @@ fn place() -> Result<PathBuf, CliError> {
     path().ok_or_else(nowhere)
 }
 
-/// Each cluster through the first of its peers that answers.
+/// Refreshes the cache of every cluster from the first of its peers that responds.
 async fn refresh(globals: &Globals) -> Result<(), CliError> {
     let file = place()?;
     let (_, config) = Config::of(globals)?;

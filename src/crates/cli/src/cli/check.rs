@@ -1,5 +1,5 @@
-//! `arctic agent check` (operations.md §5): whether this host can run the agent. It asks what the agent itself asks when it
-//! starts, and changes nothing.
+//! `arctic agent check` (operations.md §5): checks whether this host can run the agent. It runs the same checks as the
+//! agent does at startup, and changes nothing.
 
 use super::{
     args::Globals,
@@ -30,7 +30,8 @@ use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, io, net::SocketAddr, time::Duration};
 
 const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN"), (capability::NET_RAW, "CAP_NET_RAW")];
-/// Files carry the time of a build machine, whose clock may be a little ahead.
+/// How far the clock may be behind the binary's modification time. That time comes from the build machine, whose clock
+/// may be slightly ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 const NOUN: Noun = Noun {
@@ -43,11 +44,11 @@ const NOUN: Noun = Noun {
     ],
 };
 
-/// What was looked at, and what is so.
+/// The result of one check.
 struct Line {
     check: &'static str,
     text: String,
-    /// As `Finding::fix`. Absent if nothing is wrong.
+    /// The command or advice that fixes the problem, as in `Finding::fix`. `None` if the check passed.
     fix: Option<String>,
 }
 
@@ -60,7 +61,7 @@ impl Line {
         Self { check, text: text.into(), fix: Some(fix.into()) }
     }
 
-    /// The same for `arctic doctor`.
+    /// Converts the result into the corresponding check of `arctic doctor`, if there is one.
     fn check(&self) -> Option<Check> {
         let id = match self.check {
             "settings" => "config.settings",
@@ -74,7 +75,7 @@ impl Line {
             "IPTUN_PORT" => "port.iptun",
             "DATA_DIR" => "data.writable",
             "clock" => "clock.host",
-            // It is as it is.
+            // The remaining line, about systemd, is informational and cannot fail.
             _ => return None,
         };
         let found = |fix: &String| Finding::new(id, self.text.as_str(), fix.as_str()).into();
@@ -110,12 +111,12 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     }
 }
 
-/// What the host says while no agent runs.
+/// Runs the host checks that `arctic doctor` shows when no agent is running.
 pub async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
     examine(roots).await.iter().filter_map(Line::check).collect()
 }
 
-/// What is wrong with the settings of this host. An agent without a cluster cannot be asked for that.
+/// Checks the settings of this host locally, because an agent that has not joined a cluster cannot report on them.
 pub fn settings_checks() -> Vec<Check> {
     Settings::in_force().iter().flat_map(settings).filter_map(|line| line.check()).collect()
 }
@@ -134,7 +135,7 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
     lines.push(privileges);
     if may_ask {
         lines.extend(expressions(lacks().await));
-        // An agent that runs has them to itself.
+        // Only one process can intercept the SYN-ACKs, so skip this check while an agent is running.
         let finding = if runs { None } else { examine_answers(config.fwmark_mask.own()) };
         lines.push(match finding {
             None => Line::ok("answers", "the kernel lets the agent intercept SYN-ACKs to clients"),
@@ -151,7 +152,7 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
     lines
 }
 
-/// A line for each problem of the settings file, and for each invalid value from the environment.
+/// Returns one result for each problem in the settings file and for each invalid value in the environment.
 fn settings(settings: &Settings) -> Vec<Line> {
     let edit = format!("$EDITOR {}", settings_file::PATH);
     let of_file =
@@ -162,7 +163,7 @@ fn settings(settings: &Settings) -> Vec<Line> {
     of_file.chain(of_environment).collect()
 }
 
-/// `status`: `/proc/self/status`.
+/// Checks the required capabilities. `status` is the content of `/proc/self/status`.
 fn privileges(status: &str) -> Line {
     let lacking = CAPABILITIES.iter().filter(|(number, _)| !capability::has(status, *number)).map(|(_, name)| *name);
     let lacking = lacking.collect::<Vec<_>>().join(" and ");
@@ -256,7 +257,7 @@ fn data(config: &Config, roots: &TrustRoots) -> Line {
     }
 }
 
-/// When this program was written to its file.
+/// Returns the modification time of the running binary.
 fn program_made() -> UnixTime {
     let modified = std::env::current_exe().and_then(fs::metadata).and_then(|found| found.modified());
     let since_1970 = modified.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
@@ -292,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_missing_capability_is_named_with_the_way_to_have_it() {
+    fn reports_each_missing_capability_with_its_fix() {
         let line = |uid: u32, held: u64| privileges(&format!("Name:\tarctic\nUid:\t{uid}\t0\nCapEff:\t{held:016x}\n"));
         assert!(line(1000, 1 << 12 | 1 << 13).fix.is_none());
         let lacking = line(0, 1 << 12);
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_without_an_expression_is_wrong_and_so_is_one_that_does_not_answer() {
+    fn fails_if_the_kernel_lacks_an_expression_or_nftables_is_unreadable() {
         let fixes = |lacks| expressions(lacks).into_iter().map(|line| line.fix).collect::<Vec<_>>();
         assert_eq!(fixes(Ok(BTreeSet::new())), [None]);
         let lacks = [Expression::Socket, Expression::Tproxy].into();
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_before_the_program_was_made_is_wrong() {
+    fn fails_if_the_clock_is_earlier_than_the_binary() {
         let made = UnixTime::from_secs(1_800_000_000);
         assert!(clock(made, made).fix.is_none() && clock(made.minus(CLOCK_TOLERANCE), made).fix.is_none());
         assert!(clock(UnixTime::from_secs(0), made).fix.is_some());

@@ -1,4 +1,4 @@
-//! The HTTP client of the CLI: which agent answers, with which credential (cli.md §5, api.md §2).
+//! The CLI's HTTP client, which chooses the agent to connect to and authenticates each request (cli.md §5, api.md §2).
 
 use super::{
     errors::{CliError, Exit},
@@ -31,10 +31,10 @@ const RECOVERY_HEADER: &str = "x-arctic-recovery";
 const TARGET_HEADER: &str = "x-arctic-target-peer";
 const LOCK_HEADER: &str = "x-arctic-lock";
 const LICENSE_HEADER: &str = "x-arctic-license-state";
-/// A sync calls every peer (api.md §2: 60 s).
+/// The request timeout for a cluster sync, which contacts every peer and can take 60 s (api.md §2).
 const SYNC_PATIENCE: Duration = Duration::from_secs(65);
 
-/// What proves who is calling. Holds secrets, hence no `Debug`.
+/// How the CLI authenticates to the agent. The type does not implement `Debug`, because it holds secrets.
 pub enum Auth {
     Nobody,
     Token(String),
@@ -49,37 +49,39 @@ pub struct ApiCall {
     path: String,
     body: Option<String>,
     public: bool,
-    /// Sent with this call alone, whatever the client's credential is.
+    /// A recovery token that is sent with this request only, regardless of how the client authenticates.
     recovery_token: Option<String>,
-    /// The peer that handles this call, if not that of the client.
+    /// The peer to which the agent forwards this request. It overrides `Client::target`.
     at: Option<PeerId>,
-    /// Only the agent that was meant may answer, though it is a read.
+    /// Whether failover to another agent is forbidden, even though the request is a read.
     here: bool,
     if_match: Option<u64>,
-    /// Listed objects are wanted as if each was asked for; an agent that does not know this wish ignores it.
+    /// Whether a list should contain full objects, as if each had been requested individually. Older agents ignore this
+    /// preference.
     whole: bool,
-    /// Whether `--wait` has a meaning for it (api.md §2).
+    /// Whether `--wait` applies to this request (api.md §2).
     pub waits: bool,
-    /// How long the agent may take by api.md §2, if longer than the default.
+    /// The timeout for a request that may take longer than the default timeout (api.md §2).
     patience: Option<Duration>,
-    /// Events are wanted as they come, those after `last_event_id` first.
+    /// Whether the response is an event stream. The stream starts with the events after `last_event_id`.
     is_endless: bool,
     last_event_id: Option<String>,
 }
 
 impl ApiCall {
-    /// Any request, as `arctic api` makes it.
+    /// Builds a request with any method, as `arctic api` needs.
     pub fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
         Self { method, path: path.into(), body, ..Self::default() }
     }
     pub fn get(path: impl Into<String>) -> Self {
         Self::new(Method::GET, path, None)
     }
-    /// `body`: a value, or the text of one that must reach the agent byte by byte, such as a license.
+    /// Builds a POST request. `body` is a JSON value, or JSON text that must reach the agent byte for byte, such as a
+    /// license.
     pub fn post(path: impl Into<String>, body: &impl Display) -> Self {
         Self::new(Method::POST, path, Some(body.to_string()))
     }
-    /// As `post`.
+    /// Builds a PUT request. `body` is a JSON value or JSON text, as for [`Self::post`].
     pub fn put(path: impl Into<String>, body: &impl Display) -> Self {
         Self::new(Method::PUT, path, Some(body.to_string()))
     }
@@ -89,15 +91,15 @@ impl ApiCall {
     pub fn delete(path: impl Into<String>) -> Self {
         Self::new(Method::DELETE, path, None)
     }
-    /// Asks who the agent is, which needs no credential.
+    /// Builds the request for the agent's identity, which needs no credential.
     pub fn identity() -> Self {
         Self::get("/v1/cluster/identity").public()
     }
-    /// Every member hears at once of what is new.
+    /// Builds the request that makes the agent sync with every peer immediately.
     pub fn sync() -> Self {
         Self::post_empty("/v1/cluster/sync").patience(SYNC_PATIENCE)
     }
-    /// Needs no credential.
+    /// Marks the request as one that needs no credential.
     pub fn public(mut self) -> Self {
         self.public = true;
         self
@@ -110,17 +112,17 @@ impl ApiCall {
         self.patience = Some(patience);
         self
     }
-    /// Handled by this peer, through the called agent.
+    /// Makes the connected agent forward the request to `peer`.
     pub fn at(mut self, peer: PeerId) -> Self {
         self.at = Some(peer);
         self
     }
-    /// A read on which a write at the agent that was meant is based.
+    /// Disables failover for a read whose result is used in a write to the intended agent.
     pub fn here(mut self) -> Self {
         self.here = true;
         self
     }
-    /// Refused when the object has another version by now.
+    /// Makes the agent reject the request if the object is no longer at `version`.
     pub fn if_match(mut self, version: u64) -> Self {
         self.if_match = Some(version);
         self
@@ -129,7 +131,7 @@ impl ApiCall {
         self.whole = true;
         self
     }
-    /// A write that reconcilers apply, so that one can wait for it.
+    /// Marks the request as a write that reconcilers apply, so that `--wait` can wait for it.
     pub fn applied(mut self) -> Self {
         self.waits = true;
         self
@@ -147,21 +149,22 @@ impl ApiCall {
 }
 
 pub struct Client {
-    /// In the order they are tried.
+    /// The agent addresses, in the order in which they are tried.
     agents: Vec<Endpoint>,
-    /// How many of them, from the first, are addresses of the agent that was meant. The others are other agents.
+    /// The number of leading entries in `agents` that belong to the intended agent. The rest are other agents, for
+    /// failover.
     meant: usize,
-    /// Index of the agent that answered last: it is asked first from then on.
+    /// The index of the address that responded last. Later requests try it first.
     answered: Cell<usize>,
     pub auth: Auth,
     fresh_token: RefCell<Option<String>>,
     pub tokens: TokenCache,
-    /// The peer that handles the calls, if not the called one.
+    /// The peer to which the connected agent forwards all requests (`--peer`).
     pub target: Option<PeerId>,
-    /// Token of the cluster lock that this command holds.
+    /// The token of the cluster lock, while this command holds the lock.
     pub lock: RefCell<Option<Secret>>,
     pub timeout: Duration,
-    /// Whether the operator chose the timeout, so that no call may extend it.
+    /// Whether the operator set the timeout explicitly, in which case no request may extend it.
     pub timeout_is_chosen: bool,
     clock: SystemClock,
     pub log: Log,
@@ -170,7 +173,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Calls one agent, which has these addresses.
+    /// Creates a client for one agent that has the addresses `agents`.
     pub fn new(agents: Vec<Endpoint>, auth: Auth, tokens: TokenCache, log: Log) -> Self {
         Self {
             meant: agents.len(),
@@ -190,14 +193,15 @@ impl Client {
         }
     }
 
-    /// Calls these agents from now on; the first `meant` addresses are those of the one that is meant.
+    /// Sends all further requests to `agents`. The first `meant` addresses belong to the intended agent, and the rest
+    /// are for failover.
     pub fn call_at(&mut self, agents: Vec<Endpoint>, meant: usize) {
         (self.agents, self.meant) = (agents, meant);
         self.answered.set(0);
         self.fresh_token.take();
     }
 
-    /// Whoever answered last is the one that is meant from now on.
+    /// Sends all further requests to the agent that responded last, without failover.
     pub fn settle(&mut self) {
         let agents = match self.stand_in() {
             Some((_, other)) => vec![other.clone()],
@@ -207,17 +211,17 @@ impl Client {
         self.call_at(agents, meant);
     }
 
-    /// The agent that answered last, else the first one.
+    /// Returns the address that responded last, or the first address if none has responded yet.
     pub fn agent(&self) -> Option<&Endpoint> {
         self.agents.get(self.answered.get())
     }
 
-    /// Whether there is another agent than the one that is meant.
+    /// Returns whether the client knows any agent other than the intended one.
     pub fn lists_others(&self) -> bool {
         self.agents.len() > self.meant
     }
 
-    /// The agent that was meant and the other one that answered in its place, if so.
+    /// After a failover, returns the address of the intended agent and that of the agent that responded instead.
     pub fn stand_in(&self) -> Option<(&Endpoint, &Endpoint)> {
         let other = self.agent().filter(|_| self.answered.get() >= self.meant)?;
         self.agents.first().map(|meant| (meant, other))
@@ -229,14 +233,15 @@ impl Client {
         }
     }
 
-    /// How many of the agents may answer, from the first. A recovery token is the secret of one host.
+    /// Returns how many of the leading addresses in `agents` may handle `call`. A client with a recovery token never
+    /// fails over, because that token is the secret of one host.
     fn candidates(&self, call: &ApiCall) -> usize {
         let is_free = || !call.here && may_fail_over(&call.method, &call.path, call.body.as_deref());
         let may_go_on = self.target_of(call).is_some() || is_free();
         if may_go_on && !matches!(self.auth, Auth::Recovery(_)) { self.agents.len() } else { self.meant }
     }
 
-    /// Makes a call and reads its successful response. An empty body reads as the default of `T`.
+    /// Sends a request and parses its successful response. An empty body yields the default value of `T`.
     pub async fn json<T: FromJson>(&self, call: ApiCall) -> Result<T, CliError> {
         let body = self.body_of(&call).await?;
         read(&format!("{} {}", call.method, call.path), &body)
@@ -256,8 +261,8 @@ impl Client {
         })
     }
 
-    /// The answer as it is, whatever its status. A cached token that is refused, and any of our own that has expired, is
-    /// replaced once.
+    /// Sends a request and returns the response, whatever its status. If the agent rejects a cached token, or a token
+    /// that this client fetched has expired, fetches a new token and retries once.
     pub async fn send(&self, call: &ApiCall) -> Result<HttpResponse, CliError> {
         let (token, was_cached) = self.token_for(call).await?;
         let candidates = self.candidates(call);
@@ -285,7 +290,7 @@ impl Client {
         error
     }
 
-    /// A bearer token, and whether it comes from the cache.
+    /// Returns the bearer token for `call`, and whether it came from the token cache.
     async fn token_for(&self, call: &ApiCall) -> Result<(Option<String>, bool), CliError> {
         if call.public && self.target_of(call).is_none() {
             return Ok((None, false));
@@ -330,18 +335,18 @@ impl Client {
         if access_token.is_empty() {
             return Err(CliError::new(Exit::General, "INTERNAL", "the agent's token response has no access_token"));
         }
-        // RFC 6749 only recommends a lifetime; without it a token is good for this command alone.
+        // RFC 6749 makes `expires_in` optional. A token without it is used for this command only.
         self.tokens.put(client_id, &access_token, Duration::from_secs(expires_in), self.clock.unix().as_ms());
         *self.fresh_token.borrow_mut() = Some(access_token.clone());
         Ok(access_token)
     }
 
-    /// Whether the credential itself is accepted, not only a token that it got earlier.
+    /// Verifies that the agent accepts the credential itself, by fetching a new token instead of using a cached one.
     pub async fn prove(&self) -> Result<(), CliError> {
         self.fetch_token(self.meant).await.map(drop)
     }
 
-    /// Whether a credential is accepted by the agent that answers; nothing is stored.
+    /// Returns whether the connected agent accepts the given credential. The token is not cached.
     pub async fn accepts(&self, client_id: &str, client_secret: &str) -> bool {
         let auth =
             Auth::Credential { client_id: client_id.to_owned(), client_secret: Secret::from_input(client_secret) };
@@ -351,14 +356,14 @@ impl Client {
         probe.fetch_token(probe.meant).await.is_ok()
     }
 
-    /// The body of a successful answer as it comes.
+    /// Opens an event stream and returns the response body, which is read as it arrives.
     pub async fn stream(&self, call: ApiCall, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
         let last_event_id = last_event_id.map(str::to_owned);
         let mut answer = self.send(&ApiCall { is_endless: true, last_event_id, ..call }).await?;
         answer.stream.take().ok_or_else(|| self.refusal(&answer))
     }
 
-    /// Indices of the first `candidates` agents, the one that answered last before the others.
+    /// Returns the indices of the first `candidates` addresses, starting with the one that responded last.
     fn in_turn(&self, candidates: usize) -> impl Iterator<Item = usize> + use<> {
         let first = Some(self.answered.get()).filter(|last| *last < candidates).unwrap_or_default();
         (first..candidates).chain(0..first)
@@ -414,8 +419,8 @@ impl Client {
         Ok(Ask { method: call.method.clone(), path: call.path.clone(), headers, body, is_endless: call.is_endless })
     }
 
-    /// Asks the first `candidates` agents in turn until one answers. A request that may have been carried out is repeated
-    /// only if it changes nothing.
+    /// Tries the first `candidates` addresses in order until one responds. A request that may have reached an agent is
+    /// retried only if it is a GET.
     async fn reach(&self, ask: &Ask, patience: Option<Duration>, candidates: usize) -> Result<HttpResponse, CliError> {
         let limit = if self.timeout_is_chosen { self.timeout } else { self.timeout.max(patience.unwrap_or_default()) };
         let mut failures = Vec::new();
@@ -457,13 +462,13 @@ impl Client {
         })
     }
 
-    /// The command itself shows whatever there is to warn of.
+    /// Suppresses the license and failover warnings, for commands that report both themselves.
     pub fn without_warnings(&self) {
         self.without_license_warning();
         self.told_of_stand_in.set(true);
     }
 
-    /// The command itself tells the state of the license.
+    /// Suppresses the license warning, for commands that show the license state themselves.
     pub fn without_license_warning(&self) {
         self.warned.set(true);
     }
@@ -477,7 +482,7 @@ impl Client {
     }
 }
 
-/// Reads a response body. `request` names the request in the error.
+/// Parses a response body. `request` names the request in the error message.
 pub fn read<T: FromJson>(request: &str, body: &Value) -> Result<T, CliError> {
     T::read(body)
         .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("the response to {request} is malformed: {e}")))
@@ -511,7 +516,7 @@ fn unreachable(failures: &[ExchangeError]) -> CliError {
     }
 }
 
-/// RFC 3986 unreserved characters stay, everything else is escaped.
+/// Percent-encodes every byte except the unreserved characters of RFC 3986.
 pub fn percent_encoded(text: &str) -> String {
     let encode = |b: u8| match b {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(b).to_string(),
@@ -526,7 +531,7 @@ mod tests {
     use arctic_agent::api::responses::PeerList;
 
     #[test]
-    fn a_malformed_response_is_an_error_that_names_the_request_and_the_field() {
+    fn reports_a_malformed_response_with_its_request_and_field() {
         let body = serde_json::json!({"peers": [{"is_local": "yes"}]});
         let error = read::<PeerList>("GET /v1/peers", &body).err().unwrap();
         assert_eq!(error.exit, Exit::General);
@@ -537,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn form_values_are_escaped() {
+    fn percent_encodes_form_values() {
         assert_eq!(percent_encoded("sec_aZ-9~."), "sec_aZ-9~.");
         assert_eq!(percent_encoded("a b&c=ä"), "a%20b%26c%3D%C3%A4");
     }

@@ -16,10 +16,11 @@ use arctic_agent::api::responses::{
 };
 use serde_json::json;
 
-/// Digests are compared by eye; the full ones are in `-o json`.
+/// How many characters of a digest the table shows, which is enough to compare digests by eye. `-o json` has the full
+/// digests.
 const DIGEST_SHOWN_CHARS: usize = 12;
 
-/// Labels of `cluster lock status`, with the key of each.
+/// The labels that `cluster lock status` prints, each with its JSON key.
 const LOCK_ROWS: [(&str, &str); 6] = [
     ("Holder", key!(ClusterLock.holder_name)),
     ("Peer ID", key!(ClusterLock.holder_peer)),
@@ -70,7 +71,7 @@ async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Res
     session.print_result(&text, answer.json)
 }
 
-/// `tokyo (compose apply), until 2026-01-01T00:00:00Z`.
+/// Describes a lock in one line, such as `tokyo (compose apply), until 2026-01-01T00:00:00Z`.
 fn lock_text(lock: &ClusterLock) -> String {
     format!("{} ({}), until {}", or_empty(&lock.holder_name), lock.purpose, lock.expires_at)
 }
@@ -99,7 +100,7 @@ async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<()
     session.print_result(&answer.message, answer.json)
 }
 
-/// What a forced init takes from the called agent.
+/// Lists what `cluster init --force` removes from the connected agent.
 async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
     let status: ClusterStatus = session.call(ApiCall::get("/v1/cluster/status")).await?;
     let peers = session.peers().await?;
@@ -126,7 +127,7 @@ async fn status(session: &CliSession) -> Result<(), CliError> {
     session.print_result(&status_text(&status), status.json)
 }
 
-/// Ids first, then the registries of every member, so that a digest that differs stands out.
+/// Formats the cluster's ids, followed by a table of each peer's registry digests, in which a mismatch is easy to spot.
 fn status_text(status: &ClusterStatus) -> String {
     let rows = [
         (key!(ClusterStatus.cluster_id), status.cluster_id.clone()),
@@ -162,7 +163,7 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
 
     #[test]
-    fn status_puts_the_registries_of_all_members_below_each_other() {
+    fn status_aligns_the_registry_digests_of_all_peers() {
         let status = json!({"cluster_id":"clu_1","aliases":[],"local_peer_id":"peer_1","converged":true,
             "registries":{"peers":{"count":2,"digest":"aabbccddeeff0011"}},
             "peers":[{"id":"peer_1","name":"me"},

@@ -1,6 +1,6 @@
-//! What the CLI does only because an agent may run a released version: the first release, 963e031, or the second, 867fc11.
+//! Compatibility code for agents that run a released version: the first release, 963e031, or the second, 867fc11.
 //!
-//! A field that a release does not send needs no code here, because it reads as its default value.
+//! A field that a release does not send needs no code here, because it is parsed as its default value.
 
 use super::{
     client::ApiCall,
@@ -15,15 +15,15 @@ use arctic_core::model::Finding;
 use serde_json::json;
 use std::time::Duration;
 
-/// How many services are read at the same time.
+/// The number of services that are fetched concurrently.
 const CALLS_AT_ONCE: usize = 16;
 
-/// After this much silence, all stored events count as received.
+/// The time without data after which the CLI assumes that it has received all stored events.
 ///
-/// Needed for 963e031, which does not mark the beginning and the end of the stored events in its stream.
+/// Needed for 963e031, which does not mark the start and the end of the stored events in its stream.
 pub const BACKLOG_SILENCE: Duration = Duration::from_millis(500);
 
-/// Reads each listed service that came without its routes, and drops those that have been deleted in the meantime.
+/// Fetches each service that was listed without its routes, and drops services that have been deleted in the meantime.
 ///
 /// Needed for 963e031, which ignores `Prefer: return=representation`.
 pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) -> Result<Vec<Service>, CliError> {
@@ -34,7 +34,8 @@ pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) ->
     together(whole, CALLS_AT_ONCE).await.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Creates a service to the peer `target` with the transport `auto`, or else `tcp`. Also returns which one it has.
+/// Creates a service to the peer `target` with the transport `auto`, falling back to `tcp`. Returns the service and its
+/// transport.
 ///
 /// Needed for 963e031, which has no transport `auto`.
 pub async fn create_with_best_transport(
@@ -51,7 +52,7 @@ pub async fn create_with_best_transport(
     }
 }
 
-/// Takes the traffic of the services from the list of services.
+/// Extracts each service's traffic counters from the list of services.
 ///
 /// Needed for 963e031, which has no `GET /v1/traffic`.
 pub async fn traffic_from_services(session: &CliSession) -> Result<Vec<ServiceTraffic>, CliError> {
@@ -61,7 +62,7 @@ pub async fn traffic_from_services(session: &CliSession) -> Result<Vec<ServiceTr
     Ok(session.services().await?.into_iter().filter_map(traffic_of).collect())
 }
 
-/// Rewords the error of an agent that lacks the endpoint.
+/// Turns the 404 for an unknown API endpoint into an error that says that the agent is too old.
 ///
 /// Needed for 963e031, which has no endpoints for `ping`, `perf`, `test` and `logs`.
 pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliError {
@@ -76,7 +77,7 @@ pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliErr
         .with_hint("run `arctic agent upgrade --from ./arctic` on the agent's host")
 }
 
-/// What `doctor` reports instead of the agent's checks.
+/// Returns the finding that `doctor` shows when the agent cannot run its own checks.
 ///
 /// Needed for 963e031, which has no `GET /v1/doctor`.
 pub fn missing_doctor(session: &CliSession, identity: &Identity) -> Finding {
@@ -85,14 +86,14 @@ pub fn missing_doctor(session: &CliSession, identity: &Identity) -> Finding {
     Finding::new("agent.version", cause, "arctic agent upgrade --from ./arctic")
 }
 
-/// Rewords the error of an agent that was asked to create an invitation.
+/// Turns the 404 for creating an invitation into an error that says that the agent is too old.
 ///
 /// Needed for 963e031, which has no invitations.
 pub fn explain_failed_invite(error: CliError) -> CliError {
     if error.code == "NOT_FOUND" { without_invitations(error) } else { error }
 }
 
-/// Rewords the error of an agent that was asked to bootstrap with an invitation.
+/// Turns the rejection of a bootstrap request with an invitation into an error that says that the agent is too old.
 ///
 /// Needed for 963e031, which has no invitations.
 pub fn explain_failed_join(error: CliError) -> CliError {
@@ -106,14 +107,16 @@ fn without_invitations(error: CliError) -> CliError {
     )
 }
 
-/// Whether the last `systemctl reload` failed because the installed program does not know the command.
+/// Returns whether the last `systemctl reload` failed because the installed binary does not have the `agent reload`
+/// command.
 ///
 /// Needed for 963e031, which has no `agent reload`.
 pub fn reload_is_unknown() -> bool {
     property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)))
 }
 
-/// Rewords the error of an agent that lacks the admission endpoints. A 404 about the peer of `--peer` keeps its text.
+/// Turns the 404 for an admission endpoint into an error that says that the agent is too old. A 404 for the peer given
+/// with `--peer` keeps its text.
 ///
 /// Needed for 963e031 and 867fc11, which have no admission mode.
 pub fn explain_missing_admission(error: CliError) -> CliError {
@@ -128,7 +131,7 @@ pub fn explain_missing_admission(error: CliError) -> CliError {
         .with_hint("upgrade the agent")
 }
 
-/// Warns after `peers delete` that the called agent cannot keep the deleted host out.
+/// Warns after `peers delete` that the connected agent cannot stop the deleted host from rejoining.
 ///
 /// Needed for 963e031 and 867fc11, which have no admission mode.
 pub fn warn_of_missing_admission(session: &CliSession) {
@@ -138,7 +141,7 @@ pub fn warn_of_missing_admission(session: &CliSession) {
     );
 }
 
-/// Warns after `peers delete` if other members cannot keep the host `deleted` out.
+/// Warns after `peers delete` if other peers cannot stop the host `deleted` from rejoining.
 ///
 /// Needed for 963e031 and 867fc11, which have no admission mode.
 pub fn warn_of_members_without_admission(session: &CliSession, admission: &Admission, deleted: &str) {

@@ -1,4 +1,5 @@
-//! The config file (cli.md §4): clusters, their credentials and peers. Keys that are not known here are kept.
+//! The CLI's config file (cli.md §4), which lists clusters with their credentials and peers. Unknown keys are
+//! preserved.
 
 use super::{
     args::Globals,
@@ -32,7 +33,7 @@ pub struct Config {
     pub extra: Extra,
 }
 
-/// One cluster and how to reach it. Holds a secret, hence no `Debug`.
+/// A cluster's credential and peer addresses. The type does not implement `Debug`, because it holds a secret.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterEntry {
@@ -40,7 +41,7 @@ pub struct ClusterEntry {
     pub customer_id: String,
     pub client_id: String,
     pub client_secret: String,
-    /// Id of the peer that is asked first; empty: the first one.
+    /// The id of the peer that is contacted first. If it is empty, the first listed peer is used.
     pub default_peer: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -58,7 +59,7 @@ pub struct PeerEntry {
     pub name: String,
     #[serde(deserialize_with = "null_as_default")]
     pub endpoints: Vec<String>,
-    /// The old form of a single endpoint.
+    /// A single endpoint in the legacy format.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub url: String,
     #[serde(flatten)]
@@ -70,13 +71,13 @@ pub struct PeerEntry {
 pub struct Preferences {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output_format: Option<String>,
-    /// Seconds.
+    /// The request timeout in seconds.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "seconds")]
     pub timeout: Option<u64>,
-    /// Seconds that completions are fresh.
+    /// The number of seconds for which the completion cache counts as fresh.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "seconds")]
     pub cache_ttl: Option<u64>,
-    /// Backups of compose that are kept.
+    /// The number of compose backups to keep.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_retention: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,7 +90,7 @@ fn null_as_default<'de, D: serde::Deserializer<'de>, T: Default + Deserialize<'d
     Ok(Option::<T>::deserialize(d)?.unwrap_or_default())
 }
 
-/// A number of seconds, or a time as flags take it: `30s`.
+/// Deserializes a number of seconds, or a duration such as `30s`.
 fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Error> {
     match Value::deserialize(d)? {
         Value::Null => Ok(None),
@@ -102,17 +103,18 @@ fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Err
 }
 
 impl PeerEntry {
-    /// Its addresses in order. Those that cannot be read are left out, and [`ClusterEntry::check_addresses`] names them.
+    /// Returns the peer's addresses in order. Invalid addresses are skipped, and [`ClusterEntry::check_addresses`]
+    /// reports them.
     pub fn addresses(&self) -> Vec<Endpoint> {
         self.address_texts().filter_map(|t| parse_agent_url(t).ok()).collect()
     }
 
-    /// The old single form comes last.
+    /// Returns the peer's addresses as written in the file, with the legacy `url` last.
     fn address_texts(&self) -> impl Iterator<Item = &String> {
         self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()))
     }
 
-    /// Whether both mean one peer: the same id or a common address.
+    /// Returns whether two entries describe the same peer, which means that they share the id or an address.
     fn is_same(&self, other: &PeerEntry) -> bool {
         let same_id = !self.peer_id.is_empty() && self.peer_id == other.peer_id;
         let theirs = other.addresses();
@@ -121,13 +123,13 @@ impl PeerEntry {
 }
 
 impl ClusterEntry {
-    /// The default peer, then the others as listed.
+    /// Returns the default peer first, followed by the other peers in their listed order.
     pub fn peers_in_order(&self) -> impl Iterator<Item = &PeerEntry> {
         let is_default = |p: &&PeerEntry| !self.default_peer.is_empty() && p.peer_id == self.default_peer;
         self.peers.iter().filter(is_default).chain(self.peers.iter().filter(move |p| !is_default(p)))
     }
 
-    /// Addresses in the order they are tried.
+    /// Returns the addresses of all peers in the order in which they are tried.
     pub fn addresses(&self) -> Vec<Endpoint> {
         let mut all: Vec<Endpoint> = Vec::new();
         for address in self.peers_in_order().flat_map(PeerEntry::addresses) {
@@ -138,7 +140,7 @@ impl ClusterEntry {
         all
     }
 
-    /// Names the endpoints that cannot be used: in warnings while another one is left, and otherwise in an error.
+    /// Warns about each invalid endpoint. Fails instead if no valid endpoint remains.
     pub fn check_addresses(&self, log: Log) -> Result<(), CliError> {
         let texts = self.peers_in_order().flat_map(PeerEntry::address_texts);
         let unusable = texts.filter_map(|text| {
@@ -155,13 +157,13 @@ impl ClusterEntry {
         Ok(())
     }
 
-    /// How many of the addresses, from the first, are those of one peer.
+    /// Returns how many of the leading entries of [`Self::addresses`] belong to the first peer.
     pub fn addresses_of_first(&self) -> usize {
         let first = self.peers_in_order().map(PeerEntry::addresses).find(|a| !a.is_empty()).unwrap_or_default();
         self.addresses().iter().take_while(|address| first.contains(address)).count()
     }
 
-    /// Takes a peer off the list, but for the last one: nothing would be left to call.
+    /// Removes a peer from the list, unless it is the only one, because the CLI would then have no agent to contact.
     pub fn forget_peer(&mut self, peer_id: &str) {
         if self.peers.iter().any(|p| p.peer_id != peer_id) {
             self.peers.retain(|p| p.peer_id != peer_id);
@@ -171,7 +173,7 @@ impl ClusterEntry {
         }
     }
 
-    /// Lists a peer that is not listed yet.
+    /// Adds a peer to the list unless it is already there.
     pub fn list_peer(&mut self, peer: PeerEntry) {
         if !self.peers.iter().any(|p| p.is_same(&peer)) {
             self.peers.push(peer);
@@ -180,14 +182,14 @@ impl ClusterEntry {
 }
 
 impl Config {
-    /// The file as it is, and where; an empty one where there is none.
+    /// Returns the path and content of the config file. The content is empty if the file does not exist.
     pub fn of(globals: &Globals) -> Result<(PathBuf, Config), CliError> {
         let path = path_or_default(globals.config.as_ref())?;
         let config = Config::read(&path)?.unwrap_or_default();
         Ok((path, config))
     }
 
-    /// Reads the file. `None`: there is none.
+    /// Reads the config file. Returns `None` if it does not exist.
     pub fn read(path: &Path) -> Result<Option<Config>, CliError> {
         let failed = |e: io::Error| CliError::config(format!("cannot read config file {}: {e}", path.display()));
         let text = match files::read_input(path) {
@@ -221,7 +223,7 @@ impl Config {
         serde_saphyr::to_string(self).map_err(|e| CliError::config(format!("cannot write the config as YAML: {e}")))
     }
 
-    /// Reads, changes and writes the file while holding its lock.
+    /// Reads, modifies and writes the config file while holding its file lock.
     pub fn update<T>(path: &Path, change: impl FnOnce(&mut Config) -> T) -> Result<T, CliError> {
         let failed = |e: io::Error| CliError::config(format!("cannot write config file {}: {e}", path.display()));
         let _lock = FileLock::acquire(path).map_err(failed)?;
@@ -231,7 +233,7 @@ impl Config {
         Ok(result)
     }
 
-    /// The same for one cluster, if it is still listed.
+    /// Modifies one cluster's entry in the config file, if that entry still exists.
     pub fn update_cluster(path: &Path, key: &str, change: impl FnOnce(&mut ClusterEntry)) -> Result<(), CliError> {
         Config::update(path, |config| {
             if let Some(entry) = config.clusters.get_mut(key) {
@@ -240,7 +242,7 @@ impl Config {
         })
     }
 
-    /// The key of a cluster named by key, id or name.
+    /// Returns the key of the cluster whose key, id or name is `wanted`.
     pub fn find_cluster(&self, wanted: &str) -> Result<&str, CliError> {
         if let Some((key, _)) = self.clusters.get_key_value(wanted) {
             return Ok(key);
@@ -263,7 +265,7 @@ impl Config {
         }
     }
 
-    /// The cluster commands go to: `--cluster`, else the current one.
+    /// Returns the key of the cluster that commands act on: `wanted` (from `--cluster`), or else the current cluster.
     pub fn choose_cluster(&self, wanted: Option<&str>) -> Result<&str, CliError> {
         let wanted = wanted.or(self.current_cluster.as_deref()).filter(|c| !c.is_empty());
         match wanted {
@@ -272,17 +274,17 @@ impl Config {
         }
     }
 
-    /// The cluster that lists this address.
+    /// Returns the key of the cluster that lists `address`, preferring the current cluster.
     pub fn cluster_at(&self, address: &Endpoint) -> Option<&str> {
         let lists = |c: &ClusterEntry| c.peers.iter().any(|p| p.addresses().contains(address));
         let current = self.current_cluster.as_deref().and_then(|c| self.clusters.get_key_value(c));
         current.into_iter().chain(self.clusters.iter()).find(|(_, entry)| lists(entry)).map(|(key, _)| key.as_str())
     }
 
-    /// Takes up a freshly bootstrapped cluster by the rules of cli.md §5. Returns whether it is now the current one.
+    /// Adds a newly bootstrapped cluster according to cli.md §5, and returns whether it became the current cluster.
     ///
-    /// The agent was unbootstrapped a moment ago, so no older entry can reach another cluster through it: it is taken
-    /// off their lists. Their credentials stay, because members that are not listed may still accept them.
+    /// The agent was not bootstrapped until now, so it cannot belong to any older cluster and is removed from their
+    /// peer lists. Those clusters keep their credentials, because peers that are not listed may still accept them.
     pub fn take_up_bootstrap(&mut self, entry: ClusterEntry, set_current: bool) -> bool {
         for other in self.clusters.values_mut() {
             other.peers.retain(|p| !entry.peers.iter().any(|new| new.is_same(p)));
@@ -297,7 +299,8 @@ impl Config {
         becomes_current
     }
 
-    /// Takes up a credential that works: the entry of its cluster keeps what else it says, and is the current one.
+    /// Stores a verified credential and makes its cluster the current one. The other fields of an existing entry are
+    /// kept.
     pub fn log_in(&mut self, new: ClusterEntry) {
         let (key, listed) = (new.cluster_id.clone(), new.peers.clone());
         for (_, other) in self.clusters.iter_mut().filter(|(id, _)| **id != key) {
@@ -309,13 +312,14 @@ impl Config {
         self.current_cluster = Some(key);
     }
 
-    /// The single-peer entry of a peer in another cluster than `caller`.
+    /// Returns the entry, other than `caller`, whose only peer is `peer_id`.
     pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
         let is_it = |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id);
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
     }
 
-    /// Folds the newcomer's entry into the caller's, under the surviving cluster id (cli.md §5).
+    /// Merges the entry of a newly added peer into the entry `caller`, and stores the result under the surviving
+    /// cluster id (cli.md §5).
     pub fn fold_newcomer(&mut self, caller: &str, peer_id: &str, surviving: &str, credential: SharedCredential) {
         let newcomer_id = self.newcomer(caller, peer_id).map(|c| c.cluster_id.clone());
         let Some(mut merged) = self.clusters.remove(caller) else { return };
@@ -337,7 +341,7 @@ impl Config {
     }
 }
 
-/// Whose credential is the shared one after a merge.
+/// Which of the two credentials is the cluster's shared credential after two clusters merge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SharedCredential {
     Callers,
@@ -349,9 +353,9 @@ pub fn no_current_cluster() -> CliError {
         .with_hint("run `arctic up --name NAME` on a host with a running agent, or pass --url")
 }
 
-/// Where the config file is: `--config`, else the default place.
+/// Returns the path of the config file: the `--config` value, or else the default location.
 pub fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
-    // Units and containers have no HOME: then the user database knows it.
+    // Systemd units and containers may have no HOME, so fall back to the user database.
     let at_home =
         || std::env::home_dir().map(|home| home.join(".config/arctic/config.yaml")).filter(|p| p.is_absolute());
     given.cloned().or_else(files::default_config).or_else(at_home).ok_or_else(|| {
@@ -360,7 +364,7 @@ pub fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
     })
 }
 
-/// An entry of the config file for one peer that answers at `addresses`.
+/// Builds the config file entry for a peer that is reachable at `addresses`.
 pub fn peer_entry(peer_id: &str, name: &str, addresses: &[Endpoint]) -> PeerEntry {
     PeerEntry {
         peer_id: peer_id.to_owned(),
@@ -393,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_and_odd_strings_survive_a_rewrite() {
+    fn rewriting_the_file_preserves_unknown_keys_and_ambiguous_strings() {
         let text = "current_cluster: clu_1\nfuture: [1, {a: b}]\nclusters:\n  clu_1:\n    cluster_id: clu_1\n    client_secret: 'no'\n    \
                     description: hello\n    peers:\n      - peer_id: peer_1\n        name: '123'\n        zone: 7\n        url: http://old:81\n\
                     preferences:\n  timeout: 12\n  cache_ttl: 3600\n";
@@ -410,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_file_is_named_with_line_and_column_but_never_quoted() {
+    fn reports_a_syntax_error_by_line_and_column_without_quoting_the_file() {
         let error = Config::parse("clusters:\n  clu_1: sec_hidden\n").err().unwrap();
         assert_eq!(error.exit, Exit::Config);
         assert!(error.text.starts_with("config file is not valid at line "), "{}", error.text);
@@ -420,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_peer_is_asked_first_then_the_others_in_order() {
+    fn tries_the_default_peer_first_and_then_the_others_in_order() {
         let mut cluster = entry("clu_1", "c", &[("peer_a", "a"), ("peer_b", "b"), ("peer_c", "c")]);
         cluster.default_peer = "peer_b".to_owned();
         cluster.peers[1].endpoints.push("http://b2:81".to_owned());
@@ -429,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_changes_the_current_cluster_only_for_another_customer_or_when_told() {
+    fn bootstrap_switches_clusters_only_for_another_customer_or_on_request() {
         let first = || config(vec![entry("clu_1", "c", &[("peer_a", "a")])]);
         let newcomer = |customer| entry("clu_2", customer, &[("peer_b", "b")]);
         let current_after = |mut config: Config, entry, set| {
@@ -444,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_bootstrapped_again_leaves_its_old_cluster_whose_credential_stays() {
+    fn bootstrapping_again_unlists_the_agent_but_keeps_the_old_credential() {
         let mut config = config(vec![entry("clu_1", "c", &[("peer_a", "a")])]);
         assert!(config.take_up_bootstrap(entry("clu_2", "c", &[("peer_a", "a")]), false));
         assert_eq!(config.current_cluster.as_deref(), Some("clu_2"));
@@ -454,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_is_folded_into_the_surviving_cluster() {
+    fn merges_a_new_peers_entry_into_the_surviving_cluster() {
         let both = || config(vec![entry("clu_2", "c", &[("peer_a", "a")]), entry("clu_1", "c", &[("peer_b", "b")])]);
         let mut caller_wins = both();
         caller_wins.fold_newcomer("clu_2", "peer_b", "clu_2", SharedCredential::Callers);
@@ -472,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_are_chosen_by_id_or_name_and_typos_are_named() {
+    fn finds_clusters_by_id_or_name_and_suggests_a_name_for_a_typo() {
         let mut config = config(vec![entry("clu_1", "c", &[])]);
         config.clusters.get_mut("clu_1").unwrap().name = Some("Prod".to_owned());
         assert_eq!(config.choose_cluster(None).unwrap(), "clu_1");
@@ -484,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_readable_by_others_are_refused() {
+    fn rejects_a_file_with_secrets_that_other_users_can_read() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config.yaml");

@@ -1,4 +1,4 @@
-//! `arctic config …`: the config file from the command line (cli.md §4).
+//! `arctic config …`: shows and edits the config file (cli.md §4).
 
 use super::{
     args::{ColorWhen, ConfigCommand, Globals},
@@ -73,7 +73,7 @@ fn view(globals: &Globals) -> Result<(), CliError> {
     say(globals, &config.render()?, object)
 }
 
-/// What counts now, and why.
+/// Prints the effective value of each setting and where it comes from.
 fn origins(globals: &Globals) -> Result<(), CliError> {
     let (path, config) = Config::of(globals)?;
     let preferences = config.preferences.clone().unwrap_or_default();
@@ -223,7 +223,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     )
 }
 
-/// The id of a listed peer that is named by id, bare ULID, or name.
+/// Returns the id of the listed peer whose id, bare ULID or name is `wanted`.
 fn listed_peer(cluster: &ClusterEntry, wanted: &str) -> Result<String, CliError> {
     super::names::pick("peer", PeerId::PREFIX, wanted, &cluster.peers)
 }
@@ -243,13 +243,13 @@ fn delete_peer(globals: &Globals, wanted: &str) -> Result<(), CliError> {
 
 fn set(globals: &Globals, key: &str, value: &str) -> Result<(), CliError> {
     let (path, mut config) = Config::of(globals)?;
-    // What does not fit is found before the file is written.
+    // Validate the change on a copy first, so that an invalid value does not rewrite the file.
     change(&mut config, globals, key, value)?;
     Config::update(&path, |config| change(config, globals, key, value))??;
     say(globals, &format!("{key}: {}", text_scalar(value)), json!({ "key": key, "value": value }))
 }
 
-/// What `set KEY VALUE` does to the config.
+/// Applies `config set KEY VALUE` to `config`.
 fn change(config: &mut Config, globals: &Globals, key: &str, value: &str) -> Result<(), CliError> {
     let wrong = |expected: &str| CliError::usage(format!("{key} must be {expected}, not `{value}`"));
     let number = || value.parse().ok().filter(|n| *n > 0).map(Some).ok_or_else(|| wrong("a number greater than zero"));

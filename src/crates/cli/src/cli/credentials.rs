@@ -15,7 +15,7 @@ use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, N
 use arctic_core::model::ClientId;
 use serde_json::{Map, Value, json};
 
-/// The key under which the table finds the name of the issuer. The CLI adds it.
+/// The JSON key under which the CLI adds the issuer's name for the table.
 const ISSUER_NAME: &str = "issuer";
 
 const CREDENTIAL: Noun<Credential> = Noun {
@@ -24,7 +24,7 @@ const CREDENTIAL: Noun<Credential> = Noun {
         Column::new("CLIENT-ID", key!(Credential.client_id), cell_plain),
         Column::new("SCOPES", key!(Credential.scopes), cell_plain),
         Column::new("DESCRIPTION", key!(Credential.description), cell_plain),
-        // By name where the called agent knows the peer.
+        // Shows the issuer's name if the connected agent knows that peer, and otherwise its id.
         Column::new("ISSUER", key!(Credential.issuer_peer_id), |item, key, _| named(&item.json, ISSUER_NAME, key)),
         Column::new("CREATED", key!(Credential.created_at), cell_time),
         Column::new("LAST-USED", key!(Credential.last_used_at), cell_time),
@@ -114,7 +114,7 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
 
 async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    // A config that cannot be written must be known before the secret is given out.
+    // Check for a config entry first, because the agent returns the new secret only once.
     let place = session.config_path.clone().zip(session.cluster.clone());
     if update_config && place.is_none() {
         return Err(CliError::config("--update-config requires a config file that lists this cluster"));

@@ -1,4 +1,5 @@
-//! `arctic doctor` (cli.md §3): what the agent knows to be wrong; where none answers, what keeps this host from having one.
+//! `arctic doctor` (cli.md §3): shows the problems that the agent has found. If no agent responds, checks whether this
+//! host can run one.
 
 use super::{
     args::Globals,
@@ -20,13 +21,13 @@ const CHECK: Noun<Check> = Noun {
     columns: &[
         Column::new("STATUS", key!(Check.status), |check, _, _| check.status.to_uppercase()),
         Column::new("ID", key!(Check.id), cell_plain),
-        // Why a check does not hold, or what holds.
+        // Shows the cause for a check that did not pass, and otherwise the check's summary.
         Column::new("TEXT", key!(Check.cause), |check, _, _| or_else(&check.cause, &check.summary)),
         Column::wide("FIX", key!(Check.fix), cell_plain),
     ],
 };
 
-/// Exit 0 unless a check fails: 4 without an agent, else 6.
+/// Runs `arctic doctor`. Exits with 0 if no check fails, 4 if no agent responds, and 6 otherwise.
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
@@ -48,7 +49,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     }
 }
 
-/// What there is to say, and whether an agent answers.
+/// Returns the results of all checks, and whether an agent responded.
 async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
     let only = |finding: Finding| vec![Check::from(model::Check::from(finding))];
     let one = |id, cause: &str, fix: &str| only(Finding::new(id, cause, fix));
@@ -96,7 +97,7 @@ async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bo
     }
 }
 
-/// What does not hold, each with its fix or what to check, and how many checks pass.
+/// Formats each check that did not pass with its fix or advice, followed by the number of checks that passed.
 fn screen(checks: &[Check]) -> String {
     let (well, wrong): (Vec<&Check>, Vec<&Check>) = checks.iter().partition(|check| check.status == "pass");
     let width = wrong.iter().map(|check| check.id.chars().count()).max().unwrap_or(0);
@@ -120,7 +121,7 @@ mod tests {
     use arctic_core::model::examined;
 
     #[test]
-    fn a_command_is_labelled_as_the_fix_and_advice_is_not() {
+    fn labels_a_command_as_a_fix_but_not_advice() {
         let found = [
             Finding::new("path.api", "peer tokyo is unhealthy", "Check that tokyo is up."),
             Finding::new("kernel.cc", "the kernel has no BBR", "modprobe tcp_bbr"),

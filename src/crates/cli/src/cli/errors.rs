@@ -1,15 +1,15 @@
-//! What can go wrong for the operator: exit codes and the error style of cli.md §2.
+//! The CLI's errors: exit codes and the error format of cli.md §2.
 
 use arctic_agent::api::responses::{ErrorBody, FromJson, Response, key};
 use arctic_core::model::nearest;
 use serde_json::{Value, json};
 use std::fmt::Write;
 
-/// An error takes at most this many lines on the terminal (cli.md §2).
+/// The most lines that an error takes on the terminal (cli.md §2).
 const LINES_MAX: usize = 8;
 const FACT_MAX_CHARS: usize = 300;
 
-/// Exit codes of cli.md §2.
+/// The CLI's exit codes (cli.md §2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     Done = 0,
@@ -27,7 +27,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The exit code of an error code of the API (api.md §1).
+    /// Returns the exit code for an API error code (api.md §1).
     pub fn of_code(code: &str) -> Exit {
         match code {
             "UNAUTHORIZED" | "TOKEN_EXPIRED" | "FORBIDDEN" | "API_ACCESS_INTERNAL" => Exit::Denied,
@@ -39,7 +39,8 @@ impl Exit {
     }
 }
 
-/// One failure, ready to be shown. Line 1 is the exact text of the specification behind `Error: `.
+/// An error that is ready to be shown. Its first line is `Error: ` followed by `text`, which the specification fixes
+/// for some errors.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CliError {
     pub exit: Exit,
@@ -48,7 +49,7 @@ pub struct CliError {
     pub hint: Option<Box<str>>,
     pub code: String,
     pub request_id: Option<Box<str>>,
-    /// The error object of the API as it came, for `-j`.
+    /// The API's error object as it was received, which `-j` prints.
     pub answer: Option<Box<Value>>,
 }
 
@@ -67,7 +68,7 @@ impl CliError {
     pub fn usage(text: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "USAGE", text)
     }
-    /// A required flag that was not given: `--service is required`.
+    /// Returns the error for a missing flag, such as `--service is required`.
     pub fn missing(flag: &str) -> Self {
         Self::new(Exit::Usage, "MISSING_FIELD", format!("{flag} is required"))
     }
@@ -85,14 +86,14 @@ impl CliError {
         self.hint = Some(hint.into().into_boxed_str());
         self
     }
-    /// The name that was perhaps meant takes the place of any other hint.
+    /// Replaces the hint with "did you mean …?" if one of the `known` names is close to `typed`.
     pub fn with_near<'a>(self, typed: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
         match nearest(typed, known) {
             Some(near) => self.with_hint(format!("did you mean {near}?")),
             None => self,
         }
     }
-    /// Another first line for the same failure, also in the object that `-j` prints.
+    /// Replaces the error message, including in the object that `-j` prints.
     pub fn with_text(mut self, text: &str) -> Self {
         text.clone_into(&mut self.text);
         if let Some(answer) = self.answer.as_mut().and_then(|a| a.as_object_mut()) {
@@ -101,13 +102,14 @@ impl CliError {
         self
     }
 
-    /// The error of an HTTP answer. A body that is not an error object is named by its status.
+    /// Builds the error for an HTTP error response. If the body is not an error object, the message gives the HTTP
+    /// status.
     pub fn from_answer(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
         let mut body = match serde_json::from_slice(body).map(|json| ErrorBody::read(&json)) {
             Ok(Ok(body)) if body.has(key!(ErrorBody.error)) => body,
             _ => return Self::from_bare_status(status, request_id),
         };
-        // In an OAuth 2.0 error, `error` is a fixed word for programs and the description is the message.
+        // In an OAuth 2.0 error, `error` is a machine-readable code and `error_description` is the message.
         if let (Some(description), Some(object)) = (body.error_description.take(), body.json.as_object_mut()) {
             object.remove(key!(ErrorBody.error_description));
             object.insert(key!(ErrorBody.error).to_owned(), json!(description));
@@ -129,7 +131,7 @@ impl CliError {
         error
     }
 
-    /// The text for people, without a trailing newline.
+    /// Formats the error for the terminal, without a trailing newline.
     pub fn render_text(&self, color: bool) -> String {
         let (red, dim, plain) = if color { ("\x1b[31m", "\x1b[2m", "\x1b[0m") } else { ("", "", "") };
         let mut out = format!("{red}Error:{plain} {}", one_line(&self.text));
@@ -148,7 +150,7 @@ impl CliError {
         out
     }
 
-    /// The API's error object, or one of the same shape for a failure on this side.
+    /// Returns the API's error object, or an object of the same shape for an error that arose in the CLI.
     pub fn render_object(&self) -> Value {
         if let Some(answer) = &self.answer {
             return Value::clone(answer);
@@ -191,7 +193,7 @@ fn facts_of(details: Option<&Value>) -> Vec<(String, String)> {
     }
 }
 
-/// A value for people: items apart by semicolons, the values of an object by commas.
+/// Formats a JSON value for display, with semicolons between array items and commas between the values of an object.
 fn in_words(value: &Value) -> String {
     match value {
         Value::String(s) => s.clone(),
@@ -201,7 +203,7 @@ fn in_words(value: &Value) -> String {
     }
 }
 
-/// Text of another machine on one line of ours: control characters become spaces, length is bounded.
+/// Makes untrusted text safe to print on one line: replaces control characters with spaces and limits the length.
 pub fn one_line(text: &str) -> String {
     text.chars().take(FACT_MAX_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
@@ -211,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_are_told_in_words() {
+    fn formats_nested_details_as_plain_text() {
         let tried = json!({"tried": [{"direction": "forward", "endpoint": "a:1", "error": "connection refused"},
             {"direction": "forward", "endpoint": "b:1", "error": "connection timeout"}], "attempts": 3, "none": null});
         let facts = facts_of(Some(&tried));
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_api_error_keeps_its_text_and_shows_facts_hint_code_and_request() {
+    fn shows_the_text_details_hint_code_and_request_id_of_an_api_error() {
         let body =
             br#"{"error":"handshake failed: license mismatch","code":"LICENSE_MISMATCH","hint":"arctic license status",
             "details":{"peer":"10.0.0.12:8080","expected":"cust_A","none":null},"request_id":"req_1"}"#;
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_never_takes_more_than_eight_lines_or_prints_control_characters() {
+    fn an_error_has_at_most_eight_lines_and_no_control_characters() {
         let mut error = CliError::not_found("x\ny\x1b[2J").with_hint("h");
         for i in 0..20 {
             error = error.with_fact(&format!("f{i}"), "a\nb");
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_no_error_object_is_named_by_its_status() {
+    fn reports_the_http_status_if_the_body_is_not_an_error_object() {
         let error = CliError::from_answer(502, b"<html>", None);
         assert_eq!((error.exit, error.text.as_str()), (Exit::General, "the agent responded with HTTP 502"));
         assert_eq!(CliError::from_answer(401, b"", None).exit, Exit::Denied);

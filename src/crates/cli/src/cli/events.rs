@@ -33,7 +33,8 @@ const EVENT: Noun<Event> = Noun {
     ],
 };
 
-/// What is not in a column of its own. An id is left out where its name stands beside it.
+/// Formats the event's fields that have no column of their own. An id is omitted if the event also has the matching
+/// name.
 fn cell_about(event: &Event, _: &'static str, _: &View) -> String {
     let has = |name: &str| !output::plain(&event.json[name]).is_empty();
     let mut words = Vec::new();
@@ -90,7 +91,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn objects_and_people_are_called_by_their_names() {
+    fn shows_objects_and_actors_by_name_instead_of_id() {
         let view = View {
             format: Format::Table,
             columns: vec![],
@@ -108,7 +109,7 @@ mod tests {
         let credential = json!({"client_id": "cli_1", "description": "monitoring", "issuer_peer_id": "peer_1",
             "issuer_peer_name": "london"});
         assert_eq!(about(credential), "description=monitoring issuer_peer=london");
-        // As an agent of an earlier version tells it.
+        // Agents of earlier versions send only ids.
         assert_eq!(
             about(json!({"client_id": "cli_1", "issuer_peer_id": "peer_1"})),
             "client_id=cli_1 issuer_peer_id=peer_1"

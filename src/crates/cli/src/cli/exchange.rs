@@ -1,4 +1,4 @@
-//! One HTTP exchange with one agent, and how `--trace` shows it with its secrets masked.
+//! Sends one HTTP request to one agent, and formats requests and responses for `--trace` with their secrets masked.
 
 use arctic_core::model::Endpoint;
 use arctic_host::race;
@@ -16,20 +16,20 @@ use std::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-/// An agent that does not take the connection within this time is passed over.
+/// An agent that does not accept the TCP connection within this time is skipped.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A list of 10 000 services is about 8 MiB.
+/// The largest response body that is accepted. A list of 10 000 services takes about 8 MiB.
 const ANSWER_MAX_BYTES: usize = 64 << 20;
 const MASK: &str = "***";
 
-/// What is sent. Headers are complete but for `Host`.
+/// An HTTP request that is ready to be sent. It has all headers except `Host`.
 #[derive(Clone)]
 pub struct Ask {
     pub method: Method,
     pub path: String,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// The answer comes until one side has enough.
+    /// Whether the response is a stream that continues until either side closes it.
     pub is_endless: bool,
 }
 
@@ -37,7 +37,7 @@ pub struct HttpResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// In place of `body`, if it is endless.
+    /// The body of a streaming response, for which `body` is empty.
     pub stream: Option<Incoming>,
 }
 
@@ -50,17 +50,18 @@ impl HttpResponse {
     }
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
 #[error("{} agent at {agent}: {reason}", if *.was_sent { "no response from" } else { "cannot connect to" })]
 pub struct ExchangeError {
     pub agent: Endpoint,
     reason: String,
-    /// Then the request may have been carried out, else another agent may be asked.
+    /// Whether the request may have reached the agent and been executed. If not, it is safe to try another agent.
     pub was_sent: bool,
 }
 
-/// Sends `ask` to `agent` and waits at most `limit` for the whole answer; of an endless one, for its head.
+/// Sends a request to `agent` and waits at most `limit` for the complete response, or for the headers of a streaming
+/// response.
 pub async fn exchange(agent: &Endpoint, ask: &Ask, limit: Duration) -> Result<HttpResponse, ExchangeError> {
     let stream = connect(agent, limit).await?;
     let failed = |reason| ExchangeError { agent: agent.clone(), reason, was_sent: true };
@@ -85,7 +86,8 @@ async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, Exchang
     connected.map_err(|e| ExchangeError { agent: agent.clone(), reason: connect_reason(&e), was_sent: false })
 }
 
-/// Whether the address of an agent is one of this host: then the way there begins where it ends. Nothing is sent.
+/// Returns whether an agent's address belongs to this host, which is the case if the route to it has the same address
+/// as its source. No packet is sent.
 pub async fn is_of_this_host(agent: &Endpoint) -> bool {
     let begins_there = |to: IpAddr| {
         let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -120,14 +122,14 @@ async fn converse(stream: TcpStream, agent: &Endpoint, ask: &Ask) -> Result<Http
     Ok(answer)
 }
 
-/// The request as `--trace` prints it.
+/// Formats a request for `--trace`.
 pub fn trace_ask(agent: &Endpoint, ask: &Ask) -> String {
     let mut out = format!("> {} http://{agent}{}\n", ask.method, ask.path);
     trace_rest(&mut out, '>', &ask.headers, &ask.body);
     out
 }
 
-/// The answer as `--trace` prints it.
+/// Formats a response for `--trace`.
 pub fn trace_answer(answer: &HttpResponse) -> String {
     let mut out = format!("< {}\n", answer.status);
     trace_rest(&mut out, '<', &answer.headers, &answer.body);
@@ -189,7 +191,7 @@ fn masked_form(text: &str) -> String {
     text.split('&').map(field).collect::<Vec<_>>().join("&")
 }
 
-/// Every `sec_…` in a text becomes `sec_***`, and every invitation `inv_***`.
+/// Replaces every client secret in `text` with `sec_***`, and every invitation with `inv_***`.
 pub fn mask_secrets(text: &str) -> String {
     masked(&masked(text, "sec_"), "inv_")
 }
@@ -212,7 +214,7 @@ mod tests {
     use hyper::header::HeaderValue;
 
     #[test]
-    fn a_trace_shows_the_exchange_without_any_secret() {
+    fn trace_masks_every_secret() {
         let mut headers = HeaderMap::new();
         headers.insert("authorization", HeaderValue::from_static("Bearer hidden1"));
         headers.insert("x-arctic-recovery", HeaderValue::from_static("hidden2"));

@@ -1,4 +1,4 @@
-//! `arctic explain FIELD`: what a field of the API, the cluster file or the config file means.
+//! `arctic explain FIELD`: describes a field of the API, the cluster file or the config file.
 
 use super::{
     args::Globals,
@@ -34,7 +34,7 @@ const LICENSE: &[(&str, &str)] = &[
     ("features", "The features that the license enables"),
 ];
 
-/// The keys of `config set`, too.
+/// The keys of the config file that `config set` accepts, with their descriptions.
 pub const CONFIG: &[(&str, &str)] = &[
     ("current_cluster", "The cluster that commands act on by default"),
     ("default_peer", "The peer that the CLI contacts first. If empty, the first listed peer is used"),
@@ -45,10 +45,10 @@ pub const CONFIG: &[(&str, &str)] = &[
     ("color", "Whether errors are colored on a terminal"),
 ];
 
-/// Name, what it belongs to, meaning.
+/// A field's name, the kind of object that it belongs to, and its description.
 type Known = (&'static str, String, &'static str);
 
-/// Every field that is known.
+/// Returns every field that `arctic explain` can describe.
 fn all() -> Vec<Known> {
     let api = [
         ("peer", PeerView::ABOUT),
@@ -70,7 +70,7 @@ fn all() -> Vec<Known> {
     all
 }
 
-/// `FIELD`, `OBJECT.FIELD`, or an object for all of its fields.
+/// Prints the fields that match `wanted`, which is `FIELD`, `OBJECT.FIELD`, or `OBJECT` for all fields of that object.
 pub fn run(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let wanted = wanted.to_lowercase();
     let all = all();

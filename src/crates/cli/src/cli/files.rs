@@ -1,4 +1,4 @@
-//! Where the CLI keeps its files, and how it writes them: 0600, atomically (cli.md §4).
+//! Locates and reads the CLI's files, and writes them atomically with mode 0600 (cli.md §4).
 
 use super::errors::CliError;
 use arctic_core::model::{decode, hex};
@@ -10,11 +10,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Licenses, credentials, settings, bodies of requests: an agent takes no more.
+/// The size limit in MiB for licenses, credentials, settings and request bodies. An agent accepts nothing larger.
 const INPUT_MAX_MIB: u64 = 1;
-/// Cluster files, and the plans, exports and backups that this program writes itself.
+/// The size limit in MiB for cluster files, saved plans, exports and compose backups.
 const CLUSTER_FILE_MAX_MIB: u64 = 256;
-/// One of them is in every cluster file, and in every saved plan.
+/// Every cluster file and every saved plan contains one of these strings.
 const SIGNS: [&[u8]; 2] = [b"version", b"arctic-plan"];
 
 fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
@@ -22,27 +22,28 @@ fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
     absolute(xdg).or_else(|| absolute("HOME").map(|home| home.join(below_home)))
 }
 
-/// `$XDG_CONFIG_HOME/arctic/config.yaml`, else `~/.config/arctic/config.yaml`.
+/// Returns `$XDG_CONFIG_HOME/arctic/config.yaml`, or else `~/.config/arctic/config.yaml`.
 pub fn default_config() -> Option<PathBuf> {
     base("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("arctic/config.yaml"))
 }
 
-/// `$XDG_CACHE_HOME/arctic`, else `~/.cache/arctic`.
+/// Returns `$XDG_CACHE_HOME/arctic`, or else `~/.cache/arctic`.
 pub fn cache_dir() -> Option<PathBuf> {
     base("XDG_CACHE_HOME", ".cache").map(|dir| dir.join("arctic"))
 }
 
-/// `$XDG_STATE_HOME/arctic`, else `~/.local/state/arctic`.
+/// Returns `$XDG_STATE_HOME/arctic`, or else `~/.local/state/arctic`.
 pub fn state_dir() -> Option<PathBuf> {
     base("XDG_STATE_HOME", ".local/state").map(|dir| dir.join("arctic"))
 }
 
-/// Whether a file argument means stdin or stdout (cli.md §1).
+/// Returns whether a file argument is `-`, which means stdin or stdout (cli.md §1).
 pub fn is_stdio(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// Refuses to write `what`, which is secret or binary, to stdout where that is a terminal.
+/// Fails if `path` means stdout and stdout is a terminal. `what` describes the secret or binary content for the error
+/// message.
 pub fn refuse_terminal(path: &Path, what: &str) -> Result<(), CliError> {
     if is_stdio(path) && io::stdout().is_terminal() {
         let error = CliError::usage(format!("refusing to write {what} to a terminal"));
@@ -51,15 +52,16 @@ pub fn refuse_terminal(path: &Path, what: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Copies a file's content to stdout. Unlike with text for people, a closed pipe is an error: the copy is incomplete.
+/// Copies `content` to stdout. Unlike for ordinary output, a closed pipe is an error, because the copy would be
+/// incomplete.
 pub fn copy_to_stdout(mut content: impl Read) -> io::Result<()> {
     let mut out = io::stdout().lock();
     io::copy(&mut content, &mut out)?;
     out.flush()
 }
 
-/// A file name in a private temporary directory, for content from stdin or for stdout that has to be in a real file.
-/// The directory is removed on drop.
+/// A file in a private temporary directory, for data from stdin or for stdout that must be in a real file. The
+/// directory is removed on drop.
 pub struct ScratchFile {
     directory: PathBuf,
 }
@@ -72,8 +74,8 @@ impl ScratchFile {
         Ok(Self { directory })
     }
 
-    /// With all of stdin, which must begin with `magic`. Of other input only that beginning is kept, for the caller to
-    /// refuse, so that a wrong source without an end does not fill the disk.
+    /// Copies stdin to a new scratch file. If the input does not start with `magic`, only its first bytes are copied,
+    /// for the caller to reject, so that an endless wrong input cannot fill the disk.
     pub fn from_stdin(parent: &Path, magic: &[u8], mode: u32) -> io::Result<Self> {
         let mut stdin = io::stdin().lock();
         if stdin.is_terminal() {
@@ -101,7 +103,7 @@ impl Drop for ScratchFile {
     }
 }
 
-/// What came from stdin cannot be written back, and no file may be named `-` by accident.
+/// Rejects the path `-` for writing, because stdin cannot be written back and a file named `-` would be a mistake.
 fn refuse_stdio(path: &Path) -> io::Result<()> {
     if is_stdio(path) {
         Err(io::Error::other("`-` means stdin, which cannot be modified; pass a file name instead"))
@@ -110,13 +112,13 @@ fn refuse_stdio(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The text of a file, or of stdin for `-`, whatever its line ends and byte-order mark.
+/// Reads a text file, or stdin for `-`. Decodes it according to its byte-order mark and normalizes its line endings.
 pub fn read_input(path: &Path) -> io::Result<String> {
     read_text(path, INPUT_MAX_MIB)
 }
 
-/// As [`read_input`], for what describes a whole cluster. A large one says so early on; a log, an image or a device does
-/// not, and is not read to its end.
+/// Reads a cluster file or saved plan like [`read_input`], but with a higher size limit. Reading stops after the first
+/// MiB if that does not look like such a file, as with a log, an image or a device.
 pub fn read_cluster_file(path: &Path) -> io::Result<String> {
     read_text(path, CLUSTER_FILE_MAX_MIB)
 }
@@ -137,7 +139,7 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
         if max_mib == INPUT_MAX_MIB {
             return too_large(format!("larger than {max_mib} MiB"));
         }
-        // Of UTF-16 each second byte is 0.
+        // Drop zero bytes so that the search also works for UTF-16.
         let text: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
         if !SIGNS.iter().any(|sign| text.windows(sign.len()).any(|word| word == *sign)) {
             return too_large(format!(
@@ -152,13 +154,13 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-/// Whether anyone but the owner may read the file.
+/// Returns whether users other than the owner have any permission on the file.
 pub fn is_shared(path: &Path) -> io::Result<bool> {
     Ok(fs::metadata(path)?.permissions().mode() & 0o077 != 0)
 }
 
-/// Replaces the file as a whole: readers see the old or the new content, and it survives a crash.
-/// A symbolic link stays one; missing directories are made for the owner only.
+/// Replaces a file atomically and durably, so that readers see either the old or the new content, even after a crash. A
+/// symbolic link is followed, not replaced. Missing directories are created with mode 0700.
 pub fn write_private(path: &Path, content: &str) -> io::Result<()> {
     refuse_stdio(path)?;
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
@@ -175,24 +177,24 @@ pub fn write_private(path: &Path, content: &str) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-/// A bare name lies in the working directory.
+/// Returns the directory that contains `path`, which is the working directory for a bare file name.
 fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Replaces a file that is no secret; its permissions stay.
+/// Atomically replaces a file that is not secret, and preserves its permissions.
 pub fn replace(path: &Path, content: &str) -> io::Result<()> {
     let permissions = fs::metadata(path).map(|m| m.permissions()).ok();
     write_private(path, content)?;
     fs::set_permissions(path, permissions.unwrap_or_else(|| fs::Permissions::from_mode(0o644)))
 }
 
-/// What is not there need not be removed.
+/// Treats "file not found" as success in the result of a removal.
 pub fn gone(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
-/// In the place of what an earlier attempt left.
+/// Creates a file and syncs it to disk, after removing any file that an earlier attempt left at `path`.
 pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     gone(fs::remove_file(path))?;
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
@@ -207,8 +209,8 @@ pub fn make_private_dir(dir: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-/// Holds off other processes that change the same file; released when dropped.
-pub struct FileLock(#[expect(dead_code, reason = "held for its lock")] fs::File);
+/// An exclusive lock that keeps other processes from changing the same file. It is released on drop.
+pub struct FileLock(#[expect(dead_code, reason = "holds the file lock")] fs::File);
 
 impl FileLock {
     pub fn acquire(path: &Path) -> io::Result<Self> {
@@ -217,7 +219,7 @@ impl FileLock {
         Ok(Self(file))
     }
 
-    /// None while another process holds it.
+    /// Takes the lock, or returns `None` if another process holds it.
     pub fn try_acquire(path: &Path) -> io::Result<Option<Self>> {
         let file = Self::open(path)?;
         match file.try_lock() {
@@ -241,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_private_and_replaced_as_a_whole() {
+    fn writes_files_atomically_with_private_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("deep/er/file");
         write_private(&path, "one").unwrap();
@@ -254,14 +256,14 @@ mod tests {
     }
 
     #[test]
-    fn text_is_read_however_its_editor_saved_it() {
+    fn reads_text_with_any_line_endings_and_enforces_size_limits() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         fs::write(&path, "\u{feff}# a\r\nb\rc\n").unwrap();
         assert_eq!(read_input(&path).unwrap(), "# a\nb\nc\n");
         fs::write(&path, "a\nZ\u{fc}rich".chars().map(|c| c as u8).collect::<Vec<u8>>()).unwrap();
         assert_eq!(read_input(&path).unwrap_err().to_string(), "line 2 is not UTF-8: save it as UTF-8");
-        // The limit cuts a letter of two bytes.
+        // The size limit falls in the middle of a two-byte character.
         let large = format!("{}\u{fc}", "#".repeat((1 << 20) - 1));
         fs::write(&path, &large).unwrap();
         assert_eq!(read_input(&path).unwrap_err().to_string(), "larger than 1 MiB");
@@ -273,13 +275,13 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_name_lies_in_the_working_directory() {
+    fn a_bare_file_name_is_in_the_working_directory() {
         assert_eq!(directory_of(Path::new("plan.json")), Path::new("."));
         assert_eq!(directory_of(Path::new("deep/plan.json")), Path::new("deep"));
     }
 
     #[test]
-    fn a_symbolic_link_stays_one() {
+    fn writing_through_a_symbolic_link_keeps_the_link() {
         let dir = tempfile::tempdir().unwrap();
         let (real, link) = (dir.path().join("real"), dir.path().join("link"));
         write_private(&real, "one").unwrap();

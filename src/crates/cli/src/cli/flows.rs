@@ -1,4 +1,4 @@
-//! `arctic flows` (api.md §5): who uses which service, and who was refused.
+//! `arctic flows` (api.md §5): lists the flows of each service, including refused ones.
 
 use super::{
     amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Flows that begin or end between two polls, and are shown.
+/// The most flows that `--follow` can show as started or ended between two polls.
 const FOLLOWED_MAX: u32 = 1000;
 const ELSEWHERE: &str = "An agent only sees the flows of services for which it is the source or target peer. Use --peer to query \
      another agent.";
@@ -26,7 +26,7 @@ const FLOW: Noun<Flow> = Noun {
         Column::new("SERVICE", key!(Flow.service_name), |flow, _, _| service_of(flow)),
         Column::new("BYTES", "bytes", |flow, _, _| bytes_text(flow_bytes(flow))),
         Column::new("RATE", "rate", |flow, _, _| rate_text(flow_rate(flow))),
-        // How it ended, or why it was refused, says that it did.
+        // For a flow that ended or was refused, shows the reason, which implies the state.
         Column::new("STATE", key!(Flow.state), |flow, _, _| or_else(&flow.reason, &flow.state)),
         Column::new("PROTOCOL", key!(Flow.protocol), cell_plain),
         Column::wide("CARRIER", key!(Flow.carrier), cell_plain),
@@ -36,8 +36,8 @@ const FLOW: Noun<Flow> = Noun {
     ],
 };
 
-/// The client or the destination of a flow. Where a protocol has no ports, the API gives 0 or the id of a ping, which is
-/// not shown.
+/// Formats the client or destination address of a flow. For a protocol without ports, the API puts 0 or the ping id in
+/// the port, which is omitted.
 pub fn address_of(flow: &Flow, text: &str) -> String {
     let is_icmp = flow.protocol.starts_with("icmp");
     match text.parse::<SocketAddr>() {
@@ -46,7 +46,7 @@ pub fn address_of(flow: &Flow, text: &str) -> String {
     }
 }
 
-/// By its id once it is gone.
+/// Returns the name of the flow's service, or its id if the service has been deleted.
 fn service_of(flow: &Flow) -> String {
     or_else(&flow.service_name, &flow.service_id)
 }
@@ -82,10 +82,11 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Only the ends of a service see its flows.
+/// Suggests querying the source peer if the connected agent is not an end of the service, because only the ends see its
+/// flows.
 async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> {
     let service: Service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
-    // Only an explicit null means that the agent is no end of the service. A missing field says nothing.
+    // An explicit null means that the agent is not an end of the service. A missing field allows no conclusion.
     if service.json.get(key!(Service.traffic)).is_some_and(Value::is_null) {
         let (name, source, target) =
             (&service.name, or_empty(&service.source_peer_name), or_empty(&service.target_peer_name));
@@ -97,12 +98,12 @@ async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> 
     Ok(())
 }
 
-/// Prints what opens, ends and is refused, until the operator has enough.
+/// Prints each flow that opens, ends or is refused, until the operator interrupts the command.
 async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<(), CliError> {
     let mut known: Option<BTreeSet<String>> = None;
     loop {
         let FlowList { flows, .. } = session.call(call()).await?;
-        // Another agent would know others.
+        // Disable failover, because another agent would report different flows.
         session.client.settle();
         let change = |flow: &Flow| format!("{} {}", flow.id, flow.state);
         let now: BTreeSet<String> = flows.iter().map(change).collect();

@@ -14,10 +14,10 @@ use arctic_core::model::VERSION;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// `version` is no reason to wait long for an agent that is down.
+/// A short default timeout, so that `arctic version` returns quickly when the agent is down.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Exit 0, 4 when unreachable, 6 when the agent answers that it does not work.
+/// Runs `arctic health`. Exits with 0 if the agent is healthy, 4 if it is unreachable, and 6 if it reports a failure.
 pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let path = if readyz { "/readyz" } else { "/livez" };
@@ -54,7 +54,8 @@ fn health_text(status: &str, checks: &[ReadinessCheck]) -> String {
     out
 }
 
-/// Always exit 0 (operations.md §7): the CLI's version is known even if no agent answers.
+/// Runs `arctic version`. Always exits with 0 (operations.md §7), because the CLI's version is known even if no agent
+/// responds.
 pub async fn version(globals: &Globals) -> Result<(), CliError> {
     let globals = Globals { timeout: Some(globals.timeout.unwrap_or(VERSION_TIMEOUT)), ..globals.clone() };
     let (view, log) = session::output_of(&globals)?;
@@ -96,7 +97,7 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
 struct Versions {
     agent: String,
     url: String,
-    /// The other members, if there is a credential to ask with.
+    /// The other peers of the cluster. The list is empty if the CLI has no credential to request it.
     peers: Vec<Peer>,
 }
 

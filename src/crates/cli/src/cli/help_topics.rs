@@ -1,4 +1,4 @@
-//! `arctic help TOPIC`: commands, a few subjects, and every error code.
+//! `arctic help TOPIC`: help for commands, general topics and every error code.
 
 use super::{args::command, errors::CliError};
 use arctic_core::model::Code;
@@ -56,7 +56,7 @@ its id, or by its name. Names are case-insensitive and must not look like ids.
 const TOPICS: [(&str, &str); 5] =
     [("exit-codes", EXIT_CODES), ("environment", ENVIRONMENT), ("files", FILES), ("output", OUTPUT), ("names", NAMES)];
 
-/// What each error code means and what to do, one a line: those of the API, then those of failures on this side.
+/// One line per error code with its meaning and what to do. The API's codes come first, followed by the CLI's own.
 const CODES: &str = include_str!("codes.txt");
 
 fn codes() -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_and_topic_has_its_text() {
+    fn every_error_code_and_topic_has_a_help_text() {
         for name in names() {
             assert!(help(std::slice::from_ref(&name)).is_ok(), "{name}");
         }

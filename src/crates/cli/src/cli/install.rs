@@ -1,4 +1,4 @@
-//! `arctic agent install|upgrade|uninstall` (operations.md §5): the agent as a service of systemd on this host.
+//! `arctic agent install|upgrade|uninstall` (operations.md §5): manages the agent as a systemd service on this host.
 
 use super::{
     args::Globals,
@@ -29,16 +29,16 @@ const UNIT: &str = include_str!("arctic.service");
 const UNIT_FILE: &str = "/etc/systemd/system/arctic.service";
 const PROGRAM: &str = "/usr/local/bin/arctic";
 const SETTINGS_DIR: &str = "/etc/arctic";
-/// What the settings file begins with, as in the package.
+/// The initial content of the settings file, which the packages install too.
 const FIRST_SETTINGS: &str = include_str!("agent.env");
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/arctic.service";
 
-/// The settings of the service: what stands in the file, and what is read from it.
+/// The agent's settings: the settings file and the configuration parsed from it.
 pub struct Settings {
     pub file: SettingsFile,
-    /// Has the default for each invalid setting.
+    /// The parsed configuration, in which each invalid setting has its default value.
     pub config: Config,
-    /// An agent does not start with any of these.
+    /// The invalid settings. An agent does not start while there are any.
     pub invalid: Vec<ConfigError>,
 }
 
@@ -60,7 +60,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
             [(PROGRAM, 0o755), (UNIT_FILE, 0o644), (SETTINGS, 0o600)].map(|(file, mode)| (file, fs::read(file), mode));
         replace(PROGRAM, &program, 0o755)?;
         replace(UNIT_FILE, unit.as_bytes(), 0o644)?;
-        // It may hold addresses and names that are nobody else's business.
+        // Only root may read the settings, because they may contain private addresses and names.
         replace(SETTINGS, settings.file.bytes(), 0o600)?;
         systemctl(&["daemon-reload"])?;
         systemctl(&["enable", SERVICE])?;
@@ -69,7 +69,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
         } else if reloadable_agent().is_none() {
             started(systemctl(&["restart", SERVICE]))?;
         } else if let Err(e) = started(systemctl(&["reload", SERVICE])) {
-            // The old agent still runs, and the next boot must find files that work.
+            // Restore the old files: the old agent is still running, and the next boot needs files that work.
             for (file, content, mode) in before {
                 match content {
                     Ok(content) => replace(file, &content, mode)?,
@@ -98,7 +98,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(NEW_PACKAGE)?;
-    // Beside the installed program, because the temporary directory may forbid running one.
+    // Put the temporary file next to the installed binary, because the temporary directory may be mounted `noexec`.
     let directory = Path::new(PROGRAM).parent().unwrap_or(Path::new("/"));
     let piped = from.is_some_and(files::is_stdio).then(|| files::ScratchFile::from_stdin(directory, b"\x7fELF", 0o700));
     let piped = piped.transpose().map_err(|e| failed("stdin", &e))?;
@@ -136,7 +136,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     running.halt().await?;
     let copy = match Saved::of(&settings.config.data_dir) {
         Ok(copy) => copy,
-        // As on a full disk: nothing has changed yet.
+        // The copy can fail, for example on a full disk. Nothing has changed yet, so start the old agent again.
         Err(e) => {
             running.begin()?;
             return Err(e);
@@ -207,12 +207,12 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     print_result(&view, &format!("The agent and its kernel state {verb}{kept}"), json!({ "purged": purge }))
 }
 
-/// Where the agent of this host keeps its data.
+/// Returns the data directory of the local agent.
 pub(super) fn data_dir() -> Result<PathBuf, CliError> {
     Ok(settings_in_force()?.data_dir)
 }
 
-/// Does `work` while the service is stopped, where it runs.
+/// Runs `work` while the systemd service is stopped. If the service was running, starts it again afterwards.
 pub(super) fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
     let runs = sd_notify::booted().unwrap_or(false) && systemctl(&["is-active", SERVICE]).is_ok();
     if runs {
@@ -225,29 +225,31 @@ pub(super) fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Re
     done
 }
 
-/// `arctic agent clear`, for who removes the package: what it prints is what a purge removes.
+/// Runs `arctic agent clear` for the package removal scripts: clears the agent's kernel state and prints the paths that
+/// a purge must delete.
 pub async fn clear(globals: &Globals) -> Result<(), CliError> {
     let settings = Settings::of_file()?;
     settings.warn(Log::new(globals, None));
     let made = settings.made().into_iter().map(|path| path.display().to_string());
-    // One that looks like two would have another file removed.
+    // Skip paths that contain a newline, because the script would read them as two paths and delete the wrong file.
     print(&made.filter(|path| !path.contains('\n')).map(|path| path + "\n").collect::<String>());
     settings.clear_kernel().await
 }
 
-/// `arctic agent prepare`, for the unit and for the packages. A bad setting is reported, and does not make it fail.
+/// Runs `arctic agent prepare` for the systemd unit and the packages. An invalid setting causes a warning, not a
+/// failure.
 pub fn prepare(globals: &Globals) -> Result<(), CliError> {
     let settings = Settings::in_force()?;
     settings.warn(Log::new(globals, None));
     service_user::prepare(&settings.config)
 }
 
-/// The valid settings of an agent that starts now.
+/// Returns the configuration that an agent would use if it started now, with defaults in place of invalid settings.
 pub fn settings_in_force() -> Result<Config, CliError> {
     Ok(Settings::in_force()?.config)
 }
 
-/// One command that gives the agent of this host another setting.
+/// Returns a shell command that applies `setting`, given as `NAME=VALUE`, to the local agent.
 pub fn command_to_set(setting: &str) -> String {
     if !sd_notify::booted().unwrap_or(false) {
         format!("{setting} arctic agent run")
@@ -260,7 +262,7 @@ pub fn command_to_set(setting: &str) -> String {
     }
 }
 
-/// One command after which an agent runs on this host.
+/// Returns the shell command that starts an agent on this host.
 pub fn command_to_start() -> &'static str {
     if is_installed() {
         "systemctl start arctic"
@@ -275,7 +277,8 @@ fn is_installed() -> bool {
     [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists())
 }
 
-/// Whether systemd started this process for the unit, and so with the same environment as the agent.
+/// Returns whether systemd started this process as part of the agent's unit, and therefore with the agent's
+/// environment.
 fn is_run_by_unit() -> bool {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     groups.split(['/', '\n']).any(|group| group.strip_suffix(".service") == Some(SERVICE))
@@ -286,17 +289,18 @@ fn settings_file() -> Result<SettingsFile, CliError> {
     Ok(file.unwrap_or_else(|| SettingsFile::parse(FIRST_SETTINGS.into())))
 }
 
-/// The settings file as others may see it: what is no setting of the agent is left out.
+/// Returns the settings file in a form that is safe to share, with only the lines that set known agent settings.
 pub fn settings_shown() -> Result<String, CliError> {
     let file = settings_file()?;
-    // After a quote that is not closed, a value holds the following lines as well.
+    // Show only the first line of a value, because an unclosed quote makes the following lines part of it.
     let line = |name| Some(format!("{name}={}\n", file.get(name)?.lines().next().unwrap_or_default()));
     Ok(node::SETTINGS.iter().filter_map(|(name, ..)| line(*name)).collect())
 }
 
 impl Settings {
-    /// The settings of an agent that starts now. An installed service never sees the variables of the operator's shell,
-    /// where `DATA_DIR` or `LOG_LEVEL` may be meant for another program.
+    /// Returns the settings that an agent would use if it started now. For an installed service, the variables of the
+    /// operator's shell are ignored: the service never sees them, and `DATA_DIR` or `LOG_LEVEL` may be meant for
+    /// another program.
     pub fn in_force() -> Result<Self, CliError> {
         let environment_counts = !is_installed() || is_run_by_unit();
         Ok(Self::new(settings_file()?, |name| std::env::var(name).ok().filter(|_| environment_counts)))
@@ -309,7 +313,7 @@ impl Settings {
     fn new(file: SettingsFile, environment: impl Fn(&str) -> Option<String>) -> Self {
         let of_file = |name: &str| {
             let value = file.get(name).filter(|value| !value.is_empty())?;
-            // The service runs in the root directory.
+            // Relative paths are resolved against the root directory, which is the service's working directory.
             let is_relative = PATH_SETTINGS.contains(&name) && !value.starts_with('/');
             Some(if is_relative { format!("/{value}") } else { value.to_owned() })
         };
@@ -329,7 +333,7 @@ impl Settings {
         self.file.problems().iter().for_each(|problem| log.warn(&problem.to_string()));
     }
 
-    /// Applies `changes`, each `NAME=VALUE`. Comments and the order of lines stay.
+    /// Applies `changes`, each of the form `NAME=VALUE`. Comments and the order of lines are preserved.
     fn changed(&self, changes: &[String]) -> Result<Self, CliError> {
         let mut file = SettingsFile::parse(self.file.bytes().to_vec());
         for change in changes {
@@ -351,7 +355,7 @@ impl Settings {
         Self::new(file, |_| None).valid()
     }
 
-    /// Where the agent writes, besides `/etc/arctic`.
+    /// Returns the directories outside `/etc/arctic` to which the agent writes.
     fn directories(&self) -> BTreeSet<PathBuf> {
         let token = self.config.recovery_token_path.parent().map(Path::to_path_buf);
         let all = [Some(self.config.data_dir.clone()), token];
@@ -365,7 +369,7 @@ impl Settings {
         UNIT.replace("ReadWritePaths=/etc/arctic", &format!("ReadWritePaths=/etc/arctic{paths}"))
     }
 
-    /// What the agent has made outside `/etc/arctic`, in an order in which it can be removed.
+    /// Returns the paths that the agent has created outside `/etc/arctic`, in an order in which they can be removed.
     fn made(&self) -> Vec<PathBuf> {
         let mut made = made_in(&self.config.data_dir);
         made.push(self.config.recovery_token_path.clone());
@@ -381,7 +385,7 @@ impl Settings {
     }
 }
 
-/// The files of a stopped agent, as they were before a new program touches them.
+/// A copy of a stopped agent's data files, taken before an upgraded binary modifies them.
 struct Saved {
     data: PathBuf,
     copy: PathBuf,
@@ -426,7 +430,7 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A program that does not run, or is none, is found before the old one stops.
+/// Runs `program --version`, which detects a broken or wrong binary before the old agent is stopped.
 fn version_of(program: &Path) -> Result<String, CliError> {
     let ran = Command::new(program).arg("--version").output();
     let said = ran.map(|out| (out.status.success(), String::from_utf8_lossy(&out.stdout).trim().to_owned()));
@@ -459,7 +463,8 @@ fn needs_systemd_and_root() -> Result<(), CliError> {
 
 const NEW_PACKAGE: [&str; 2] = ["apt install ./arctic_VERSION.deb", "rpm -U arctic-VERSION.rpm"];
 
-/// What a package manager has installed is changed by its commands: of Debian and of others.
+/// Fails if the agent was installed from a package, and suggests the package manager's command instead: `debian` if
+/// dpkg installed it, and otherwise `other`.
 fn not_packaged([debian, other]: [&str; 2]) -> Result<(), CliError> {
     if !Path::new(PACKAGED_UNIT).exists() {
         return Ok(());
@@ -475,11 +480,11 @@ fn not_packaged([debian, other]: [&str; 2]) -> Result<(), CliError> {
         .with_hint(command))
 }
 
-/// Whoever runs the old file goes on with it.
+/// Replaces the file by renaming a new one over it, so running processes keep the old version.
 fn replace(file: &str, content: &[u8], mode: u32) -> Result<(), CliError> {
     let new = format!("{file}.new");
     files::write_new(Path::new(&new), content, mode)
-        // Whatever the umask says.
+        // Set the mode explicitly, because the umask may have cleared some of its bits.
         .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(mode)))
         .and_then(|()| fs::rename(&new, file))
         .map_err(|e| failed(file, &e))
@@ -494,7 +499,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_keep_their_lines_and_unknown_ones_are_refused() {
+    fn changing_settings_keeps_other_lines_and_rejects_unknown_names() {
         let old = "# our port\nAPI_PORT=8080\nOTHER=1\n";
         let of = |text: &str| Settings::new(SettingsFile::parse(text.into()), |_| None);
         let changed = |changes: &[&str]| {
@@ -504,7 +509,7 @@ mod tests {
         assert_eq!(new.file.bytes(), b"# our port\nAPI_PORT=9090\nOTHER=1\nDATA_DIR=/srv/a b\n");
         assert_eq!(new.config.api_bind.port(), 9090);
         assert!(new.unit().contains("\nReadWritePaths=/etc/arctic \"/srv/a b\" "), "{}", new.unit());
-        assert_eq!(of(FIRST_SETTINGS).unit(), UNIT, "that of the package");
+        assert_eq!(of(FIRST_SETTINGS).unit(), UNIT, "the default unit equals the packaged unit");
         for (bad, why) in [("DATADIR=/x", "no setting DATADIR"), ("API_PORT=0", "API_PORT=0"), ("x", "NAME=VALUE")] {
             let refused = changed(&[bad]).err().unwrap();
             assert!(refused.contains(why), "{refused}");

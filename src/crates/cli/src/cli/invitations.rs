@@ -1,4 +1,4 @@
-//! `arctic peers invite` (cli.md §6): the line that makes the next host a member.
+//! `arctic peers invite` (cli.md §6): prints the command with which another host joins the cluster.
 
 use super::{args::Globals, client::ApiCall, compat, errors::CliError, output::or_empty, session::CliSession};
 use arctic_agent::api::responses::NewInvitation;
@@ -7,7 +7,7 @@ use std::ffi::OsString;
 
 pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
-/// `peers invite`.
+/// Creates an invitation and prints the join command.
 pub async fn invite(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let made = make(&session).await?;
@@ -21,7 +21,8 @@ pub async fn make(session: &CliSession) -> Result<NewInvitation, CliError> {
     session.write(ApiCall::post_empty("/v1/invitations")).await.map_err(compat::explain_failed_invite)
 }
 
-/// It works as it is pasted, because without `--name` a host joins under its host name.
+/// Returns the join command for an invitation. It works unedited, because without `--name` a host joins under its host
+/// name.
 pub fn line_of(made: &NewInvitation) -> String {
     format!("arctic up --join {}", or_empty(&made.invitation))
 }
@@ -34,8 +35,8 @@ pub fn good_for(made: &NewInvitation) -> String {
     )
 }
 
-/// Makes one argument of an invitation that blanks have split, so that no usage error repeats a part of the secret. One
-/// that can be read is put into its plain form, which agents of every release accept.
+/// Joins an invitation that whitespace has split into several arguments, so that no usage error prints a part of the
+/// secret. A valid invitation is also converted to its canonical form, which agents of every release accept.
 pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
     let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--join" || arg.starts_with("--join="));
     let Some(flag) = args.iter().position(is_flag) else { return args };
@@ -44,7 +45,7 @@ pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
     let (count, joined) = match whole {
         Some((count, invitation)) => (count, format!("--join={}", *invitation.reveal())),
         None => {
-            // `up` has no positional arguments, so everything up to the next flag is a part of the damaged invitation.
+            // `up` has no positional arguments, so everything up to the next flag is part of the damaged invitation.
             let count = 1 + words[1..].iter().take_while(|word| !word.starts_with('-')).count();
             (count, words[..count].join(" ").replacen("--join ", "--join=", 1))
         }

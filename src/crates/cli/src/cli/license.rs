@@ -29,7 +29,7 @@ const DOCUMENT: Noun = Noun {
     columns: &[],
 };
 
-/// One peer of `update --all`.
+/// The table that `license update --all` prints, with one row per peer.
 const UPDATED: Noun = Noun {
     keys: &["id", "name", "updated", "license_id", "state", "expires_at", "error", "code"],
     columns: &[
@@ -78,16 +78,16 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
     session.print_result(&format!("License {id} {verb}: {state}, expires {expires_at}"), answer.json)
 }
 
-/// Byte by byte: the signature covers what was signed.
+/// Uploads the license byte for byte, because serializing it again could invalidate its signature.
 async fn put(session: &CliSession, license: &RawValue) -> Result<LicenseState, CliError> {
     session.write(ApiCall::put("/v1/license", &license.get())).await
 }
 
-/// The called agent has the license; its peers get it through it.
+/// Installs the license on all other peers via the connected agent, which has already accepted it.
 async fn update_others(session: &mut CliSession, license: &RawValue, local: LicenseState) -> Result<(), CliError> {
     let mut peers =
         session.peers().await.map_err(|e| e.with_fact("license", "updated only on the agent you are connected to"))?;
-    // Who is not trusted yet has no record here, and so no name of its own.
+    // Skip peers that are not trusted yet. They have no record, and therefore no `self_name`.
     peers.retain(|p| p.self_name.is_some());
     sort_by_name(&mut peers);
     let (mut rows, mut failures) = (Vec::with_capacity(peers.len()), Vec::new());
@@ -155,7 +155,8 @@ fn status_text(answer: &LicenseState) -> String {
     ])
 }
 
-/// What an agent tells anyone (cli.md §5): enough to see that two licenses differ.
+/// Prints the license id and cluster id, which an agent reveals without a credential (cli.md §5). They are enough to
+/// see that two licenses differ.
 async fn public_status(session: &CliSession) -> Result<(), CliError> {
     let Identity { license_id, cluster_id, .. } = session.identity().await?;
     session.log.warn("you have no credential for this agent, so its license state is unknown");

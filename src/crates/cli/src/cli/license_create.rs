@@ -1,4 +1,4 @@
-//! `arctic license create` (licensing.md §2): licenses for open builds, signed by the key of whoever runs the hosts.
+//! `arctic license create` (licensing.md §2): creates licenses for open builds, signed with the operator's own key.
 
 use super::{
     args::{Globals, LICENSE_DAYS, LicenseCreateArgs},
@@ -19,10 +19,10 @@ use std::{
 use zeroize::Zeroizing;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// More than any cluster has.
+/// The default limit on peers and services, which is higher than any cluster needs.
 const LIMIT: u32 = 100_000;
 const KEY_FILE: &str = "license.key";
-/// Beside the key.
+/// The name of the license file, which is stored next to the key file.
 pub const LICENSE_FILE: &str = "license.json";
 
 pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> {
@@ -66,12 +66,13 @@ pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> 
     Ok(())
 }
 
-/// Where the key is unless `--key-file` names another place.
+/// Returns the path of the license key when `--key-file` is not given.
 pub fn default_key_file() -> Result<PathBuf, CliError> {
     Ok(config::path_or_default(None)?.with_file_name(KEY_FILE))
 }
 
-/// The license for the operator's own hosts, for which nobody asked: the one beside the config file, made if there is none.
+/// Returns the path of the license next to the config file, for `arctic up` without `--license-file`. Creates the
+/// license if it does not exist.
 pub fn own(config: &Path) -> Result<PathBuf, CliError> {
     let (out, key_file) = (config.with_file_name(LICENSE_FILE), config.with_file_name(KEY_FILE));
     if !out.exists() {
@@ -89,7 +90,7 @@ pub fn own(config: &Path) -> Result<PathBuf, CliError> {
     Ok(out)
 }
 
-/// The license that was made, or would be, and the file of the key that signs it.
+/// Creates a license, and returns it with the path of its signing key. A dry run writes no files.
 fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, PathBuf), CliError> {
     let key_file = args.key_file.clone().map_or_else(default_key_file, Ok)?;
     if !args.renew && key_file == args.out {
@@ -102,7 +103,7 @@ fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, Pat
         }
     }
     let key = if args.renew { read_key(&key_file).map_err(lost_key)? } else { new_key(&key_file, &args.out)? };
-    // `arctic up` uses the license beside the key, so a renewal keeps that one current, too.
+    // `arctic up` uses the license next to the key, so a renewal updates that copy too.
     let beside_key = key_file.with_file_name(LICENSE_FILE);
     let is_of_key = |license: &LicenseDocument| license.owner_key() == Some(key.public());
     let has_copy = args.renew && !files::is_stdio(&key_file);
@@ -113,7 +114,7 @@ fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, Pat
     let limit = |wanted: Option<u32>, old: Option<u32>| wanted.or(old).unwrap_or(LIMIT);
     let terms = Terms {
         license_id: LicenseId::mint(now, &mut Rng::from_seed(seed()?)),
-        customer_id: CustomerId::from_bytes([0; 16]), // that of the key
+        customer_id: CustomerId::from_bytes([0; 16]), // `certify` derives the real id from the key.
         customer_name: args.name.clone().or_else(|| old.and_then(|o| o.customer_name()).map(str::to_owned)),
         issued_at: now,
         expires_at: now.plus(DAY * args.days),
@@ -169,7 +170,7 @@ pub fn read_license(file: &Path) -> Result<LicenseDocument, CliError> {
     LicenseDocument::parse(text.as_bytes()).map_err(|e| failed(file, &e.reason()))
 }
 
-/// The license that a renewal writes over, if there is one. It must be of the same key.
+/// Returns the license that a renewal would overwrite, if there is one. Fails if it was signed with another key.
 fn replaced_license(file: &Path, key: &SigningKey, key_file: &Path) -> Result<Option<LicenseDocument>, CliError> {
     if files::is_stdio(file) || !file.exists() {
         return Ok(None);

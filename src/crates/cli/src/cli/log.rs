@@ -1,4 +1,4 @@
-//! What goes to stderr beside errors: warnings, hints, steps, traces.
+//! Writes warnings, hints, progress and traces to stderr.
 
 use super::{
     args::{ColorWhen, Globals},
@@ -31,15 +31,15 @@ impl Log {
         };
         Self { level, trace: globals.trace, color: wants_color(globals, color_wanted) }
     }
-    /// What the operator must know even with `-q`.
+    /// Prints a warning, even with `-q`.
     pub fn warn(&self, text: &str) {
         write_line(&format!("Warning: {}", one_line(text)));
     }
-    /// What the answer of an agent warns of.
+    /// Prints each warning from an agent's response.
     pub fn warn_all<'a>(&self, warnings: impl IntoIterator<Item = &'a String>) {
         warnings.into_iter().for_each(|warning| self.warn(warning));
     }
-    /// What may help next; silent with `-q`.
+    /// Prints a hint or a progress message, unless `-q` is given.
     pub fn hint(&self, text: &str) {
         if self.level > Level::Quiet {
             write_line(text);
@@ -55,7 +55,7 @@ impl Log {
             write_line(&format!("debug: {text}"));
         }
     }
-    /// The text is made only when it is wanted.
+    /// Prints `--trace` output. `text` is called only if tracing is enabled.
     pub fn trace(&self, text: impl FnOnce() -> String) {
         if self.trace {
             write_line(text().trim_end());
@@ -63,7 +63,8 @@ impl Log {
     }
 }
 
-/// What the operator prefers counts more than `NO_COLOR`, as https://no-color.org has it.
+/// Returns whether stderr should be colored. The operator's preference overrides `NO_COLOR`, as https://no-color.org
+/// specifies.
 fn wants_color(globals: &Globals, preferred: Option<bool>) -> bool {
     let variable = |name: &str| std::env::var_os(name).unwrap_or_default();
     match globals.color {
@@ -77,7 +78,7 @@ fn wants_color(globals: &Globals, preferred: Option<bool>) -> bool {
     }
 }
 
-/// A closed stderr is no reason to fail.
+/// Writes a line to stderr and ignores errors, because a closed stderr should not fail the command.
 fn write_line(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }

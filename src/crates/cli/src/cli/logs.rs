@@ -1,4 +1,4 @@
-//! `arctic logs` (cli.md §3): what the agent logs, from the agent itself.
+//! `arctic logs` (cli.md §3): fetches the agent's recent log lines through its API.
 
 use super::{
     args::{Globals, LogsArgs},
@@ -19,7 +19,7 @@ const LINE: Noun = Noun {
     ],
 };
 
-/// With the fields that it does not name itself.
+/// Formats the log message, followed by any fields that the message does not already contain.
 fn cell_message(line: &Value, key: &'static str, _: &View) -> String {
     let mut message = output::plain(&line[key]);
     for (name, value) in line.as_object().into_iter().flatten() {
@@ -56,7 +56,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_line_has_each_field_once() {
+    fn prints_each_field_of_a_log_line_once() {
         let line = json!({"ts": "2026-01-31T00:00:00Z", "level": "info", "component": "fwmgr", "rules": 3,
             "msg": "component=fwmgr reconciler=firewall applied"});
         let view = View {

@@ -1,4 +1,5 @@
-//! What an argument names: an id, a bare ULID, an unambiguous id prefix, or a name (cli.md). And objects by their names.
+//! Resolves an argument to an object by its id, bare ULID, unambiguous id prefix or name (cli.md), and describes
+//! objects by name.
 
 use super::{
     config::PeerEntry,
@@ -9,13 +10,13 @@ use arctic_agent::api::responses::{Credential, Peer, Service, WaitingHost};
 use arctic_core::model::{NameError, same_name};
 use std::{fmt::Display, str::FromStr};
 
-/// An object that an argument can name.
+/// An object that a command-line argument can refer to by id or name.
 pub trait Named {
     fn id(&self) -> &str;
-    /// Empty if the object has no name.
+    /// Returns the object's name, or an empty string if it has none.
     fn name(&self) -> &str;
 
-    /// The object in a sentence: `tokyo (peer_…)`, or the id alone.
+    /// Describes the object for a message, as `tokyo (peer_…)`, or by its id alone if it has no name.
     fn title(&self) -> String {
         match self.name() {
             "" => self.id().to_owned(),
@@ -69,12 +70,13 @@ impl Named for PeerEntry {
     }
 }
 
-/// An argument that is a whole id needs no look-up.
+/// Returns the canonical id if `argument` is a complete id, in which case no lookup is needed.
 pub fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
     argument.parse::<I>().ok().map(|id| id.to_string())
 }
 
-/// The id of the one object among `objects` that `argument` names. `kind` begins the error: `target peer not found`.
+/// Returns the id of the only object in `objects` that matches `argument`. `kind` starts the error message, as in
+/// `target peer not found`.
 pub fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -> Result<String, CliError> {
     let mut found: Vec<&T> = objects.iter().filter(|o| !argument.is_empty() && same_name(o.name(), argument)).collect();
     if found.is_empty() {
@@ -96,7 +98,7 @@ pub fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -
     }
 }
 
-/// Ids are compared without case; the prefix `peer_` may be left out.
+/// Returns whether `argument` is a prefix of `id`, ignoring case. The type prefix, such as `peer_`, is optional.
 fn is_id_prefix(argument: &str, prefix: &str, id: &str) -> bool {
     let (argument, id) = (argument.to_ascii_uppercase(), id.to_ascii_uppercase());
     let prefix = format!("{}_", prefix.to_ascii_uppercase());
@@ -104,17 +106,17 @@ fn is_id_prefix(argument: &str, prefix: &str, id: &str) -> bool {
     !bare.is_empty() && id.strip_prefix(&prefix).is_some_and(|ulid| ulid.starts_with(bare))
 }
 
-/// A name that an object is to have.
+/// Validates a new name with `check`, and reports a failure as a usage error.
 pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Result<(), CliError> {
     check(name).map_err(|e| CliError::usage(e.to_string()))
 }
 
-/// The stable order of lists: name, then id (cli.md §2).
+/// Sorts objects by name and then by id, which is the stable order of all lists (cli.md §2).
 pub fn sort_by_name(objects: &mut [impl Named]) {
     objects.sort_by(|a, b| (a.name(), a.id()).cmp(&(b.name(), b.id())));
 }
 
-/// A service in one line, for confirmations.
+/// Describes a service in one line for a confirmation prompt.
 pub fn service_line(service: &Service) -> String {
     let count = service.route_count.or(service.routes.as_ref().map(Vec::len)).unwrap_or(0);
     let routes = if count == 1 { "1 route".to_owned() } else { format!("{count} routes") };
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_prefixes_pick_one_object() {
+    fn resolves_a_name_or_id_prefix_to_one_object() {
         let pick = |argument: &str| pick("peer", "peer", argument, &peers());
         assert_eq!(pick("LONDON").unwrap(), "peer_01AAAAAAAAAAAAAAAAAAAAAAAA");
         assert_eq!(pick("peer_01c").unwrap(), "peer_01CCCCCCCCCCCCCCCCCCCCCCCC");
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_and_prefixed_ulids_need_no_look_up() {
+    fn accepts_bare_and_prefixed_ulids_without_a_lookup() {
         let whole = "peer_01AAAAAAAAAAAAAAAAAAAAAAAA";
         assert_eq!(as_id::<PeerId>(whole).as_deref(), Some(whole));
         assert_eq!(as_id::<PeerId>("01AAAAAAAAAAAAAAAAAAAAAAAA").as_deref(), Some(whole));

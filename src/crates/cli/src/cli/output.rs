@@ -1,4 +1,4 @@
-//! What goes to stdout, and how: tables, records, JSON, YAML, CSV (cli.md §2). Rendering is pure.
+//! Renders tables, records, JSON, YAML and CSV for stdout (cli.md §2). This module does no I/O.
 
 use super::{
     args::Format,
@@ -11,18 +11,18 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::{cmp::Ordering, collections::BTreeSet};
 
-/// Characters that are left of an id at least.
+/// The minimum length to which an id is shortened, in characters.
 const SHORT_ID: usize = 12;
 
-/// The text of one cell: from the whole object, the column's key and the operator's choices.
+/// A function that formats one table cell from the row's object, the column's key and the output options.
 pub type Cell<T> = fn(&T, &'static str, &View) -> String;
 
-/// How a column is made from an API object.
+/// Describes how one table column is derived from an API object.
 pub struct Column<T = Value> {
     pub heading: &'static str,
-    /// The API key, which `--columns`, `--sort-by` and `--filter` also accept.
+    /// The field's JSON key, which `--columns`, `--sort-by` and `--filter` accept in addition to the heading.
     pub key: &'static str,
-    /// Only with `-o wide` or when asked for by `--columns`.
+    /// Whether the column is shown only with `-o wide` or when `--columns` names it.
     pub wide: bool,
     pub cell: Cell<T>,
 }
@@ -44,17 +44,18 @@ impl<T> Column<T> {
     }
 }
 
-/// A kind of object as the CLI shows it. `T` is a response of the API, or plain JSON for the CLI's own objects.
+/// Describes how the CLI displays one kind of object. `T` is an API response type, or plain JSON for the CLI's own
+/// objects.
 pub struct Noun<T: 'static = Value> {
-    /// The keys of api.md in reading order; one that an answer lacks is shown as null.
+    /// The object's JSON keys (api.md) in display order. A key that the response lacks is shown as null.
     pub keys: &'static [&'static str],
     pub columns: &'static [Column<T>],
 }
 
-/// Any object, shown with the keys it has.
+/// Displays any object with whatever keys it has.
 pub const OBJECT: Noun = Noun { keys: &[], columns: &[] };
 
-/// Choices of the operator about output.
+/// The output options that the operator chose.
 #[derive(Clone)]
 pub struct View {
     pub format: Format,
@@ -62,20 +63,20 @@ pub struct View {
     pub headers: bool,
     pub sort_by: Option<String>,
     pub filter: Vec<(String, String)>,
-    /// Unix time in milliseconds when times are shown as ages, absent when they are shown as dates.
+    /// The current Unix time in milliseconds if times are shown as ages, or `None` if they are shown as dates.
     pub ages_from_ms: Option<u64>,
-    /// Of the terminal, where ids may be shortened to fit.
+    /// The terminal width in columns, if ids may be shortened to make a table fit.
     pub width: Option<usize>,
 }
 
 impl View {
-    /// Whether stdout takes API objects, so that no other text may go there.
+    /// Returns whether the format is machine-readable, in which case no other text may go to stdout.
     pub fn is_structured(&self) -> bool {
         !matches!(self.format, Format::Table | Format::Wide)
     }
 }
 
-/// A list in the chosen format, with its trailing newline.
+/// Renders a list in the chosen format, including the trailing newline.
 pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) -> Result<String, CliError> {
     items.iter_mut().for_each(|item| fill_absent(item.json_mut(), noun.keys));
     let columns = choose_columns(noun, view)?;
@@ -101,7 +102,7 @@ pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) 
     }
 }
 
-/// One object in the chosen format: as a table one line for each key.
+/// Renders one object in the chosen format. The table format has one line per key.
 pub fn render_one<T: Response>(noun: &Noun<T>, mut item: T, view: &View) -> Result<String, CliError> {
     fill_absent(item.json_mut(), noun.keys);
     match view.format {
@@ -113,7 +114,7 @@ pub fn render_one<T: Response>(noun: &Noun<T>, mut item: T, view: &View) -> Resu
     }
 }
 
-/// Rows under headings, for tables that are not lists of one kind.
+/// Aligns arbitrary rows under `headings`, for tables that do not list one kind of object.
 pub fn lines(headings: &[&str], rows: &[Vec<String>]) -> String {
     let mut out = Table::new();
     out.load_style(presets::NOTHING);
@@ -130,7 +131,7 @@ pub fn lines(headings: &[&str], rows: &[Vec<String>]) -> String {
     if headings.is_empty() && rows.is_empty() { String::new() } else { format!("{}\n", out.trim_fmt()) }
 }
 
-/// One value a line, each behind its label.
+/// Aligns one label and value per line.
 pub fn labelled<L: Into<String>>(rows: impl IntoIterator<Item = (L, String)>) -> String {
     lines(&[], &rows.into_iter().map(|(label, value)| vec![label.into(), value]).collect::<Vec<_>>())
 }
@@ -147,7 +148,7 @@ fn table<T>(columns: &[Column<T>], items: &[T], view: &View) -> String {
     lines(&headings, &rows)
 }
 
-/// Ids become prefixes that still tell those of a column apart, and that every command takes.
+/// Shortens the ids in a column to prefixes that are still unique within it. Every command accepts such prefixes.
 fn shorten_ids(rows: &mut [Vec<String>], column: usize) {
     let ids: BTreeSet<&str> = rows.iter().map(|row| row[column].as_str()).filter(|cell| is_id(cell)).collect();
     let neighbours = ids.iter().zip(ids.iter().skip(1));
@@ -158,7 +159,7 @@ fn shorten_ids(rows: &mut [Vec<String>], column: usize) {
     }
 }
 
-/// `peer_` or the like, and a ULID.
+/// Returns whether `text` is a type prefix, such as `peer_`, followed by a ULID.
 fn is_id(text: &str) -> bool {
     let ulid = |text: &str| text.len() == 26 && text.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_uppercase());
     text.split_once('_').is_some_and(|(_, rest)| ulid(rest))
@@ -186,7 +187,8 @@ fn csv_of_record(keys: &[&str], item: &Value, view: &View) -> String {
     out
 }
 
-/// RFC 4180, but with the line ends of other tools. Scripts read this: what a spreadsheet takes for a formula stays.
+/// Formats one CSV line according to RFC 4180, but with a Unix line ending. Values that a spreadsheet would treat as
+/// formulas are not escaped, because the output is meant for scripts.
 fn csv_line(fields: impl Iterator<Item = String>) -> String {
     let quote = |f: String| {
         let f = without_terminal_codes(&f);
@@ -195,13 +197,15 @@ fn csv_line(fields: impl Iterator<Item = String>) -> String {
     format!("{}\n", fields.map(quote).collect::<Vec<_>>().join(","))
 }
 
-/// CSV is often printed to a terminal, which text from other machines must not steer. Tabs and line ends are data.
+/// Replaces control characters, except tabs and line endings. CSV is often printed to a terminal, which text from other
+/// machines must not be able to control.
 fn without_terminal_codes(field: &str) -> String {
     let steers = |c: char| c.is_control() && !matches!(c, '\t' | '\n');
     field.split("\r\n").map(|line| line.replace(steers, "\u{fffd}")).collect::<Vec<_>>().join("\r\n")
 }
 
-/// The order of columns in the lists below a record: routes, conditions; others follow by name.
+/// The columns that come first in a table nested in a record, such as routes or conditions. Other columns follow by
+/// name.
 const NESTED_FIRST: [&str; 8] =
     ["id", "priority", "source_cidr", "dest_cidr", "reconciler", "status", "reason", "message"];
 
@@ -232,7 +236,7 @@ fn is_list_of_objects(value: &Value) -> bool {
     value.as_array().is_some_and(|list| !list.is_empty() && list.iter().all(Value::is_object))
 }
 
-/// The fields of an object: known keys in reading order, then the others by name.
+/// Returns an object's fields: the known `keys` in their display order, followed by the others by name.
 fn ordered<'a>(keys: &[&'a str], item: &'a Value) -> Vec<(&'a str, &'a Value)> {
     let Some(object) = item.as_object() else { return Vec::new() };
     let known = keys.iter().filter_map(|k| object.get(*k).map(|v| (*k, v)));
@@ -256,7 +260,7 @@ fn choose_columns<T: Response>(noun: &Noun<T>, view: &View) -> Result<Vec<Column
     view.columns.iter().map(|wanted| find_column(noun, wanted)).collect()
 }
 
-/// A column by its heading or key, or any other key of the object.
+/// Finds a column by its heading or key. Any other known key of the object becomes a plain column.
 fn find_column<T: Response>(noun: &Noun<T>, wanted: &str) -> Result<Column<T>, CliError> {
     let wanted = wanted.trim();
     let heading = noun.columns.iter().find(|c| c.heading.eq_ignore_ascii_case(wanted) || c.key == wanted);
@@ -287,7 +291,7 @@ fn yaml(value: &Value) -> Result<String, CliError> {
     serde_saphyr::to_string(value).map_err(failed)
 }
 
-/// A value without decoration: what scripts want from CSV, empty when absent.
+/// Formats a value for scripts, as in CSV: strings have no quotes, and null is an empty string.
 pub fn plain(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -299,22 +303,22 @@ pub fn plain(value: &Value) -> String {
     }
 }
 
-/// The name under one key, or else the id under another.
+/// Returns the field `name` of an object, or its field `id` if the name is missing or empty.
 pub fn named(of: &Value, name: &str, id: &str) -> String {
     Some(plain(&of[name])).filter(|name| !name.is_empty()).unwrap_or_else(|| plain(&of[id]))
 }
 
-/// The text of a field that may be absent.
+/// Returns the text of an optional field, or an empty string.
 pub fn or_empty(text: &Option<String>) -> &str {
     text.as_deref().unwrap_or_default()
 }
 
-/// `text`, or `fallback` if that is absent or empty.
+/// Returns `text`, or `fallback` if `text` is absent or empty.
 pub fn or_else(text: &Option<String>, fallback: &str) -> String {
     text.as_deref().filter(|text| !text.is_empty()).unwrap_or(fallback).to_owned()
 }
 
-/// A value for people: absent ones have a word.
+/// Formats a value for display. Null and empty values become "none", and booleans become "yes" or "no".
 fn words(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
@@ -327,8 +331,8 @@ fn words(value: &Value) -> String {
     }
 }
 
-/// Text of other machines must not steer the terminal, nor look like another: characters that turn the direction of
-/// writing or have no width are shown, but for the joiners of scripts and emoji.
+/// Replaces control characters, bidirectional overrides and zero-width characters with U+FFFD, so that text from other
+/// machines cannot control the terminal or imitate another name. The joiners that scripts and emoji need are kept.
 pub fn visible(text: &str) -> String {
     text.chars()
         .map(|c| match c {
@@ -343,7 +347,7 @@ pub fn cell_plain<T: Response>(item: &T, key: &'static str, _: &View) -> String 
     words(&item.json()[key])
 }
 
-/// A time: its age on a terminal, else the date as the API gives it.
+/// Formats a timestamp as an age on a terminal, and otherwise as the date that the API returned.
 pub fn cell_time<T: Response>(item: &T, key: &'static str, view: &View) -> String {
     let Some(text) = item.json()[key].as_str() else { return "never".to_owned() };
     let age = view
@@ -363,13 +367,13 @@ fn age_text(seconds: u64) -> String {
     }
 }
 
-/// What a deletion leaves to be said.
+/// The table that reports deleted objects.
 pub const DELETED: Noun = Noun {
     keys: &["id", "deleted"],
     columns: &[Column::new("ID", "id", cell_plain), Column::new("DELETED", "deleted", cell_plain)],
 };
 
-/// The answer to a deletion, which the API gives without a body.
+/// Builds the JSON result of a deletion, because the API's response has no body.
 pub fn deleted_if(id: impl Serialize, deleted: bool) -> Value {
     json!({ "id": id, "deleted": deleted })
 }
@@ -397,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_two_spaces_apart_without_borders_or_trailing_blanks() {
+    fn separates_columns_by_two_spaces_without_borders_or_trailing_spaces() {
         let text = render_list(&NOUN, items(), &view(Format::Table)).unwrap();
         assert_eq!(text, "ID    NAME\na     x, \"y\"\nbbbb  none\n");
         let wide = View { headers: false, ..view(Format::Wide) };
@@ -426,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_in_json_are_bare_arrays_with_absent_keys_as_null_and_unknown_ones_kept() {
+    fn json_lists_are_bare_arrays_with_null_for_missing_keys_and_unknown_keys_kept() {
         let text = render_list(&NOUN, items(), &view(Format::Json)).unwrap();
         let back: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(back[0], json!({"id":"a","name":"x, \"y\"","n":10,"seen":null}));
@@ -437,13 +441,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_seen_in_a_name_is_shown() {
+    fn replaces_invisible_characters_in_names() {
         assert_eq!(visible("a\u{202e}b\u{200b}c\x1b"), "a\u{fffd}b\u{fffd}c\u{fffd}");
         assert_eq!(visible("👨\u{200d}👩"), "👨\u{200d}👩");
     }
 
     #[test]
-    fn csv_quotes_what_needs_quotes_and_yaml_keeps_the_types() {
+    fn csv_quotes_only_when_needed_and_yaml_preserves_types() {
         let text = render_list(&NOUN, items(), &view(Format::Csv)).unwrap();
         assert_eq!(text, "id,name\na,\"x, \"\"y\"\"\"\nbbbb,\n");
         let text = render_list(&NOUN, items(), &view(Format::Yaml)).unwrap();
@@ -452,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_sorted_by_number_and_filtered_by_value() {
+    fn sorts_lists_numerically_and_filters_them_by_value() {
         let sorted = View { sort_by: Some("n".to_owned()), columns: vec!["id".to_owned()], ..view(Format::Table) };
         assert_eq!(render_list(&NOUN, items(), &sorted).unwrap(), "ID\nbbbb\na\n");
         let kept = View { filter: vec![("N".to_owned(), "9".to_owned())], ..view(Format::Name) };
@@ -463,14 +467,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_has_one_line_a_key_and_lists_below() {
+    fn a_record_has_one_line_per_key_with_nested_lists_below() {
         let item = json!({"id":"a","name":"","n":[1,2],"routes":[{"id":6,"dest_cidr":null}]});
         let text = render_one(&NOUN, item, &view(Format::Table)).unwrap();
         assert_eq!(text, "id    a\nname  none\nn     1, 2\nseen  none\n\nroutes\n  ID  DEST-CIDR\n  6   none\n");
     }
 
     #[test]
-    fn ids_are_short_where_a_table_is_wider_than_its_terminal_and_stay_apart() {
+    fn shortens_ids_to_unique_prefixes_if_the_table_is_too_wide() {
         let [a, b] = ["peer_01MA4X92M7Q6YVJ250YE89S6RK", "peer_01MA4X92M8Q6YVJ250YE89S6RK"];
         let rows = || vec![json!({ "id": a, "name": "tokyo" }), json!({ "id": b, "name": "peer_of_others" })];
         let at = |width| render_list(&NOUN, rows(), &View { width, ..view(Format::Table) }).unwrap();
@@ -481,14 +485,14 @@ mod tests {
     }
 
     #[test]
-    fn names_from_other_machines_cannot_steer_the_terminal() {
+    fn names_from_other_machines_cannot_control_the_terminal() {
         let text = render_list(&NOUN, vec![json!({"id":"a\u{1b}[2J\nb","name":"n"})], &view(Format::Table)).unwrap();
         assert_eq!(text.lines().count(), 2);
         assert!(!text.contains('\u{1b}'));
     }
 
     #[test]
-    fn times_are_ages_on_a_terminal_and_dates_elsewhere() {
+    fn shows_times_as_ages_on_a_terminal_and_as_dates_elsewhere() {
         let item = json!({"t":"1970-01-01T00:01:00Z"});
         let at = |ms| View { ages_from_ms: ms, ..view(Format::Table) };
         assert_eq!(cell_time(&item, "t", &at(None)), "1970-01-01T00:01:00Z");
@@ -498,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn csv_passes_on_line_ends_and_tabs_but_no_escape_codes() {
+    fn csv_keeps_line_endings_and_tabs_but_replaces_escape_codes() {
         let item = json!({"id":"a\u{1b}[2J\u{9b}\u{7}\r","name":"b\r\nc\n\td"});
         let text = render_list(&NOUN, vec![item.clone()], &view(Format::Csv)).unwrap();
         assert_eq!(text, "id,name\na\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd},\"b\r\nc\n\td\"\n");

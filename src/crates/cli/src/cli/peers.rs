@@ -19,7 +19,8 @@ use arctic_core::model::{Endpoint, PeerSettings, check_peer_name};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// `peers add` lasts until the handshake succeeded or failed for the third time (api.md §2: 60 s).
+/// The request timeout for `peers add`, which takes up to 60 s until the handshake succeeds or fails for the third time
+/// (api.md §2).
 pub const ADD_PATIENCE: Duration = Duration::from_secs(65);
 
 pub const PEER: Noun<Peer> = Noun {
@@ -41,7 +42,7 @@ pub const PEER: Noun<Peer> = Noun {
     ],
 };
 
-/// And by what way, where it is not one of its endpoints.
+/// Formats the RTT to a peer, followed by the path if it is a reverse connection or via a relay.
 fn cell_rtt(peer: &Peer, _: &'static str, _: &View) -> String {
     let way = peer.reached_by.as_deref().filter(|way| *way != "endpoint");
     match peer.rtt_ms {
@@ -94,7 +95,7 @@ async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
     session.print_one(&PEER, peer)
 }
 
-/// Makes another agent and the called one peers, and brings the config file in line.
+/// Adds another agent as a peer of the connected agent, and updates the config file to match.
 pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Peer, CliError> {
     let call = ApiCall::post("/v1/peers", body).patience(ADD_PATIENCE);
     let peer: Peer = session.write(call).await?;
@@ -126,16 +127,17 @@ pub(super) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
     Ok(body)
 }
 
-/// A peer that was not bootstrapped from here is called too, when others do not answer.
+/// Adds a peer to the config file, so that the CLI can fail over to it even if it was bootstrapped from another
+/// machine.
 fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Peer) -> Result<(), CliError> {
     let (Some(cluster), Some(path)) = (cluster, &session.config_path) else { return Ok(()) };
     let peer = listed(session, peer);
     Config::update_cluster(path, cluster, |entry| entry.list_peer(peer))
 }
 
-/// Brings the config in line with the merge (cli.md §5).
+/// Updates the config file after two clusters have merged (cli.md §5).
 ///
-/// Returns the key of the entry that the caller's has become, if that changed.
+/// Returns the new key of the session's cluster entry if the entry changed.
 pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
     let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
     let identity = session.identity().await?;
@@ -145,13 +147,14 @@ pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option
         return Ok(None);
     }
     if newcomer.is_none() && session.config.clusters.contains_key(surviving) {
-        // The called agent itself is the newcomer, of a cluster that is listed.
+        // The connected agent is the one that joined, and the cluster that it joined is already in the config file.
         let own = &identity.peer_id;
         Config::update(path, |config| config.fold_newcomer(surviving, own, surviving, SharedCredential::Callers))?;
         return Ok(Some(surviving.to_owned()));
     }
     let credential = match newcomer.filter(|n| n.cluster_id == *surviving) {
-        // The winner's credential is the shared one, but it must have reached the called agent to be of use.
+        // The surviving cluster's credential is the shared one, but it is usable only once the connected agent has
+        // learned it.
         Some(n) if session.client.accepts(&n.client_id, &n.client_secret).await => SharedCredential::Newcomers,
         _ => SharedCredential::Callers,
     };
@@ -180,7 +183,7 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
     session.writing.check(&peer.json)
 }
 
-/// A new name is also written to the local config (cli.md §3).
+/// Writes a peer's new name to the local config file (cli.md §3).
 fn rename_in_config(session: &CliSession, id: &str, name: &str) -> Result<(), CliError> {
     let listed = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id && p.name != name));
     let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, listed) else { return Ok(()) };
@@ -194,9 +197,9 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_here("peer", peer).await?;
     let gone = session.find::<Peer>(format!("/v1/peers/{id}")).await?;
-    // This is read first, because the credential of this session may end with the peer.
+    // Read the admission mode first, because deleting the peer may invalidate this session's credential.
     let admission = approval::read_mode(&session).await;
-    // The agent itself refuses to delete its own peer, and one that it does not know.
+    // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.
     if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
         let ending = Ending::with(&session, &id).await?;
         if asks {
@@ -216,7 +219,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A peer that went is not called any more.
+/// Removes a deleted peer from the config file, so that the CLI no longer contacts it.
 fn forget_in_config(session: &CliSession, id: &str) {
     let lists_it = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id));
     let goes = lists_it && !session.writing.dry_run;
@@ -226,7 +229,7 @@ fn forget_in_config(session: &CliSession, id: &str) {
     }
 }
 
-/// `peers remove-self` and `remove-self`: the called agent leaves its cluster and stops.
+/// Runs `peers remove-self` and `remove-self`, which make the connected agent leave its cluster and shut down.
 pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
@@ -237,7 +240,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     if asks {
         let database = "the agent's database, with its license, credentials and peers (peer.key is kept)";
         let mut goes = vec![format!("peer {title} from every member of the cluster"), database.to_owned()];
-        // A suspended agent shows no services, and may still leave.
+        // A suspended agent does not list its services, but it can still leave the cluster.
         match session.services().await {
             Ok(services) => goes.extend(what_goes(&services, &id).iter().map(|s| format!("the traffic of {s}"))),
             Err(e) => session.log.warn(&format!("cannot list the services: {}", e.text)),
@@ -256,7 +259,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     session.print_result(&text, announcement)
 }
 
-/// The services from a peer, and those that lead to no other, with their routes.
+/// Describes the services that stop with a peer: those whose source it is, and those whose only target it is.
 fn what_goes(services: &[Service], peer_id: &str) -> Vec<String> {
     let leads_there = |s: &Service| s.target_peer_id == peer_id && s.fallback_peer_ids.is_empty();
     let involved = services.iter().filter(|s| s.source_peer_id == peer_id || leads_there(s));
@@ -269,7 +272,7 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
 
     #[test]
-    fn only_services_that_involve_the_peer_go_with_it() {
+    fn lists_only_the_services_that_depend_on_the_removed_peer() {
         let service = |id: &str, source: &str, target: &str| json!({"id":id,"name":id,"source_peer_id":source,"target_peer_id":target,"route_count":2});
         let all = [service("a", "p1", "p2"), service("b", "p2", "p3"), service("c", "p3", "p1")];
         let all = all.map(|json| Service::read(&json).unwrap());

@@ -1,4 +1,5 @@
-//! Confirmations (cli.md §2): what goes, then `[y/N]`. Never a question where nobody can answer.
+//! Confirmation prompts (cli.md §2), which list what will be removed and then ask `[y/N]`. The CLI never prompts
+//! without a terminal.
 
 use super::{
     args::Globals,
@@ -6,8 +7,8 @@ use super::{
 };
 use std::io::{self, BufRead, IsTerminal, Write};
 
-/// Whether somebody at a terminal has to confirm a change: not with `--yes`, nor where nothing will be changed. Without
-/// `--yes` and without anyone to ask this is a usage error that names the flag.
+/// Returns whether the operator has to confirm a change, which is not needed with `--yes` or `--dry-run`. If
+/// confirmation is needed but the CLI cannot prompt, fails with a usage error that names `--yes`.
 pub fn must_ask(globals: &Globals) -> Result<bool, CliError> {
     if globals.yes || globals.dry_run {
         return Ok(false);
@@ -22,7 +23,7 @@ pub fn must_ask(globals: &Globals) -> Result<bool, CliError> {
     Ok(true)
 }
 
-/// Asks on stderr. Anything but yes changes nothing and is an error.
+/// Prompts on stderr, and returns an error unless the operator enters "y" or "yes".
 pub fn confirm(question: &str, goes: &[String]) -> Result<(), CliError> {
     ask(&mut io::stdin().lock(), &mut io::stderr().lock(), question, goes)
 }
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_yes_is_yes_and_the_question_lists_what_goes() {
+    fn lists_what_is_removed_and_accepts_only_yes() {
         let answer = |text: &str| {
             let mut shown = Vec::new();
             let result = ask(&mut text.as_bytes(), &mut shown, "Delete peer tokyo?", &["service a".to_owned()]);
@@ -58,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn yes_skips_the_question_and_no_input_forbids_it() {
+    fn the_yes_flag_skips_the_prompt_and_no_input_makes_it_an_error() {
         let globals = |yes, no_input| Globals { yes, no_input, ..Globals::default() };
         assert_eq!(must_ask(&globals(true, true)), Ok(false));
         let error = must_ask(&globals(false, true)).unwrap_err();

@@ -1,4 +1,5 @@
-//! `arctic api METHOD PATH`: any request, with the credential and the error style of the other commands.
+//! `arctic api METHOD PATH`: sends any API request, with the same authentication and error format as the other
+//! commands.
 
 use super::{
     args::{ApiArgs, Globals},
@@ -45,7 +46,7 @@ pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     }
 }
 
-/// The JSON itself, or that of a file for `@FILE`. It goes out as it was written.
+/// Returns the request body for `--data`, which is JSON text or `@FILE`. The text is validated but sent unchanged.
 fn body_of(data: &str) -> Result<String, CliError> {
     let text = match data.strip_prefix('@') {
         Some(path) => files::read_input(Path::new(path)).map_err(|e| {

@@ -1,4 +1,4 @@
-//! Which route `routes delete` means: one that is named by its id, or by its networks as `routes add` took them.
+//! Selects the route for `routes delete`, either by its id or by the networks that were passed to `routes add`.
 
 use super::{
     args::RoutesDeleteArgs,
@@ -10,7 +10,7 @@ use arctic_agent::api::responses::Service;
 use arctic_core::model::{RouteId, parse_route_cidr, shell_word};
 use ipnet::IpNet;
 
-/// The most routes that an error lists.
+/// The most routes that an error message lists.
 const LISTED_MAX: usize = 5;
 
 pub enum RouteChoice<'a> {
@@ -19,7 +19,7 @@ pub enum RouteChoice<'a> {
 }
 
 impl<'a> RouteChoice<'a> {
-    /// Checks the arguments without calling an agent.
+    /// Validates the arguments without contacting an agent.
     pub fn of(args: &'a RoutesDeleteArgs) -> Result<Self, CliError> {
         let cidr = |given: Option<&String>| given.map(|text| network(text, parse_route_cidr)).transpose();
         let (source, dest) =
@@ -43,7 +43,7 @@ impl<'a> RouteChoice<'a> {
             Self::ById { service, route } => return Ok((session.service_id(service).await?, route)),
             Self::ByNetworks { source, dest, service, via } => (source, dest, service, via),
         };
-        // Other hosts may route the same network, and their routes are deleted only when their service is named.
+        // Other peers may route the same network. Their routes match only if `--service` names their service.
         let (service_id, source_peer) = match service {
             Some(service) => (Some(session.service_id(service).await?), None),
             None => (None, Some(session.own_peer().await?.id)),

@@ -20,11 +20,11 @@ use arctic_core::{
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The keys that the CLI adds to a route when it lists the routes of all services.
+/// The JSON keys that the CLI adds to each route when it lists the routes of all services.
 const SERVICE_ID: &str = "service_id";
 const SERVICE_NAME: &str = "service_name";
 
-/// The first four are those of a route alone.
+/// The columns of a route table. The first four describe the route itself, and the others its service.
 const COLUMNS: [Column<Route>; 6] = [
     Column::new("ID", key!(Route.id), cell_plain),
     Column::new("PRIORITY", key!(Route.priority), cell_plain),
@@ -33,7 +33,7 @@ const COLUMNS: [Column<Route>; 6] = [
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
     Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
 ];
-/// A route beside those of other services.
+/// The table of routes from several services.
 const ROUTE_OF_SERVICE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: &COLUMNS };
 const ROUTE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: COLUMNS.split_at(4).0 };
 
@@ -50,7 +50,7 @@ pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliEr
     }
 }
 
-/// The agent gives the routes of a service in evaluation order.
+/// Fetches the routes of a service, which the agent returns in evaluation order.
 async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Route>, CliError> {
     Ok(session.call::<RouteList>(ApiCall::get(format!("/v1/services/{service_id}/routes"))).await?.routes)
 }
@@ -85,7 +85,7 @@ fn compile(service: &Service, route: &Route) -> Option<CompiledRoute> {
     })
 }
 
-/// Routes that this version cannot read come last, in the order they came.
+/// Sorts routes into evaluation order. Routes that this version cannot parse come last, in their original order.
 fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Route)>) -> Vec<Route> {
     let mut order: Vec<CompiledRoute> = routes.iter().filter_map(|(rank, _)| rank.clone()).collect();
     sort_routes(&mut order);
@@ -188,7 +188,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     session.writing.check(&answer.json)
 }
 
-/// Candidates of `routes explain`.
+/// The JSON keys shown in the table of candidate routes of `routes explain`.
 const CANDIDATE: [&str; 8] = [
     key!(Candidate.outcome),
     key!(Candidate.service_name),
@@ -269,7 +269,7 @@ mod tests {
 
     // accepts: 002-32, 002-33, 002-34
     #[test]
-    fn all_routes_are_listed_in_evaluation_order() {
+    fn lists_all_routes_in_evaluation_order() {
         let service = json!({"id":"svc_01AAAAAAAAAAAAAAAAAAAAAAAA","target_peer_id":"peer_01AAAAAAAAAAAAAAAAAAAAAAAA"});
         let service = Service::read(&service).unwrap();
         let route = |id: u32, priority: u16, source: &str, dest: &str| {

@@ -1,5 +1,5 @@
-//! The agent that runs as a service of this host, and how another program or other settings take its place. Where both can,
-//! the old process goes on with its connections (`node::handover`).
+//! Replaces the running systemd service with a new binary or new settings. If both versions support a reload, the old
+//! process keeps serving its open connections (`node::handover`).
 
 use super::{
     args::Globals,
@@ -23,20 +23,20 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 const METRICS_PATIENCE: Duration = Duration::from_secs(2);
-/// Less than systemd waits for a reload.
+/// How long a reload waits for the new agent to start serving. It is shorter than systemd's own reload timeout.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A service about to have another program.
+/// The running systemd service whose binary is about to be replaced.
 pub struct Running {
-    /// Set where it retires instead of ending.
+    /// The control connection to the old agent, if that agent can drain instead of stopping.
     retires: Option<Other>,
-    /// Connections that end; unknown where the agent does not tell.
+    /// The number of connections that the upgrade closes, or `None` if the agent does not report it.
     pub ending: Option<u64>,
 }
 
 impl Running {
-    /// Fails if no program could take over with the settings in `config`.
+    /// Inspects the running agent. Fails if a new agent with the settings in `config` could not take over from it.
     pub async fn find(globals: &Globals, config: &Config) -> Result<Self, CliError> {
         if let Some(mut other) = reloadable_agent()
             && let Ok(state) = other.state().await
@@ -47,7 +47,7 @@ impl Running {
         Ok(Self { retires: None, ending: open_connections(globals, config.api_bind.port()).await })
     }
 
-    /// Its data is free afterwards.
+    /// Makes the running agent drain or stop, so that it releases its data directory.
     pub async fn halt(&mut self) -> Result<(), CliError> {
         match &mut self.retires {
             Some(other) => other.retire().await.map_err(|e| failed("the running agent", &e)),
@@ -55,7 +55,7 @@ impl Running {
         }
     }
 
-    /// Has the program that is installed now serve.
+    /// Starts the currently installed binary, by a reload if possible.
     pub fn begin(&mut self) -> Result<(), CliError> {
         if self.retires.is_none() {
             return started(systemctl(&["start", SERVICE]));
@@ -68,7 +68,7 @@ impl Running {
         started(reloaded)
     }
 
-    /// After a program that did not start: what systemd still tries with it ends.
+    /// Stops systemd's attempts to restart a binary that failed to start.
     pub fn give_up(&self) {
         if self.retires.is_none() {
             drop(systemctl(&["stop", SERVICE]));
@@ -76,7 +76,7 @@ impl Running {
     }
 }
 
-/// The agent of the service, if it runs and can hand its connections over.
+/// Connects to the systemd service's agent, if it is running and supports a reload.
 pub fn reloadable_agent() -> Option<Other> {
     let pid = property("MainPID")?.parse().ok().filter(|_| property("CanReload").as_deref() == Some("yes"))?;
     Other::reach(pid).ok()
@@ -86,13 +86,15 @@ async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> 
     preflight::check(config, state, roots).await.map_err(|e| cannot_take_over(&e))
 }
 
-/// This must not be a usage error, because [`Running::begin`] restarts the service after one.
+/// Builds the error for a failed reload. It must not be a usage error, because [`Running::begin`] restarts the service
+/// after one.
 fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
     let text = format!("the new agent cannot start, so the running one continues: {}", with_causes(reason));
     CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
 }
 
-/// Those that run through the agent of this host; none where it does not tell, as with API_ACCESS=internal.
+/// Counts the connections that run through the local agent. Returns `None` if its metrics are unavailable, as with
+/// `API_ACCESS=internal`.
 async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     let here = agent_address(&format!("http://localhost:{port}"));
     let session = here.and_then(|agent| CliSession::for_bootstrap(globals, agent)).ok()?;
@@ -103,7 +105,8 @@ async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     Some(of_services.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
 }
 
-/// `arctic agent reload`, by which `systemctl reload arctic` starts the agent anew: returns once the new one serves.
+/// Runs `arctic agent reload`, which `systemctl reload arctic` calls. Starts a new agent process and returns once it is
+/// serving.
 pub async fn reload(roots: &TrustRoots) -> Result<(), CliError> {
     let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
     let Some(pid) = pid else {
@@ -114,7 +117,7 @@ pub async fn reload(roots: &TrustRoots) -> Result<(), CliError> {
         let error = failed("the running agent", &e);
         error.with_hint("systemctl restart arctic")
     })?;
-    // The successor checks this too, but then the reason would not be the error of this command.
+    // The new agent runs these checks too, but then this command could not report the reason for a failure.
     let config = Config::read(|name| std::env::var(name).ok()).map_err(|e| cannot_take_over(&e))?;
     check_successor(&config, &state, roots).await?;
     let program = std::env::current_exe().map_err(|e| failed("the arctic binary", &e))?;

@@ -1,4 +1,4 @@
-//! A terminal of which one command has the whole screen, and which is as before once that ends, however it does.
+//! Gives one command the full terminal screen, and restores the terminal however the command ends.
 
 use rustix::{
     stdio::{stdin, stdout},
@@ -10,11 +10,11 @@ use tokio::{
     sync::mpsc,
 };
 
-/// Another screen, without cursor and without lines that go on in the next one.
+/// The escape sequence that switches to the alternate screen, hides the cursor and disables line wrapping.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 const ESCAPE: u8 = 0x1b;
-/// Typed faster than they are taken.
+/// The most key inputs that are queued while the command is busy.
 const KEYS_MAX: usize = 16;
 const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[2K";
@@ -33,11 +33,11 @@ pub struct Screen {
 pub enum Input {
     Keys(String),
     Resized,
-    /// A signal asks for the end; the status that says so (cli.md §2).
+    /// A signal asked the command to exit. The value is the matching exit code (cli.md §2).
     Ended(i32),
 }
 
-/// Whether there is a screen, and somebody at it.
+/// Returns whether both stdin and stdout are terminals.
 pub fn is_there() -> bool {
     isatty(stdin()) && isatty(stdout())
 }
@@ -50,12 +50,12 @@ impl Screen {
         let before = Before(tcgetattr(stdin())?);
         let mut now = before.0.clone();
         now.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
-        // Each key as it comes; and no way to leave without coming by here.
+        // Deliver each key immediately, and disable Ctrl-Z, which would leave the terminal unrestored.
         now.special_codes[SpecialCodeIndex::VMIN] = 1;
         now.special_codes[SpecialCodeIndex::VTIME] = 0;
         now.special_codes[SpecialCodeIndex::VSUSP] = 0;
         tcsetattr(stdin(), OptionalActions::Now, &now)?;
-        // What a panic says is to be read on the screen of before.
+        // Restore the normal screen before a panic message is printed, so that the message stays visible.
         let (on_panic, report) = (Before(before.0.clone()), std::panic::take_hook());
         std::panic::set_hook(Box::new(move |panic| {
             on_panic.give_back();
@@ -63,19 +63,19 @@ impl Screen {
         }));
         write(ENTER)?;
         let (typed, keys) = mpsc::channel(KEYS_MAX);
-        // It waits for a key until the process ends.
+        // This thread blocks on stdin until the process exits.
         std::thread::spawn(move || read_keys(&typed));
         Ok(Self { _before: before, keys, interrupt, terminate, quit, hangup, resize })
     }
 
-    /// Columns and lines.
+    /// Returns the terminal size as columns and rows.
     pub fn size(&self) -> (usize, usize) {
         let size = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
         size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
     }
 
-    /// Draws one line for each row of the screen. A row is erased before it is written: after a line that fills the width
-    /// the cursor stays on its last character, and erasing from there would remove that character.
+    /// Draws one line for each row of the screen. Each row is erased before it is written, because the cursor stays on
+    /// the last character of a full-width line, and erasing afterwards would remove that character.
     pub fn show(&self, lines: &[String]) -> io::Result<()> {
         let lines = lines.join(&format!("\r\n{CLEAR_LINE}"));
         write(&format!("{HOME}{CLEAR_LINE}{lines}"))
@@ -97,7 +97,7 @@ impl Screen {
 fn read_keys(typed: &mpsc::Sender<String>) {
     let mut keys = [0; 64];
     while let Ok(length @ 1..) = rustix::io::read(stdin(), &mut keys) {
-        // Arrows and the like are several bytes, which are no keys of their own.
+        // Ignore escape sequences, such as arrow keys, whose bytes must not be taken for separate keys.
         if keys[0] != ESCAPE
             && typed.blocking_send(keys[..length].iter().map(|key| char::from(*key)).collect()).is_err()
         {
@@ -106,11 +106,11 @@ fn read_keys(typed: &mpsc::Sender<String>) {
     }
 }
 
-/// What the terminal was set to.
+/// The terminal's original settings, which are restored on drop.
 struct Before(Termios);
 
 impl Before {
-    /// A terminal that is gone needs nothing any more.
+    /// Restores the terminal. Errors are ignored, because a terminal that has gone needs no restoring.
     fn give_back(&self) {
         let _ = write(LEAVE);
         let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);

@@ -1,4 +1,4 @@
-//! The user that the unit runs the agent as. It owns what the agent writes, and nothing else.
+//! Manages the system user that the systemd unit runs the agent as. The user owns only the files that the agent writes.
 
 use super::{errors::CliError, systemd::failed};
 use crate::daemon::settings_file;
@@ -13,7 +13,8 @@ use std::{
 const NAME: &str = "arctic";
 const SHELL: &str = "/usr/sbin/nologin";
 
-/// Makes the user and what it needs, and gives it what root has put there, as a backup. The unit does it at each start.
+/// Creates the user and its directories, and gives it ownership of files that root has put there, such as a restored
+/// backup. The unit runs this before every start.
 pub fn prepare(config: &Config) -> Result<(), CliError> {
     if ids().is_none() {
         run("useradd", &["--system", "--user-group", "--no-create-home", "--shell", SHELL, NAME])?;
@@ -25,10 +26,11 @@ pub fn prepare(config: &Config) -> Result<(), CliError> {
         let made = DirBuilder::new().recursive(true).mode(mode).create(directory);
         made.map_err(|e| failed(directory, &e))?;
     }
-    // Only root makes files beside the settings, which root reads.
+    // Create the token file here, because only root may create files next to the settings, which root reads.
     let made = File::options().append(true).create(true).mode(0o600).open(token);
     made.map_err(|e| failed(token, &e))?;
-    // As udev has it; to make a device still takes a capability. Containers may not, and some have it so already.
+    // Set the mode that udev uses. Creating a TUN device still requires a capability. Errors are ignored, because a
+    // container may forbid the change or already have this mode.
     drop(fs::set_permissions("/dev/net/tun", Permissions::from_mode(0o666)));
     for path in made_in(&config.data_dir).iter().chain([token]) {
         lchown(path, Some(user), Some(group)).map_err(|e| failed(path, &e))?;
@@ -37,8 +39,9 @@ pub fn prepare(config: &Config) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Lets the agent read its settings file, so that it can report the lines that have no effect. It gets the values from
-/// systemd in any case. A group that the operator chose stays, and a read-only `/etc` must not prevent a start.
+/// Lets the agent read its settings file, so that it can report lines that have no effect. The values themselves always
+/// come from systemd. A group that the operator chose is kept, and errors are ignored so that a read-only `/etc` does
+/// not prevent a start.
 fn share_settings(group: u32) {
     let path = settings_file::PATH;
     if let Ok(found) = fs::metadata(path)
@@ -50,7 +53,7 @@ fn share_settings(group: u32) {
     }
 }
 
-/// Unless it is a person of that name.
+/// Removes the system user, unless it has a login shell and is therefore a person's account.
 pub fn remove() -> Result<(), CliError> {
     let is_ours = entry().is_some_and(|fields| fields.last().is_some_and(|shell| shell == SHELL));
     if is_ours { run("userdel", &[NAME]) } else { Ok(()) }
@@ -61,7 +64,7 @@ fn ids() -> Option<(u32, u32)> {
     Some((fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?))
 }
 
-/// Its fields in passwd(5).
+/// Returns the fields of the user's line in `/etc/passwd`.
 fn entry() -> Option<Vec<String>> {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut users = users.lines().map(|line| line.split(':').map(str::to_owned).collect::<Vec<_>>());

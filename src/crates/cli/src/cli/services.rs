@@ -40,7 +40,7 @@ pub const SERVICE: Noun<Service> = Noun {
 
 const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed";
 
-/// All targets; of several the one in use has a star.
+/// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
 fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
     let star = |id: &String| if service.current_target_peer_id.as_ref() == Some(id) { "*" } else { "" };
     let mut text = or_else(&service.target_peer_name, &service.target_peer_id);
@@ -88,7 +88,7 @@ pub async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), Cli
 
 async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliError> {
     let mut services = session.services().await?;
-    // Filtered here, not by the query: scripts delete what this list names.
+    // Filter here instead of relying on a query parameter, because scripts delete the services that this list prints.
     if let Some(peer) = &args.source_peer {
         let id = session.peer_id("peer", peer).await?;
         services.retain(|s| s.source_peer_id == id);
@@ -173,7 +173,7 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
     session.writing.check(&service.json)
 }
 
-/// `--or ""` alone means none.
+/// Adds the fallback targets from `--or` to the request body. `--or ""` alone clears them.
 async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Value) -> Result<(), CliError> {
     let mut ids = Vec::new();
     for peer in args.fallbacks.iter().filter(|peer| !peer.is_empty()) {
@@ -185,7 +185,8 @@ async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Va
     Ok(())
 }
 
-/// What was given, but for peers; the agent fills in the others.
+/// Builds the service settings from the given flags, except for the peers. The agent fills in the settings that were
+/// not given.
 pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
     if let Some(name) = &args.name {
         check_name(name, check_service_name)?;
@@ -255,7 +256,8 @@ async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<S
     Ok(services)
 }
 
-/// Nothing failed: done. Everything failed: the first failure. Otherwise a partial failure (exit 6).
+/// Combines the results of several deletions. Returns the first error if all failed, and a partial failure (exit 6) if
+/// only some did.
 fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), CliError> {
     let failed = failures.len();
     match failed {
@@ -279,14 +281,14 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
 
     #[test]
-    fn flags_name_interface_transparency_and_limit() {
+    fn flags_show_interface_transparency_and_bandwidth_limit() {
         let service = json!({"requires_interface":true,"fully_transparent":true,"bandwidth_limit_mbps":5});
         assert_eq!(flags(&Service::read(&service).unwrap()), "ITQ");
         assert_eq!(flags(&Service::default()), "");
     }
 
     #[test]
-    fn some_failures_are_partial_and_all_failures_are_the_first_one() {
+    fn reports_a_partial_failure_unless_every_deletion_failed() {
         let failure = |id: &str| CliError::not_found("service not found").with_fact("service", id);
         assert!(partial_failure(2, vec![]).is_ok());
         assert_eq!(partial_failure(2, vec![failure("a")]).unwrap_err().exit, Exit::Degraded);

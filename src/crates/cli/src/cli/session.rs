@@ -1,4 +1,5 @@
-//! One run of the CLI: config, credential, agent and view, put together from flags, environment and config.
+//! The context of one CLI command: the config, credential, agent and output options, resolved from flags, the
+//! environment and the config file.
 
 mod joining;
 
@@ -34,21 +35,21 @@ use std::{
     time::Duration,
 };
 
-/// A credential reaches a new member by then, if it does at all.
+/// The time within which a newly added peer learns a credential, if it learns it at all.
 const KNOWN_WITHIN: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// What an installed agent leaves on its host (operations.md §5).
+/// Paths whose existence shows that an agent is installed on this host (operations.md §5).
 const AGENT_HOST_MARKS: [&str; 3] = ["/etc/arctic", "/opt/tillered", "/etc/systemd/system/arctic.service"];
 
-/// How writes are made: `--dry-run`, `--wait`.
+/// The options that apply to every write: `--dry-run` and `--wait`.
 #[derive(Clone, Copy, Default)]
 pub struct Writing {
     pub dry_run: bool,
-    /// Until both ends applied the change, this long at most.
+    /// The longest time to wait until both ends of a service have applied the change.
     pub wait: Option<Duration>,
 }
 
-/// The answer may come this much after the wait.
+/// The time added to the request timeout, so that the response can still arrive after `--wait` has timed out.
 const WAIT_MARGIN: Duration = Duration::from_secs(10);
 
 impl Writing {
@@ -73,7 +74,8 @@ impl Writing {
         }
     }
 
-    /// Exit 7 where the answer to a write says that it is not applied everywhere yet.
+    /// Fails with exit code 7 if `--wait` is given and the response to a write says that the change is not applied
+    /// everywhere yet.
     pub fn check(self, answer: &Value) -> Result<(), CliError> {
         let Some(wait) = self.wait else { return Ok(()) };
         let outcome: Applied = read("the write", answer)?;
@@ -97,13 +99,13 @@ impl Writing {
 pub struct CliSession {
     pub config: Config,
     pub config_path: Option<PathBuf>,
-    /// Key of the config entry whose credential is used.
+    /// The key of the config entry whose credential is used.
     pub cluster: Option<String>,
     pub client: Client,
     pub view: View,
     pub log: Log,
     pub writing: Writing,
-    /// Neither `--url` nor config: the local agent was only a guess.
+    /// Whether the CLI defaulted to the local agent because there is neither a `--url` nor a configured cluster.
     guessed: bool,
 }
 
@@ -147,7 +149,7 @@ impl CliSession {
         Ok(session)
     }
 
-    /// A session for `bootstrap`: the config need not exist, no credential is used.
+    /// Creates a session for `bootstrap`, which uses no credential and does not need an existing config file.
     pub fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<CliSession, CliError> {
         let (path, config) = Config::of(globals)?;
         let mut session = CliSession::prepare(globals, config, Some(path))?;
@@ -155,7 +157,7 @@ impl CliSession {
         Ok(session)
     }
 
-    /// A session whose agent is found later, by [`CliSession::use_agents`].
+    /// Creates a session whose agent is set later with [`CliSession::use_agents`].
     pub fn without_agent(globals: &Globals) -> Result<CliSession, CliError> {
         let config_path = config::path_or_default(globals.config.as_ref()).ok();
         let config = config_path.as_deref().map(Config::read).transpose()?.flatten().unwrap_or_default();
@@ -166,7 +168,8 @@ impl CliSession {
         Ok(session)
     }
 
-    /// Calls this agent from now on, with what the operator gave, else the credential of the config entry `cluster`.
+    /// Sends all further requests to the agent at `agents`. Authenticates with the token that the operator passed, or
+    /// else with the credential of the config entry `cluster`.
     pub fn use_agents(&mut self, agents: Vec<Endpoint>, cluster: Option<String>) {
         self.cluster = cluster;
         let all = agents.len();
@@ -176,7 +179,7 @@ impl CliSession {
         }
     }
 
-    /// Reads the config file again, of which `cluster` is the entry in use now.
+    /// Reads the config file again, and makes `cluster` the entry in use.
     pub fn reload(&mut self, cluster: String) -> Result<(), CliError> {
         if let Some(config) = self.config_path.as_deref().map(Config::read).transpose()?.flatten() {
             self.config = config;
@@ -201,12 +204,14 @@ impl CliSession {
         self.cluster.as_ref().and_then(|key| self.config.clusters.get(key))
     }
 
-    /// Calls the API. A failure to reach the agent that was only a guess says what is really missing.
+    /// Sends an API request. If the CLI defaulted to a local agent and none is installed, the error says that no
+    /// cluster is configured.
     pub async fn call<T: FromJson>(&self, call: ApiCall) -> Result<T, CliError> {
         self.client.json(call).await.map_err(|e| self.explain_guess(e))
     }
 
-    /// Calls another member as one that may have joined a moment ago: until then that one does not know the credential.
+    /// Sends a request, and retries for a while if it is unauthorized, because a peer that has just joined may not know
+    /// the credential yet.
     pub async fn call_as_newcomer<T: FromJson>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
@@ -221,7 +226,7 @@ impl CliSession {
         }
     }
 
-    /// A write as the operator wants it made.
+    /// Sends a write request with the `--dry-run` and `--wait` options applied.
     pub async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
         let answer: T = self.call(self.writing.call(call)).await?;
         if self.writing.dry_run {
@@ -231,7 +236,7 @@ impl CliSession {
         Ok(answer)
     }
 
-    /// Shows what else a write changes on a host, such as IP forwarding.
+    /// Prints the notices about a write's side effects on a host, such as enabling IP forwarding.
     pub fn show_notices(&self, answer: &Value) -> Result<(), CliError> {
         self.log.warn_all(&read::<Notices>("the write", answer)?.notices);
         Ok(())
@@ -262,12 +267,13 @@ impl CliSession {
         compat::fetch_missing_routes(self, listed.services).await
     }
 
-    /// The id of the peer that `argument` names; `kind` begins the error text.
+    /// Returns the id of the peer that `argument` names. `kind` starts the error message, as in `target peer not
+    /// found`.
     pub async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
         self.peer_id_by(|| ApiCall::get("/v1/peers"), kind, argument).await
     }
 
-    /// The same for a write: each agent has names of its own for its peers.
+    /// Resolves a peer for use in a write. It never fails over, because each agent has its own names for its peers.
     pub async fn peer_id_here(&self, kind: &str, argument: &str) -> Result<String, CliError> {
         self.peer_id_by(|| ApiCall::get("/v1/peers").here(), kind, argument).await
     }
@@ -287,13 +293,15 @@ impl CliSession {
         }
     }
 
-    /// A service that is about to be deleted. If it is gone, only its id is set, and the deletion reports the error.
+    /// Fetches a service that is about to be deleted. If it does not exist, returns a placeholder with only the id, so
+    /// that the deletion reports the error.
     pub async fn doomed_service(&self, id: &str) -> Result<Service, CliError> {
         let found = self.find(format!("/v1/services/{id}")).await?;
         Ok(found.unwrap_or_else(|| Service { id: id.to_owned(), ..Service::default() }))
     }
 
-    /// Id and name of the peer whose agent is meant. One that is suspended does not tell its name: then that of the config.
+    /// Returns the id and name of the intended agent's own peer. A suspended agent does not report its name, so the
+    /// name then comes from the config file.
     pub async fn own_peer(&self) -> Result<Peer, CliError> {
         let Identity { peer_id: id, .. } = self.call(ApiCall::identity().here()).await?;
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
@@ -304,7 +312,8 @@ impl CliSession {
         Ok(Peer { id, name, is_local: true, ..Peer::default() })
     }
 
-    /// For what ends the membership of an agent: it is named, that of this host, or the only one that is listed.
+    /// Guards commands that remove an agent from its cluster. Fails unless the agent was named explicitly, runs on this
+    /// host, or is the only one in the config file.
     pub async fn refuse_unnamed_agent(&self, globals: &Globals, command: &str) -> Result<(), CliError> {
         let is_named = given(&globals.url).is_some() || given(&globals.peer).is_some();
         let agent = self.client.agent().filter(|_| !is_named && self.client.lists_others());
@@ -341,7 +350,7 @@ impl CliSession {
         print_list(&self.view, self.log, noun, items, hint_if_empty)
     }
 
-    /// Prints one more of a list without an end: on a line of its own, also where one document was asked for.
+    /// Prints the next item of a stream on its own line, even if `-o json` asks for a single document.
     pub fn print_next<T: Response>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&match self.view.format {
             Format::Json | Format::Jsonl => format!("{}\n", item.json()),
@@ -355,7 +364,8 @@ impl CliSession {
         Ok(())
     }
 
-    /// People know objects by name; the line on stdout is for programs and has the id.
+    /// Prints an object's name on stderr for the operator, because the line on stdout is for scripts and has only the
+    /// id.
     pub fn tell_name(&self, object: &impl Named) {
         let (id, name) = (object.id(), object.name());
         if !name.is_empty() && !self.view.is_structured() {
@@ -363,7 +373,7 @@ impl CliSession {
         }
     }
 
-    /// What a deletion leaves to be said, and whether it was waited for long enough.
+    /// Reports a deletion. Fails if `--wait` timed out before the deletion was applied.
     pub fn print_deleted(&self, what: &str, id: impl Display + Serialize, answer: &Value) -> Result<(), CliError> {
         let verb = if self.writing.dry_run { "would be deleted" } else { "deleted" };
         self.print_result(&format!("{what} {id} {verb}"), output::deleted_if(&id, !self.writing.dry_run))?;
@@ -375,7 +385,7 @@ impl CliSession {
     }
 }
 
-/// Prints a list; an empty table has headings on stdout and a hint on stderr.
+/// Prints a list. For an empty table, prints the headings on stdout and a hint on stderr.
 pub fn print_list<T: Response>(
     view: &View,
     log: Log,
@@ -390,12 +400,12 @@ pub fn print_list<T: Response>(
     Ok(())
 }
 
-/// As [`print_result`], for a command that prints nothing else.
+/// Prints a result like [`print_result`], for a command that has no session.
 pub fn say(globals: &Globals, text: &str, object: Value) -> Result<(), CliError> {
     print_result(&output_of(globals)?.0, text, object)
 }
 
-/// Prints `text` for people, with a line end if it has none, or the object where objects were asked for.
+/// Prints `object` if a machine-readable format is selected, and otherwise `text` with a final newline.
 pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliError> {
     match view.is_structured() {
         true => print(&output::render_one(&output::OBJECT, object, view)?),
@@ -405,8 +415,8 @@ pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliErr
     Ok(())
 }
 
-/// Prints a text that is no data of the cluster. Only `-j` itself makes an object of it: `ARCTIC_OUTPUT` must not change
-/// what a shell reads from `arctic completion`.
+/// Prints text that is not cluster data. Only an explicit `-j` wraps it in an object, because `ARCTIC_OUTPUT` must not
+/// change what a shell reads from `arctic completion`.
 pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
     if globals.json {
         print(&output::pretty(&json!({ "text": text })));
@@ -416,7 +426,7 @@ pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes to stdout. A closed pipe ends the process silently (cli.md §2).
+/// Writes to stdout. If the pipe is closed, the process exits silently (cli.md §2).
 pub fn print(text: &str) {
     let mut out = io::stdout().lock();
     if let Err(e) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -428,7 +438,7 @@ pub fn print(text: &str) {
     }
 }
 
-/// An empty flag or variable counts as not given.
+/// Returns the value of a flag or variable, treating an empty value as absent.
 pub fn given(value: &Option<String>) -> Option<&str> {
     value.as_deref().filter(|v| !v.is_empty())
 }
@@ -445,7 +455,8 @@ fn credential_of(entry: &ClusterEntry) -> Auth {
     Auth::Credential { client_id: entry.client_id.clone(), client_secret: Secret::from_input(&entry.client_secret) }
 }
 
-/// What the operator gave instead of the stored credential. A recovery token wins: it works in every state.
+/// Returns the token that the operator passed instead of the stored credential. A recovery token takes precedence,
+/// because it works in every agent state.
 fn operator_auth(globals: &Globals) -> Result<Option<Auth>, CliError> {
     let either = |typed, file: &Option<PathBuf>, what| match given(typed) {
         Some(token) => Ok(Some(token.to_owned())),
@@ -467,7 +478,7 @@ pub fn secret_in(file: &Path, what: &str) -> Result<String, CliError> {
     files::read_input(file).map(|text| text.trim().to_owned()).map_err(failed)
 }
 
-/// How a run without a session talks: its view of stdout and its log on stderr.
+/// Returns the stdout options and the stderr log for a command that has no session.
 pub fn output_of(globals: &Globals) -> Result<(View, Log), CliError> {
     output_by(globals, &Preferences::default())
 }

@@ -1,4 +1,4 @@
-//! `arctic status`: the agent and its cluster on one screen of 80 columns and 24 lines.
+//! `arctic status`: summarizes the agent and its cluster on one screen of 80 columns and 24 lines.
 
 use super::{
     args::Globals,
@@ -18,11 +18,11 @@ use arctic_agent::api::{
 use arctic_core::model;
 use serde_json::{Value, json};
 
-/// Of what is wrong, so that the screen has 24.
+/// The most lines of warnings that are shown, so that the output fits in 24 lines.
 const WARNING_LINES_MAX: usize = 12;
 const LINE_MAX_CHARS: usize = 80;
 
-/// Life-cycle states of an agent, as scripts see them.
+/// The values of `state` in the JSON output, which scripts rely on.
 const NOT_INSTALLED: &str = "not_installed";
 const UNREACHABLE: &str = "unreachable";
 const UNBOOTSTRAPPED: &str = "unbootstrapped";
@@ -31,7 +31,7 @@ const STARTING: &str = "starting";
 const READY: &str = "ready";
 const DEGRADED: &str = "degraded";
 
-/// What the command has found out. A part is absent if the agent could not be asked for it.
+/// The information that `arctic status` has collected. A field is `None` if it could not be fetched from the agent.
 #[derive(Default)]
 struct Report {
     state: &'static str,
@@ -42,7 +42,7 @@ struct Report {
     readiness: Readiness,
     license: Option<LicenseState>,
     cluster: Option<ClusterStatus>,
-    /// The worst check of `doctor`, if it fails or warns.
+    /// The most severe check of `arctic doctor`, if it fails or warns.
     worst: Option<Check>,
     peers: Option<Count>,
     services: Option<Count>,
@@ -50,7 +50,7 @@ struct Report {
     warnings: Vec<String>,
 }
 
-/// How many peers are healthy, or how many services are active.
+/// The number of healthy peers or active services, and their total.
 #[derive(Clone, Copy)]
 struct Count {
     good: usize,
@@ -64,7 +64,7 @@ impl Report {
         }
     }
 
-    /// The structured output. What comes from the agent is passed on as it was received.
+    /// Builds the JSON output. Data from the agent is passed through unchanged.
     fn object(&self) -> Value {
         let identity = self.identity.as_ref();
         let count = |count: Option<Count>, good: &str| count.map(|c| json!({ good: c.good, "total": c.total }));
@@ -100,7 +100,8 @@ impl Report {
     }
 }
 
-/// Exit 0 when ready, 4 when there is no agent, 6 otherwise. The state is shown in each of them.
+/// Runs `arctic status`. Exits with 0 if the agent is ready, 4 if there is no agent, and 6 otherwise. The state is
+/// printed in every case.
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
@@ -114,7 +115,7 @@ fn not_ready(state: &str, text: &str) -> Option<CliError> {
     Some(CliError::new(Exit::Degraded, "NOT_READY", text).with_fact("state", state))
 }
 
-/// Fills in the report, and returns the error with which the command ends.
+/// Fills in the report, and returns the error that the command exits with, if any.
 async fn look(session: &CliSession, report: &mut Report) -> Option<CliError> {
     let identity: Identity = match session.client.json(ApiCall::identity()).await {
         Ok(identity) => identity,
@@ -160,7 +161,7 @@ fn state_of(report: &Report, ready: bool) -> &'static str {
     }
 }
 
-/// Nothing is wrong but that the first pass of a reconciler is not over.
+/// Returns whether the only failing checks are reconcilers that have not finished their first pass.
 fn is_starting(checks: &[ReadinessCheck]) -> bool {
     let mut failing = checks.iter().filter(|check| check.status == "fail").peekable();
     failing.peek().is_some() && failing.all(|check| check.message == NO_PASS_YET)
@@ -187,7 +188,7 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     cluster.warnings.iter().for_each(|warning| report.warn(warning.clone()));
     report.findings.clone_from(&cluster.findings);
     report.cluster = Some(cluster);
-    // The status is useful without these checks, so an agent that cannot give them is no error.
+    // The status is useful without the `doctor` checks, so it is not an error if the agent cannot provide them.
     if let Ok(CheckList { checks, .. }) = session.client.json(ApiCall::get("/v1/doctor")).await {
         report.worst = checks.first().filter(|check| matches!(check.status.as_str(), "fail" | "warn")).cloned();
         add_failed_checks(report, checks);
@@ -203,12 +204,12 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     Ok(())
 }
 
-/// Lists what fails in `doctor` among the findings, so that the screen says why the state is not `ready`.
+/// Adds the failed `doctor` checks to the findings, so that the output explains why the state is not `ready`.
 fn add_failed_checks(report: &mut Report, checks: Vec<Check>) {
     for Check { id, cause, fix, .. } in checks.into_iter().filter(|check| check.status == "fail") {
         let json = json!({ key!(Finding.id): id, key!(Finding.cause): cause, key!(Finding.fix): fix });
         let (cause, fix) = (cause.unwrap_or_default(), fix.unwrap_or_default());
-        // Silent targets and failed conditions are listed with their services.
+        // Unresponsive target peers and failed conditions are already reported with their services.
         let is_listed = report.warnings.contains(&cause) || matches!(id.as_str(), "path.api" | "path.tunnel");
         if !is_listed && !report.findings.iter().any(|finding| finding.cause == cause) {
             report.findings.push(Finding { json, id, cause, fix });
@@ -216,7 +217,7 @@ fn add_failed_checks(report: &mut Report, checks: Vec<Check>) {
     }
 }
 
-/// Why a service does not carry, as far as the called agent knows.
+/// Returns why a service does not carry traffic, as far as the connected agent knows, or `None` if it is working.
 fn trouble_of(Service { name, state, conditions, .. }: &Service) -> Option<String> {
     match conditions.iter().find(|condition| condition.status == "failed") {
         Some(failed) => Some(format!("service {name}: {}", failed.message)),
@@ -250,7 +251,7 @@ fn screen(report: &Report) -> String {
     let findings = report.findings.iter().map(|Finding { cause, fix, .. }| {
         let mut lines = wrapped(cause);
         if model::Finding::is_command(fix) {
-            // A command is copied from here: it stays whole.
+            // Do not wrap a command, so that it can be copied.
             lines.push(format!("    {fix}"));
         } else {
             lines.extend(wrapped(fix));
@@ -273,17 +274,17 @@ fn screen(report: &Report) -> String {
     out
 }
 
-/// `tproxy ok, iptun fail`.
+/// Summarizes the status of the data plane engines, such as `tproxy ok, iptun fail`.
 fn planes(checks: &[ReadinessCheck]) -> String {
     let of = checks.iter().filter(|c| c.name == "tproxy" || c.name == "iptun");
     of.map(|c| format!("{} {}", c.name, c.status)).collect::<Vec<_>>().join(", ")
 }
 
-/// Lines of one text, none longer than the screen; what follows the first is set in.
+/// Wraps text to the screen width, and indents the continuation lines.
 fn wrapped(text: &str) -> Vec<String> {
     let mut lines = vec!["  ".to_owned()];
     for word in text.split_whitespace() {
-        let last = lines.last_mut().expect("there is a first line");
+        let last = lines.last_mut().expect("the list starts with one line");
         let is_new = last.trim().is_empty();
         if is_new || last.chars().count() + 1 + word.chars().count() <= LINE_MAX_CHARS {
             *last += if is_new { "" } else { " " };
@@ -295,7 +296,7 @@ fn wrapped(text: &str) -> Vec<String> {
     lines
 }
 
-/// To fit behind a label.
+/// Truncates a value so that it fits on one line after its label.
 fn clipped(text: &str) -> String {
     let room = LINE_MAX_CHARS - 12;
     if text.chars().count() <= room {
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_could_not_be_applied_here_is_no_active_one_and_says_why() {
+    fn a_service_with_a_failed_condition_is_reported_with_the_reason() {
         let with = |status: &str| {
             let conditions = [
                 json!({"reconciler": "tproxy", "status": "applied", "message": "the engine carries it"}),
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn states_follow_license_checks_and_counts() {
+    fn derives_the_state_from_the_license_checks_and_counts() {
         let object = |license: &str, healthy: usize| Report {
             license: read(json!({ "state": license })),
             peers: Some(Count { good: healthy, total: 2 }),

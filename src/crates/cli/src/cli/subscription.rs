@@ -1,4 +1,4 @@
-//! What an agent tells as server-sent events (api.md §8): all that it keeps, or what comes from now on.
+//! Reads an agent's server-sent events (api.md §8): either all stored entries, or new entries as they arrive.
 
 use super::{
     client::{ApiCall, read},
@@ -15,28 +15,28 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The id before the first that is kept.
+/// The `Last-Event-ID` value that requests all stored entries.
 const ALL: &str = "0";
-/// A living stream has a line every 15 s (api.md §8).
+/// The time without data after which a stream counts as dead. The agent sends a heartbeat every 15 s (api.md §8).
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// One of them is far smaller.
+/// The longest line that is buffered. Real events are far smaller.
 const LINE_MAX_BYTES: usize = 1 << 20;
 
-/// Which events or log lines are asked for.
+/// A request for an agent's events or log lines.
 pub struct Subscription<T: 'static> {
     pub path: &'static str,
     pub query: Vec<(&'static str, String)>,
-    /// In errors.
+    /// What the entries are called in error messages, such as "events".
     pub what: &'static str,
     pub noun: &'static Noun<T>,
-    /// The key of their time.
+    /// The JSON key of each entry's timestamp.
     pub at: &'static str,
-    /// Only those from then on.
+    /// Entries older than this time are skipped.
     pub since: Option<UnixTime>,
 }
 
 impl<T: Response> Subscription<T> {
-    /// All that are kept, oldest first.
+    /// Returns all entries that the agent has stored, oldest first.
     pub async fn kept(&self, session: &CliSession) -> Result<Vec<T>, CliError> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
@@ -51,8 +51,8 @@ impl<T: Response> Subscription<T> {
         }
     }
 
-    /// Prints what comes until the operator has enough: a stream that ends or falls silent is taken up again where it was,
-    /// if the agent is still there.
+    /// Prints entries as they arrive, until the operator interrupts the command. If the stream ends or times out,
+    /// reconnects and resumes after the last entry.
     pub async fn follow(&self, session: &CliSession) -> Result<(), CliError> {
         let mut last = self.since.map(|_| ALL.to_owned());
         loop {
@@ -70,7 +70,8 @@ impl<T: Response> Subscription<T> {
                     Ok(Next::End) | Err(_) => break,
                 }
             }
-            // The first sign of life comes at once: whoever gives no second one wants no followers.
+            // The agent sends the first heartbeat immediately. If a stream ends without a second heartbeat or any
+            // entry, the agent is not keeping streams open, so do not reconnect.
             if !any && stream.signs < 2 {
                 return Err(self.ended());
             }
@@ -78,7 +79,7 @@ impl<T: Response> Subscription<T> {
         }
     }
 
-    /// Reads an entry, unless it is older than `since`.
+    /// Parses an entry. Returns `None` if it is older than `since`.
     fn wanted(&self, object: &Value) -> Result<Option<T>, CliError> {
         let at = object[self.at].as_str().and_then(|t| UnixTime::parse_rfc3339(t).ok());
         let is_wanted = self.since.is_none_or(|since| at.is_none_or(|at| at >= since));
@@ -97,31 +98,31 @@ impl<T: Response> Subscription<T> {
     }
 }
 
-/// How the last of what is kept is known.
+/// How the CLI detects the end of the stored entries in a stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BacklogEnd {
-    /// Nothing has come yet.
+    /// No line has been received yet.
     Unknown,
-    /// The agent says it.
+    /// The agent marks the end of the stored entries.
     Told,
-    /// The agent does not say it, so it is inferred from [`BACKLOG_SILENCE`].
+    /// The agent does not mark the end, so the CLI assumes it after [`BACKLOG_SILENCE`] without data.
     Guessed,
 }
 
 enum Next {
     Object(Value),
-    /// All that was kept has come.
+    /// All stored entries have been received.
     Live,
     End,
 }
 
-/// Server-sent events, as far as this API uses them.
+/// A parser for the subset of server-sent events that the API uses.
 struct Stream {
     body: Incoming,
     buffer: Vec<u8>,
     end: BacklogEnd,
     last_id: Option<String>,
-    /// Comments, which show that the agent lives.
+    /// The number of comment lines received, which serve as heartbeats.
     signs: usize,
 }
 

@@ -1,5 +1,6 @@
-//! `arctic support bundle` (cli.md §3): what somebody who helps wants to see of this host and its agent, in one file. Each part
-//! is what a command prints, so that the bundle works where some of them do not, and says how it was made.
+//! `arctic support bundle` (cli.md §3): collects diagnostics about this host and its agent into one archive. Each part
+//! is the output of one command, so the bundle still works if some commands fail, and it records how each part was
+//! produced.
 
 use super::{
     amounts::bytes_text,
@@ -32,13 +33,13 @@ use tokio::{
     time::timeout,
 };
 
-/// Commands that take longer are ended, and the bundle says so.
+/// A command that runs longer than this is killed, and the bundle records the timeout.
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_UP_PATIENCE: Duration = Duration::from_secs(3);
-/// Of one part; a longer one loses its begin.
+/// The size limit of one part. Only the end of longer output is kept.
 const PART_MAX_BYTES: usize = 16 << 20;
 
-/// What the agent tells, by this very program.
+/// The parts that come from the agent: each file name with the `arctic` command that produces it.
 const OF_AGENT: &[(&str, &str)] = &[
     ("versions.json", "version -o json"),
     ("status.json", "status -o json"),
@@ -47,7 +48,7 @@ const OF_AGENT: &[(&str, &str)] = &[
     ("peers.json", "peers list -o json"),
     ("services.json", "services list -o json"),
     ("routes.json", "routes list -o json"),
-    // As JSON it has the document itself, by which others could become members.
+    // Use the table format, because the JSON contains the license document, with which other hosts could join.
     ("license.txt", "license status -o table"),
     ("events.jsonl", "events -o jsonl"),
     ("audit.jsonl", "audit list --limit 10000 -o jsonl"),
@@ -55,7 +56,8 @@ const OF_AGENT: &[(&str, &str)] = &[
     ("metrics.txt", "api GET /metrics"),
     ("config.txt", "config view"),
 ];
-/// What only this host knows: the kernel state that is the agent's own, its service and what that has logged.
+/// The parts that can be collected only on the agent's host: the agent's kernel state, its systemd service and its
+/// journal.
 const OF_HOST: &[(&str, &str)] = &[
     ("host/kernel.txt", "uname -a"),
     ("host/system.txt", "cat /etc/os-release"),
@@ -70,16 +72,16 @@ const OF_HOST: &[(&str, &str)] = &[
     ("host/service.txt", "systemctl status arctic --no-pager --lines 0"),
     ("host/journal.txt", "journalctl -u arctic -n 20000 --no-pager -o cat"),
 ];
-/// As they are where no agent tells what is in them.
+/// The event and audit files that are copied from the data directory if the agent cannot serve its events.
 const HISTORY: [&str; 4] = ["events.jsonl.1", "events.jsonl", "audit.jsonl.1", "audit.jsonl"];
 
-/// One file of the bundle.
+/// One file in the support bundle.
 struct Part {
     name: String,
-    /// What was typed, or read.
+    /// The command or file that the content came from.
     source: String,
     text: Vec<u8>,
-    /// Why there is less in it than there could be.
+    /// Why the content is missing or incomplete. The string is empty if there was no problem.
     trouble: String,
 }
 
@@ -118,10 +120,10 @@ pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliE
 }
 
 async fn collect(globals: &Globals) -> io::Result<Vec<Part>> {
-    // A name that nobody resolves is of no host that is known to be this one.
+    // If resolving the agent's name times out, assume that the agent runs on another host.
     let (is_here, has_credential) = timeout(LOOK_UP_PATIENCE, situation(globals)).await.unwrap_or((false, true));
     let host = if is_here { settings_in_force().ok() } else { None };
-    // Root of the host may ask without a credential of its own.
+    // Root on the agent's host can use the recovery token if it has no credential.
     let recovery = host.as_ref().and_then(|host| fs::read_to_string(&host.recovery_token_path).ok());
     let mut parts = gather(globals, is_here, recovery.as_deref().filter(|_| !has_credential)).await?;
     if let Some(host) = &host {
@@ -136,7 +138,8 @@ async fn collect(globals: &Globals) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Whether the agent that is asked runs on this host, if any is known, and whether the operator has a credential.
+/// Returns whether the agent runs on this host, which is assumed if no agent is configured, and whether the operator
+/// has a credential.
 async fn situation(globals: &Globals) -> (bool, bool) {
     if globals.peer.is_some() {
         return (false, true);
@@ -149,7 +152,7 @@ async fn situation(globals: &Globals) -> (bool, bool) {
     (is_here, !matches!(session.client.auth, Auth::Nobody))
 }
 
-/// Runs all commands at once.
+/// Runs all commands concurrently and returns their output.
 async fn gather(globals: &Globals, with_host: bool, recovery: Option<&str>) -> io::Result<Vec<Part>> {
     let own = std::env::current_exe()?;
     let mut asked = Vec::new();
@@ -172,7 +175,8 @@ async fn gather(globals: &Globals, with_host: bool, recovery: Option<&str>) -> i
     Ok(parts)
 }
 
-/// Which agent is meant, and who asks. Secrets go by the environment, which only this user can read.
+/// Passes the choice of agent and the authentication on to a child `arctic` command. Secrets go into the environment,
+/// which only this user can read.
 fn hand_on(globals: &Globals, recovery: Option<&str>, command: &mut Command) {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.as_os_str().to_owned());
     let text = |text: &Option<String>| text.as_ref().map(OsString::from);
@@ -193,7 +197,7 @@ fn hand_on(globals: &Globals, recovery: Option<&str>, command: &mut Command) {
     }
 }
 
-/// What a command prints, until it ends or has had its time.
+/// Captures a command's output until it exits or times out.
 async fn ask(name: &str, source: String, mut command: Command) -> Part {
     let (mut text, mut errors) = (Vec::new(), Vec::new());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
@@ -216,7 +220,7 @@ async fn ask(name: &str, source: String, mut command: Command) -> Part {
     Part { name: name.to_owned(), source, text, trouble }
 }
 
-/// Reads all there is, and keeps at least as much of its end as a part may have.
+/// Reads `from` to its end, and keeps at least the last [`PART_MAX_BYTES`] bytes, rounded to whole lines.
 async fn read_end(mut from: impl AsyncRead + Unpin, text: &mut Vec<u8>) -> io::Result<()> {
     while from.read_buf(text).await? > 0 {
         if text.len() > 2 * PART_MAX_BYTES {
@@ -226,7 +230,7 @@ async fn read_end(mut from: impl AsyncRead + Unpin, text: &mut Vec<u8>) -> io::R
     Ok(())
 }
 
-/// Leaves the end of a long text, by whole lines.
+/// Removes whole lines from the start of `text` until it fits in [`PART_MAX_BYTES`].
 fn cut_begin(text: &mut Vec<u8>) {
     let skipped = text.len().saturating_sub(PART_MAX_BYTES);
     if skipped > 0 {
@@ -235,14 +239,14 @@ fn cut_begin(text: &mut Vec<u8>) {
     }
 }
 
-/// What a command says of its failure, in a line.
+/// Extracts a one-line error message from a command's stderr.
 fn complaint(errors: &str) -> String {
     let object: Option<Value> = errors.lines().find_map(|line| serde_json::from_str(line).ok());
     let text = object.as_ref().and_then(|object| object[key!(ErrorBody.error)].as_str());
     text.or(errors.lines().next()).unwrap_or_default().trim_start_matches("Error: ").to_owned()
 }
 
-/// The settings file of the agent, without what is not the agent's.
+/// Returns the agent's settings file as a part, without the lines that are not agent settings.
 fn settings() -> Part {
     let (text, trouble) = match settings_shown() {
         Ok(text) => (text, String::new()),
@@ -269,7 +273,8 @@ impl Part {
         json!({"name": self.name, "source": self.source, "bytes": self.text.len(), "trouble": self.trouble})
     }
 
-    /// No part is meant to hold a secret. What looks like one, or is known to be one, is masked all the same.
+    /// Masks the `known` secrets and anything that looks like a secret. This is a precaution, because no part should
+    /// contain one.
     fn hide(&mut self, known: &[&str]) {
         let hidden = |text: &str| known.iter().fold(mask_secrets(text), |text, secret| text.replace(secret, "***"));
         self.text = hidden(&String::from_utf8_lossy(&self.text)).into();
@@ -277,7 +282,7 @@ impl Part {
     }
 }
 
-/// A line for each part.
+/// Formats the bundle's table of contents, with one line per part.
 fn contents(parts: &[Part]) -> String {
     let row = |part: &Part| {
         let size = if part.text.is_empty() { "empty".to_owned() } else { bytes_text(part.text.len() as u64) };
@@ -305,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_one_line_and_what_looks_like_a_secret_is_masked() {
+    fn reduces_errors_to_one_line_and_masks_secrets() {
         let object = "a notice\n{\"code\":\"CONFIG_INVALID\",\"error\":\"no current cluster set\"}\n";
         assert_eq!(complaint(object), "no current cluster set");
         assert_eq!(complaint("Error: not found\n  hint: look\n"), "not found");
@@ -318,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_text_without_end_the_last_whole_lines_are_kept() {
+    async fn keeps_only_the_last_whole_lines_of_oversized_output() {
         let line = "x".repeat(1000) + "\n";
         let printed = line.repeat(3 * PART_MAX_BYTES / line.len()) + "last\n";
         let mut text = Vec::new();

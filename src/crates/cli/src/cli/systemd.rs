@@ -1,4 +1,4 @@
-//! The service of the agent, as systemd knows it.
+//! Controls and queries the agent's systemd service.
 
 use super::errors::{CliError, Exit};
 use std::{io, path::Path, process::Command};
@@ -15,7 +15,7 @@ pub fn systemctl(arguments: &[&str]) -> Result<(), CliError> {
     Err(error.with_fact("reason", String::from_utf8_lossy(&ran.stderr).trim()))
 }
 
-/// With the last words of an agent that did not start.
+/// If starting the agent failed, adds its last error from the journal to the error.
 pub fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
     outcome.map_err(|e| {
         let log = Command::new("journalctl").args(["-u", SERVICE, "-n", LOG_LINES, "-o", "cat"]).output();

@@ -1,4 +1,5 @@
-//! Command line, cluster file and API take the same values, and refuse the others with the same words.
+//! Checks that the command line, the cluster file and the API accept the same values, and reject the others with the
+//! same message.
 
 use super::{
     args::{Cli, Command, PeersCommand, RoutesCommand, ServicesCommand},
@@ -16,13 +17,13 @@ fn by_api(operation: &str, body: &Value) -> Verdict {
     api::read_request(operation, body.to_string().as_bytes()).map_err(|e| e.text)
 }
 
-/// Of a peer with this name.
+/// Returns a deterministic id for the peer with this name.
 fn id_of(name: &str) -> String {
     let seed = [name.as_bytes()[0]; 32];
     PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed(seed)).to_string()
 }
 
-/// The command line, and the API with the request that it leads to.
+/// Validates a command line, and then validates the resulting request as the API does.
 fn by_cli(line: &[&str]) -> Verdict {
     let args = ["arctic"].iter().chain(line).map(Into::into).collect();
     let cli = Cli::try_parse_args(args).map_err(|e| usage_error(&e).text)?;
@@ -48,7 +49,7 @@ fn by_cli(line: &[&str]) -> Verdict {
     by_api(operation, &body)
 }
 
-/// A cluster file in which one line is replaced.
+/// Validates a cluster file in which the line `key` has the value `value`.
 fn by_file(key: &str, value: &str) -> Verdict {
     let file = "version: v1
 peers:
@@ -80,7 +81,7 @@ services:
     let found = match read(&document, Rules::Full, &|_| None) {
         Ok((_, found)) | Err(found) => found,
     };
-    // Warnings about what the API takes.
+    // Ignore warnings about values that the API accepts.
     let harmless = ["no service uses", "is reachable only from", "never matches any traffic"];
     let texts = found.into_iter().map(|d| d.message).filter(|text| !harmless.iter().any(|h| text.contains(h)));
     let texts: Vec<String> = texts.collect();
@@ -91,7 +92,8 @@ fn scalar(text: &str) -> String {
     text_scalar(&text.replace("${", "$${"))
 }
 
-/// All three accept, or all refuse with what the API says behind the name of the field.
+/// Asserts that all three accept the value, or that all reject it with the reason that the API gives after the field
+/// name.
 fn agree(value: &str, api: Verdict, others: [Verdict; 2]) -> Result<(), TestCaseError> {
     let words = api.err().map(|text| {
         let behind = text.split_once("`: ").or(text.split_once(" is not ")).map(|(_, words)| words.to_owned());
@@ -100,7 +102,7 @@ fn agree(value: &str, api: Verdict, others: [Verdict; 2]) -> Result<(), TestCase
     for other in others {
         match (&words, other) {
             (None, verdict) => prop_assert_eq!(verdict, Ok(()), "{:?}", value),
-            (Some(words), Ok(())) => prop_assert!(false, "only the API refuses {value:?}: {words}"),
+            (Some(words), Ok(())) => prop_assert!(false, "only the API rejects {value:?}: {words}"),
             (Some(words), Err(text)) => prop_assert!(text.contains(words), "{value:?}: {words} / {text}"),
         }
     }
@@ -142,7 +144,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn names_are_one_thing_everywhere(name in name()) {
+    fn names_are_validated_the_same_everywhere(name in name()) {
         let (flag, quoted) = (format!("--name={name}"), scalar(&name));
         let service = by_api("createService", &json!({"target_peer_id": "x", "name": name}));
         agree(&name, service, [by_cli(&["services", "create", &flag]), by_file("name: carrier", &quoted)])?;
@@ -151,7 +153,7 @@ proptest! {
     }
 
     #[test]
-    fn networks_are_one_thing_everywhere(cidr in cidr()) {
+    fn networks_are_validated_the_same_everywhere(cidr in cidr()) {
         let quoted = scalar(&cidr);
         for (key, flag, line) in [
             ("desired_ipv4_cidr", "--desired-ipv4", "ipv4: 10.0.0.1/8"),
@@ -167,13 +169,13 @@ proptest! {
     }
 
     #[test]
-    fn endpoints_are_one_thing_everywhere(endpoint in endpoint()) {
+    fn endpoints_are_validated_the_same_everywhere(endpoint in endpoint()) {
         let api = by_api("addPeer", &json!({ "endpoints": [endpoint] }));
         agree(&endpoint, api, [by_cli(&["peers", "add", "--", &endpoint]), by_file("a", &scalar(&endpoint))])?;
     }
 
     #[test]
-    fn targets_are_one_thing_everywhere(
+    fn targets_are_validated_the_same_everywhere(
         targets in prop::collection::vec(prop::sample::select(vec!["a", "source.example", "target.example"]), 1..5),
     ) {
         let source = "source.example";
@@ -188,7 +190,7 @@ proptest! {
     }
 
     #[test]
-    fn limits_are_one_thing_everywhere(number in number()) {
+    fn limits_are_validated_the_same_everywhere(number in number()) {
         let value: Value = number.parse().unwrap();
         let api = by_api("createService", &json!({"target_peer_id": "x", "bandwidth_limit_mbps": value}));
         let cli = by_cli(&["services", "create", &format!("--bandwidth-limit={number}")]);

@@ -1,4 +1,4 @@
-//! The agent of the host on which the CLI runs: where its API listens, and its recovery token.
+//! Finds the API address and the recovery token of the agent on the host where the CLI runs.
 
 use super::{errors::CliError, files, install::settings_in_force};
 use arctic_agent::node::{
@@ -18,15 +18,16 @@ pub async fn agent() -> Result<Endpoint, CliError> {
         .map_err(|e| CliError::usage(format!("cannot connect to the address API_BIND={host}: {e}")))
 }
 
-/// Fails with the path of the file and the reason why it cannot be read.
+/// Reads the local agent's recovery token. Fails with the path of the file and the reason why it cannot be read.
 pub async fn recovery_token() -> Result<String, (String, String)> {
     let (_, path) = settings().await;
     let token = files::read_input(&path).map_err(|e| (path.display().to_string(), e.to_string()))?;
     Ok(token.trim().to_owned())
 }
 
-/// An agent that was started by hand has its settings only in its own environment, so it is asked for them. The service runs
-/// as another user, who must not choose the file that root reads and sends; its settings are in the settings file.
+/// Returns the local agent's API address and recovery token path. An agent that was started by hand is asked for them,
+/// because they exist only in its environment. For the systemd service they come from the settings file, because the
+/// service's user must not be able to choose which file root reads and sends.
 async fn settings() -> (SocketAddr, PathBuf) {
     for pid in agent_processes() {
         if let Ok(mut agent) = Other::reach(pid)

@@ -1,8 +1,9 @@
-//! Several calls at a time: over a long path one after the other would take minutes.
+//! Runs several requests concurrently, because running them one by one over a high-latency path would take minutes.
 
 use std::{collections::BTreeMap, future::poll_fn, task::Poll};
 
-/// Runs these futures, `at_once` of them at a time. They begin in their order, and the outputs are in it.
+/// Runs the futures with at most `at_once` in progress. They start in order, and their outputs are returned in the same
+/// order.
 pub async fn together<F: Future>(futures: impl IntoIterator<Item = F>, at_once: usize) -> Vec<F::Output> {
     let mut waiting = futures.into_iter().map(Box::pin).enumerate();
     let mut running = Vec::new();
@@ -33,7 +34,7 @@ mod tests {
     use std::cell::Cell;
 
     #[tokio::test]
-    async fn a_few_run_at_a_time_and_the_outputs_are_in_order() {
+    async fn limits_concurrency_and_preserves_the_order_of_outputs() {
         let (running, most) = (Cell::new(0), Cell::new(0));
         let (running, most) = (&running, &most);
         let futures = (0..20u32).map(|n| async move {

@@ -1,4 +1,5 @@
-//! Access tokens kept between commands: `tokens.json` in the cache directory, 0600, until 60 s before expiry (cli.md §4).
+//! Caches access tokens between commands in `tokens.json` (mode 0600) in the cache directory, until 60 s before they
+//! expire (cli.md §4).
 
 use super::{
     files::{self, FileLock},
@@ -7,7 +8,7 @@ use super::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, io, path::PathBuf, time::Duration};
 
-/// A token is not used for the last minute of its life.
+/// A cached token is not used if it expires within this time.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -19,11 +20,12 @@ struct CachedToken {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct TokenFile {
-    /// By client id: any trusted peer accepts a token of its cluster (api.md §2).
+    /// The tokens, keyed by client id and not by agent, because every trusted peer accepts its cluster's tokens
+    /// (api.md §2).
     tokens: BTreeMap<String, CachedToken>,
 }
 
-/// Never fails: without a usable file every command fetches its own token.
+/// The access token cache. Its methods never fail: if the file is unusable, every command fetches its own token.
 pub struct TokenCache {
     path: Option<PathBuf>,
     log: Log,

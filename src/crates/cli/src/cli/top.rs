@@ -1,4 +1,4 @@
-//! `arctic top`: services and their busiest flows on one screen, each second anew.
+//! `arctic top`: shows the services and their busiest flows on one screen, refreshed every second.
 
 use super::{
     amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
@@ -16,13 +16,13 @@ use std::{cmp::Reverse, io, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 const REFRESH: Duration = Duration::from_secs(1);
-/// Among so many of the busiest flows it is looked for those with the most bytes.
+/// How many of the busiest flows are fetched when the CLI sorts them by bytes or name.
 const FLOWS_MAX: usize = 200;
-/// The longest IPv4 address with its port.
+/// The width of the longest IPv4 address with its port.
 const IPV4_WIDTH: usize = 21;
 const NAME_WIDTH_MIN: usize = 10;
 const NAME_WIDTH_MAX: usize = 40;
-/// Protocol, rate and bytes of a flow, and the blanks between all of its columns.
+/// The combined width of the protocol, rate and bytes columns and of the spaces between all flow columns.
 const FLOW_FIXED_WIDTH: usize = 28;
 const KEYS: &str = "q quit   s sort   p pause";
 const REVERSE: &str = "\x1b[7m";
@@ -52,7 +52,7 @@ impl Order {
         }
     }
 
-    /// The part of a sort key that puts larger amounts first.
+    /// Returns the part of a sort key that puts larger amounts first.
     fn rank(self, rate: u64, bytes: u64) -> Reverse<u64> {
         Reverse(match self {
             Self::Rate => rate,
@@ -62,11 +62,11 @@ impl Order {
     }
 }
 
-/// What the agent said last.
+/// The most recent data from the agent.
 #[derive(Default)]
 struct Seen {
     agent: String,
-    /// The services of which the agent is an end.
+    /// The services for which the agent is the source or target peer.
     services: Vec<ServiceTraffic>,
     flows: Vec<Flow>,
     open: usize,
@@ -79,11 +79,11 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
         return Err(error.with_hint("use `arctic flows` to print the flows as a list"));
     }
     let mut session = CliSession::open(globals).await?;
-    // What stands in the way from the start is said where it can be read.
+    // Fetch once before switching screens, so that an initial error stays visible.
     let agent = session.own_peer().await?.name;
     let mut seen = Seen { agent, ..Seen::default() };
     look(&session, &mut seen, FLOWS_MAX).await?;
-    // The figures are those of one agent.
+    // Disable failover, because the figures must all come from one agent.
     session.client.settle();
     let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("terminal error: {e}"));
     let status = {
@@ -96,7 +96,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Until the operator has enough; the status to end with.
+/// Refreshes the screen until the operator quits, and returns the exit code.
 async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io::Result<i32> {
     let (mut order, mut is_paused, mut due) = (Order::Rate, false, Instant::now() + REFRESH);
     loop {
@@ -104,7 +104,7 @@ async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io
         screen.show(&lines(seen, order, is_paused, session.log.color, width, height))?;
         let looked = async {
             sleep_until(due).await;
-            // The agent sorts by rate itself.
+            // The agent sorts by rate, so one screenful of flows is enough for that order.
             look(session, seen, if order == Order::Rate { height.max(1) } else { FLOWS_MAX }).await
         };
         tokio::select! {
@@ -129,7 +129,7 @@ async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io
     }
 }
 
-/// With so many of the busiest flows.
+/// Fetches the traffic of the services and at most `flows` of the busiest flows.
 async fn look(session: &CliSession, seen: &mut Seen, flows: usize) -> Result<(), CliError> {
     let services = match session.find::<TrafficList>("/v1/traffic".to_owned()).await? {
         Some(list) => list.services,
@@ -165,7 +165,7 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     let (mut services, mut flows) = (Vec::from_iter(&seen.services), Vec::from_iter(&seen.flows));
     services.sort_by_key(|&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
     flows.sort_by_key(|&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
-    // Both lists have half of the screen, or what the other one leaves.
+    // Each list gets half of the screen, plus any rows that the other list does not need.
     let room = height.saturating_sub(6);
     let for_services = services.len().min(room - flows.len().min(room / 2));
     let names = width.saturating_sub(63).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX);
@@ -195,7 +195,7 @@ fn counted(number: usize, noun: &str) -> String {
 
 fn service_line(service: &ServiceTraffic, names: usize) -> String {
     let (there, back) = (service.traffic.bps_to_target, service.traffic.bps_to_source);
-    // Each direction has the limit for itself.
+    // The limit applies to each direction separately.
     let (limit, used) = match u64::from(service.bandwidth_limit_mbps) * 1_000_000 {
         0 => ("none".to_owned(), String::new()),
         limit => (rate_text(limit), format!("{}%", there.max(back).saturating_mul(100) / limit)),
@@ -210,7 +210,7 @@ fn service_line(service: &ServiceTraffic, names: usize) -> String {
     )
 }
 
-/// Client, destination, protocol, service, rate and bytes.
+/// The cells of one flow: client, destination, protocol, service, rate and bytes.
 type FlowRow = [String; 6];
 
 fn flow_row(flow: &Flow) -> FlowRow {
@@ -224,7 +224,7 @@ fn flow_row(flow: &Flow) -> FlowRow {
     ]
 }
 
-/// The widths of the columns that give way, so that the rate and the bytes of every flow stay on the screen.
+/// The widths of the columns that shrink so that every flow's rate and bytes stay on the screen.
 struct FlowWidths {
     addresses: usize,
     names: usize,
@@ -247,7 +247,8 @@ impl FlowWidths {
     }
 }
 
-/// Leaves out the middle of an address, because its prefix, its last group and its port say the most.
+/// Shortens an address by removing its middle, because the prefix, the last group and the port are the most informative
+/// parts.
 fn shortened(address: &str, width: usize) -> String {
     let length = address.chars().count();
     if length <= width {
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn every_screen_is_filled_and_not_more() {
+    fn fills_the_screen_exactly_at_every_size() {
         for (services, flows) in [(0, 0), (1, 100), (100, 1), (50, 50)] {
             for (width, height) in [(80, 24), (200, 60), (40, 10), (20, 7), (1, 1)] {
                 let lines = lines(&seen(services, flows), Order::Bytes, true, false, width, height);
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_flow_keeps_its_service_and_its_figures_at_every_usual_width() {
+    fn an_ipv6_flow_shows_its_service_and_counters_at_every_common_width() {
         let mut seen = seen(1, 1);
         let client = "[fd91:1234:5678:9abc:def0:1234:5678:1]:40000";
         seen.flows[0].client = client.to_owned();

@@ -1,19 +1,21 @@
-//! Words of a command line while it is typed: read as a shell reads them, completed so that it reads them back.
+//! Splits a partly typed command line into words as a shell does, and escapes completions so that the shell reads them
+//! back correctly.
 
 use std::str::Chars;
 
-/// A word, perhaps unfinished.
+/// One word of a command line, which may be unfinished.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Typed {
-    /// Without its quotes and backslashes.
+    /// The word without its quotes and backslashes.
     pub text: String,
-    /// The quote that is open at its end.
+    /// The quote character that is still open at the end of the word.
     quote: Option<char>,
-    /// Characters of `text` that bash keeps: it replaces what comes after the last of its word breaks or quotes.
+    /// The number of leading characters of `text` that bash keeps. Bash replaces everything after the last word break
+    /// or quote.
     kept: usize,
 }
 
-/// The words of a line; the last one is being typed. `breaks`: bash's `COMP_WORDBREAKS`.
+/// Splits a line into words, of which the last is being typed. `breaks` is bash's `COMP_WORDBREAKS`.
 pub fn words(line: &str, breaks: &str) -> Vec<Typed> {
     let mut words = Vec::new();
     let mut rest = line.trim_start().chars();
@@ -27,12 +29,12 @@ pub fn words(line: &str, breaks: &str) -> Vec<Typed> {
     }
 }
 
-/// One word as it was typed, blanks and all.
+/// Removes the quoting from a single word, without splitting it at whitespace.
 pub fn unquoted(word: &str) -> String {
     read(&mut word.chars(), "", false).0.text
 }
 
-/// A word, and whether a blank ended it.
+/// Reads one word, and returns whether whitespace ended it.
 fn read(rest: &mut Chars<'_>, breaks: &str, ends_at_blank: bool) -> (Typed, bool) {
     let mut word = Typed::default();
     while let Some(c) = rest.next() {
@@ -67,7 +69,7 @@ impl Typed {
         self.kept = self.text.chars().count();
     }
 
-    /// What bash puts in the place of what it does not keep, so that the word becomes `whole`.
+    /// Returns the escaped text that bash must insert after the part that it keeps, so that the word becomes `whole`.
     pub fn completed(&self, whole: &str) -> String {
         whole.chars().skip(self.kept).map(|c| self.escaped(c)).collect()
     }
@@ -78,7 +80,7 @@ impl Typed {
             None if !is_plain => format!("\\{c}"),
             Some('\'') if c == '\'' => r"'\''".to_owned(),
             Some('"') if "$`\"\\".contains(c) => format!("\\{c}"),
-            // Between double quotes it calls an old command up, with a backslash too.
+            // Inside double quotes, `!` triggers history expansion, and a backslash cannot escape it cleanly.
             Some('"') if c == '!' => r#""'!'""#.to_owned(),
             _ => c.to_string(),
         }
@@ -93,7 +95,7 @@ mod tests {
     const BREAKS: &str = " \t\n\"'><=;|&(:";
 
     #[test]
-    fn words_are_read_without_their_quoting() {
+    fn removes_shell_quoting_from_words() {
         let texts = |line: &str| words(line, BREAKS).into_iter().map(|w| w.text).collect::<Vec<_>>();
         assert_eq!(texts("arctic  peers get "), ["arctic", "peers", "get", ""]);
         assert_eq!(texts(r#"arctic 'a b' "c\"d" e\ f 'it'\''s"#), ["arctic", "a b", "c\"d", "e f", "it's"]);
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn bash_gets_the_part_that_it_replaces() {
+    fn completes_only_the_part_that_bash_replaces() {
         for (line, whole, rest) in [
             ("x No", "Nord; echo RAN", r"Nord\;\ echo\ RAN"),
             ("x 'No", "Nord's $x", r"Nord'\''s $x"),
@@ -115,7 +117,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_completed_word_reads_back(whole in "[ -~üß]{1,12}", quote in prop_oneof![Just(""), Just("'"), Just("\"")]) {
+        fn a_completed_word_parses_back_to_the_same_text(whole in "[ -~üß]{1,12}", quote in prop_oneof![Just(""), Just("'"), Just("\"")]) {
             let typed = words(&format!("x {quote}"), BREAKS).pop().unwrap();
             let line = format!("x {quote}{}{quote}", typed.completed(&whole));
             prop_assert_eq!(words(&line, BREAKS).into_iter().map(|w| w.text).collect::<Vec<_>>(), ["x", &whole]);

@@ -1,4 +1,4 @@
-//! `arctic up` (cli.md §6): the first member of a cluster, and each further one by one line.
+//! `arctic up` (cli.md §6): creates a cluster on its first host, or joins a host to a cluster with one command.
 
 use super::{
     access::{self, IssuedCredential},
@@ -20,7 +20,7 @@ use arctic_core::model::{Endpoint, Invitation, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
 use std::{path::Path, time::Duration};
 
-/// A new host tries some addresses, and has 30 s for it.
+/// The request timeout for the bootstrap. A joining host has 30 s to try the inviter's addresses.
 const BOOTSTRAP_PATIENCE: Duration = Duration::from_secs(35);
 
 pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
@@ -37,7 +37,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         Some(url) => agent_address(url)?,
         None => this_host::agent().await?,
     };
-    // Several sessions follow, and a token on stdin can be read only once.
+    // Read the recovery token now, because several sessions need it and stdin can be read only once.
     let globals = &Globals { recovery_token: given_recovery_token(globals)?, ..globals.clone() };
     let new = CliSession::for_bootstrap(globals, agent.clone())?;
     let identity = new.identity().await.map_err(not_running)?;
@@ -54,7 +54,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     }
 }
 
-/// The text itself is a secret, and not repeated.
+/// Parses an invitation. The error never quotes the text, because it is a secret.
 fn read_invitation(text: &str) -> Result<Invitation, CliError> {
     text.parse().map_err(|e: arctic_core::model::InvitationError| {
         CliError::usage(format!("the invitation after --join is not valid: {e}"))
@@ -69,7 +69,7 @@ fn not_running(error: CliError) -> CliError {
     }
 }
 
-/// Makes the agent a member: of the cluster that invites it, or the first one of its own.
+/// Bootstraps the agent, either with an invitation to an existing cluster or as the first peer of a new cluster.
 async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result<Bootstrapped, CliError> {
     let token = given(&globals.recovery_token);
     let license = match &args.join {
@@ -93,7 +93,8 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     made.map_err(compat::explain_failed_join)
 }
 
-/// `beside`: the config file, beside which the operator's own license and its key are.
+/// Reads the license `file`. Without one, an open build uses the operator's own license next to the config file
+/// `beside`, creating it if needed.
 fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result<Box<RawValue>, CliError> {
     match file {
         Some(file) => read_license(file),
@@ -106,7 +107,7 @@ fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result
     }
 }
 
-/// Keeps the credential that was given out this once, and goes on with it.
+/// Stores the credential from the bootstrap, which the agent returns only once, and opens a session with it.
 async fn enter(
     globals: &Globals,
     mut new: CliSession,
@@ -120,7 +121,8 @@ async fn enter(
     open(globals, agent, &login.cluster_id).await
 }
 
-/// An agent with `API_ACCESS=internal` accepts no credential. Any other failure is reported by the calls that follow.
+/// Switches to the recovery token if the agent has `API_ACCESS=internal` and therefore accepts no credential. Later
+/// requests report any other failure.
 async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSession) -> Result<(), CliError> {
     if session.client.prove().await.is_err_and(|e| e.code == "API_ACCESS_INTERNAL") {
         match given(&globals.recovery_token) {
@@ -131,7 +133,8 @@ async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSess
     Ok(())
 }
 
-/// With the stored credential, else a new one that root on the host gets.
+/// Opens a session with an agent that is already bootstrapped. Uses the stored credential, or else logs in with the
+/// host's recovery token.
 async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Result<CliSession, CliError> {
     let globals_here = Globals { url: Some(agent_url(agent)), ..globals.clone() };
     let mut session = CliSession::open(&globals_here).await?;
@@ -177,13 +180,13 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
     Ok(())
 }
 
-/// How the called agent is related to the cluster that invites it.
+/// How the connected agent relates to the cluster that issued an invitation.
 enum Membership {
-    /// It has no other members, so it can join.
+    /// The agent has no other peers, so it can join.
     Alone,
-    /// It is already a member together with this peer, which made the invitation.
+    /// The agent is already in a cluster with the given peer, which created the invitation.
     WithInviter(Box<Peer>),
-    /// It is already a member of that cluster, but knows only other peers of it.
+    /// The agent is already in the inviting cluster, but does not know the peer that created the invitation.
     WithOthers,
 }
 
@@ -207,7 +210,8 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
     }
 }
 
-/// The agent has its license by now, and the rest can be done again.
+/// Adds a hint to an error from the join step. The agent is already bootstrapped at that point, so the command can be
+/// repeated.
 fn half_way(error: CliError) -> CliError {
     match error.code.as_str() {
         "LICENSE_MISMATCH" => error.with_hint(
@@ -226,7 +230,7 @@ fn tell_next(session: &CliSession, peer: &str) {
     session.log.hint(&format!("To route a network via {peer}, run: arctic routes add NETWORK --via {peer}"));
 }
 
-/// The called agent is a member: says so, and how the next host becomes one.
+/// Reports that the agent is a member of its cluster, and prints the command with which the next host joins.
 async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
@@ -250,7 +254,7 @@ mod tests {
     use arctic_core::model::{ClusterId, PublicKey, Rng, SigningKey, UnixTime};
 
     #[test]
-    fn an_open_build_makes_its_license_and_one_of_a_vendor_asks_for_it() {
+    fn an_open_build_creates_a_license_and_a_vendor_build_requires_one() {
         let dir = tempfile::tempdir().unwrap();
         let beside = dir.path().join("arctic/config.yaml");
         let of_vendor = TrustRoots::from_keys([SigningKey::from_seed([1; 32]).public()]);
@@ -260,11 +264,11 @@ mod tests {
 
         let license = license_for(None, &TrustRoots::default(), &beside).unwrap();
         let again = license_for(None, &TrustRoots::default(), &beside).unwrap();
-        assert_eq!(license.get(), again.get(), "one license for all hosts");
+        assert_eq!(license.get(), again.get(), "the existing license is reused");
     }
 
     #[test]
-    fn only_an_agent_alone_joins_whoever_invites_it() {
+    fn only_an_agent_without_peers_joins_the_inviter() {
         let mut rng = Rng::from_seed([1; 32]);
         let [inviter, other] = [1, 2].map(|seed| SigningKey::from_seed([seed; 32]).public());
         let [ours, theirs] = [1, 2].map(|ms| ClusterId::mint(UnixTime::from_ms(ms), &mut rng));
@@ -280,7 +284,8 @@ mod tests {
         let own = peer(other, true, "healthy");
 
         assert!(matches!(judged(std::slice::from_ref(&own), theirs), Ok(Membership::Alone)));
-        // Removed by the others, or known by gossip alone.
+        // A peer that is only discovered does not count: the others removed this agent, or it knows the peer only from
+        // gossip.
         assert!(matches!(judged(&[own.clone(), peer(inviter, false, "discovered")], ours), Ok(Membership::Alone)));
         let with_inviter = judged(&[own.clone(), peer(inviter, false, "unhealthy")], ours);
         assert!(matches!(with_inviter, Ok(Membership::WithInviter(found)) if found.public_key == inviter.to_string()));
@@ -292,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_was_not_copied_whole_is_refused_without_showing_it() {
+    fn rejects_a_truncated_invitation_without_printing_it() {
         let refused = read_invitation("inv_c2VjcmV0").err().unwrap();
         assert_eq!(
             (refused.exit, refused.text.as_str()),

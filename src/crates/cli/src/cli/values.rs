@@ -1,4 +1,4 @@
-//! Values of flags: durations, rates, filters, agent addresses.
+//! Parses flag values: durations, rates, filters and agent addresses.
 
 use super::errors::{CliError, Exit};
 use arctic_agent::node::{CONFIRM_MAX, CONFIRM_MIN};
@@ -7,7 +7,7 @@ use arctic_host::env::{Clock, SystemClock};
 use ipnet::IpNet;
 use std::time::Duration;
 
-/// `30s`, `500ms`, `2m`, `10min`, `2 hours`, or bare seconds. Zero is refused.
+/// Parses a duration such as `30s`, `500ms`, `2m`, `10min`, `2 hours` or a bare number of seconds. Zero is rejected.
 pub fn parse_duration(input: &str) -> Result<Duration, String> {
     let digits = input.find(|c: char| !c.is_ascii_digit()).unwrap_or(input.len());
     let (number, unit) = input.split_at(digits);
@@ -25,7 +25,7 @@ pub fn parse_duration(input: &str) -> Result<Duration, String> {
     }
 }
 
-/// A time until which somebody has to confirm.
+/// Parses the value of `--confirm-within`, which is the time that the operator has to confirm a change.
 pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
     let within = parse_duration(input)?;
     if (CONFIRM_MIN..=CONFIRM_MAX).contains(&within) {
@@ -35,7 +35,8 @@ pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
     }
 }
 
-/// A moment of the past: `30m`, a date, or a date with a time. Without an offset it is UTC, like every time that is shown.
+/// Parses a past time, given as an age such as `30m`, a date, or a date and time. A time without an offset is UTC, like
+/// every time that the CLI shows.
 pub fn parse_since(input: &str) -> Result<UnixTime, String> {
     let start = input.replacen(' ', "T", 1);
     let completed = ["", "Z", ":00Z", "T00:00:00Z"].map(|rest| format!("{start}{rest}"));
@@ -46,9 +47,9 @@ pub fn parse_since(input: &str) -> Result<UnixTime, String> {
         .ok_or_else(|| "expected an age or a date, such as 30m, 1d, 2026-01-31 or 2026-01-31T08:00:00Z".to_owned())
 }
 
-/// `500`, `500Mbit`, `1.5G`, `0` in whole Mbit/s.
+/// Parses a rate such as `500`, `500Mbit`, `1.5G` or `0` into whole Mbit/s.
 pub fn parse_rate_mbps(input: &str) -> Result<u32, String> {
-    // A capital B means bytes. Only in a unit that is all capitals may it mean bits.
+    // A capital B means bytes. It is read as bits only in a unit that is written entirely in capitals, such as `MBPS`.
     if ["Bps", "B/s", "B"].iter().any(|unit| input.ends_with(unit)) {
         return Err("a capital B means bytes, but limits are in bits: 100 MB/s is 800Mbit".to_owned());
     }
@@ -87,7 +88,7 @@ pub fn network(text: &str, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> 
     parse(text).map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
 }
 
-/// A network that was given; "" clears the one that is there.
+/// Parses an optional network flag. An empty string yields `Some(None)`, which clears the stored network.
 pub fn cleared_or(
     given: Option<&str>,
     parse: impl Fn(&str) -> Result<IpNet, CidrError>,
@@ -101,12 +102,13 @@ pub fn parse_filter(input: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// The agent behind `http://host:port`, `host:port` or `host`.
+/// Parses an agent address of the form `http://host:port`, `host:port` or `host`.
 pub fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
     input.parse::<Endpoint>().map_err(|e| e.reason.to_owned())
 }
 
-/// As [`parse_agent_url`], for `--url`: a mistyped IPv4 address must not send a credential to another host.
+/// Parses the value of `--url` like [`parse_agent_url`], but rejects a mistyped IPv4 address, which could send the
+/// credential to another host.
 pub fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
     Endpoint::typed(input).map_err(|e| e.reason.to_owned())
 }
@@ -115,7 +117,7 @@ pub fn agent_url(endpoint: &Endpoint) -> String {
     format!("http://{endpoint}")
 }
 
-/// Parses an optional field of a response. A text that this version cannot parse counts as absent.
+/// Parses an optional field of a response. A value that this version cannot parse counts as absent.
 pub fn parsed<T: std::str::FromStr>(text: &Option<String>) -> Option<T> {
     text.as_ref()?.parse().ok()
 }
@@ -125,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_whole_megabits() {
+    fn parses_rates_as_whole_megabits_per_second() {
         let rate = |s: &str| parse_rate_mbps(s).ok();
         assert_eq!(rate("500"), Some(500));
         assert_eq!(rate("500Mbit"), Some(500));
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_units() {
+    fn parses_durations_with_and_without_units() {
         assert_eq!(parse_duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!(parse_duration("30"), Ok(Duration::from_secs(30)));
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_past_begins_some_time_ago_or_at_a_time() {
+    fn since_accepts_an_age_or_a_date() {
         let from = SystemClock::new().unix().minus(Duration::from_secs(1800));
         let until = from.plus(Duration::from_secs(60));
         assert!((from..until).contains(&parse_since("30m").unwrap()));

@@ -1,4 +1,4 @@
-//! `routes add NETWORK --via PEER`: the service that carries it is found, or made.
+//! `routes add NETWORK --via PEER`: finds or creates the service that carries the route.
 
 use super::{
     client::ApiCall,
@@ -11,22 +11,22 @@ use arctic_core::model::{RouteSettings, check_route};
 use serde_json::Value;
 
 pub struct Carrier {
-    /// Empty for a service that a dry run would create.
+    /// The service id, or an empty string for a service that a dry run would create.
     pub id: String,
     pub name: String,
     pub is_new: bool,
-    /// Of a new one.
+    /// The transport of a newly created service. It is empty for an existing service.
     pub transport: &'static str,
 }
 
-/// Refuses a route that no agent accepts, before a service is made for it.
+/// Rejects a route that no agent would accept, before a service is created for it.
 pub fn check(route: &RouteSettings) -> Result<(), CliError> {
     check_route(route.source_cidr.flatten(), route.dest_cidr.flatten())
         .map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
 }
 
-/// Deletes the service that was made for a route which then failed, and says in the error what became of it. A service
-/// that has a route stays: the route may have been added although `--wait` timed out or the answer was lost.
+/// Deletes the service that was created for a route that then failed, and adds the outcome to `error`. A service that
+/// has a route is kept, because the route may have been added even though `--wait` timed out or the response was lost.
 pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
     let path = format!("/v1/services/{id}");
     let deleted = async {
@@ -45,7 +45,7 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
     }
 }
 
-/// The service from the called agent's peer to `peer`.
+/// Returns the service from the connected agent to `peer`, and creates it if there is none.
 pub async fn carrier(session: &CliSession, peer: &str) -> Result<Carrier, CliError> {
     let target = session.peer_id_here("peer", peer).await?;
     let own = session.own_peer().await?;

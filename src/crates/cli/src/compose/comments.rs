@@ -1,19 +1,20 @@
-//! Which comment belongs to what: the entry below it, the one left of it, or the end of a collection.
+//! Attaches each YAML comment to the entry below it, the entry on its line, or the end of a collection.
 
 use super::yaml::{Collection, Entry, Node};
 
-/// A comment as it was written.
+/// A YAML comment and its position in the file.
 pub struct Comment {
-    /// Byte offset of its `#`.
+    /// The byte offset of the comment's `#`.
     pub start: usize,
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// Columns before it.
+    /// The number of characters before the comment on its line.
     pub column: usize,
     pub text: String,
 }
 
-/// Hangs every comment into the tree, except those on top of the file that a blank line sets apart: they are returned.
+/// Attaches the comments to the nodes of the tree. Returns the header comments, which are at the top of the file and
+/// followed by a blank line.
 pub fn attach(text: &str, root: &mut Node, mut comments: Vec<Comment>) -> Vec<String> {
     comments.sort_by_key(|c| c.start);
     let lines: Vec<&str> = text.lines().collect();
@@ -44,7 +45,8 @@ fn prefix(line: &str, chars: usize) -> &str {
     line.char_indices().nth(chars).map_or(line, |(at, _)| &line[..at])
 }
 
-/// A comment on a line of its own goes above the next entry, or to the end of the collection it is indented into.
+/// Attaches a comment that has its own line to the next entry, or to the end of the collection that its indentation
+/// matches.
 fn own(node: &mut Node, start: usize, column: usize, text: String) {
     let Some(collection) = node.collection_mut() else { return };
     let next = collection.entries.iter().position(|e| e.start() > start);
@@ -61,7 +63,8 @@ fn own(node: &mut Node, start: usize, column: usize, text: String) {
     }
 }
 
-/// Whether a comment lies in this value. `outer` is the indent of the collection around it, if that goes on.
+/// Returns whether a comment lies inside `value`. `outer` is the indentation of the enclosing collection, if more
+/// entries follow in it.
 fn is_inside(value: &Node, start: usize, column: usize, outer: Option<usize>) -> bool {
     let Some(inner) = value.collection() else { return false };
     if inner.flow {
@@ -71,7 +74,7 @@ fn is_inside(value: &Node, start: usize, column: usize, outer: Option<usize>) ->
     goes_on || (column >= inner.indent && outer.is_none_or(|outer| column > outer))
 }
 
-/// A comment behind something belongs to the last entry that began before it and still stands in the same line.
+/// Attaches an end-of-line comment to the last entry that starts before it on the same line.
 fn right(node: &mut Node, start: usize, text: String) {
     let Some(collection) = node.collection_mut() else { return };
     let Some(last) = collection.entries.iter().rposition(|e| e.start() < start) else {

@@ -1,10 +1,10 @@
-//! What a plan does only because an agent may run a released version: the first release, 963e031, or the second, 867fc11.
+//! Adapts plans to agents that run a released version: the first release, 963e031, or the second, 867fc11.
 
 use serde_json::{Map, Value};
 
 /// Removes `fail_closed` from the request for a new service if it has its default value.
 ///
-/// Needed for 963e031 and 867fc11, which do not know the field and refuse it even then.
+/// Needed for 963e031 and 867fc11, which reject the unknown field whatever its value.
 pub fn omit_default_fail_closed(body: &mut Map<String, Value>) {
     body.retain(|key, value| key != "fail_closed" || *value == true);
 }

@@ -1,12 +1,13 @@
-//! What is wrong with a cluster file, and where.
+//! Errors and warnings about a cluster file, with their positions.
 
 use serde::Serialize;
 use std::fmt::Write;
 
-/// Of a line, as in JSON without line ends, only what is around the place.
+/// The most characters shown of a source line. Of a longer line, as in minified JSON, only the part around the position
+/// is shown.
 const SHOWN_MAX_CHARS: usize = 160;
 
-/// A place in the text: line and column count from 1, in characters.
+/// A position in the file. Lines and columns start at 1, and columns count characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize)]
 pub struct TextSpan {
     pub line: usize,
@@ -22,7 +23,7 @@ pub enum Severity {
     Warning,
 }
 
-/// One finding.
+/// One error or warning about a cluster file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnostic {
     pub severity: Severity,
@@ -47,7 +48,8 @@ impl Diagnostic {
         self.severity == Severity::Error
     }
 
-    /// `cluster.yaml:7:5: error: …`, the line, a caret below what is meant, and the suggestion.
+    /// Formats the diagnostic as `cluster.yaml:7:5: error: …`, followed by the source line, carets under the problem,
+    /// and the suggestion.
     pub fn render(&self, file: &str, text: &str) -> String {
         let TextSpan { line, column, width } = self.place;
         let kind = if self.is_error() { "error" } else { "warning" };
@@ -73,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_shows_its_line_with_a_caret_and_the_suggestion() {
+    fn shows_the_source_line_with_carets_and_the_suggestion() {
         let place = TextSpan { line: 2, column: 3, width: 4 };
         let found = Diagnostic::error(place, "unknown key `nmae`").suggest(Some("did you mean name?"));
         let text = "a:\n  nmae: x\n";
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_line_its_part_with_the_place_is_shown() {
+    fn shows_only_the_relevant_part_of_a_long_line() {
         let text = format!("{}wrong{}", "a".repeat(1000), "b".repeat(1000));
         let found = Diagnostic::error(TextSpan { line: 1, column: 1001, width: 5 }, "x").render("f", &text);
         let lines: Vec<Vec<char>> = found.lines().map(|line| line.chars().collect()).collect();
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_behind_the_end_is_no_reason_to_fail() {
+    fn renders_a_position_beyond_the_end_of_the_text() {
         let found = Diagnostic::error(TextSpan { line: 9, column: 40, width: 3 }, "x");
         assert_eq!(found.render("f", "a: b"), "f:9:40: error: x\n");
         let found = Diagnostic::warning(TextSpan { line: 1, column: 40, width: 3 }, "x");

@@ -1,4 +1,4 @@
-//! The live state as a cluster file: exported and applied again it changes nothing.
+//! Exports the live state as a cluster file. Applying the exported file changes nothing.
 
 use super::{
     layout::format,
@@ -10,16 +10,16 @@ use arctic_core::model::{ApiAccess, Endpoint, PeerId, Transport, name_key};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
 
-/// What an editor needs to check the file while it is written; `arctic compose schema` makes the schema.
+/// The comment that makes an editor validate the file against the schema from `arctic compose schema`.
 pub const SCHEMA_LINE: &str = "# yaml-language-server: $schema=cluster.schema.json";
 
-/// A file and what it could not say.
+/// An exported cluster file, with warnings about what it could not represent.
 pub struct Export {
     pub text: String,
     pub warnings: Vec<String>,
 }
 
-/// The ids of the peers that a backup lists, by their names in it. One of an older version has none.
+/// Returns the peer ids recorded in a backup, keyed by peer name. Backups from older versions have none.
 pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
     let read = |line: &str| {
         let (id, name) = line.strip_prefix("# ")?.split_once(" is ")?;
@@ -28,8 +28,8 @@ pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
     text.lines().take_while(|line| line.starts_with('#')).filter_map(read).collect()
 }
 
-/// The whole live state. With `whole` also what no file may say: services with neither routes nor interface, and the ids
-/// of the peers. Those are comments, which every version skips.
+/// Exports the live state. With `whole`, as for backups, it also includes what an ordinary file cannot have: services
+/// without routes or an interface, and the peer ids. The ids are written as comments, which every version ignores.
 pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     let mut warnings = Vec::new();
     let names = unique_names(live, &mut warnings);
@@ -70,13 +70,13 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     if !services.is_empty() {
         file["services"] = json!(services);
     }
-    // JSON is YAML.
+    // JSON is valid YAML, so write JSON and let the formatter turn it into the canonical layout.
     let _ = write!(text, "\n{file:#}");
     let text = parse(&text).map_or(text, |document| format(&document));
     Export { text, warnings }
 }
 
-/// A text that reads back as itself: no part of it is a variable.
+/// Escapes `${`, so that no part of the text is read back as a variable.
 fn escaped(text: &str) -> String {
     text.replace("${", "$${")
 }
@@ -96,7 +96,7 @@ fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, Str
     names
 }
 
-/// The name, with a number where that is taken.
+/// Returns `name`, with a number appended if the name is already taken.
 fn free_name(name: &str, taken: &[String]) -> String {
     let numbered = (2..=taken.len() + 2).map(|n| format!("{name}-{n}"));
     let mut all = std::iter::once(name.to_owned()).chain(numbered);

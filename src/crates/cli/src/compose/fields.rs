@@ -1,12 +1,12 @@
-//! The fields of a cluster file (compose.md §1): one table for reading, layout and schema.
+//! Defines the fields of a cluster file (compose.md §1) once for the reader, the formatter and the schema.
 
-/// What a field holds.
+/// The type of a field's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Version,
     Text,
     Name,
-    /// One, or a list.
+    /// One name or a list of names.
     Names,
     Endpoints,
     Flag,
@@ -34,7 +34,7 @@ pub struct Field {
     pub name: &'static str,
     pub kind: Kind,
     pub required: bool,
-    /// For editors and `explain`.
+    /// The description shown by editors and by `arctic explain`.
     pub about: &'static str,
 }
 
@@ -135,7 +135,8 @@ const ROUTE: &[Field] = &[
 impl Table {
     pub const ALL: [Table; 6] = [Table::Root, Table::Peer, Table::Service, Table::Interface, Table::Qos, Table::Route];
 
-    /// Its name, how errors call it (`unknown key … of a peer`), and its fields in canonical order.
+    /// Returns the table's key, its name in error messages (`unknown key … in a peer`), and its fields in canonical
+    /// order.
     fn described(self) -> (&'static str, &'static str, &'static [Field]) {
         match self {
             Table::Root => ("file", "the file", ROOT),

@@ -1,4 +1,4 @@
-//! The topology of a file, for Graphviz and Mermaid.
+//! Renders the topology of a cluster file for Graphviz and Mermaid.
 
 use super::model::{ClusterFile, Service};
 use std::fmt::Write;
@@ -38,7 +38,7 @@ pub fn mermaid(file: &ClusterFile) -> String {
     out
 }
 
-/// Without what Mermaid takes for markup, Markdown or its own escapes.
+/// Escapes the characters that Mermaid would interpret as HTML, Markdown or its own escapes.
 fn mermaid_text(text: &str) -> String {
     let escaped = |c: char| {
         if "\"<>&#`".contains(c) { format!("#{};", u32::from(c)) } else { c.to_string() }
@@ -46,7 +46,7 @@ fn mermaid_text(text: &str) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// Name, transport, limit, then one line for each route, the first few of them.
+/// Builds the label of a service's edge: its name, transport and limit, followed by its first few routes.
 fn label(service: &Service, line_break: &str) -> String {
     const ROUTES_SHOWN: usize = 4;
     let mut lines = vec![service.name.clone(), service.transport.to_string()];

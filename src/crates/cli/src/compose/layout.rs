@@ -1,8 +1,8 @@
-//! The canonical order and layout of a cluster file, with its comments (`compose fmt`).
+//! Formats a cluster file in the canonical order and layout, preserving its comments (`compose fmt`).
 //!
-//! Keys come in the order of [`Table::fields`], unknown ones after them as written. A file with anchors keeps its own
-//! order, because an alias must follow its anchor. Small maps and lists of scalars stand on one line if they fit and
-//! hold no comments.
+//! Keys follow the order of [`Table::fields`], and unknown keys come last in their original order. A file with anchors
+//! keeps its order, because an alias must follow its anchor. Small maps and lists of scalars are written on one line if
+//! they fit and contain no comments.
 
 use super::{
     fields::{Kind, Table},
@@ -13,7 +13,7 @@ use std::{fmt::Write, mem::take};
 const WIDTH_MAX_CHARS: usize = 100;
 const STEP: usize = 2;
 
-/// What stands at a place of the tree, as far as the format knows it.
+/// What the file format expects at a position in the YAML tree.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NodeShape {
     Map(Table),
@@ -21,7 +21,7 @@ enum NodeShape {
     Other,
 }
 
-/// The file in canonical form. Formatting the result again changes nothing.
+/// Returns the file in canonical form. Formatting the result again changes nothing.
 pub fn format(document: &Document) -> String {
     let mut root = document.root.clone();
     arrange(&mut root, NodeShape::Map(Table::Root), 0, document.root.has_anchors());
@@ -40,8 +40,8 @@ pub fn format(document: &Document) -> String {
     page.out
 }
 
-/// Sorts keys as their table has them, and puts comments that lose their line above the next outer entry: those in an empty
-/// collection, and those between a dash and what begins on its line.
+/// Sorts the keys into canonical order. Comments whose line disappears are moved above the enclosing entry: those in an
+/// empty collection, and those between a list dash and the item that starts on its line.
 fn arrange(node: &mut Node, role: NodeShape, indent: usize, keep_order: bool) {
     let is_list = matches!(node.content, Content::List(_));
     let Some(collection) = node.collection_mut() else { return };
@@ -144,7 +144,7 @@ impl Page {
         }
     }
 
-    /// What follows a key or a dash, up to and with the end of its line, and the lines below it.
+    /// Writes the value after a key or dash: the rest of that line, including the newline, and any lines below it.
     fn value(&mut self, indent: usize, entry: &Entry, role: NodeShape, before: usize) {
         let node = &entry.value;
         let block = is_block(node, role, indent + before);
@@ -163,8 +163,8 @@ impl Page {
     }
 }
 
-/// Whether a value takes lines of its own.
-/// `before` counts the columns that are used already.
+/// Returns whether a value must be written in block style, on its own lines. `before` is the number of columns already
+/// used.
 fn is_block(node: &Node, role: NodeShape, before: usize) -> bool {
     let Some(collection) = node.collection().filter(|c| !c.entries.is_empty()) else { return false };
     let has_anchors = collection.entries.iter().any(|e| e.value.has_anchors());
@@ -199,7 +199,7 @@ fn joined(collection: &Collection, role: NodeShape) -> String {
     collection.entries.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-/// A scalar as it is written: plain where that reads back as the same, else in double quotes.
+/// Formats a scalar without quotes if it would be parsed back unchanged, and otherwise in double quotes.
 pub fn scalar_text(scalar: &Scalar, in_flow: bool) -> String {
     let text = &scalar.text;
     if !scalar.plain {
@@ -213,7 +213,7 @@ pub fn scalar_text(scalar: &Scalar, in_flow: bool) -> String {
     }
 }
 
-/// A text as a scalar that no reader of any YAML version takes for something else.
+/// Formats a string as a scalar that parsers of every YAML version read as that string.
 pub fn text_scalar(text: &str) -> String {
     scalar_text(&Scalar { text: text.to_owned(), plain: false }, false)
 }

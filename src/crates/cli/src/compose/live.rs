@@ -1,4 +1,4 @@
-//! What the cluster is, as far as a plan looks at it.
+//! The live state of a cluster, limited to what planning needs.
 
 use super::model::Route;
 use arctic_core::model::{ApiAccess, Endpoint, PeerId, RouteId, ServiceId, ServiceSettings, Transport};
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// The members and services of one cluster. `peers` is in the order of their names, so are `services`.
+/// The peers and services of one cluster, each sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
-    /// Absent when no listed peer is bootstrapped yet.
+    /// The cluster id, or `None` if no listed peer is bootstrapped yet.
     pub cluster_id: Option<String>,
     pub peers: Vec<LivePeer>,
     pub services: Vec<LiveService>,
@@ -19,12 +19,12 @@ pub struct Live {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LivePeer {
     pub id: PeerId,
-    /// As the called agent names it.
+    /// The name that the connected agent uses for this peer.
     pub name: String,
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
-    /// How each listed member that was asked sees this peer.
+    /// The name and QoS flag that each queried peer has for this peer.
     pub views: BTreeMap<PeerId, View>,
 }
 
@@ -61,12 +61,12 @@ pub struct LiveRoute {
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
     pub priority: u16,
-    /// The last apply from here asked for it.
+    /// Whether the last apply on this machine requested this route.
     #[serde(skip)]
     pub is_applied: bool,
 }
 
-/// What answered at the endpoints of a listed peer.
+/// The result of contacting a listed peer at its endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Contact {
@@ -79,12 +79,13 @@ impl Live {
     pub fn peer(&self, id: PeerId) -> Option<&LivePeer> {
         self.peers.iter().find(|p| p.id == id)
     }
-    /// The name of a member, or its id.
+    /// Returns the name of a peer, or its id if the peer is unknown.
     pub fn peer_name(&self, id: PeerId) -> String {
         self.peer(id).map_or_else(|| id.to_string(), |p| p.name.clone())
     }
 
-    /// The digest of each record that a plan reads: what a saved plan must find unmoved.
+    /// Returns a digest of each record that planning reads. A saved plan is valid only while these digests are
+    /// unchanged.
     pub fn digests(&self) -> BTreeMap<String, String> {
         let peers = self.peers.iter().map(|p| (p.id.to_string(), digest(p)));
         let services = self.services.iter().map(|s| (s.id.to_string(), digest(s)));
@@ -94,18 +95,18 @@ impl Live {
 }
 
 fn digest(record: &impl Serialize) -> String {
-    // These shapes have no map with keys that JSON cannot write.
+    // Serialization cannot fail, because all map keys in these types serialize as JSON strings.
     let text = serde_json::to_vec(record).unwrap_or_default();
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl LiveService {
-    /// Most preferred first.
+    /// Returns the target peers, most preferred first.
     pub fn targets(&self) -> impl Iterator<Item = PeerId> + '_ {
         std::iter::once(self.target).chain(self.fallbacks.iter().copied())
     }
 
-    /// As the API gives them, without the targets.
+    /// Returns the service's settings in the API's format, without its targets.
     pub fn settings(&self) -> ServiceSettings {
         ServiceSettings {
             name: Some(self.name.clone()),

@@ -1,4 +1,5 @@
-//! The cluster file (compose.md): reading, canonical layout, what has to change, in which order. Pure.
+//! Parses and formats the cluster file (compose.md), computes what has to change, and orders the changes. This module
+//! does no I/O.
 //!
 //! ```text
 //! text --yaml, comments--> Document --read, types, fields--> ClusterFile --+

@@ -1,4 +1,4 @@
-//! What a cluster file says, with every default filled in.
+//! The content of a cluster file, with all defaults filled in.
 
 use arctic_core::model::{ApiAccess, Endpoint, ServiceSettings, Transport};
 use ipnet::IpNet;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
-    /// Path as written.
+    /// The path of the license file, as written in the cluster file.
     pub license: Option<String>,
     pub peers: Vec<Peer>,
     pub services: Vec<Service>,
@@ -15,17 +15,17 @@ pub struct ClusterFile {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub name: String,
-    /// In the order they are tried; at least one.
+    /// The peer's endpoints in the order in which they are tried. There is at least one.
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
-    /// Only compared.
+    /// The expected API access mode. Compose compares it with the live value but never changes it.
     pub api_access: Option<ApiAccess>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     pub name: String,
-    /// Names of peers.
+    /// The name of the source peer. The target and fallback peers are given by name too.
     pub source_peer: String,
     pub target_peer: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -35,7 +35,7 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
     pub interface: Option<Interface>,
-    /// 0 is unlimited.
+    /// The bandwidth limit in Mbit/s, or 0 for unlimited.
     pub bandwidth_limit_mbps: u32,
     pub routes: Vec<Route>,
 }
@@ -54,12 +54,12 @@ pub struct Route {
 }
 
 impl Service {
-    /// Most preferred first.
+    /// Returns the names of the target peers, most preferred first.
     pub fn targets(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.target_peer).chain(&self.fallback_peers)
     }
 
-    /// Leaves only these targets. False if none is left.
+    /// Keeps only the targets for which `stays` returns true. Returns false if none would remain.
     pub fn retain_targets(&mut self, stays: impl Fn(&String) -> bool) -> bool {
         let mut left = self.targets().filter(|target| stays(target)).cloned().collect::<Vec<_>>().into_iter();
         let Some(first) = left.next() else { return false };
@@ -67,7 +67,7 @@ impl Service {
         true
     }
 
-    /// As the API takes it, without its peers and routes.
+    /// Returns the service's settings in the API's format, without its peers and routes.
     pub fn settings(&self) -> ServiceSettings {
         let Interface { ipv4, ipv6 } = self.interface.clone().unwrap_or_default();
         ServiceSettings {
@@ -85,7 +85,7 @@ impl Service {
 }
 
 impl Route {
-    /// `10.0.0.0/8 → 192.168.100.0/24`; a side that matches everything is `any`.
+    /// Describes the route as `10.0.0.0/8 → 192.168.100.0/24`, with `any` for a side that matches everything.
     pub fn words(&self) -> String {
         route_words(self.source, self.dest)
     }

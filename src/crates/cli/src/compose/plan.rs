@@ -1,4 +1,5 @@
-//! What has to change so that the cluster is as the file says (compose.md §3). Equal inputs give equal plans.
+//! Computes the changes that make the cluster match the file (compose.md §3). The same inputs always give the same
+//! plan.
 
 use super::{
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
@@ -13,12 +14,13 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
-/// The field of a request that holds ids. In a plan it holds names: some of these peers may be still to join.
+/// The request field for the ids of fallback targets. In a plan it holds peer names, because some of those peers may
+/// not have joined yet.
 pub const FALLBACKS: &str = "fallback_peer_ids";
 
-/// The field of a file.
+/// The cluster file's field for the target peers of a service.
 const TARGET: &str = "target_peer";
-/// Changes that are named where there is little room.
+/// The number of changes that [`Plan::in_brief`] names.
 const BRIEF: usize = 3;
 
 json_words! {
@@ -37,24 +39,24 @@ pub struct Plan {
     pub warnings: Vec<String>,
 }
 
-/// One line of the plan with what is below it.
+/// The planned change to one peer or service, with its details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Change {
     pub symbol: Symbol,
-    /// `peer` or `service`.
+    /// The kind of object that changes: `peer` or `service`.
     pub kind: &'static str,
     pub name: String,
-    /// What it is, in a few words.
+    /// A short description of the object or the change.
     pub about: String,
     pub fields: Vec<FieldChange>,
     pub routes: Vec<RouteChange>,
-    /// Names of the peers that are touched.
+    /// The names of the peers that the change affects.
     pub peers: Vec<String>,
-    /// Whether connections that run through it end.
+    /// Whether the change closes connections that run through the service.
     pub cuts_flows: bool,
-    /// A command that would do what compose does not.
+    /// The command that removes an object that compose itself never removes.
     pub command: Option<String>,
-    /// What carries it out; `steps` puts all in order.
+    /// The steps that execute this change. The function `steps` orders the steps of all changes.
     #[serde(skip)]
     pub steps: Lane,
 }
@@ -71,7 +73,7 @@ pub struct RouteChange {
     pub symbol: Symbol,
     pub source_cidr: Option<IpNet>,
     pub dest_cidr: Option<IpNet>,
-    /// The priority there is, if the route is live.
+    /// The route's current priority, if the route already exists.
     pub old_priority: Option<u16>,
     pub priority: u16,
     pub id: Option<RouteId>,
@@ -101,11 +103,11 @@ impl Plan {
             delete: count(&[Symbol::Delete, Symbol::Replace]),
         }
     }
-    /// Whether there is nothing to do.
+    /// Returns whether the plan changes nothing.
     pub fn is_empty(&self) -> bool {
         self.changes.iter().all(|c| c.symbol == Symbol::Keep)
     }
-    /// What happens to what, for a line of a list: `+ service a, ~ peer b and 3 more`.
+    /// Summarizes the changes in one line, such as `+ service a, ~ peer b and 3 more`.
     pub fn in_brief(&self) -> String {
         let changes: Vec<_> = self.changes.iter().filter(|c| c.symbol != Symbol::Keep).collect();
         let named = changes.iter().take(BRIEF).map(|c| format!("{} {} {}", c.symbol.text(), c.kind, c.name));
@@ -115,14 +117,15 @@ impl Plan {
             more => format!("{text} and {more} more"),
         }
     }
-    /// `Plan: 2 to add, 1 to change, 0 to delete`.
+    /// Returns the plan's last line, such as `Plan: 2 to add, 1 to change, 0 to delete`.
     pub fn summary(&self) -> String {
         let Counts { add, change, delete } = self.counts();
         format!("Plan: {add} to add, {change} to change, {delete} to delete")
     }
 }
 
-/// `contacts` has one entry for each peer of the file, in its order.
+/// Computes the plan that turns `live` into `file`. `contacts` has one entry for each peer in the file, in the same
+/// order.
 pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
     let matched: Vec<Option<&LivePeer>> =
         file.peers.iter().zip(contacts).map(|(peer, contact)| find_peer(peer, *contact, live)).collect();
@@ -133,10 +136,10 @@ pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) 
     Plan { changes, warnings }
 }
 
-/// Whether a live service is meant by one of the file.
+/// A predicate that decides whether a service in the file corresponds to a live service.
 type Fits<'f> = &'f dyn Fn(&Service, &LiveService) -> bool;
 
-/// By the id that answers, else by name.
+/// Finds the live peer for a listed peer by the id that its agent reported, or by name if the agent is unreachable.
 fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l LivePeer> {
     match contact {
         Contact::Bootstrapped(id) => live.peer(id),
@@ -166,8 +169,8 @@ impl Planning<'_> {
         changes
     }
 
-    /// What names a peer on a command line: its id where another one has the name, or gets it by this file, and where the
-    /// name looks like a flag.
+    /// Returns the shell argument that identifies a peer. That is its id if its name looks like a flag, or if another
+    /// peer has that name or gets it from this file. Otherwise it is the quoted name.
     fn argument_of(&self, peer: &LivePeer) -> String {
         let live = self.live.peers.iter().filter(|p| p.id != peer.id).map(|p| &p.name);
         let mut others = live.chain(self.file.peers.iter().map(|p| &p.name));
@@ -230,7 +233,7 @@ impl Planning<'_> {
         Some(Change { fields, peers: viewers, ..change })
     }
 
-    /// What the API cannot change is only reported.
+    /// Warns about differences in the peer fields that the API cannot change.
     fn compare_fixed(&self, peer: &Peer, live: &LivePeer, warnings: &mut Vec<String>) {
         let words =
             |list: &[arctic_core::model::Endpoint]| list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
@@ -253,7 +256,7 @@ impl Planning<'_> {
         }
     }
 
-    /// Listed members that said how they see the others, in the order of the file.
+    /// Returns the listed peers that reported their view of the other peers, in the file's order.
     fn viewers(&self) -> Vec<&LivePeer> {
         let reached = self.matched.iter().zip(self.contacts).filter(|(_, c)| matches!(c, Contact::Bootstrapped(_)));
         reached.filter_map(|(live, _)| *live).filter(|live| live.views.contains_key(&live.id)).collect()
@@ -269,7 +272,7 @@ impl Planning<'_> {
         self.matched.get(at).copied().flatten().map(|p| p.id)
     }
 
-    /// The name in the file, else that of the cluster.
+    /// Returns a peer's name in the file, or its name in the cluster if the file does not list it.
     fn name_of(&self, id: PeerId) -> String {
         self.listed_name(id).unwrap_or_else(|| self.live.peer_name(id))
     }
@@ -291,7 +294,7 @@ impl Planning<'_> {
         changes
     }
 
-    /// The live service of each one in the file: by name, then by source, target and transport.
+    /// Matches each service in the file to a live service, first by name and then by source, target and transport.
     fn pair_services(&self) -> Vec<Option<&LiveService>> {
         let mut taken: BTreeSet<ServiceId> = BTreeSet::new();
         let mut pairs: Vec<Option<&LiveService>> = vec![None; self.file.services.len()];
@@ -367,7 +370,7 @@ impl Planning<'_> {
         Change { fields, routes: service.routes.iter().map(new_route).collect(), peers, cuts_flows: true, ..change }
     }
 
-    /// Names of its peers, the source first.
+    /// Returns the names of a live service's peers, with the source peer first.
     fn live_ends(&self, live: &LiveService) -> Vec<String> {
         std::iter::once(live.source).chain(live.targets()).map(|id| self.name_of(id)).collect()
     }
@@ -387,7 +390,8 @@ impl Planning<'_> {
                 Some(_) => {}
             }
         }
-        // Omission deletes nothing, but a route that was written otherwise since takes the place of the old one.
+        // Omitting a route from the file does not delete it, but a route that was edited since the last apply replaces
+        // its old version.
         let gets_new = changes.iter().any(|c| c.symbol == Symbol::Create);
         let goes = |l: &LiveRoute| self.prune || gets_new && l.is_applied;
         let unlisted = live.routes.iter().filter(|l| !service.routes.iter().any(|r| l.is_like(r)));
@@ -409,7 +413,8 @@ impl Planning<'_> {
     }
 }
 
-/// Names and QoS are set by requests to the agent itself, which `API_ACCESS=internal` refuses.
+/// Returns the warning for a peer with `API_ACCESS=internal`, which rejects the requests that set its peer names and
+/// QoS flags.
 pub fn left_alone(peer: &str) -> String {
     format!(
         "peer {peer} does not accept operator requests, so its names and QoS settings for other peers are not changed"
@@ -435,7 +440,7 @@ fn field(field: String, old: Value, new: Value) -> FieldChange {
     FieldChange { field, old, new }
 }
 
-/// Names of its peers, the source first.
+/// Returns the names of a service's peers, with the source peer first.
 pub fn ends_of(service: &Service) -> Vec<String> {
     std::iter::once(&service.source_peer).chain(service.targets()).cloned().collect()
 }
@@ -444,7 +449,7 @@ fn targets_of(service: &Service) -> Value {
     one_or_all(service.targets().cloned().collect())
 }
 
-/// As a file has them.
+/// Returns the names as a cluster file writes them: a string for one name, and a list otherwise.
 pub fn one_or_all(names: Vec<String>) -> Value {
     if let [name] = &names[..] { json!(name) } else { json!(names) }
 }
@@ -478,7 +483,7 @@ fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
     }
 }
 
-/// The fields that differ, for people and for the request.
+/// Returns the service fields that differ, both for display and as the body of the update request.
 fn compare_fields(service: &Service, live: &LiveService) -> (Vec<FieldChange>, Map<String, Value>) {
     let (mut wanted, is) = (fields_of(&service.settings()), fields_of(&live.settings()));
     wanted.retain(|key, value| is[key] != *value);
@@ -486,12 +491,12 @@ fn compare_fields(service: &Service, live: &LiveService) -> (Vec<FieldChange>, M
     (fields, wanted)
 }
 
-/// Settings as the API takes them.
+/// Converts service settings into the fields of an API request.
 pub fn fields_of(settings: &ServiceSettings) -> Map<String, Value> {
     json!(settings).as_object().cloned().unwrap_or_default()
 }
 
-/// A route as the API takes it.
+/// Builds the JSON of a route for an API request.
 pub fn route_body(source: Option<IpNet>, dest: Option<IpNet>, priority: u16) -> Value {
     json!(RouteSettings { source_cidr: source.map(Some), dest_cidr: dest.map(Some), priority: Some(priority) })
 }

@@ -1,4 +1,5 @@
-//! From the tree to the model: types, required fields, and the rules of compose.md §1. Finds everything that is wrong.
+//! Converts the YAML tree into the model, and checks types, required fields and the rules of compose.md §1. It reports
+//! all problems, not only the first.
 
 use super::{
     diagnostic::{Diagnostic, TextSpan},
@@ -15,25 +16,27 @@ use arctic_core::model::{
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 
-/// Nodes that are read behind aliases, each time counted; without aliases a file has fewer nodes than bytes.
+/// The most YAML nodes that are read, counting a node again each time an alias refers to it. Larger files may have one
+/// node per byte, which a file without aliases never exceeds.
 const NODES_MAX: usize = 1_000_000;
-/// The most services that can begin at one host with the default `FWMARK_MASK`.
+/// The most services that one host can be the source peer of with the default `FWMARK_MASK`.
 pub(super) const SERVICES_PER_SOURCE: usize = 2045;
 
-/// How strictly a file is read.
+/// How strictly a cluster file is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Rules {
     #[default]
     Full,
-    /// A backup may hold what was live though no file may say it: odd names of peers, a service without routes and
-    /// interface. It has no variables.
+    /// The rules for a backup, which may contain live state that an ordinary file cannot, such as unusual peer names or
+    /// a service without routes or an interface. Variables are not substituted.
     Backup,
 }
 
-/// Reads the model. `variable` gives the value of `${NAME}`.
+/// Reads a cluster file from its YAML tree, and returns it with its warnings. `variable` returns the value of
+/// `${NAME}`.
 ///
 /// # Errors
-/// All findings in the order of the text, at least one of them an error.
+/// If there is at least one error, returns all diagnostics in the order of the text.
 pub fn read(
     document: &Document,
     rules: Rules,
@@ -57,12 +60,12 @@ pub(super) struct Reader<'a> {
     pub(super) rules: Rules,
 }
 
-/// A service with the places that later checks need.
+/// A parsed service with the source positions that later checks report.
 struct ReadService {
     service: Service,
     name: TextSpan,
     source: TextSpan,
-    /// Of each target.
+    /// The position of each target peer's name.
     targets: Vec<TextSpan>,
 }
 
@@ -108,7 +111,7 @@ impl Reader<'_> {
     }
 
     fn unique(&mut self, names: &mut BTreeMap<String, TextSpan>, what: &str, name: &str, place: TextSpan) {
-        // The backup of an earlier release may list two peers whose names differ only in how a letter is composed.
+        // A backup from an earlier release may list two peers whose names differ only in Unicode normalization.
         let key = if self.rules == Rules::Backup { name.to_lowercase() } else { name_key(name) };
         if let Some(first) = names.insert(key, place) {
             let text = format!("duplicate {what} name `{name}`");
@@ -183,7 +186,7 @@ impl Reader<'_> {
     }
 
     fn endpoint(&mut self, text: &At<String>) -> Option<Endpoint> {
-        // A backup holds whatever the agents said of themselves.
+        // A backup contains whatever endpoints the agents reported, so it is validated less strictly.
         let read = if self.rules == Rules::Backup { text.value.parse() } else { Endpoint::of_peer(&text.value) };
         match read {
             Ok(endpoint) => {
@@ -201,7 +204,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Only the first ones: behind it a peer may list an address that it had, or that two sites use.
+    /// Reports peers that have the same first endpoint. Later endpoints may overlap, because they can be former
+    /// addresses or addresses that two sites both use.
     fn check_endpoints(&mut self, peers: &[(Peer, TextSpan)]) {
         let mut owners: BTreeMap<&Endpoint, &str> = BTreeMap::new();
         for (peer, place) in peers.iter().filter(|_| self.rules == Rules::Full) {
@@ -273,7 +277,7 @@ impl Reader<'_> {
         Some(ReadService { service, name: name.place, source: source.place, targets: places })
     }
 
-    /// The names of peers, in the spelling of the list of peers.
+    /// Checks the peer names of a service, and replaces each with its spelling in the list of peers.
     fn resolve(&mut self, read: ReadService, peers: &[Peer]) -> Service {
         let ReadService { mut service, source, targets: places, .. } = read;
         service.source_peer = self.known_peer(service.source_peer, source, peers);
@@ -386,7 +390,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Only a warning, because the file does not say which `FWMARK_MASK` a host has.
+    /// Warns if a peer is the source of more services than the default `FWMARK_MASK` allows. It is not an error,
+    /// because the file does not say which mask a host uses.
     fn warn_of_full_sources(&mut self, peers: &[(Peer, TextSpan)], services: &[Service]) {
         for (peer, place) in peers {
             let count = services.iter().filter(|s| s.source_peer == peer.name).count();

@@ -1,4 +1,5 @@
-//! A plan in a file (`compose diff --out`): what was wanted, and the digests of what it was made from.
+//! A saved plan (`compose diff --out`): the desired state, and digests of the live state from which the plan was
+//! computed.
 
 use super::{
     live::{Contact, Live},
@@ -13,11 +14,11 @@ const FORMAT: &str = "arctic-plan/v1";
 #[serde(deny_unknown_fields)]
 pub struct SavedPlan {
     format: String,
-    /// Where the license of the file is relative to.
+    /// The directory against which the cluster file's license path is resolved.
     pub directory: String,
     pub file: ClusterFile,
     pub prune: bool,
-    /// By name of the peer.
+    /// The result of contacting each listed peer, keyed by peer name.
     contacts: BTreeMap<String, Contact>,
     digests: BTreeMap<String, String>,
 }
@@ -34,19 +35,19 @@ impl SavedPlan {
         }
     }
 
-    /// Whether a text is meant to be a saved plan, and not a cluster file.
+    /// Returns whether `text` looks like a saved plan rather than a cluster file.
     pub fn is_one(text: &str) -> bool {
         text.trim_start().starts_with('{') && text.contains("\"arctic-plan/")
     }
 
-    /// Or what is wrong with it.
+    /// Parses a saved plan, or returns the reason why it is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let plan: SavedPlan = serde_json::from_str(text).map_err(|e| format!("cannot parse the saved plan: {e}"))?;
         let unknown = || format!("the plan has the format `{}`, which this version does not support", plan.format);
         if plan.format == FORMAT { Ok(plan) } else { Err(unknown()) }
     }
 
-    /// What has moved since the plan was made: ids of records and names of peers.
+    /// Returns the ids of the records and the names of the peers that have changed since the plan was computed.
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
         let (records, answers) = (live.digests(), by_name(&self.file, contacts));
         let mut moved = differing(&self.digests, &records);

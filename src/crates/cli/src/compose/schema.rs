@@ -1,4 +1,4 @@
-//! The JSON Schema of a cluster file, for editors: JSON Schema 2020-12, from the same table that the reader uses.
+//! Generates the JSON Schema (2020-12) of a cluster file for editors, from the same field table that the reader uses.
 
 use super::fields::{Field, Kind, Table};
 use arctic_core::model::{BANDWIDTH_MAX_MBPS, ENDPOINTS_MAX, NAME_MAX_CHARS, TARGETS_PER_SERVICE_MAX};

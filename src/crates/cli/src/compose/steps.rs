@@ -1,4 +1,5 @@
-//! The order of a plan's writes (compose.md §4). A step that failed takes those with it that need what it makes.
+//! Orders the writes of a plan (compose.md §4) and records their dependencies, so that the dependents of a failed step
+//! can be skipped.
 
 use super::{
     compat,
@@ -12,22 +13,22 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// `create service syd-to-fra`.
+    /// The description shown to the operator, such as `create service syd-to-fra`.
     pub title: String,
     pub work: Work,
-    /// What must have worked before.
+    /// The conditions that earlier steps must have met.
     pub needs: Vec<Need>,
-    /// What is there only if this worked.
+    /// The condition that this step meets if it succeeds.
     pub makes: Option<Need>,
-    /// Stage and lane of a step on a service.
+    /// The stage and the lane of a step on a service.
     turn: (usize, usize),
 }
 
-/// Steps on one service: each needs those before it.
+/// The steps on one service, which run in order.
 pub type Lane = Vec<Step>;
 
 impl Step {
-    /// Those come first, one after the other.
+    /// Returns whether this step changes peers. Such steps run first, one at a time.
     pub fn is_on_peers(&self) -> bool {
         matches!(self.work, Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. })
     }
@@ -35,13 +36,13 @@ impl Step {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// A listed peer is a member.
+    /// The named peer is a member of the cluster.
     Peer(String),
-    /// A listed peer has its license.
+    /// The named peer is bootstrapped with a license.
     License(String),
-    /// A service of the file is there, and free of what it replaces.
+    /// The named service from the file exists, and any service that it replaces is gone.
     Service(String),
-    /// The old service of that name is gone.
+    /// The old service with this name has been deleted.
     Gone(String),
 }
 
@@ -53,18 +54,18 @@ pub enum Work {
     Join {
         peer: String,
     },
-    /// Names and QoS of all listed peers, on this one.
+    /// Sets the names and QoS flags of all listed peers on the peer `viewer`.
     Views {
         viewer: String,
     },
-    /// `source` and `target` are names of peers, and so are the [`FALLBACKS`] in a body.
+    /// Creates a service. `source`, `target` and the [`FALLBACKS`] in `body` are peer names.
     CreateService {
         name: String,
         source: String,
         target: String,
         body: Map<String, Value>,
     },
-    /// A service, or one of its routes.
+    /// Updates a service, or one of its routes if `route` is set.
     Update {
         id: ServiceId,
         route: Option<RouteId>,
@@ -76,7 +77,7 @@ pub enum Work {
         route: Option<RouteId>,
         version: u64,
     },
-    /// `id` is absent for a service that an earlier step creates.
+    /// Adds routes to a service. `id` is `None` if an earlier step creates the service.
     AddRoutes {
         service: String,
         id: Option<ServiceId>,
@@ -84,11 +85,12 @@ pub enum Work {
     },
 }
 
-/// `spare_services` is how many more services the license allows now.
+/// Returns the steps of a plan in execution order. `spare_services` is the number of additional services that the
+/// license allows.
 pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
     let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
     let mut steps: Vec<Step> = peers.iter().flat_map(|change| change.steps.clone()).collect();
-    // A newcomer changes what all of them see.
+    // If a peer joins, every listed peer needs its name and QoS flag set.
     let viewers: Vec<&String> = match steps.is_empty() {
         true => peers.iter().flat_map(|change| &change.peers).collect(),
         false => file.peers.iter().map(|peer| &peer.name).collect(),
@@ -122,9 +124,9 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
     steps
 }
 
-/// Divides steps on services into stages of lanes. The lanes of a stage do not touch each other, and may be under way at
-/// one time; a stage needs the one before it to be over, for the names, the places and the successors that `steps` put it
-/// there for.
+/// Groups the steps on services into stages of lanes. The lanes of one stage are independent and may run concurrently.
+/// A stage starts only after the previous one has finished, because it may need the names, service slots or replacement
+/// services that the previous stage provides.
 pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
     let mut stages: BTreeMap<usize, BTreeMap<usize, Lane>> = BTreeMap::new();
     for step in steps {
@@ -181,7 +183,8 @@ pub fn delete_step(live: &LiveService) -> Step {
     step(format!("delete service {}", live.name), Work::Delete { id: live.id, route: None, version: live.version })
 }
 
-/// The old service goes, but not before its successor can be made.
+/// Returns the steps that replace a service. The old service is deleted only once the peers of the new service are
+/// available.
 pub fn replace_steps(service: &Service, live: &LiveService) -> Lane {
     let gone = Need::Gone(service.name.clone());
     let mut steps = create_steps(service);

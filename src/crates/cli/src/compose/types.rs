@@ -1,4 +1,4 @@
-//! Types: what a node of the tree must be, with merges, aliases and variables read through.
+//! Reads typed values from YAML nodes, resolving merge keys, aliases and variables.
 
 use super::{
     diagnostic::{Diagnostic, TextSpan},
@@ -9,13 +9,13 @@ use super::{
 use arctic_core::model::{nearest, parse_whole, whole_number};
 use std::collections::BTreeMap;
 
-/// A value with the place it was written at.
+/// A value with its position in the file.
 pub(super) struct At<T> {
     pub(super) value: T,
     pub(super) place: TextSpan,
 }
 
-/// The fields of one map by name.
+/// The fields of one YAML map, keyed by name.
 pub(super) struct Row<'n> {
     pub(super) place: TextSpan,
     pub(super) fields: BTreeMap<&'static str, &'n Entry>,
@@ -28,7 +28,8 @@ impl Row<'_> {
 }
 
 impl Reader<'_> {
-    /// A key without a value, whose map or list is commented out, has an empty one.
+    /// Reads a node as a map with the fields of `table`. A key without a value, such as one whose content is commented
+    /// out, counts as an empty map.
     pub(super) fn row<'n>(&mut self, node: &'n Node, table: Table) -> Option<Row<'n>> {
         self.count(node)?;
         let mut row = Row { place: node.place, fields: BTreeMap::new() };
@@ -55,13 +56,13 @@ impl Reader<'_> {
         }
     }
 
-    /// The fields of a map that are not there yet, then those of the maps that it merges.
+    /// Adds the fields of `map` that `row` does not have yet, followed by the fields of the maps that it merges.
     fn take_fields<'n>(&mut self, row: &mut Row<'n>, map: &'n Collection, table: Table) {
         let (merges, own): (Vec<&Entry>, Vec<&Entry>) = map.entries.iter().partition(|e| e.key_text() == "<<");
         for entry in own {
             match table.field(entry.key_text()) {
                 Some(field) => drop(row.fields.entry(field.name).or_insert(entry)),
-                // Where files keep what their anchors stand for.
+                // Top-level `x-` keys are allowed, so that a file has a place to define anchors.
                 None if table == Table::Root && entry.key_text().starts_with("x-") => {}
                 None => self.unknown_key(entry, table),
             }
@@ -71,7 +72,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `<<: *anchor` or `<<: [*one, *other]`, of which the first one counts.
+    /// Applies a merge key, `<<: *anchor` or `<<: [*one, *other]`. In a list, the first map that has a field wins.
     fn merge<'n>(&mut self, row: &mut Row<'n>, base: &'n Node, table: Table) {
         if self.count(base).is_none() {
             return;
@@ -117,7 +118,7 @@ impl Reader<'_> {
         self.scalar_text(&entry.value, field)
     }
 
-    /// A text, or a list of some.
+    /// Reads a field that is either one string or a list of strings.
     pub(super) fn texts(&mut self, row: &Row<'_>, field: &'static str) -> Vec<At<String>> {
         let Some(entry) = row.fields.get(field) else { return Vec::new() };
         let Content::List(list) = &entry.value.resolved().content else {
@@ -129,7 +130,8 @@ impl Reader<'_> {
         list.entries.iter().filter_map(|item| self.scalar_text(&item.value, field)).collect()
     }
 
-    /// A text with its `${NAME}` replaced. A plain scalar that reads as something else has to be quoted.
+    /// Reads a string and substitutes each `${NAME}` in it. A plain scalar that YAML would read as another type must be
+    /// quoted.
     pub(super) fn scalar_text(&mut self, node: &Node, what: &str) -> Option<At<String>> {
         self.count(node)?;
         let Content::Scalar(scalar) = &node.resolved().content else {
@@ -149,7 +151,8 @@ impl Reader<'_> {
         Some(At { value, place: node.place })
     }
 
-    /// `$${` stands for `${`. In a backup both do: those of earlier versions have names as they are.
+    /// Substitutes the variables in `text`, where `$${` is a literal `${`. In a backup, `${` is literal too, because
+    /// earlier versions wrote names without escaping them.
     fn substituted(&mut self, text: &str, place: TextSpan) -> Option<String> {
         let mut out = String::new();
         let mut rest = text;
@@ -169,7 +172,7 @@ impl Reader<'_> {
         Some(out)
     }
 
-    /// The value of the variable that a text begins with, and what is behind its `}`.
+    /// Looks up the variable whose name starts `text`, and returns its value and the text after the closing `}`.
     fn variable<'t>(&mut self, text: &'t str, place: TextSpan) -> Option<(String, &'t str)> {
         let (message, fix) = match text.split_once('}') {
             None => ("`${` has no closing `}`".to_owned(), "for a literal `${`, write `$${`".to_owned()),
@@ -203,7 +206,7 @@ impl Reader<'_> {
         self.plain(&row.fields.get(field)?.value, expected, |text| parse_whole(text, max))
     }
 
-    /// A value that is no text, so that it has no quotes.
+    /// Reads a number or a boolean, which must be written without quotes.
     fn plain<T>(&mut self, node: &Node, expected: String, read: impl Fn(&str) -> Option<T>) -> Option<T> {
         let scalar = match &node.resolved().content {
             Content::Scalar(scalar) => Some(scalar),
@@ -223,7 +226,7 @@ fn is_nothing(scalar: &Scalar) -> bool {
     scalar.plain && matches!(scalar.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
 }
 
-/// Whether YAML reads this plain scalar as nothing, a boolean or a number.
+/// Returns whether YAML reads this plain scalar as null, a boolean or a number.
 fn is_no_text(text: &str) -> bool {
     let word =
         matches!(text, "" | "~" | "null" | "Null" | "NULL" | "true" | "True" | "TRUE" | "false" | "False" | "FALSE");

@@ -1,4 +1,4 @@
-//! YAML 1.2 as a tree that knows where everything was written and which comment belongs to what.
+//! Parses YAML 1.2 into a tree that records the position of every node and the comments that belong to it.
 
 use super::{
     comments::{self, Comment},
@@ -7,17 +7,17 @@ use super::{
 use granit_parser::{Event, Parser, ScalarStyle, Span, StructureStyle, Tag};
 use std::{collections::BTreeMap, net::Ipv6Addr, rc::Rc};
 
-/// Comments of one file.
+/// The most comments that the parser buffers for one file.
 const COMMENTS_MAX: usize = 100_000;
 const DEPTH_MAX: usize = 32;
-/// Aliases of values that have aliases themselves, and so on.
+/// The longest allowed chain of aliases that refer to values containing further aliases.
 const ALIAS_DEPTH_MAX: usize = 32;
 
-/// A value and where it stands.
+/// A YAML value and its position in the file.
 #[derive(Debug, Clone)]
 pub struct Node {
     pub place: TextSpan,
-    /// Byte offsets in the text. The end of a block collection is not known exactly.
+    /// The byte offset at which the value starts. The matching `end` is only approximate for a block collection.
     pub start: usize,
     pub end: usize,
     pub anchor: Option<String>,
@@ -29,14 +29,15 @@ pub enum Content {
     Scalar(Scalar),
     List(Collection),
     Map(Collection),
-    /// The name of an anchor and the value it stands for.
+    /// An alias, with the anchor's name and the value that it refers to.
     Alias(String, Rc<Node>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scalar {
     pub text: String,
-    /// Quoted scalars and blocks are texts; plain ones may be numbers, booleans or nothing.
+    /// Whether the scalar is unquoted and may therefore be a number, a boolean or null. Quoted and block scalars are
+    /// always strings.
     pub plain: bool,
 }
 
@@ -44,13 +45,13 @@ pub struct Scalar {
 pub struct Collection {
     pub entries: Vec<Entry>,
     pub flow: bool,
-    /// Columns before its entries, or before the dashes of a list.
+    /// The number of columns before the collection's keys, or before the dashes of a list.
     pub indent: usize,
-    /// Comments after the last entry.
+    /// The comments after the last entry.
     pub foot: Vec<String>,
 }
 
-/// An item of a list, or a key of a map with its value. Comments are kept from their `#` on.
+/// A list item, or a map key with its value. Comments are stored with their leading `#`.
 #[derive(Debug, Clone)]
 pub struct Entry {
     pub key: Option<Key>,
@@ -88,14 +89,14 @@ impl Node {
             Content::Scalar(_) | Content::Alias(..) => None,
         }
     }
-    /// The value itself, or what its alias stands for.
+    /// Returns the value that an alias refers to, or the node itself if it is not an alias.
     pub fn resolved(&self) -> &Node {
         match &self.content {
             Content::Alias(_, target) => target.resolved(),
             _ => self,
         }
     }
-    /// Whether anything in it has or uses an anchor.
+    /// Returns whether this node or any node inside it defines an anchor or is an alias.
     pub fn has_anchors(&self) -> bool {
         let inside = || self.collection().is_some_and(|c| c.entries.iter().any(|e| e.value.has_anchors()));
         self.anchor.is_some() || matches!(self.content, Content::Alias(..)) || inside()
@@ -106,14 +107,14 @@ impl Node {
     }
 }
 
-/// A file: comments on top of it, apart from the rest by a blank line, and its one value.
+/// A parsed file: its header comments, which a blank line separates from the rest, and its root value.
 #[derive(Debug)]
 pub struct Document {
     pub head: Vec<String>,
     pub root: Node,
 }
 
-/// Reads one document. Duplicate keys, custom tags and keys that are no scalars are refused.
+/// Parses one YAML document. Duplicate keys, custom tags and non-scalar keys are rejected.
 pub fn parse(text: &str) -> Result<Document, Diagnostic> {
     parse_tree(text).map_err(|found| {
         let suggestion = found.suggestion.clone().or_else(|| advice(text, found.place.line));
@@ -121,7 +122,7 @@ pub fn parse(text: &str) -> Result<Document, Diagnostic> {
     })
 }
 
-/// What often makes a line, or the one before it, unreadable.
+/// Suggests a fix if the line of a syntax error, or the line before it, contains a common mistake.
 fn advice(text: &str, line: usize) -> Option<String> {
     let lines = text.lines().skip(line.saturating_sub(2)).take(2);
     if lines.clone().any(|line| line.contains('\u{a0}')) {
@@ -132,10 +133,10 @@ fn advice(text: &str, line: usize) -> Option<String> {
     unquoted_endpoint(lines).map(|endpoint| format!("write it in quotes: \"{endpoint}\""))
 }
 
-/// An endpoint as `[fd00::1]:8080`, whose brackets are a list to YAML.
+/// Finds an unquoted endpoint such as `[fd00::1]:8080`, whose brackets YAML reads as a list.
 fn unquoted_endpoint<'t>(lines: impl Iterator<Item = &'t str>) -> Option<String> {
     lines.flat_map(|line| line.match_indices('[').map(move |(at, _)| line.split_at(at))).find_map(|(before, from)| {
-        // Only the characters of an address are searched, or a line full of brackets would take quadratic time.
+        // Scan only over address characters, because a line full of brackets would otherwise take quadratic time.
         let length = from[1..].find(|c: char| !c.is_ascii_hexdigit() && c != ':' && c != '.')?;
         let (address, behind) = from.split_at(1 + length);
         let behind = behind.strip_prefix("]:")?;
@@ -166,7 +167,7 @@ fn parse_tree(text: &str) -> Result<Document, Diagnostic> {
     Ok(Document { head, root })
 }
 
-/// A collection that is still open.
+/// A collection whose end has not been parsed yet.
 struct Open {
     node: Node,
     anchor_id: usize,
@@ -180,7 +181,7 @@ struct Builder<'t> {
     text: &'t str,
     stack: Vec<Open>,
     root: Option<Node>,
-    /// With the depth of the aliases inside.
+    /// The anchored values by anchor id, each with the depth of the aliases nested in it.
     anchors: BTreeMap<usize, (Rc<Node>, usize)>,
     comments: Vec<Comment>,
     documents: usize,
@@ -264,7 +265,7 @@ impl<'t> Builder<'t> {
         }
     }
 
-    /// The anchor of a scalar comes right after it, that of a collection before its entries.
+    /// Records an anchor's name. The parser reports it right after a scalar, but before the entries of a collection.
     fn name_anchor(&mut self, id: usize, name: &str) {
         if let Some(open) = self.stack.iter_mut().find(|open| open.anchor_id == id) {
             open.node.anchor = Some(name.to_owned());
@@ -280,7 +281,7 @@ impl<'t> Builder<'t> {
         }
     }
 
-    /// Puts a finished value where it belongs.
+    /// Adds a finished value to the enclosing collection, or makes it the root.
     fn close(&mut self, node: Node, anchor_id: usize, alias_depth: usize) -> Result<(), Diagnostic> {
         if anchor_id > 0 {
             self.anchors.insert(anchor_id, (Rc::new(node.clone()), alias_depth));
@@ -316,7 +317,7 @@ fn new_key(node: Node, before: &[Entry]) -> Result<Key, Diagnostic> {
 
 const SCALAR_TAGS: [&str; 6] = ["str", "int", "float", "bool", "null", "merge"];
 
-/// Tags of YAML itself, as `!!str`, say what a value is; others are not for cluster files.
+/// Returns the name of a standard YAML tag, such as `!!str`, that is in `known`. Any other tag is rejected.
 fn standard_tag(tag: &Tag, known: &[&'static str], place: TextSpan) -> Result<&'static str, Diagnostic> {
     let name = tag.suffix_in_namespace("tag:yaml.org,2002:");
     let known = known.iter().find(|known| name.as_deref() == Some(**known));
@@ -344,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_of_keys_values_and_lists_are_exact() {
+    fn records_the_exact_positions_of_keys_values_and_lists() {
         let doc = parse("peers:\n  - name: syd\n    endpoints: [a, \"b\"]\n").unwrap();
         let root = doc.root.collection().unwrap();
         assert_eq!(root.entries[0].key.as_ref().unwrap().place, TextSpan { line: 1, column: 1, width: 5 });
@@ -359,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_keys_tags_and_second_documents_are_named_with_their_place() {
+    fn rejects_duplicate_keys_custom_tags_and_multiple_documents() {
         let wrong = |text: &str| parse(text).err().map(|d| (d.place.line, d.place.column, d.message)).unwrap();
         assert_eq!(wrong("a: 1\nb: 2\na: 3\n"), (3, 1, "duplicate key `a`".to_owned()));
         assert_eq!(wrong("a: !x 1\n").2, "custom tags are not allowed in a cluster file");
@@ -373,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_stand_for_what_was_anchored_before() {
+    fn aliases_resolve_to_earlier_anchors() {
         let doc = parse("a: &x {k: 1}\nb: *x\nc: &y 2\nd: *y\n").unwrap();
         let root = doc.root.collection().unwrap();
         assert_eq!(root.entries[1].value.resolved().collection().unwrap().entries[0].key_text(), "k");
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn standard_tags_and_the_version_directive_are_read() {
+    fn accepts_standard_tags_and_the_version_directive() {
         let text = "%YAML 1.2\n---\na: !!str 12\nb: !!int \"12\"\nc: !!seq [1]\nd: !!map {e: 1}\n!!merge <<: {f: 1}\n";
         let doc = parse(text).unwrap();
         let root = &doc.root.collection().unwrap().entries;
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_often_goes_wrong_gets_an_advice() {
+    fn suggests_fixes_for_common_syntax_errors() {
         for text in ["peers:\n  - name: a\n    endpoints:\n      - [fd90::1]:8080\n", "a: [[fd90::1]:8080]\n"] {
             let found = parse(text).err().unwrap();
             assert_eq!(found.suggestion.as_deref(), Some("write it in quotes: \"[fd90::1]:8080\""), "{found:?}");
@@ -407,9 +408,9 @@ mod tests {
         );
     }
 
-    /// In quadratic time this would take hours.
+    /// A quadratic algorithm would take hours for this input.
     #[test]
-    fn a_long_line_that_is_nested_too_deep_is_refused_in_linear_time() {
+    fn rejects_a_long_deeply_nested_line_in_linear_time() {
         let text = format!("a: {}{}\n", "[".repeat(1_000_000), "]".repeat(1_000_000));
         assert_eq!(parse(&text).unwrap_err().place.line, 1);
     }

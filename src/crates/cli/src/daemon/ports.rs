@@ -1,4 +1,4 @@
-//! Whether an agent that starts now would get its ports, given that a running agent hands over the ones it holds.
+//! Checks whether a new agent could bind its ports, given that a running agent hands over the ports that it holds.
 
 use arctic_agent::node::{Config, handover::agent_processes};
 use arctic_host::env::Net;
@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
-/// `TCP_LISTEN`, as `/proc/net/tcp` prints it.
+/// The state `TCP_LISTEN`, as `/proc/net/tcp` prints it.
 const LISTENING: &str = "0A";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,12 +20,12 @@ pub enum Port {
     Iptun,
 }
 
-/// Why a port that an agent can have is available.
+/// Why a port counts as available to a new agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Available {
     Free,
     HeldByAgent,
-    /// The port is in use, and this process may not look at the sockets of the agent.
+    /// The port is in use, and this process lacks the permission to see whether the agent holds it.
     HolderUnknown,
 }
 
@@ -68,7 +68,7 @@ impl Port {
         }
     }
 
-    /// Fails with the error that the next agent would get.
+    /// Checks whether a new agent could use this port. Fails with the error that the agent would get.
     pub async fn examine(self, config: &Config, agent_runs: bool) -> io::Result<Available> {
         let address = self.address(config);
         match self.try_bind(address).await {
@@ -86,25 +86,27 @@ impl Port {
     }
 }
 
-/// `bound` holds the local address and the inode of each socket.
+/// Returns whether only agent sockets conflict with the address `wanted`. `bound` holds the local address and the inode
+/// of each socket.
 fn only_agents_hold(wanted: SocketAddr, bound: &[(SocketAddr, u64)], of_agents: &BTreeSet<u64>) -> bool {
     let covers = |a: IpAddr, b: IpAddr| a == b || a.is_unspecified() && (a.is_ipv6() || b.is_ipv4());
     let overlaps = |at: &SocketAddr| covers(at.ip(), wanted.ip()) || covers(wanted.ip(), at.ip());
     let in_the_way = bound.iter().filter(|(at, _)| at.port() == wanted.port() && overlaps(at));
     let (own, foreign): (Vec<&(SocketAddr, u64)>, Vec<_>) =
         in_the_way.partition(|(_, inode)| of_agents.contains(inode));
-    // Whatever exists beside a socket with the very same address, such as an IPv6-only listener, is no obstacle.
+    // A socket that already coexists with an agent socket on exactly this address, such as an IPv6-only listener, is no
+    // conflict.
     own.iter().any(|(at, _)| *at == wanted) || !own.is_empty() && foreign.is_empty()
 }
 
-/// The inodes of the sockets of the running agent and of retired ones.
+/// Returns the inodes of the sockets of the running agent and of draining agents.
 fn sockets_of_agents() -> BTreeSet<u64> {
     let files = agent_processes().into_iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
     let targets = files.flatten().filter_map(|file| fs::read_link(file.ok()?.path()).ok());
     targets.filter_map(|target| target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()).collect()
 }
 
-/// The TCP listeners or the UDP sockets of this network namespace.
+/// Returns the address and inode of each TCP listener or UDP socket in this network namespace.
 fn bound_sockets(protocol: &str) -> Vec<(SocketAddr, u64)> {
     let tables =
         ["", "6"].map(|family| fs::read_to_string(format!("/proc/net/{protocol}{family}")).unwrap_or_default());
@@ -117,7 +119,7 @@ fn bound_sockets(protocol: &str) -> Vec<(SocketAddr, u64)> {
     tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
 }
 
-/// The kernel prints an address as hexadecimal 32-bit words in host byte order.
+/// Parses an address from `/proc/net`, which the kernel prints as hexadecimal 32-bit words in host byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_is_found_with_its_address() {
+    fn finds_a_listener_with_its_address() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         assert!(bound_sockets("tcp").iter().any(|(at, _)| *at == address));

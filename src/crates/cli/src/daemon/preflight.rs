@@ -1,5 +1,5 @@
-//! What is checked before a running agent retires, so that a successor that cannot start costs no connection. Nothing here
-//! changes the host.
+//! Checks that a new agent can start before the running agent drains, so that a failed reload closes no connections.
+//! Nothing here changes the host.
 
 pub use arctic_agent::node::stored_membership;
 
@@ -12,7 +12,7 @@ use std::{
     path::PathBuf,
 };
 
-/// Why another agent could not take over.
+/// The reason why a new agent could not take over.
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
     #[error("API_BIND={0} is not an address of this host; `ip -brief address` lists its addresses")]
@@ -37,9 +37,9 @@ impl Obstacle {
     }
 }
 
-/// Checks that an agent with `config` can replace the one that reported `state`.
+/// Checks that an agent with `config` can replace the running agent, which reported `state`.
 pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result<(), Obstacle> {
-    // A full or read-only disk does not stop an agent that has its data already.
+    // Check only a new directory, because a full or read-only disk does not stop an agent whose data already exists.
     if !config.data_dir.is_dir() {
         check_data_dir(&config.data_dir).map_err(StartError::from)?;
     }
@@ -50,7 +50,8 @@ pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result
     let before = state.running.as_ref().map(|old| Config { data_ports: old.data_ports, ..Config::default() });
     for port in Port::ALL {
         let address = port.address(config);
-        // An agent starts without a data port and keeps trying it, so one that was taken all along prevents no upgrade.
+        // Check a data port only if it changes. An agent starts without its data ports and keeps retrying them, so a
+        // port that was already taken does not prevent an upgrade.
         if port == Port::Api || before.as_ref().is_some_and(|before| port.address(before) != address) {
             port.examine(config, true).await.map_err(|e| Obstacle::of_port(port, address, e))?;
         }

@@ -1,7 +1,7 @@
-//! `/etc/arctic/agent.env`, read by the rules of systemd's `EnvironmentFile=` (systemd.exec(5)).
+//! Parses `/etc/arctic/agent.env` by the rules of systemd's `EnvironmentFile=` (systemd.exec(5)).
 //!
-//! systemd hands the file to the agent as its environment, and silently skips what it cannot read. This module finds the
-//! lines that therefore do not do what they say. Such a line never stops the agent from starting.
+//! systemd passes the file to the agent as its environment, and silently skips lines that it cannot parse. This module
+//! finds the lines that do not have their intended effect. Such a line never stops the agent from starting.
 
 use arctic_agent::node::{Config, SETTINGS};
 use arctic_core::model::{Finding, nearest};
@@ -17,7 +17,8 @@ pub struct SettingsFile {
     entries: Vec<Entry>,
 }
 
-/// Anything in the file that is neither blank nor a comment. A value may continue over several lines.
+/// An assignment, or any other text in the file that is neither blank nor a comment. A value may continue over several
+/// lines.
 struct Entry {
     line: usize,
     span: Range<usize>,
@@ -34,7 +35,8 @@ struct Value {
     has_open_quote: bool,
 }
 
-/// A line that does not do what it says. The reason quotes nothing but settings, because other lines may hold secrets.
+/// A line that does not have its intended effect. The reason quotes only known settings, because other lines may
+/// contain secrets.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Problem {
     pub line: usize,
@@ -58,7 +60,7 @@ pub fn is_setting(name: &str) -> bool {
 }
 
 impl SettingsFile {
-    /// The file of this host, if there is one.
+    /// Reads this host's settings file. Returns `None` if it does not exist.
     pub fn read() -> io::Result<Option<Self>> {
         match std::fs::read(PATH) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -66,7 +68,7 @@ impl SettingsFile {
         }
     }
 
-    /// Takes bytes, because comments may be in any encoding.
+    /// Parses the file from bytes, because its comments may be in any encoding.
     pub fn parse(bytes: Vec<u8>) -> Self {
         let (mut entries, mut start, mut line) = (Vec::new(), 0, 1);
         let mut backslash_comment_line = None;
@@ -107,12 +109,12 @@ impl SettingsFile {
         &self.bytes
     }
 
-    /// The value that systemd gives to a variable.
+    /// Returns the value that systemd assigns to the variable `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.last(name)?.value.as_ref().map(|value| value.text.as_str())
     }
 
-    /// The line on which that value is assigned.
+    /// Returns the number of the line that determines the value of the variable `name`.
     pub fn line_of(&self, name: &str) -> Option<usize> {
         self.last(name).map(|entry| entry.line)
     }
@@ -121,7 +123,8 @@ impl SettingsFile {
         self.entries.iter().rfind(|entry| entry.name == name && entry.value.is_some())
     }
 
-    /// The same file, in which `NAME=value` replaces the assignment that counts. All other lines stay as they are.
+    /// Returns a copy of the file in which `NAME=value` replaces the effective assignment of `name`, or is appended.
+    /// All other lines are unchanged.
     pub fn with(&self, name: &str, value: &str) -> Self {
         let (mut bytes, assignment) = (self.bytes.clone(), format!("{name}={value}"));
         if bytes.last().is_some_and(|last| *last != b'\n') {
@@ -139,7 +142,8 @@ impl SettingsFile {
         self.entries.iter().filter_map(problem).collect()
     }
 
-    /// The valid settings that differ in the environment of a running agent, as they do between an edit and a reload.
+    /// Returns the valid settings whose values differ in the running agent's environment, as they do between an edit
+    /// and a reload.
     pub fn not_in_effect(&self, environment: impl Fn(&str) -> Option<String>) -> Vec<Problem> {
         let differs =
             |name: &str| environment(name).as_deref().unwrap_or_default() != self.get(name).unwrap_or_default();
@@ -204,7 +208,7 @@ fn not_a_setting(name: &str) -> String {
 }
 
 impl Value {
-    /// Reads what follows an equals sign, and also returns how many bytes that was.
+    /// Parses the value after an equals sign, and returns it with the number of bytes consumed.
     fn parse(bytes: &[u8]) -> (Self, usize) {
         let (mut value, mut text, mut at) = (Self::default(), Vec::new(), 0);
         let mut quote = None;
@@ -260,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_as_systemd_reads_them() {
+    fn parses_values_as_systemd_does() {
         let cases: [(&[u8], &str); 9] = [
             (b"  DATA_DIR = /srv/a b  \r\n", "/srv/a b"),
             (b"# Z\xfcrich\nDATA_DIR=/srv", "/srv"),
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_does_not_do_what_it_says_is_named_with_its_number() {
+    fn reports_an_ineffective_line_with_its_number() {
         let cases: [(&[u8], &str); 14] = [
             (b"export API_ACCESS=internal", "`export`"),
             (b"\xef\xbb\xbfAPI_ACCESS=internal", "byte-order mark"),
@@ -305,20 +309,20 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_the_running_agent_does_not_have_is_not_in_effect() {
+    fn reports_a_setting_that_differs_in_the_running_agent() {
         let file = file(b"API_PORT=9090\nON_STOP=keep\nLOG_LEVEL=\nLOG_FORMAT=bad\n");
         let found = file.not_in_effect(|name| (name == "ON_STOP").then(|| "keep".to_owned()));
         assert_eq!(found.iter().map(|problem| problem.line).collect::<Vec<_>>(), [1]);
     }
 
     #[test]
-    fn a_change_replaces_the_assignment_that_counts_and_keeps_all_other_bytes() {
+    fn a_change_replaces_the_effective_assignment_and_keeps_all_other_bytes() {
         let changed = file(b"# Z\xfcrich\nAPI_PORT=1\nAPI_PORT=8\\\n0").with("API_PORT", "2").with("ON_STOP", "keep");
         assert_eq!(changed.bytes(), b"# Z\xfcrich\nAPI_PORT=1\nAPI_PORT=2\nON_STOP=keep\n");
     }
 
     #[test]
-    fn problems_of_any_file_point_at_lines_that_exist() {
+    fn problems_in_arbitrary_files_point_at_existing_lines() {
         const PIECES: [&[u8]; 12] =
             [b"API_PORT", b"=", b"1", b"\\", b"\"", b"'", b" ", b"#", b"\n", b"\r", b"\xfc", b"\xef\xbb\xbf"];
         let mut rng = Rng::from_seed([1; 32]);

@@ -1,5 +1,5 @@
-//! What a host needs beside its data directory: the key of a self-made license, the settings of the service, and a
-//! credential in the operator's config file.
+//! Saves and restores what a host needs outside its data directory: the key of a self-made license, the agent's
+//! settings, and a credential in the operator's config file.
 
 use super::failed;
 use crate::{
@@ -22,7 +22,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The settings file belongs to the backup only where the agent is the service of this host.
+/// Collects the license key and the settings file for a backup. The settings file is included only if `is_service` is
+/// set, which means that the agent is the installed systemd service.
 pub fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError> {
     let key_file = license_create::default_key_file().ok().filter(|file| file.exists());
     let license_key = key_file.and_then(|file| {
@@ -41,7 +42,8 @@ fn settings_text() -> io::Result<Option<String>> {
     }
 }
 
-/// Settings are not restored, because they may name addresses and directories that the new machine does not have.
+/// Warns about settings in the backup that this host lacks. Settings are not restored, because they may name addresses
+/// and directories that the new machine does not have.
 pub fn warn_of_settings(backup: &HostBackup, log: &Log) {
     let Some(saved) = &backup.files().settings else { return };
     let present = settings_text().ok().flatten().unwrap_or_default();
@@ -59,15 +61,16 @@ fn missing_settings<'a>(saved: &'a str, present: &str) -> Vec<&'a str> {
     settings.filter(|line| !present.lines().any(|other| other.trim() == *line)).collect()
 }
 
-/// A new credential that is part of what will be restored, and the config file that is to hold it.
+/// A new credential that has been added to the data to be restored, and the config file in which it will be stored.
 pub struct Login {
     path: PathBuf,
     entry: ClusterEntry,
 }
 
 impl Login {
-    /// None where the config file already has a credential that the restored agent accepts. A credential is created
-    /// instead of saved, because a saved one may have been revoked since, and older backups hold none.
+    /// Creates a credential for the operator, or returns `None` if the config file already has one that the restored
+    /// agent accepts. Backups do not store a credential, because it could have been revoked since, and older backups
+    /// never had one.
     pub fn prepare(globals: &Globals, backup: &HostBackup, now: UnixTime, log: &Log) -> Result<Option<Self>, CliError> {
         let Some((cluster_id, license)) = backup.summary.cluster_id.zip(backup.license.as_ref()) else {
             return Ok(None);
@@ -99,7 +102,8 @@ impl Login {
     }
 }
 
-/// The restored host comes first, at its local address, because the machine may have another public one now.
+/// Lists the backup's peers for the config file. The restored host comes first, with its local address, because its
+/// public address may have changed.
 fn peers_of(backup: &HostBackup) -> Vec<PeerEntry> {
     let own = backup.summary.peer_id;
     let mut members: Vec<_> = backup.members.iter().collect();
@@ -119,7 +123,7 @@ fn local_agent() -> Option<Endpoint> {
     Endpoint::new(&ip.to_string(), bind.port()).ok()
 }
 
-/// Writes the operator's files after the data directory was restored with `license`.
+/// Writes the license key, the license and the credential after the data directory has been restored with `license`.
 pub fn restore_files(
     backup: &HostBackup,
     license: Option<&LicenseDocument>,
@@ -138,7 +142,8 @@ pub fn restore_files(
     Ok(())
 }
 
-/// Puts the key and its license where `arctic up` had them. Files of another cluster are renamed, never overwritten.
+/// Restores the license key and the license to where `arctic up` keeps them. Files that belong to another cluster are
+/// renamed, never overwritten.
 fn restore_license_key(file: &Path, key: &SigningKey, license: &LicenseDocument, log: &Log) -> Result<(), CliError> {
     if !license_create::read_key(file).is_ok_and(|present| present.public() == key.public()) {
         move_aside(file, log)?;
@@ -158,7 +163,7 @@ fn move_aside(file: &Path, log: &Log) -> Result<(), CliError> {
         return Ok(());
     }
     let numbered = |n: u32| PathBuf::from(format!("{}.before-restore-{n}", file.display()));
-    let aside = (1..u32::MAX).map(numbered).find(|path| !path.exists()).expect("some number is free");
+    let aside = (1..u32::MAX).map(numbered).find(|path| !path.exists()).expect("an unused file name exists");
     fs::rename(file, &aside)
         .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot rename {}: {e}", file.display())))?;
     log.warn(&format!("{} belongs to another license, so it was renamed to {}", file.display(), aside.display()));
@@ -170,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_the_new_host_lacks_are_named_and_comments_are_not() {
+    fn reports_settings_missing_on_the_new_host_and_ignores_comments() {
         let saved = "# Zurich\n#API_PORT=8080\n\nAPI_ACCESS=internal\n LOG_LEVEL=debug\nAPI_PORT=9090\n";
         let present = "#API_ACCESS=internal\nLOG_LEVEL=debug\nAPI_PORT=9091\n";
         assert_eq!(missing_settings(saved, present), ["API_ACCESS=internal", "API_PORT=9090"]);

@@ -1,5 +1,5 @@
-//! Which routes the last apply from here asked for: one that an edit of the file has replaced goes, those that others made
-//! stay.
+//! Records which routes the last `compose apply` on this machine requested. The next apply can then delete a route that
+//! an edit of the file replaced, while keeping routes that others added.
 
 use crate::{
     cli::files,
@@ -12,10 +12,10 @@ use std::{
     path::PathBuf,
 };
 
-/// By name of the service, in lower case.
+/// The applied routes, keyed by the service name in lower case.
 type Applied = BTreeMap<String, BTreeSet<Covers>>;
 
-/// Source and destination of a route.
+/// The source and destination networks of a route.
 type Covers = (Option<IpNet>, Option<IpNet>);
 
 fn path(cluster_id: &str) -> Option<PathBuf> {
@@ -27,7 +27,7 @@ fn read(cluster_id: &str) -> Applied {
     text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
-/// Tells the routes of `live` that came from here.
+/// Marks the routes in `live` that an apply on this machine requested.
 pub fn mark(live: &mut Live) {
     let Some(applied) = live.cluster_id.as_deref().map(read) else { return };
     for service in &mut live.services {
@@ -38,7 +38,7 @@ pub fn mark(live: &mut Live) {
     }
 }
 
-/// Remembers the routes of a file that was applied; those of earlier ones too, if not all was done.
+/// Records the routes of an applied file. If the apply was incomplete, the routes recorded earlier are kept too.
 pub fn remember(cluster_id: &str, file: &ClusterFile, is_complete: bool) -> io::Result<()> {
     let Some(path) = path(cluster_id) else { return Ok(()) };
     let mut applied = if is_complete { Applied::default() } else { read(cluster_id) };

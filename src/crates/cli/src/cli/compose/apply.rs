@@ -58,14 +58,14 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     }
 }
 
-/// Prints a plan, or that there is none.
+/// Prints a plan, or "No changes" if it is empty.
 fn show(session: &CliSession, plan: &Plan, object: Value) -> Result<(), CliError> {
     let text = plan_text(plan);
     let text = if plan.is_empty() { text_of_none(&text) } else { text };
     session.print_result(&text, object)
 }
 
-/// What is kept is shown also when nothing has to be done.
+/// Replaces the summary of an empty plan with "No changes". The lines about kept objects are still shown.
 fn text_of_none(text: &str) -> String {
     let kept: Vec<&str> = text.lines().filter(|l| !l.starts_with("Plan: ")).collect();
     kept.into_iter().chain(["No changes"]).collect::<Vec<_>>().join("\n")
@@ -120,7 +120,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     carry_out(globals, survey, job).await
 }
 
-/// What is applied, and the plan for it, if that was saved.
+/// Loads the file to apply. If it is a saved plan, returns that plan too.
 fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPlan>), CliError> {
     let text = read_text(&args.path)?;
     let name = load::name_of(&args.path);
@@ -174,13 +174,15 @@ fn license_path(args: &ApplyArgs, wanted: &Loaded) -> Result<PathBuf, CliError> 
     })
 }
 
-/// Steps 3 to 9 of compose.md §4.
+/// Shows the plan, asks for confirmation, executes the plan under the cluster lock, and reports the result
+/// (compose.md §4, steps 3 to 9).
 pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> Result<(), CliError> {
     if job.plan.is_empty() || globals.dry_run {
         if !job.plan.is_empty() {
             survey.session.log.hint("Dry run: nothing was changed.");
         } else if !globals.dry_run && !job.only_services {
-            // An edit may take the place of what was there already, too.
+            // Record the routes even though nothing changed, so that a later edit can replace a route that already
+            // existed.
             remember(&survey, &job, false).await;
         }
         show(&survey.session, &job.plan, plan_object(&job.plan))?;
@@ -218,11 +220,12 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
     verdict(outcome, &survey.away)
 }
 
-/// For the next apply from here; without it that one deletes less.
+/// Records the applied routes for the next apply on this machine. If that fails, the next apply only deletes fewer
+/// routes.
 async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete: bool) {
     let known = match &live.cluster_id {
         Some(id) => Ok(id.clone()),
-        // Of a cluster that began with this run.
+        // The cluster was created by this run, so its id was not known beforehand.
         None => session.identity().await.map(|identity| identity.cluster_id),
     };
     let remembered = known
@@ -233,10 +236,12 @@ async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete:
     }
 }
 
-/// What is left to do once nobody else can change anything: look again, keep a backup, ask the license.
+/// Runs the preparations that need the cluster lock: reads the cluster state again, saves a backup and checks the
+/// license. Returns how many more services the license allows.
 ///
-/// Members may have known more than the called agent, or somebody was faster: then the plan is made anew, unless an
-/// operator or a file said yes to another one. Returns how many more services the license allows.
+/// The state may differ from the planned one, because other peers knew more than the connected agent or because someone
+/// else changed it first. The plan is then computed again, unless the old plan was confirmed at the prompt or loaded
+/// from a file, which is an error.
 async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliError> {
     if !job.only_services {
         refuse_unconfirmed(&survey.session).await?;
@@ -268,9 +273,9 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     spare_services(session).await
 }
 
-/// At its deadline an earlier change that nobody confirmed would undo this one too.
+/// Fails if an earlier change is still unconfirmed, because reverting it at its deadline would revert this change too.
 async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
-    // An agent that does not know of it, or does not tell this caller, has never stood in the way.
+    // Ignore errors: an agent that lacks this endpoint, or denies it to this caller, must not block the apply.
     let answer: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = answer.pending.first() else { return Ok(()) };
     let text = "an earlier change has not been confirmed yet";
@@ -289,7 +294,7 @@ fn what_goes(plan: &Plan) -> Vec<String> {
     services.chain(routes).collect()
 }
 
-/// How many more services the license allows.
+/// Returns how many more services the license allows.
 async fn spare_services(session: &CliSession) -> Result<Option<u64>, CliError> {
     let LicenseState { services, .. } = session.call(ApiCall::get("/v1/license")).await?;
     Ok(services.has(key!(Usage.max)).then(|| u64::from(services.max).saturating_sub(services.used as u64)))
@@ -323,7 +328,7 @@ fn verdict(outcome: RunSummary, away: &[(String, String)]) -> Result<(), CliErro
     }
     if let Some((title, first)) = failed.first() {
         let open = failed.len() + skipped.len();
-        // Nothing was done and one thing is to blame: its own exit code says more.
+        // If no step succeeded, the exit code of the first failure is more informative than "partial failure".
         if done.is_empty() && first.exit != Exit::General {
             return Err(first.clone().with_fact("step", title));
         }

@@ -1,4 +1,4 @@
-//! Export, backups before each applied change, and their history (compose.md §5).
+//! `compose export`, the backup that is saved before each apply, and `compose history` (compose.md §5).
 
 use super::{offline::cannot_write, survey};
 use crate::{
@@ -52,7 +52,7 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
 
 const BEFORE: &str = "# Before: ";
 
-/// Keeps the live state before a change, and the newest backups only.
+/// Saves the live state before a change, and deletes the oldest backups beyond the retention limit.
 pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -> Result<PathBuf, CliError> {
     let dir = directory(cluster_id)?;
     let now = SystemClock::new().unix().to_string();
@@ -78,11 +78,11 @@ fn directory(cluster_id: &str) -> Result<PathBuf, CliError> {
     Ok(state.join("backups").join(cluster_id))
 }
 
-/// The newest first.
+/// Lists the backup files in `dir`, newest first.
 fn backups(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     let mut found: Vec<PathBuf> = entries.filter(|p| p.extension().is_some_and(|e| e == "yaml")).collect();
-    // Times have as many decimals as they need: `…01Z` is before `…01.5Z`.
+    // Timestamps have a variable number of decimals. Removing the `Z` makes `…01Z` sort before `…01.5Z`.
     found.sort_by_key(|path| path.file_stem().map(|stem| stem.to_string_lossy().trim_end_matches('Z').to_owned()));
     found.reverse();
     found
@@ -116,7 +116,8 @@ fn row(number: usize, path: &Path) -> Value {
     })
 }
 
-/// The backup of this number, the newest is 1, or the named file.
+/// Returns the path of the backup that `wanted` names, either by its number (1 is the newest, and the default) or by
+/// its file name.
 pub fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliError> {
     let number = match wanted {
         None => 1,
@@ -137,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_backup_comes_first_also_within_a_second() {
+    fn sorts_backups_newest_first_even_within_one_second() {
         let dir = tempfile::tempdir().unwrap();
         let names = ["20260101T000000Z", "20260101T000000.5Z", "20260101T000000.51Z", "20260101T000001Z"];
         names.iter().for_each(|name| fs::write(dir.path().join(format!("{name}.yaml")), "").unwrap());

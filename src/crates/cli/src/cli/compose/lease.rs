@@ -1,5 +1,5 @@
-//! The cluster lock of one run. Its token is kept in a private file, so that after a run that was killed the next one
-//! from here ends what nobody uses any more.
+//! Holds the cluster lock during one compose run. The lock token is saved in a private file, so that if the run is
+//! killed, the next run on this machine can release the abandoned lock.
 
 use crate::cli::{
     client::ApiCall,
@@ -13,15 +13,16 @@ use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::{cell::Cell, fs, path::PathBuf, time::Duration};
 
-/// Longer than any step that is not waited for: adding a peer may take 65 s.
+/// The lock's lifetime in seconds. It exceeds the longest step without `--wait`, which is adding a peer (65 s).
 const TTL_S: u64 = 120;
 const RENEW_AFTER: Duration = Duration::from_secs(20);
-/// A release reaches every healthy member by then.
+/// The time within which every healthy peer learns that the lock was released.
 const RELEASED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCKED: &str = "CLUSTER_LOCKED";
 const NO_ANSWER: &str = "AGENT_UNREACHABLE";
-/// So begins the note of a run that has asked for the lock; its purpose follows, and is replaced by the token.
+/// The prefix of the lock file's content while the lock is being requested. The lock's purpose follows it. Once the
+/// lock is granted, the token replaces the content.
 const ASKED: &str = "asked for: ";
 
 pub struct Lease {
@@ -32,7 +33,7 @@ pub struct Lease {
     note: Option<Note>,
 }
 
-/// Where the token is kept while this process lives.
+/// The file that stores the lock token while this process runs.
 struct Note {
     path: PathBuf,
     #[expect(dead_code, reason = "holds the file lock until the process exits")]
@@ -42,9 +43,9 @@ struct Note {
 impl Lease {
     pub async fn take(session: &CliSession, cluster_id: &str, purpose: &str) -> Result<Lease, CliError> {
         let note = note_of(cluster_id);
-        // Only a run from here that is over leaves its note without its file lock.
+        // This process holds the file lock, so any content was left by an earlier run on this machine that has ended.
         let mut earlier = note.as_ref().and_then(|n| fs::read_to_string(&n.path).ok());
-        // It is renewed when a step begins, and not while that waits for its change to be applied.
+        // The lock is renewed only when a step starts, so its lifetime must also cover the step's `--wait` time.
         let ttl_s = TTL_S + session.writing.wait.map_or(0, |wait| wait.as_secs());
         let body = json!({ "purpose": purpose, "ttl_s": ttl_s });
         keep(session, note.as_ref(), Some(&format!("{ASKED}{purpose}")));
@@ -57,7 +58,8 @@ impl Lease {
             session.log.debug("released the cluster lock of an earlier run that did not exit cleanly");
             claimed = claim(session, &body).await;
         }
-        // Without an answer the lock may be held all the same. After a refusal one of this purpose is that of another run.
+        // If no response arrived, the lock may have been granted anyway, so the file keeps the purpose. After a
+        // rejection, any lock with this purpose belongs to another run, so the file is restored.
         if claimed.as_ref().is_err_and(|e| e.code != NO_ANSWER) {
             keep(session, note.as_ref(), earlier.as_deref());
         }
@@ -69,7 +71,8 @@ impl Lease {
         Ok(Lease { token, ttl_s, clock, renewed, note })
     }
 
-    /// Keeps it from expiring during the next step. Of steps that begin at one time only the first sees to it.
+    /// Renews the lock so that it does not expire during the next step. If several steps start together, only the first
+    /// renews it.
     pub async fn renew(&self, session: &CliSession) -> Result<(), CliError> {
         let now = self.clock.mono();
         if now - self.renewed.get() < RENEW_AFTER {
@@ -92,7 +95,8 @@ impl Lease {
     }
 }
 
-/// Asks for the lock. Where the called agent knows of no holder, other members have only not heard of its release yet.
+/// Requests the cluster lock. Retries if the request is rejected although the connected agent knows no holder, because
+/// other peers have then not yet learned of the last release.
 async fn claim(session: &CliSession, body: &Value) -> Result<LockState, CliError> {
     let clock = SystemClock::new();
     let started = clock.mono();
@@ -109,7 +113,7 @@ async fn claim(session: &CliSession, body: &Value) -> Result<LockState, CliError
     }
 }
 
-/// What the next run from here may have to know, or nothing any more.
+/// Writes `text` to the lock file for the next run on this machine, or removes the file if `text` is `None`.
 fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     let Some(note) = note else { return };
     let kept = match text {
@@ -121,8 +125,9 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     }
 }
 
-/// Ends the lock that the note of an earlier run is about; whether that was so. A run that was killed before it heard of
-/// its token is known by its purpose, and to the agent by its credential.
+/// Releases the lock that an earlier run recorded in `note`, and returns whether it was released. If that run was
+/// killed before it received its token, the CLI identifies the lock by its purpose, and the agent checks the
+/// credential.
 async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
     let held = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await;
@@ -137,7 +142,8 @@ async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
     released.map(drop)
 }
 
-/// None while another run from here works on this cluster, or where there is no place for it.
+/// Locks the file that stores the token. Returns `None` if another run on this machine is working on the cluster, or if
+/// there is no state directory.
 fn note_of(cluster_id: &str) -> Option<Note> {
     let path = files::state_dir()?.join(format!("lock-{cluster_id}"));
     let lock = FileLock::try_acquire(&path).ok().flatten()?;

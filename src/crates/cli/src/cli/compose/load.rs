@@ -1,4 +1,4 @@
-//! Reading a cluster file: text, variables, everything that is wrong with it.
+//! Loads a cluster file: reads its text, substitutes variables, and reports every problem in it.
 
 use crate::{
     cli::{
@@ -21,12 +21,12 @@ use std::{
 pub const LICENSE_EXPIRED: &str = "LICENSE_EXPIRED";
 
 pub struct Loaded {
-    /// As errors name it.
+    /// The file name as error messages show it.
     pub name: String,
     pub text: String,
     pub file: ClusterFile,
     pub warnings: Vec<Diagnostic>,
-    /// Where a relative license path begins.
+    /// The directory against which a relative license path is resolved.
     pub directory: PathBuf,
 }
 
@@ -46,7 +46,8 @@ pub fn document(globals: &Globals, path: &Path, text: &str) -> Result<Document, 
     parse(text).map_err(|found| invalid(globals, &name_of(path), text, &[found]))
 }
 
-/// Reads, checks, and fills in variables. Findings are shown before the error that counts them.
+/// Reads and validates a cluster file and substitutes its variables. If the file is invalid, prints the diagnostics and
+/// returns an error that counts them.
 pub fn load(globals: &Globals, path: &Path, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
     let text = read_text(path)?;
     load_text(globals, path, text, env, rules)
@@ -66,7 +67,7 @@ pub fn load_text(globals: &Globals, path: &Path, text: String, env: &EnvArg, rul
     }
 }
 
-/// Shows findings on stderr, unless the error object carries them.
+/// Prints diagnostics on stderr, unless JSON output is selected, in which case the error object contains them.
 pub fn show_findings(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) {
     if !wants_error_object(globals) {
         let shown: String = found.iter().map(|d| d.render(name, text)).collect();
@@ -88,7 +89,8 @@ pub fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) 
     error
 }
 
-/// The license that a cluster file names, as it was written. Only an agent knows whether its signature is good.
+/// Reads the license that a cluster file names, without changing its bytes. The signature is not checked, because only
+/// an agent can verify it.
 pub fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     let license = bootstrap::read_license(file)?;
     let document = LicenseDocument::parse(license.get().as_bytes());
@@ -122,7 +124,8 @@ fn variables_of(path: &Path) -> Result<BTreeMap<String, String>, CliError> {
     Ok(variables)
 }
 
-/// The value without its quotes and its comment. As in a shell, a comment begins at a `#` behind a blank, outside quotes.
+/// Strips the quotes and the comment from a value. As in a shell, a comment starts at a `#` that follows whitespace
+/// outside quotes.
 fn value_of(text: &str) -> &str {
     let quoted = ['"', '\''].into_iter().find_map(|quote| {
         let inside = text.trim_start().strip_prefix(quote)?;
@@ -140,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn env_files_have_one_value_a_line_quoted_or_not() {
+    fn reads_quoted_and_unquoted_values_from_an_env_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("env");
         std::fs::write(&path, "# c\n\nA=1\nexport B = \"x y\"\nC='a=b'\n").unwrap();
@@ -152,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_behind_a_value_is_not_part_of_it() {
+    fn strips_a_trailing_comment_from_a_value() {
         for (text, value) in [
             ("Nord  # first floor", "Nord"),
             ("\"Hall #2\" # the \"new\" one", "Hall #2"),

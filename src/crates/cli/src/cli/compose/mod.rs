@@ -1,15 +1,16 @@
-//! `arctic compose …` (compose.md): the file against live agents.
+//! `arctic compose …` (compose.md): compares a cluster file with running agents and applies it.
 //!
-//! | file | holds |
+//! | module | job |
 //! |---|---|
-//! | `load` | the file: reading, variables, findings |
-//! | `offline` | init, fmt, validate, schema, graph: no agent but for `init` |
-//! | `survey` | who answers at the listed endpoints, and what the cluster is |
-//! | `show` | a plan for people and for programs |
-//! | `apply` | diff and apply: plan, consent, lock, backup, report |
-//! | `run` | one step after the other, until done or interrupted |
-//! | `lease` | the cluster lock of a run, also after a run that was killed |
-//! | `backup`, `rollback` | export and history; back to a backup |
+//! | `load` | Reads the file, substitutes variables and prints diagnostics. |
+//! | `offline` | `init`, `fmt`, `validate`, `schema` and `graph`. Only `init` contacts an agent. |
+//! | `survey` | Finds the agents at the listed endpoints and reads the cluster state. |
+//! | `show` | Renders a plan as text or JSON. |
+//! | `apply` | `diff` and `apply`: plans, confirms, locks, saves a backup and reports. |
+//! | `applied` | Records the routes of the last apply. |
+//! | `run` | Executes the steps until they are done or interrupted. |
+//! | `lease` | Holds the cluster lock, and releases the lock of a killed run. |
+//! | `backup`, `rollback` | `export`, `history` and `rollback`. |
 
 mod applied;
 mod apply;
@@ -48,7 +49,7 @@ pub async fn run(globals: &Globals, command: &ComposeCommand) -> Result<(), CliE
     }
 }
 
-/// Compose reaches every listed peer by itself.
+/// Rejects `--peer`, because compose contacts every listed peer itself.
 fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
     if given(&globals.peer).is_none() {
         return Ok(());
@@ -78,7 +79,7 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A text field of an answer as an id.
+/// Parses an id from a string field of a response.
 fn id_of<I: std::str::FromStr<Err = arctic_core::model::IdError>>(text: &str) -> Result<I, CliError> {
     let wrong = |e: arctic_core::model::IdError| CliError::new(super::errors::Exit::General, "INTERNAL", e.to_string());
     text.parse::<I>().map_err(wrong)

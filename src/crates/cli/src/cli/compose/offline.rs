@@ -1,4 +1,4 @@
-//! The verbs that need no agent: init, fmt, validate, schema, graph.
+//! The compose commands that work without an agent: `init`, `fmt`, `validate`, `schema` and `graph`.
 
 use super::{
     load::{self, load, name_of},
@@ -41,7 +41,7 @@ services:
       - { source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, priority: 100 }
 ";
 
-/// The current cluster if one answers, else an example.
+/// Writes a cluster file that describes the current cluster, or an example file if no agent responds.
 pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), CliError> {
     let to_stdout = path.as_os_str() == "-";
     if !to_stdout && !force && path.exists() {
@@ -123,7 +123,7 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
             return Err(error.with_hint("the license path is relative to the directory of the cluster file"));
         }
         match load::read_license(&place) {
-            // Peers that are bootstrapped already do without it.
+            // An expired license is only a warning, because peers that are already bootstrapped do not need this file.
             Err(e) if e.code == load::LICENSE_EXPIRED => log.warn(&format!("{}: {}", place.display(), e.text)),
             read => drop(read?),
         }
@@ -140,7 +140,7 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
     session::print_result(&view, &text, object)
 }
 
-/// A schema is JSON whatever was asked for.
+/// Prints the JSON Schema of a cluster file. The output is JSON regardless of `--output`.
 pub fn schema() -> Result<(), CliError> {
     print(&output::pretty(&compose::schema()));
     Ok(())

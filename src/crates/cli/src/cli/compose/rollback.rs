@@ -1,4 +1,4 @@
-//! `compose rollback` (compose.md §5): services and routes as a backup has them.
+//! `compose rollback` (compose.md §5): restores services and routes from a backup.
 
 use super::{
     apply::carry_out,
@@ -18,14 +18,15 @@ use crate::{
 use arctic_core::model::{PeerId, same_name};
 use std::collections::BTreeMap;
 
-/// Services and routes become as they were. Peers that were added stay, peers removed since are reported.
+/// Restores the services and routes of a backup. Peers added since the backup stay, and peers removed since then are
+/// reported.
 pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
     let Loaded { mut file, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
     let mut session = CliSession::open(globals).await?;
     let live = survey::of_session(&session).await?;
-    // The lock and what is written under it belong to one agent.
+    // Disable failover, because the lock and the writes under it must go to the same agent.
     session.client.settle();
     let then = Members { ids: compose::peer_ids(&text), live: &live };
     for name in then.leave_out_removed(&mut file) {
@@ -52,15 +53,15 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     carry_out(globals, survey, job).await
 }
 
-/// Who the peers of a backup are today.
+/// Matches the peers in a backup to the current peers of the cluster.
 struct Members<'a> {
     ids: BTreeMap<String, PeerId>,
     live: &'a Live,
 }
 
 impl Members<'_> {
-    /// By id. Where the backup has none, or that peer is gone, by address and then by name: a host may have been installed
-    /// anew since.
+    /// Finds the current peer by id. If the backup has no id or that id is gone, matches by address and then by name,
+    /// because the host may have been reinstalled.
     fn find(&self, peer: &compose::Peer) -> Option<PeerId> {
         let known = self.ids.get(&peer.name).filter(|id| self.live.peer(**id).is_some());
         let others: Vec<&LivePeer> =
@@ -73,7 +74,7 @@ impl Members<'_> {
             .or_else(|| one(&|l| same_name(&l.name, &peer.name)))
     }
 
-    /// Takes peers that are no members any more out of the file, with their services; their names.
+    /// Removes the peers that have left the cluster from `file`, together with their services, and returns their names.
     fn leave_out_removed(&self, file: &mut ClusterFile) -> Vec<String> {
         let removed: Vec<String> =
             file.peers.iter().filter(|p| self.find(p).is_none()).map(|p| p.name.clone()).collect();
@@ -105,7 +106,7 @@ mod tests {
         Live { peers: peers.iter().map(peer).collect(), ..Live::default() }
     }
 
-    /// Who the peers of a backup, made of `then`, are in `now`; `None` has left.
+    /// Saves a backup of `then` and matches its peers to those of `now`. `None` stands for a peer that has left.
     fn found(then: &Live, now: &Live, with_ids: bool) -> Vec<Option<PeerId>> {
         let text = compose::export(then, &[], true).text;
         let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Backup, &|_| None).unwrap();
@@ -115,16 +116,24 @@ mod tests {
     }
 
     #[test]
-    fn peers_of_a_backup_are_known_by_id_also_after_names_and_addresses_were_swapped() {
+    fn matches_backup_peers_by_id_even_after_names_and_addresses_were_swapped() {
         let then = live(&[(1, "a", "h1"), (2, "b", "h2")]);
         let both = vec![Some(id(1)), Some(id(2))];
         assert_eq!(found(&then, &live(&[(2, "a", "h1"), (1, "b", "h2")]), true), both);
-        assert_eq!(found(&then, &live(&[(1, "b", "h1"), (2, "a", "h2")]), false), both, "by address without ids");
-        assert_eq!(found(&then, &live(&[(1, "A", "h3"), (2, "B", "h4")]), false), both, "by name in the end");
+        assert_eq!(
+            found(&then, &live(&[(1, "b", "h1"), (2, "a", "h2")]), false),
+            both,
+            "without ids, peers match by address"
+        );
+        assert_eq!(
+            found(&then, &live(&[(1, "A", "h3"), (2, "B", "h4")]), false),
+            both,
+            "as a last resort, peers match by name"
+        );
     }
 
     #[test]
-    fn a_host_that_was_installed_anew_takes_its_place_and_one_that_left_is_missing() {
+    fn matches_a_reinstalled_host_but_not_a_removed_one() {
         let then = live(&[(1, "a", "h1"), (2, "b", "h2")]);
         assert_eq!(found(&then, &live(&[(1, "a", "h1"), (3, "new", "h2")]), true), [Some(id(1)), Some(id(3))]);
         assert_eq!(found(&then, &live(&[(1, "b", "h2")]), true), [Some(id(1)), None]);

@@ -1,5 +1,5 @@
-//! The steps of a plan (compose.md §4), those on services several at a time. What a failed step was needed for is skipped,
-//! the rest goes on.
+//! Executes the steps of a plan (compose.md §4). Steps on different services run concurrently. If a step fails, the
+//! steps that depend on it are skipped and the others continue.
 
 use super::{
     PENDING_CONFIRM, id_of,
@@ -36,20 +36,20 @@ use std::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A newcomer is introduced to all members by then.
+/// The time within which every peer learns about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
-/// A write is known to all members by then.
+/// The time within which every peer learns about a write.
 const HEARD_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Services that are written at a time: agents bring what comes together to the disk together.
+/// The number of services that are written concurrently. Agents commit concurrent writes to disk in one batch.
 const LANES_AT_ONCE: usize = 32;
 
-/// A plan that is ready to be carried out.
+/// A plan that is ready to be executed, with its options.
 pub struct Job {
     pub purpose: String,
-    /// Whether a plan that nobody has seen may be carried out.
+    /// Whether a recomputed plan may be executed without the operator reviewing it.
     pub may_replan: bool,
-    /// Peers stay as they are, and need not answer.
+    /// Whether only services are changed. Peers then stay unchanged and need not respond.
     pub only_services: bool,
     pub file: ClusterFile,
     pub plan: Plan,
@@ -66,37 +66,37 @@ impl Job {
     }
 }
 
-/// The changes of services alone.
+/// Reduces a plan to its changes of services.
 pub fn services_of(plan: Plan) -> Plan {
     let changes = plan.changes.into_iter().filter(|c| c.kind == "service").collect();
     Plan { changes, warnings: Vec::new() }
 }
 
-/// What came of a run.
+/// The outcome of executing a plan.
 #[derive(Default)]
 pub struct RunSummary {
     pub done: Vec<String>,
     pub failed: Vec<(String, CliError)>,
-    /// With the reason.
+    /// The title of each skipped step, with the reason.
     pub skipped: Vec<(String, String)>,
     pub interrupted: Option<Exit>,
-    /// The first write that `--wait` gave up waiting for.
+    /// The error of the first write for which `--wait` timed out.
     pub not_applied: Option<CliError>,
 }
 
-/// What owners keep until the operator confirms.
+/// A revert that the source peers of the changed services execute unless the operator confirms in time.
 struct WayBack {
     id: String,
     owners: Vec<PeerId>,
 }
 
-/// Why a step is not done.
+/// Why a step was not completed.
 enum Undone {
     Skipped(String),
     Failed(CliError),
 }
 
-/// SIGINT and SIGTERM let the steps in progress finish. A second one ends the process at once.
+/// Records SIGINT and SIGTERM, so that running steps can finish. A second signal exits the process immediately.
 pub struct Interrupts(Arc<AtomicU8>);
 
 impl Interrupts {
@@ -132,11 +132,11 @@ pub struct Run<'a> {
     globals: &'a Globals,
     session: &'a mut CliSession,
     job: &'a Job,
-    /// Ids of listed peers, by name in the file.
+    /// The ids of the listed peers, keyed by their names in the file.
     peers: BTreeMap<String, PeerId>,
-    /// Ids of services that this run made, by name.
+    /// The ids of the services that this run created, keyed by name.
     services: RefCell<BTreeMap<String, ServiceId>>,
-    /// Owners of the services that the plan changes.
+    /// The source peer of each existing service, which owns its record.
     owners: BTreeMap<ServiceId, PeerId>,
     /// Whether this run has deleted a service.
     deleted_any: Cell<bool>,
@@ -145,7 +145,7 @@ pub struct Run<'a> {
     interrupts: Interrupts,
     interrupted: Cell<Option<Exit>>,
     lock_lost: RefCell<Option<CliError>>,
-    /// Steps in all, and those whose turn has come.
+    /// The total number of steps. `reached` counts those that have been started or skipped.
     total: usize,
     reached: Cell<usize>,
     unmet: BTreeSet<Need>,
@@ -198,7 +198,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Carries the steps out: on peers one after the other, then on services, stage by stage.
+    /// Executes all steps: first the steps on peers, one at a time, and then the steps on services, stage by stage.
     pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
@@ -211,7 +211,7 @@ impl<'a> Run<'a> {
         }
         let mut way_back = None;
         if self.job.confirm_within.is_some() && !on_services.is_empty() && self.may_go_on().await.is_ok() {
-            // Nothing may change before every owner keeps the way back.
+            // Every source peer must have stored its revert before any service changes.
             way_back = self.arm(&on_services).await?;
         }
         let before = (self.outcome.done.len(), self.outcome.failed.len());
@@ -219,7 +219,7 @@ impl<'a> Run<'a> {
             let ended = together(lanes.iter().map(|lane| self.change_service(lane)), LANES_AT_ONCE).await;
             ended.into_iter().flatten().for_each(|(step, result)| self.note(step, result));
         }
-        // What gave no answer may have been done.
+        // A request that got no response may still have been executed.
         let failed = &self.outcome.failed[before.1..];
         let may_have_changed =
             self.outcome.done.len() > before.0 || failed.iter().any(|(_, e)| e.exit == Exit::Unreachable);
@@ -242,7 +242,7 @@ impl<'a> Run<'a> {
         Ok(RunSummary { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
     }
 
-    /// Says that the turn of a step has come, or why it is skipped.
+    /// Prints the progress line for a step, or returns the reason why the step must be skipped.
     async fn begin(&self, step: &Step, unmet: &BTreeSet<Need>) -> Result<(), String> {
         let turn = self.reached.get() + 1;
         self.reached.set(turn);
@@ -254,7 +254,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Or why no further step may begin.
+    /// Renews the cluster lock. Fails with the reason if no further step may start.
     async fn may_go_on(&self) -> Result<(), String> {
         if let Some(exit) = self.interrupts.seen() {
             self.interrupted.set(Some(exit));
@@ -281,7 +281,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Gives the lock back, and tells all members so: the next write at any of them is free.
+    /// Releases the cluster lock and syncs, so that every peer accepts writes again immediately.
     pub async fn finish(mut self) -> Result<(), CliError> {
         let Some(lease) = self.lease.take() else { return Ok(()) };
         let released = lease.give_back(self.session).await;
@@ -298,7 +298,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The steps on one service, in their order.
+    /// Executes the steps on one service in order.
     async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), Undone>)> {
         let mut unmet = self.unmet.clone();
         let mut ended = Vec::with_capacity(lane.len());
@@ -341,7 +341,7 @@ impl<'a> Run<'a> {
                 let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not created")))?;
                 let (path, body) = (format!("/v1/services/{id}/routes"), json!({ "routes": routes }));
                 let add = || ApiCall::post(path.clone(), &body);
-                // An owner reads only so many long bodies at one time.
+                // The source peer limits how many large request bodies it reads at once, so retry if it is busy.
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
                 self.write_once_heard::<Value>(add, is_early).await.map(drop)
             }
@@ -361,14 +361,15 @@ impl<'a> Run<'a> {
         Ok(answer)
     }
 
-    /// As `write`, for what may need a name or a place that this run made free.
+    /// Sends a write that may need a name or a service slot freed by this run, and retries until the agent sees the
+    /// deletion.
     async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_heard(call, |code| self.deleted_any.get() && is_taken(code)).await
     }
 
-    /// As `write`, for what rests on an earlier write of this run: the agent that has to know of that may hear of it a moment
-    /// later. `is_early` knows the refusals until then.
+    /// Sends a write that depends on an earlier write of this run, which may take a moment to reach the responsible
+    /// agent. Retries while `is_early` returns true for the error code.
     async fn write_once_heard<T: Response>(
         &self,
         call: impl Fn() -> ApiCall,
@@ -386,7 +387,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// What somebody else has deleted meanwhile is as gone as it should be.
+    /// Sends a deletion. It also succeeds if someone else has already deleted the object.
     async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
         match self.write::<Value>(call).await {
             Err(e) if e.code != "NOT_FOUND" => Err(e),
@@ -399,7 +400,7 @@ impl<'a> Run<'a> {
         self.job.file.peers.iter().find(|p| p.name == name).ok_or_else(unknown)
     }
 
-    /// A body as the API takes it, which names peers by id.
+    /// Replaces the peer names in a request body with the ids that the API expects.
     fn with_ids(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, CliError> {
         let mut body = body.clone();
         if let Some(Value::Array(peers)) = body.get_mut(FALLBACKS) {
@@ -417,7 +418,7 @@ impl<'a> Run<'a> {
             .ok_or_else(|| CliError::not_found(format!("peer {name} has not joined the cluster")))
     }
 
-    /// The credential is kept as soon as it is known: it is given out this once.
+    /// Bootstraps a peer and stores its credential immediately, because the agent returns the secret only once.
     async fn bootstrap(&mut self, name: &str) -> Result<(), CliError> {
         let peer = self.peer(name)?;
         let first = self.seat.is_none();
@@ -464,7 +465,7 @@ impl<'a> Run<'a> {
                 self.peers.insert(name.to_owned(), id);
                 self.session.log.warn_all(added.warnings.iter().flatten());
             }
-            // By gossip since the plan was made.
+            // The peer has joined through gossip since the plan was computed.
             Err(e) if e.code == "ALREADY_EXISTS" && self.peers.contains_key(name) => {}
             Err(e) => return Err(e),
         }
@@ -476,7 +477,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Names and QoS of all listed peers on one of them, as soon as it knows them all.
+    /// Sets the names and QoS flags of all listed peers on the peer `name`, after waiting until it knows all of them.
     async fn views(&mut self, name: &str) -> Result<(), CliError> {
         let viewer = self.peer_id(name)?;
         let wanted: Vec<(&Peer, PeerId)> =
@@ -503,7 +504,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The called agent handles its own calls.
+    /// Addresses `call` to `peer`. No forwarding is needed if `peer` is the connected agent.
     fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
         if Some(peer) == self.seat { call } else { call.at(peer) }
     }
@@ -533,7 +534,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Every owner keeps the reverse of what will be changed (compose.md §5), or none does.
+    /// Makes every affected source peer store a revert of the coming changes (compose.md §5). If one peer fails,
+    /// cancels the reverts on all of them.
     async fn arm(&self, steps: &[Step]) -> Result<Option<WayBack>, CliError> {
         let Some(within) = self.job.confirm_within else { return Ok(None) };
         let mut by_owner: BTreeMap<PeerId, Vec<String>> = BTreeMap::new();
@@ -566,7 +568,7 @@ impl<'a> Run<'a> {
                 }
                 Err(e) => {
                     if let Some(mut way_back) = way_back {
-                        // It may keep it all the same, if it gave no answer.
+                        // If the peer did not respond, it may have stored the revert anyway.
                         way_back.owners.push(owner);
                         self.disarm(&way_back).await;
                     }
@@ -577,7 +579,8 @@ impl<'a> Run<'a> {
         Ok(way_back)
     }
 
-    /// Where nothing was changed there is nothing to undo but what others do until the deadline.
+    /// Cancels a pending revert after a run that changed nothing. Otherwise it would revert changes that others make
+    /// before its deadline.
     async fn disarm(&self, way_back: &WayBack) {
         let ended =
             self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
@@ -596,7 +599,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lists the peers of the file in the entry of their cluster, a new one for a credential that was given.
+    /// Adds the file's peers to their cluster's entry in the config file. Creates the entry if the credential came from
+    /// `--credentials-file`.
     async fn save_config(&self) {
         let Some(path) = &self.session.config_path else { return };
         let Some(fresh) = self.entry_to_save().await else { return };
@@ -621,7 +625,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The entry as this run knows it; `cluster_id` is its key. None where no credential could be kept with it.
+    /// Builds the config entry for this run, with its key in `cluster_id`. Returns `None` if there is no credential to
+    /// store in it.
     async fn entry_to_save(&self) -> Option<ClusterEntry> {
         let mut entry = match (&self.session.cluster, &self.session.client.auth) {
             (Some(key), _) => ClusterEntry { cluster_id: key.clone(), ..ClusterEntry::default() },

@@ -1,10 +1,10 @@
-//! A plan for people and for programs.
+//! Renders a plan as text or as JSON.
 
 use crate::compose::{Change, Plan, RouteChange, Symbol};
 use serde_json::{Value, json};
 use std::fmt::Write;
 
-/// One line for each change, what is in it indented below, and the summary.
+/// Formats a plan as one line per change with its details indented below, followed by the summary.
 pub fn plan_text(plan: &Plan) -> String {
     let mut out = String::new();
     for change in &plan.changes {

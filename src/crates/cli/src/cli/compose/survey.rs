@@ -1,4 +1,4 @@
-//! Who answers at the listed endpoints, and what the cluster is (compose.md §4, step 2).
+//! Finds the agents at the endpoints listed in a cluster file and reads the cluster state (compose.md §4, step 2).
 
 use super::{applied, id_of};
 use crate::{
@@ -20,22 +20,23 @@ use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
-/// Of an agent with `API_ACCESS=internal`, also where another one passes the request on.
+/// The error code of an agent with `API_ACCESS=internal`, which rejects operator requests even if another agent
+/// forwards them.
 pub const TAKES_NO_OPERATORS: &str = "API_ACCESS_INTERNAL";
 
 pub struct Survey {
     pub session: CliSession,
     pub live: Live,
-    /// One for each peer of the file, in its order.
+    /// What was found at the endpoints of each peer in the file, in the file's order.
     pub contacts: Vec<Contact>,
-    /// Names and reasons of those that did not answer.
+    /// The name of each peer that did not respond, with the reason.
     pub away: Vec<(String, String)>,
-    /// The member whose agent is called: a listed one whose credential is known here, or that of `--url`. Absent when the
-    /// first peer has yet to be bootstrapped for that.
+    /// The peer that compose sends its requests to: a listed peer for which a credential is known, or the peer at
+    /// `--url`. `None` if the first peer has to be bootstrapped before it can serve that purpose.
     pub seat: Option<PeerId>,
 }
 
-/// Asks every listed peer who it is, then the cluster what it is.
+/// Requests the identity of every listed peer, and then reads the cluster state from one of them.
 pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
     let session = CliSession::without_agent(globals)?;
     let answers = ask_all(&session, &file.peers).await;
@@ -78,17 +79,18 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
-    /// How the listed members see each other, but for the called one, which has been asked.
+    /// Reads the names and QoS flags that each listed peer has for the other peers. The connected agent's are already
+    /// known.
     pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
         for (contact, peer) in self.contacts.iter_mut().zip(&file.peers) {
             let Contact::Bootstrapped(viewer) = *contact else { continue };
-            // A peer that is no member yet cannot be asked; the called agent has been.
+            // Skip peers that have not joined yet, which cannot be queried, and the connected agent, which already was.
             if self.live.peer(viewer).is_none_or(|p| p.views.contains_key(&viewer)) {
                 continue;
             }
             match peers_at(&self.session, viewer).await {
                 Ok(rows) => add_view(&mut self.live, viewer, &rows)?,
-                // The plan says so.
+                // The plan warns about this peer.
                 Err(e) if e.code == TAKES_NO_OPERATORS => {}
                 Err(e) if e.exit == Exit::Unreachable && ignore_unreachable => {
                     *contact = Contact::Unreachable;
@@ -101,7 +103,7 @@ impl Survey {
     }
 }
 
-/// Calls the agent of `seat` from now on; what it knows.
+/// Connects the session to the agent of `seat` and reads the cluster state from it.
 async fn sit(
     globals: &Globals,
     session: &mut CliSession,
@@ -123,14 +125,17 @@ async fn sit(
     of_session(session).await
 }
 
-/// The member whose agent gave this state, as long as no other one was asked.
+/// Returns the peer from which `live` was read. The result is valid only until the views of other peers are added.
 pub fn called(live: &Live) -> Option<PeerId> {
     live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
 }
 
-/// The listed members of one cluster with a known credential, the first of which is called if it takes operators: of the
-/// cluster that most of them are in, else of the current one. Where none is known and the first peer of the file has no
-/// license yet, that one will be the seat; else the first member, which then says who may call it.
+/// Returns the peers that compose may send its requests to, in order of preference. They are the listed peers with a
+/// known credential in one cluster: the cluster with the most listed peers, or the current cluster on a tie.
+///
+/// If no credential is known and the file's first peer is not bootstrapped, returns nothing, because that peer will be
+/// used after its bootstrap. If no credential is known otherwise, returns the first bootstrapped peer, so that the
+/// operator gets an authentication error.
 fn seats<'f>(
     globals: &Globals,
     session: &CliSession,
@@ -152,13 +157,13 @@ fn seats<'f>(
         let given = [&seat.peer.name, &seat.id.to_string()].iter().any(|key| credentials.contains_key(*key));
         chosen || is_token || given || seat.entry(&session.config).is_some()
     };
-    // A newcomer that was bootstrapped, but has not joined, is a cluster of its own until then.
+    // A host that is bootstrapped but has not joined yet forms a separate cluster.
     let current = session.config.choose_cluster(given(&globals.cluster)).ok();
     let weight = |seat: &&Seat<'_>| {
         let listed = members.iter().filter(|other| other.cluster_id == seat.cluster_id).count();
         (listed, current.is_some() && seat.entry(&session.config).as_deref() == current)
     };
-    // Of equals the last one is taken: the first in the file.
+    // `max_by_key` returns the last of equal elements, so reversing makes the first peer in the file win a tie.
     let Some(best) = members.iter().rev().filter(|seat| is_known(seat)).max_by_key(weight) else {
         let first_is_new = contacts.first() == Some(&Contact::Unbootstrapped);
         members.truncate(usize::from(!first_is_new));
@@ -166,12 +171,12 @@ fn seats<'f>(
     };
     let cluster_id = best.cluster_id.clone();
     members.retain(|seat| seat.cluster_id == cluster_id && is_known(seat));
-    // All of them would be asked at the same address.
+    // With `--url`, every candidate would be contacted at the same address, so one is enough.
     members.truncate(if is_at_url { 1 } else { members.len() });
     members
 }
 
-/// The peer whose agent is called.
+/// The peer that compose sends its requests to.
 pub struct Seat<'f> {
     pub peer: &'f Peer,
     pub id: PeerId,
@@ -179,7 +184,7 @@ pub struct Seat<'f> {
 }
 
 impl Seat<'_> {
-    /// The key of the config entry of its cluster.
+    /// Returns the key of the config entry for this peer's cluster.
     fn entry(&self, config: &Config) -> Option<String> {
         let id = self.id.to_string();
         let is_it = |c: &ClusterEntry| c.cluster_id == self.cluster_id || c.peers.iter().any(|p| p.peer_id == id);
@@ -187,7 +192,7 @@ impl Seat<'_> {
     }
 }
 
-/// The agent of `seat` is called from now on, or that of `--url`.
+/// Connects the session to the agent of `seat`, or to the agent at `--url` if that is given.
 pub fn use_agent_of(globals: &Globals, session: &mut CliSession, seat: &Seat<'_>) -> Result<(), CliError> {
     let agents = match given(&globals.url) {
         Some(url) => vec![agent_address(url)?],
@@ -201,21 +206,22 @@ pub fn use_agent_of(globals: &Globals, session: &mut CliSession, seat: &Seat<'_>
     Ok(())
 }
 
-/// The entry that lists the agent of `--url`, which may be in another cluster than the seat.
+/// Returns the key of the config entry that lists the agent at `--url`, which may belong to another cluster than the
+/// chosen peer.
 fn entry_at_url(globals: &Globals, session: &CliSession, agents: &[Endpoint]) -> Option<String> {
     given(&globals.url)?;
     let key = session.config.cluster_at(agents.first()?)?;
     (!session.config.clusters[key].client_secret.is_empty()).then(|| key.to_owned())
 }
 
-/// Holds a secret, hence no `Debug`.
+/// A credential from `--credentials-file`. The type does not implement `Debug`, because it holds a secret.
 #[derive(Deserialize)]
 struct GivenCredential {
     client_id: String,
     client_secret: String,
 }
 
-/// By names of peers in the file, or by their ids.
+/// Reads the credentials file, whose keys are peer names from the cluster file or peer ids.
 fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliError> {
     let wrong = |reason: String| {
         let error = CliError::new(Exit::Config, "CONFIG_INVALID", "cannot read the credentials file");
@@ -227,20 +233,20 @@ fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliE
         );
     }
     let text = files::read_input(path).map_err(|e| wrong(e.to_string()))?;
-    // The parser's words could quote a secret.
+    // Do not show the parser's message, because it could quote a secret.
     serde_json::from_str(&text).map_err(|e| {
         wrong(format!("error in line {}: expected {{\"PEER\": {{\"client_id\": …, \"client_secret\": …}}}}", e.line()))
     })
 }
 
-/// What somebody is, and the id of their cluster.
+/// The state of the agent at a peer's endpoints, and the id of its cluster.
 type Answered = (Contact, String);
 
-/// One identity question to each peer, all at once.
+/// Requests the identity of all peers concurrently.
 async fn ask_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Answered, CliError>> {
     let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone())).collect();
     let mut answers = together(clients.iter().map(who), clients.len()).await;
-    // Behind its first endpoint a peer may list what is another's now, which answers where it does not.
+    // A peer's secondary endpoint may now belong to another listed peer, which then responds in its place.
     let found = clients.iter().zip(peers).zip(&answers).map(|((client, peer), answer)| match answer {
         Ok((Contact::Bootstrapped(id), _)) => {
             Some((*id, peer.endpoints.iter().position(|e| Some(e) == client.agent())))
@@ -261,7 +267,7 @@ async fn ask_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Answered, C
     answers
 }
 
-/// A client that calls these agents without any credential.
+/// Returns a client that sends unauthenticated requests to `agents`.
 pub fn public_client(session: &CliSession, agents: Vec<Endpoint>) -> Client {
     let log = session.log;
     let mut client = Client::new(agents, Auth::Nobody, TokenCache::new(None, log), log);
@@ -276,13 +282,14 @@ async fn who(client: &Client) -> Result<Answered, CliError> {
     Ok((contact, cluster_id))
 }
 
-/// The peers as another member sees them.
+/// Returns the peer list of the peer `viewer`.
 pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
     let answer: PeerList = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
     Ok(answer.peers)
 }
 
-/// Asks every member that can be reached how it sees the others; what differs is worth a warning.
+/// Reads the names and QoS flags that every reachable peer has for the other peers, so that the export can warn about
+/// differences.
 pub async fn all_views(session: &CliSession, live: &mut Live) {
     for id in live.peers.iter().map(|p| p.id).collect::<Vec<_>>() {
         if live.peers.iter().any(|p| p.views.contains_key(&id)) {
@@ -305,17 +312,18 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
     Ok(())
 }
 
-/// Who is not trusted yet has no record, and so no name of its own.
+/// Returns whether a listed peer is a member of the cluster. A peer that is not trusted yet has no record, and
+/// therefore no `self_name`.
 pub fn is_member(row: &PeerRow) -> bool {
     row.self_name.is_some()
 }
 
 pub fn view_of(row: &PeerRow) -> View {
-    // Shaping is enabled unless the agent says otherwise.
+    // Shaping counts as enabled if the response lacks the field.
     View { name: row.name.clone(), qos_enabled: row.qos_enabled || !row.has(key!(PeerRow.qos_enabled)) }
 }
 
-/// What the called agent knows: members as it sees them, services with their routes.
+/// Reads the cluster state from the connected agent: its view of the peers, and the services with their routes.
 pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     let mut live = Live { cluster_id: Some(session.identity().await?.cluster_id), ..Live::default() };
     let rows = session.peers().await?;
@@ -346,7 +354,8 @@ fn peer_of(session: &CliSession, row: &PeerRow) -> Result<LivePeer, CliError> {
     Ok(LivePeer { id, name, endpoints, qos_enabled, api_access, views: BTreeMap::new() })
 }
 
-/// An agent may not know the addresses that others reach it at: those of the config file count, then the called one.
+/// Returns a peer's addresses from the config file, because an agent may not know at which addresses others reach it.
+/// For the connected agent, falls back to the address in use.
 fn endpoints_in_config(session: &CliSession, row: &PeerRow, id: PeerId) -> Vec<Endpoint> {
     let id = id.to_string();
     let entry = session.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id));

@@ -28,7 +28,7 @@ const WAITING_HOST: Noun<WaitingHost> = Noun {
     ],
 };
 
-/// `cluster admission`: shows the mode, or sets it.
+/// Runs `cluster admission`, which shows or sets the admission mode.
 pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
     let answer = match mode {
         Some(mode) => session.write(ApiCall::put(MODE_PATH, &json!({ "mode": mode }))).await,
@@ -73,7 +73,8 @@ pub(super) async fn read_mode(session: &CliSession) -> Result<Admission, CliErro
     session.call(ApiCall::get(MODE_PATH)).await
 }
 
-/// Tells the operator what `peers delete` of `deleted` did to the admission mode, which was `before`.
+/// Explains how deleting the peer `deleted` changed the admission mode. `before` is the mode that was read before the
+/// deletion.
 pub(super) fn tell_mode_after_delete(session: &CliSession, deleted: &str, before: Result<Admission, CliError>) {
     match before {
         Ok(answer) => {
@@ -95,7 +96,8 @@ async fn hosts(session: &CliSession) -> Result<Vec<WaitingHost>, CliError> {
     Ok(list.map_err(compat::explain_missing_admission)?.hosts)
 }
 
-/// The id of the host with this id or name. Hosts choose their own names, so a name can be ambiguous.
+/// Returns the id of the waiting host whose id or name is `wanted`. Hosts choose their own names, so a name can be
+/// ambiguous.
 async fn find(session: &CliSession, wanted: &str) -> Result<String, CliError> {
     let is_meant = |host: &WaitingHost| host.id == wanted || host.name.as_ref().is_some_and(|n| same_name(n, wanted));
     let ids: Vec<String> = hosts(session).await?.into_iter().filter(is_meant).map(|host| host.id).collect();

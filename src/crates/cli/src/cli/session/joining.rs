@@ -1,7 +1,7 @@
-//! Finds a peer by its name while the agent may still be getting to know the cluster.
+//! Finds a peer by name while the agent may still be discovering the cluster.
 //!
-//! A host that has just joined knows only the member that let it in. It hears of the others by gossip, and learns their
-//! names after a handshake with each of them.
+//! A host that has just joined knows only the peer that admitted it. It learns about the other peers through gossip,
+//! and learns their names after a handshake with each of them.
 
 use super::{CliSession, POLL_INTERVAL};
 use crate::cli::{client::ApiCall, errors::CliError, names};
@@ -10,12 +10,13 @@ use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
 use std::time::Duration;
 
-/// A handshake that came too early is repeated within this time.
+/// The time within which an agent retries a handshake that it attempted too early.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(30);
-/// The first round of gossip with a new peer is over within this time.
+/// The time within which the first round of gossip with a new peer completes.
 const GOSSIP_WITHIN: Duration = Duration::from_secs(5);
 
-/// The id of the peer that `argument` names. Waits for it if the list of peers is not complete yet.
+/// Returns the id of the peer that `argument` names. Waits for the peer to appear if the agent's peer list is still
+/// incomplete.
 pub(super) async fn find_peer(
     session: &CliSession,
     list: fn() -> ApiCall,
@@ -35,7 +36,7 @@ pub(super) async fn find_peer(
             let known_since = UnixTime::parse_rfc3339(&peer.created_at);
             !peer.is_local && known_since.is_ok_and(|at| clock.unix().saturating_since(at) < limit)
         };
-        // Until its handshake, a peer is listed under its id.
+        // Until the handshake with a peer completes, its id serves as its name.
         let nameless: Vec<&Peer> = peers.iter().filter(|peer| peer.name == peer.id).collect();
         let awaits_handshake = nameless.iter().any(|peer| peer.last_seen.is_none() && is_new(peer, HANDSHAKE_WITHIN));
         let awaits_gossip = !was_in_sync && peers.iter().any(|peer| is_new(peer, GOSSIP_WITHIN));
@@ -47,7 +48,7 @@ pub(super) async fn find_peer(
             });
         }
         if awaits_gossip {
-            // The list is read once more after this, because it may have grown since it was read.
+            // The loop reads the peer list once more afterwards, because the list may have grown in the meantime.
             let status = session.call::<ClusterStatus>(ApiCall::get("/v1/cluster/status").here()).await;
             was_in_sync = status.map_or(true, |status| status.converged && has_heard_all(&status));
         }
@@ -60,7 +61,8 @@ pub(super) async fn find_peer(
     }
 }
 
-/// Whether every other peer has reported its records. Before that, `converged` says nothing about it.
+/// Returns whether every other peer has reported its registry digests. Until then, `converged` does not cover all
+/// peers.
 fn has_heard_all(status: &ClusterStatus) -> bool {
     status.peers.iter().all(|peer| peer.id == status.local_peer_id || !peer.registries.is_empty())
 }

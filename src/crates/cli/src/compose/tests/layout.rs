@@ -1,4 +1,4 @@
-//! `compose fmt`: canonical, idempotent, and no comment is lost.
+//! Checks that `compose fmt` is canonical and idempotent, and that it loses no comments.
 
 use crate::compose::{Rules, format, parse, read};
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ fn is_canonical(text: &str) {
 }
 
 #[test]
-fn the_canonical_form_has_its_order_and_layout() {
+fn formats_a_file_in_the_canonical_order_and_layout() {
     let loose = "# yaml-language-server: $schema=s.json\n\n# who\npeers:\n- endpoints: [ '203.0.113.10:8080' ]   # one\n  name: \"syd\"\n\
                  # the far end\n- {name: fra, endpoints: [\"198.51.100.7:8080\",'b']}\nversion: 'v1' # format\n\
                  services:\n- routes:\n    - {dest_cidr: 192.168.100.0/24, source_cidr: '10.0.0.0/8'}\n    # more to come\n  target_peer: fra\n  \
@@ -27,8 +27,8 @@ fn the_canonical_form_has_its_order_and_layout() {
 }
 
 #[test]
-fn comments_stay_at_what_they_are_about() {
-    // A comment that moves above the dash is no reason for lines of their own.
+fn comments_stay_with_their_entries() {
+    // A comment that moves above the dash does not force the item into block style.
     let moved = "peers:\n  - odd: a\n    # c\n    name: b\n";
     assert_eq!(formatted(moved), "peers:\n  # c\n  - { name: b, odd: a }\n");
     is_canonical(
@@ -51,7 +51,7 @@ fn a_file_with_anchors_keeps_its_order() {
 }
 
 #[test]
-fn scalars_keep_their_type_and_lose_needless_quotes() {
+fn scalars_keep_their_type_and_lose_unnecessary_quotes() {
     assert_eq!(
         formatted(
             "a: \"v1\"\nb: '12'\nc: 12\nd: \"true\"\ne: true\nf: '1:2'\ng: \"a b\"\nh: \"${X}\"\ni:\nj: \"\"\nk: \"2001-01-01\"\n"
@@ -61,7 +61,7 @@ fn scalars_keep_their_type_and_lose_needless_quotes() {
     assert_eq!(formatted("a: |\n  x\n  y\nb: >-\n  p\n  q\n"), "a: \"x\\ny\\n\"\nb: \"p q\"\n");
 }
 
-/// Random files: maps and lists in both styles, comments wherever YAML takes them.
+/// Generates random files with maps and lists in block and flow style, and comments wherever YAML allows them.
 fn yaml_text() -> impl Strategy<Value = String> {
     let comment = || prop_oneof![4 => Just(String::new()), 1 => "# [a-z]{3}"];
     let scalar = || prop_oneof!["[a-z]{1,4}", "[0-9]{1,3}", "\"[a-z0-9 :,]{0,5}\"", "10\\.0\\.0\\.0/8"];
@@ -164,7 +164,7 @@ fn comments_of(text: &str) -> Vec<String> {
     found
 }
 
-/// Keys and scalars without layout, order and comments.
+/// Parses a file into its keys and values, ignoring layout, order and comments.
 fn content_of(text: &str) -> serde_json::Value {
     serde_saphyr::from_str(text).unwrap_or_else(|e| panic!("{e}\n{text}"))
 }
@@ -181,7 +181,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_a_file_says_each_finding_lies_inside_of_it(text in yaml_text()) {
+    fn every_diagnostic_points_inside_the_file(text in yaml_text()) {
         let document = parse(&text).unwrap();
         for rules in [Rules::Full, Rules::Backup] {
             let found = match read(&document, rules, &|_| None) {
@@ -197,7 +197,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_the_reader_panic_and_places_lie_inside(text in "[-a-z#:{}\\[\\], \n\"'&*!|>?]{0,60}") {
+    fn arbitrary_text_never_panics_and_errors_point_inside_it(text in "[-a-z#:{}\\[\\], \n\"'&*!|>?]{0,60}") {
         match parse(&text) {
             Ok(document) => { let _ = parse(&format(&document)); }
             Err(found) => {

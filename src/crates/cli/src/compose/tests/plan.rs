@@ -1,4 +1,5 @@
-//! Plans: exported and applied again changes nothing; applied twice writes nothing; order, omission, prune.
+//! Tests of planning: applying an export changes nothing, a second apply writes nothing, and ordering, omission and
+//! pruning follow their rules.
 
 use super::world::{carry_out, contacts, file_of, live_peer, live_state, peer_id, service_id};
 use crate::compose::*;
@@ -30,7 +31,7 @@ proptest! {
     }
 
     #[test]
-    fn applied_once_a_file_has_nothing_left_to_do(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
+    fn a_second_apply_of_the_same_file_changes_nothing(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
         let file = file_of(&export(&to, &[], false).text);
         let after = apply(&from, &file, prune, full.then_some(0));
         let again = plan_of(&file, &after, prune);
@@ -40,12 +41,12 @@ proptest! {
             prop_assert_eq!(after.services.len(), file.services.len());
         } else {
             prop_assert!(from.services.iter().all(|s| after.services.iter().any(|a| a.id == s.id)
-                || file.services.iter().any(|f| f.name.eq_ignore_ascii_case(&s.name))), "omission deletes nothing");
+                || file.services.iter().any(|f| f.name.eq_ignore_ascii_case(&s.name))), "omitting a service does not delete it");
         }
     }
 
     #[test]
-    fn a_run_that_was_broken_off_is_completed_by_the_next(from in live_state(), to in live_state(), cut in 0usize..40) {
+    fn the_next_apply_completes_an_interrupted_one(from in live_state(), to in live_state(), cut in 0usize..40) {
         let file = file_of(&export(&to, &[], false).text);
         let mut half = from.clone();
         for step in steps(&file, &plan_of(&file, &from, true), None).iter().take(cut) {
@@ -55,7 +56,7 @@ proptest! {
     }
 
     #[test]
-    fn a_saved_plan_is_stale_as_soon_as_anything_moved(live in live_state(), other in live_state()) {
+    fn a_saved_plan_is_stale_after_any_change_to_the_cluster(live in live_state(), other in live_state()) {
         let file = file_of(&export(&live, &[], false).text);
         let saved = SavedPlan::new("/d".to_owned(), &file, &live, &contacts(&file, &live), true);
         let text = serde_json::to_string_pretty(&saved).unwrap();
@@ -86,7 +87,7 @@ fn titles(file: &ClusterFile, live: &Live, prune: bool, spare: Option<u64>) -> V
 }
 
 #[test]
-fn a_new_cluster_is_bootstrapped_joined_named_and_served_in_this_order() {
+fn a_new_cluster_bootstraps_joins_and_names_peers_before_creating_services() {
     let file = file(SERVICE);
     let nobody = Live::default();
     let plan = plan(&file, &nobody, &[Contact::Unbootstrapped, Contact::Unbootstrapped], false);
@@ -108,7 +109,7 @@ fn a_new_cluster_is_bootstrapped_joined_named_and_served_in_this_order() {
 }
 
 #[test]
-fn what_is_not_in_the_file_is_kept_by_name_or_pruned_and_peers_are_never_deleted() {
+fn unlisted_services_are_kept_unless_pruned_and_peers_are_never_deleted() {
     let mut live = apply(&two_peers(), &file(SERVICE), false, None);
     live.peers.push(live_peer(2, "osl", 0, true));
     let empty = file("");
@@ -128,24 +129,24 @@ fn what_is_not_in_the_file_is_kept_by_name_or_pruned_and_peers_are_never_deleted
         titles(&fewer, &live, true, None),
         ["delete route any → 10.0.0.0/8 of service s", "add routes to service s"]
     );
-    // A route that came from here, and is written otherwise now.
+    // A route that this machine applied earlier, and that has since been edited in the file, is replaced.
     let mut from_here = live.clone();
     from_here.services[0].routes[0].is_applied = true;
     assert_eq!(titles(&fewer, &from_here, false, None), titles(&fewer, &live, true, None));
     let without = file(&SERVICE.replace("[{ dest_cidr: 10.0.0.0/8 }]", "[]"));
-    assert!(plan_of(&without, &from_here, false).is_empty(), "omission deletes nothing");
+    assert!(plan_of(&without, &from_here, false).is_empty(), "omitting a route does not delete it");
     let cuts = |prune| plan_of(&fewer, &live, prune).changes.iter().any(|c| c.name == "s" && c.cuts_flows);
-    assert_eq!((cuts(true), cuts(false)), (true, false), "flows of a route end with it");
+    assert_eq!((cuts(true), cuts(false)), (true, false), "deleting a route closes its flows");
 }
 
 #[test]
-fn only_what_differs_is_sent_with_the_version_that_was_read() {
+fn an_update_sends_only_changed_fields_with_the_version_that_was_read() {
     let mut live = apply(&two_peers(), &file(SERVICE), false, None);
     live.services[0].version = 41;
     let changed = file(&SERVICE.replace("    routes", "    qos: { bandwidth_limit_mbps: 5 }\n    routes"));
     let plan = plan_of(&changed, &live, false);
     assert_eq!(plan.summary(), "Plan: 0 to add, 1 to change, 0 to delete");
-    assert!(!plan.changes[0].cuts_flows, "a limit cuts nothing");
+    assert!(!plan.changes[0].cuts_flows, "changing the limit closes no flows");
     match &steps(&changed, &plan, None)[0].work {
         Work::Update { id, route: None, version, body } => {
             assert_eq!((*id, *version), (live.services[0].id, 41));
@@ -156,7 +157,7 @@ fn only_what_differs_is_sent_with_the_version_that_was_read() {
 }
 
 #[test]
-fn a_service_with_other_ends_is_replaced_and_one_with_another_name_renamed() {
+fn changing_the_peers_replaces_a_service_and_changing_the_name_renames_it() {
     let live = apply(&two_peers(), &file(SERVICE), false, None);
     let turned =
         file(&SERVICE.replace("source_peer: syd", "source_peer: fra").replace("target_peer: fra", "target_peer: syd"));
@@ -171,7 +172,7 @@ fn a_service_with_other_ends_is_replaced_and_one_with_another_name_renamed() {
 }
 
 #[test]
-fn deletions_come_last_but_where_a_name_or_the_limit_needs_them_first() {
+fn deletions_come_last_unless_their_name_or_slot_is_needed() {
     let three = SERVICE.replace("name: s", "name: a")
         + &SERVICE
             .replace("services:\n", "")
@@ -186,7 +187,7 @@ fn deletions_come_last_but_where_a_name_or_the_limit_needs_them_first() {
     let first: Vec<&str> = ["delete service s"].into_iter().chain(created).collect();
     assert_eq!(titles(&file(&three), &other, true, Some(2)), last);
     assert_eq!(titles(&file(&three), &other, true, Some(1)), first);
-    // `s` in other letters is the name of a service that goes.
+    // The new service has the name of an existing service, in a different case.
     let mut taken = other;
     taken.services.push(LiveService { id: service_id(9), name: "x".to_owned(), ..live.services[0].clone() });
     taken.services[0].name = "X2".to_owned();
@@ -199,7 +200,7 @@ fn deletions_come_last_but_where_a_name_or_the_limit_needs_them_first() {
 }
 
 #[test]
-fn members_that_name_a_peer_otherwise_are_set_right_and_fixed_fields_only_warned_of() {
+fn corrects_peer_names_and_only_warns_about_unchangeable_fields() {
     let mut live = two_peers();
     live.peers[1].views.get_mut(&peer_id(0)).unwrap().name = "sydney".to_owned();
     live.peers[1].views.get_mut(&peer_id(0)).unwrap().qos_enabled = false;
@@ -216,7 +217,7 @@ fn members_that_name_a_peer_otherwise_are_set_right_and_fixed_fields_only_warned
 }
 
 #[test]
-fn a_peer_that_cannot_be_reached_is_matched_by_name_and_not_asked() {
+fn an_unreachable_peer_is_matched_by_name_and_not_queried() {
     let live = two_peers();
     let wanted = file("");
     let away = plan(&wanted, &live, &[Contact::Unreachable, Contact::Bootstrapped(peer_id(1))], false);
@@ -240,24 +241,24 @@ fn an_empty_service_is_exported_only_into_a_backup() {
 }
 
 #[test]
-fn a_backup_knows_its_peers_by_id_whatever_they_are_called() {
+fn a_backup_records_peer_ids_for_any_peer_name() {
     let mut live = two_peers();
     live.peers[0].name = "New York: is it?".to_owned();
     live.peers[1].name = "new york: IS IT?".to_owned();
     let ids = peer_ids(&export(&live, &["# State of clu_1 at noon.".to_owned()], true).text);
     let named: Vec<(&str, arctic_core::model::PeerId)> = ids.iter().map(|(name, id)| (name.as_str(), *id)).collect();
     assert_eq!(named, [("New York: is it?", peer_id(0)), ("new york: IS IT?-2", peer_id(1))]);
-    assert!(peer_ids(&export(&live, &[], false).text).is_empty(), "a file that people write names no ids");
+    assert!(peer_ids(&export(&live, &[], false).text).is_empty(), "an ordinary export has no peer ids");
 }
 
 #[test]
-fn the_command_that_removes_a_peer_names_it_by_id_where_its_name_is_not_its_own() {
+fn the_suggested_delete_command_uses_the_id_if_the_name_is_ambiguous() {
     let mut live = two_peers();
     live.peers.push(live_peer(2, "fra", 0, true));
     let contacts = [Contact::Bootstrapped(peer_id(0)), Contact::Bootstrapped(peer_id(1))];
     let command = |live: &Live| plan(&file(""), live, &contacts, false).changes.pop().unwrap().command;
     assert_eq!(command(&live), Some(format!("arctic peers delete {}", peer_id(2))));
-    // The dead twin of a host that was installed anew, and gets its name back.
+    // The stale peer of a reinstalled host, whose name the file gives to the new installation.
     live.peers.remove(0);
     let contacts = [Contact::Unbootstrapped, Contact::Bootstrapped(peer_id(1))];
     let twin = plan(&file(""), &live, &contacts, false).changes.pop().unwrap().command;
@@ -265,7 +266,7 @@ fn the_command_that_removes_a_peer_names_it_by_id_where_its_name_is_not_its_own(
 }
 
 #[test]
-fn graphs_name_peers_and_services() {
+fn graphs_show_peers_and_services() {
     let file = file(SERVICE);
     assert!(dot(&file).contains("\"syd\" -> \"fra\" [label=\"s\\ntcp\\nany → 10.0.0.0/8\"];"), "{}", dot(&file));
     assert!(mermaid(&file).contains("p1 -->|\"s<br>tcp<br>any → 10.0.0.0/8\"| p0"), "{}", mermaid(&file));
@@ -274,7 +275,7 @@ fn graphs_name_peers_and_services() {
 }
 
 #[test]
-fn the_command_for_an_unlisted_peer_can_be_copied() {
+fn the_suggested_delete_command_is_safe_to_paste_into_a_shell() {
     let command = |name: &str, other: &str| {
         let mut live = two_peers();
         live.peers.extend([live_peer(2, name, 0, true), live_peer(3, other, 0, true)]);

@@ -1,4 +1,4 @@
-//! What is wrong with a file is named with its place; everything at once.
+//! Checks that all problems in a cluster file are reported together, each with its position.
 
 use crate::compose::{ClusterFile, Diagnostic, Live, Rules, export, parse, read, schema};
 use arctic_core::model::Transport;
@@ -22,7 +22,7 @@ fn read_text(text: &str) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnosti
     read(&document, Rules::Full, &|name| (name == "HOST").then(|| "fra.example".to_owned()))
 }
 
-/// `line:column message` of every error.
+/// Returns every error in `text` as `line:column message`.
 fn errors(text: &str) -> Vec<String> {
     let found = read_text(text).err().unwrap_or_default();
     found
@@ -38,7 +38,7 @@ fn with(from: &str, to: &str) -> String {
 }
 
 #[test]
-fn the_example_of_the_specification_is_valid() {
+fn the_example_from_the_specification_is_valid() {
     let (file, warnings) = read_text(GOOD).unwrap();
     assert_eq!(warnings, []);
     assert_eq!((file.license.as_deref(), file.peers.len()), (Some("license.json"), 2));
@@ -48,7 +48,7 @@ fn the_example_of_the_specification_is_valid() {
 }
 
 #[test]
-fn each_finding_has_the_place_of_what_is_wrong() {
+fn each_error_points_at_the_invalid_value() {
     let cases = [
         (with("version: v1\n", ""), "1:1 the file must have the key `version`"),
         (with("v1", "v2"), "1:10 unsupported file version `v2`"),
@@ -112,7 +112,7 @@ fn each_finding_has_the_place_of_what_is_wrong() {
 }
 
 #[test]
-fn suggestions_name_the_key_or_peer_that_was_meant() {
+fn suggests_the_intended_key_peer_or_syntax() {
     let suggestion =
         |text: &str| read_text(text).unwrap_err().into_iter().find(Diagnostic::is_error).unwrap().suggestion.unwrap();
     assert_eq!(suggestion(&with("name: syd,", "nmae: x, name: syd,")), "did you mean name?");
@@ -126,20 +126,20 @@ fn suggestions_name_the_key_or_peer_that_was_meant() {
 }
 
 #[test]
-fn all_findings_come_at_once_in_the_order_of_the_text() {
+fn reports_all_diagnostics_together_in_the_order_of_the_text() {
     let text = with("v1", "v9").replace("source_peer: syd", "source_peer: x").replace("10.0.0.0/8", "nonsense");
     let found = read_text(&text).unwrap_err();
     assert_eq!(found.iter().map(|d| d.place.line).collect::<Vec<_>>(), [1, 4, 8, 12], "{found:#?}");
 }
 
 #[test]
-fn variables_stand_in_texts() {
+fn substitutes_variables_in_strings() {
     let (file, _) = read_text(&with("198.51.100.7:8080", "${HOST}:81")).unwrap();
     assert_eq!(file.peers[1].endpoints, ["fra.example:81".parse().unwrap()]);
 }
 
 #[test]
-fn a_doubled_dollar_is_text_and_a_backup_has_no_variables() {
+fn a_doubled_dollar_sign_is_literal_and_backups_have_no_variables() {
     let name = |text: &str, rules| {
         let document = parse(&format!("version: v1\npeers:\n  - {{ name: \"{text}\", endpoints: [a] }}\n")).unwrap();
         let read = read(&document, rules, &|name| (name == "HOST").then(|| "fra".to_owned()));
@@ -159,21 +159,21 @@ fn a_doubled_dollar_is_text_and_a_backup_has_no_variables() {
 }
 
 #[test]
-fn a_peer_may_list_behind_its_own_endpoint_what_is_another_s() {
+fn a_secondary_endpoint_may_belong_to_another_peer() {
     let moved = with("\"203.0.113.10:8080\"", "\"203.0.113.11:8080\", \"198.51.100.7:8080\"");
     assert_eq!(errors(&moved), [""; 0]);
     let both = parse(&with("198.51.100.7:8080", "203.0.113.10")).unwrap();
-    assert!(read(&both, Rules::Backup, &|_| None).is_ok(), "as it was saved, it can be put back");
+    assert!(read(&both, Rules::Backup, &|_| None).is_ok(), "a backup can be restored as it was saved");
 }
 
 #[test]
-fn peers_are_found_whatever_the_case_of_their_name() {
+fn peer_names_match_case_insensitively() {
     let text = with("name: syd,", "name: Zürich,").replace("source_peer: syd", "source_peer: ZÜRICH");
     assert_eq!(read_text(&text).unwrap().0.services[0].source_peer, "Zürich");
 }
 
 #[test]
-fn a_list_or_map_whose_lines_are_comments_is_empty() {
+fn a_list_or_map_with_only_comments_is_empty() {
     let services = GOOD.find("services:").unwrap();
     let (file, _) = read_text(&format!("{}services:\n  # - name: x\n", &GOOD[..services])).unwrap();
     assert!(file.services.is_empty());
@@ -182,13 +182,13 @@ fn a_list_or_map_whose_lines_are_comments_is_empty() {
 }
 
 #[test]
-fn a_route_that_leads_nowhere_is_warned_of() {
+fn warns_about_a_route_that_never_matches() {
     let (_, warnings) = read_text(&with("dest_cidr: 192.168.100.0/24", "dest_cidr: 127.0.0.0/8")).unwrap();
     assert_eq!(warnings[0].message, "127.0.0.0/8 is loopback, so this route never matches any traffic");
 }
 
 #[test]
-fn an_endpoint_that_the_api_refuses_is_an_error_except_in_a_backup() {
+fn an_endpoint_that_the_api_rejects_is_an_error_except_in_a_backup() {
     for bad in ["0.0.0.0", "224.0.0.1", "255.255.255.255", "10.91.0", "10.91.0.300", "010.091.000.001"] {
         let text = with("203.0.113.10", bad);
         let found = errors(&text);
@@ -198,7 +198,7 @@ fn an_endpoint_that_the_api_refuses_is_an_error_except_in_a_backup() {
 }
 
 #[test]
-fn an_export_leaves_out_a_stored_endpoint_that_no_file_may_have() {
+fn an_export_omits_a_stored_endpoint_that_is_invalid_in_a_file() {
     let mut peer = super::world::live_peer(0, "syd", 1, true);
     peer.endpoints = ["10.91.0", "10.91.0.1"].map(|text| text.parse().unwrap()).to_vec();
     let exported = export(&Live { peers: vec![peer.clone()], ..Live::default() }, &[], false);
@@ -207,7 +207,7 @@ fn an_export_leaves_out_a_stored_endpoint_that_no_file_may_have() {
 }
 
 #[test]
-fn a_peer_is_found_however_its_letters_are_composed() {
+fn peer_names_match_regardless_of_unicode_normalization() {
     let text = with("name: syd,", "name: Z\u{fc}rich,").replace("source_peer: syd", "source_peer: Zu\u{308}rich");
     assert_eq!(read_text(&text).unwrap().0.services[0].source_peer, "Z\u{fc}rich");
     let twice = errors(&text.replace("name: fra,", "name: Zu\u{308}rich,"));
@@ -215,7 +215,7 @@ fn a_peer_is_found_however_its_letters_are_composed() {
 }
 
 #[test]
-fn more_services_than_a_host_has_marks_for_are_warned_of() {
+fn warns_if_a_host_has_more_services_than_fwmarks() {
     let warnings_with = |count: u32| {
         let service =
             |n| format!("  - {{name: s{n}, source_peer: syd, target_peer: fra, interface: {{enabled: true}}}}\n");
@@ -226,16 +226,20 @@ fn more_services_than_a_host_has_marks_for_are_warned_of() {
 }
 
 #[test]
-fn anchors_and_merged_maps_are_read_through() {
+fn resolves_anchors_and_merge_keys() {
     let text = "version: v1\npeers: [{name: a, endpoints: [a]}, {name: b, endpoints: [b]}]\nservices:\n  - &base\n    name: one\n    \
                 source_peer: a\n    target_peer: b\n    routes: &r [{dest_cidr: 10.0.0.0/8}]\n  - <<: *base\n    name: two\n    routes: *r\n    transport_type: kcp\n";
     let (file, _) = read_text(text).unwrap();
     assert_eq!((file.services[1].name.as_str(), &file.services[1].routes), ("two", &file.services[0].routes));
-    assert_eq!(errors(&text.replace("<<: *base", "<<: 5")).len(), 3, "and what it would have given is missing");
+    assert_eq!(
+        errors(&text.replace("<<: *base", "<<: 5")).len(),
+        3,
+        "the fields that the merge would have supplied are reported as missing"
+    );
 }
 
 #[test]
-fn merges_go_through_merged_maps_and_the_first_of_several_counts() {
+fn merges_are_transitive_and_the_first_merged_map_wins() {
     let text = "version: v1\nx-common:\n  - &ends { source_peer: a, target_peer: b }\n  - &kcp { transport_type: kcp, \
                 target_peer: nobody }\npeers: [{name: a, endpoints: [a]}, {name: b, endpoints: [b]}]\nservices:\n  \
                 - &one { <<: [*ends, *kcp], name: one, routes: [{dest_cidr: 10.0.0.0/8}] }\n  - &two { <<: *one, name: two }\n  \
@@ -243,14 +247,14 @@ fn merges_go_through_merged_maps_and_the_first_of_several_counts() {
     let (file, _) = read_text(text).unwrap();
     let read: Vec<_> = file.services.iter().map(|s| (s.name.as_str(), s.target_peer.as_str(), s.transport)).collect();
     assert_eq!(read, [("one", "b", Transport::Kcp), ("two", "b", Transport::Kcp), ("three", "b", Transport::Tcp)]);
-    // Each doubles what is merged.
+    // Each level doubles the number of merged maps.
     let bomb: String = (1..30).map(|n| format!("x-{n}: &m{n} {{ <<: [*m{0}, *m{0}] }}\n", n - 1)).collect();
     let text = format!("x-0: &m0 {{}}\n{bomb}<<: *m29\n{GOOD}");
     assert!(errors(&text).iter().any(|e| e.ends_with("the file has too many values after expanding its aliases")));
 }
 
 #[test]
-fn an_address_is_the_old_form_and_warned_of_beside_endpoints() {
+fn accepts_the_legacy_address_and_warns_if_endpoints_is_also_set() {
     let alone = with("endpoints: [\"203.0.113.10:8080\"]", "address: 203.0.113.10");
     assert_eq!(read_text(&alone).unwrap().0.peers[0].endpoints, ["203.0.113.10:8080".parse().unwrap()]);
     let both = with("endpoints: [\"203", "address: x, endpoints: [\"203");
@@ -259,7 +263,7 @@ fn an_address_is_the_old_form_and_warned_of_beside_endpoints() {
 }
 
 #[test]
-fn the_schema_has_every_field_and_no_other() {
+fn the_schema_has_exactly_the_known_fields() {
     let schema = schema();
     let mut found = 0;
     for table in crate::compose::Table::ALL {

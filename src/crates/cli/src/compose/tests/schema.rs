@@ -1,14 +1,14 @@
-//! The schema says the same as the reader, as far as a schema can: about keys, types, ranges and what is required.
+//! Checks that the schema agrees with the reader about keys, types, ranges and required fields.
 
 use super::world::live_state;
 use crate::compose::{Rules, export, parse, read, schema};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-/// Whether `value` is valid by the keywords that our schema uses; patterns are left to editors.
+/// Validates `value` against the keywords that the generated schema uses. Patterns are not checked.
 fn is_valid(schema: &Value, value: &Value, root: &Value) -> bool {
     if let Some(reference) = schema["$ref"].as_str() {
-        let target = root.pointer(reference.trim_start_matches('#')).expect("a definition");
+        let target = root.pointer(reference.trim_start_matches('#')).expect("the referenced definition exists");
         return is_valid(target, value, root);
     }
     let known = [
@@ -33,7 +33,7 @@ fn is_valid(schema: &Value, value: &Value, root: &Value) -> bool {
         "title",
     ];
     schema.as_object().unwrap().keys().all(|keyword| {
-        assert!(known.contains(&keyword.as_str()), "{keyword} is not checked here");
+        assert!(known.contains(&keyword.as_str()), "this validator does not support the keyword {keyword}");
         let wanted = &schema[keyword.as_str()];
         match keyword.as_str() {
             "type" => has_type(wanted.as_str().unwrap(), value),
@@ -65,7 +65,7 @@ fn has_type(name: &str, value: &Value) -> bool {
         "string" => value.is_string(),
         "boolean" => value.is_boolean(),
         "integer" => value.is_u64(),
-        other => panic!("{other} is not checked here"),
+        other => panic!("this validator does not support the type {other}"),
     }
 }
 
@@ -74,7 +74,7 @@ fn reader_takes(value: &Value) -> bool {
     parse(&text).is_ok_and(|document| read(&document, Rules::Full, &|_| None).is_ok())
 }
 
-/// Paths of everything in a value.
+/// Collects the JSON pointer of every node in `value`.
 fn pointers(value: &Value, at: &str, found: &mut Vec<String>) {
     found.push(at.to_owned());
     match value {
@@ -90,7 +90,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn both_take_a_good_file_and_refuse_it_with_a_wrong_type_or_key(live in live_state(), place: prop::sample::Index, wrong in 0usize..3) {
+    fn schema_and_reader_accept_valid_files_and_reject_wrong_types_or_keys(live in live_state(), place: prop::sample::Index, wrong in 0usize..3) {
         let root = schema();
         let text = export(&live, &[], false).text;
         let mut file: Value = serde_saphyr::from_str(&text).unwrap();
@@ -104,7 +104,7 @@ proptest! {
             (1, Value::Array(list)) => list.push(json!(7)),
             _ => *target = if target.is_object() { json!([1]) } else { json!({"x": 1}) },
         }
-        prop_assert!(!is_valid(&root, &file, &root), "the schema takes {at} of {file}");
-        prop_assert!(!reader_takes(&file), "the reader takes {at} of {file}");
+        prop_assert!(!is_valid(&root, &file, &root), "the schema accepts {at} in {file}");
+        prop_assert!(!reader_takes(&file), "the reader accepts {at} in {file}");
     }
 }

@@ -1,4 +1,4 @@
-//! What may be under way at one time does not depend on what ends first.
+//! Checks that the result of concurrent steps does not depend on which of them finishes first.
 
 use super::world::{carry_out, contacts, file_of, live_state};
 use crate::compose::*;
@@ -7,9 +7,9 @@ use proptest::prelude::*;
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// The last lane of each stage comes first, and none goes on before all have begun.
+    /// Runs the lanes of each stage in reverse order, and interleaves them one step at a time.
     #[test]
-    fn lanes_of_a_stage_may_overtake_each_other(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
+    fn lanes_of_a_stage_can_run_in_any_order(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
         let file = file_of(&export(&to, &[], false).text);
         let planned = plan(&file, &from, &contacts(&file, &from), prune);
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) =

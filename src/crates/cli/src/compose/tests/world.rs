@@ -1,4 +1,4 @@
-//! A cluster in memory: random live states, and steps carried out on them as the API would.
+//! An in-memory model of a cluster, which generates random live states and executes steps on them as the API would.
 
 use crate::compose::*;
 use arctic_core::model::{Endpoint, PeerId, Rng, ServiceId, Transport, UnixTime};
@@ -51,7 +51,7 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
 
 type DrawnService = (u64, u64, bool, bool, bool, u32, Vec<(Option<u8>, Option<u8>, u16)>);
 
-/// Live states that a cluster can be in: unique names, valid combinations, members that agree on names.
+/// Generates valid live states: names are unique, settings are compatible, and all peers agree on the peer names.
 pub fn live_state() -> impl Strategy<Value = Live> {
     let service =
         (0u64..4, 1u64..4, any::<bool>(), any::<bool>(), any::<bool>(), 0u32..3, prop::collection::vec(route(), 0..4));
@@ -99,13 +99,14 @@ pub fn file_of(text: &str) -> ClusterFile {
     }
 }
 
-/// Every listed peer answers as the member of its name, or is new.
+/// Returns the contact for each listed peer: the live peer with the same endpoints, or else an agent that is not
+/// bootstrapped.
 pub fn contacts(file: &ClusterFile, live: &Live) -> Vec<Contact> {
     let member = |p: &Peer| live.peers.iter().find(|l| l.endpoints == p.endpoints);
     file.peers.iter().map(|p| member(p).map_or(Contact::Unbootstrapped, |l| Contact::Bootstrapped(l.id))).collect()
 }
 
-/// Carries one step out as the agents would.
+/// Executes one step as the agents would.
 pub fn carry_out(live: &mut Live, file: &ClusterFile, step: &Step) {
     match &step.work {
         Work::Bootstrap { .. } => {}
@@ -113,7 +114,7 @@ pub fn carry_out(live: &mut Live, file: &ClusterFile, step: &Step) {
             let n = 50 + live.peers.len() as u64;
             let wanted = file.peers.iter().find(|p| p.name == *peer).unwrap();
             let ids: Vec<PeerId> = live.peers.iter().map(|p| p.id).chain([peer_id(n)]).collect();
-            let fresh = View { name: "as it calls itself".to_owned(), qos_enabled: true };
+            let fresh = View { name: "self-chosen name".to_owned(), qos_enabled: true };
             for known in &mut live.peers {
                 known.views.insert(peer_id(n), fresh.clone());
             }
@@ -187,7 +188,9 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
         Work::Delete { id, route: Some(route), .. } => {
             live.services.iter_mut().find(|s| s.id == *id).unwrap().routes.retain(|r| r.id != *route);
         }
-        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } => unreachable!("no work on services"),
+        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } => {
+            unreachable!("this step does not change a service")
+        }
     }
 }
 
@@ -206,7 +209,7 @@ fn write(service: &mut LiveService, body: &serde_json::Map<String, Value>, fallb
             "desired_ipv6_cidr" => service.ipv6 = cidr(),
             "bandwidth_limit_mbps" => service.bandwidth_limit_mbps = value.as_u64().unwrap() as u32,
             "fallback_peer_ids" => {}
-            other => panic!("{other} is no field of a service"),
+            other => panic!("{other} is not a field of a service"),
         }
     }
 }
