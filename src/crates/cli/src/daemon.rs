@@ -43,7 +43,10 @@ pub enum DaemonError {
     SecondAgent,
     #[error("cannot take the lock on this host's kernel state")]
     Claim(#[source] std::io::Error),
-    #[error("{}", if .0.is_forbidden() { "cannot access the kernel's network configuration; run as root or with CAP_NET_ADMIN" } else { "cannot access the kernel's network configuration" })]
+    #[error(
+        "cannot access the kernel's network configuration{}",
+        if .0.is_forbidden() { "; run as root or with CAP_NET_ADMIN" } else { "" }
+    )]
     Kernel(#[from] KernelError),
     #[error("cannot take over from the agent with process id {pid}; stop it first")]
     Predecessor { pid: u32, source: std::io::Error },

@@ -104,7 +104,7 @@ pub async fn keep_login(
     let mut peers = match session.peers().await {
         // The credential may lack the scope to list peers, and a suspended agent lists none. The connected agent alone
         // is enough.
-        Err(e) if cannot_look(&e) => vec![Peer { id: identity.peer_id.clone(), is_local: true, ..Peer::default() }],
+        Err(e) if cannot_list(&e) => vec![Peer { id: identity.peer_id.clone(), is_local: true, ..Peer::default() }],
         peers => peers?,
     };
     // List the connected agent first, because it is known to be reachable from this machine.
@@ -116,7 +116,7 @@ pub async fn keep_login(
         }
         _ => {
             let made = issue(session, None).await?;
-            tell_all(session, None).await;
+            sync_cluster(session, None).await;
             made
         }
     };
@@ -153,9 +153,9 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
         return Err(CliError::config("the config file has no credential for this cluster").with_hint("arctic login"));
     };
     if asks {
-        let goes =
+        let removals =
             [format!("credential {old}, for everyone who uses it"), "all of its access tokens, immediately".to_owned()];
-        confirm("Replace your credential?", &goes)?;
+        confirm("Replace your credential?", &removals)?;
     }
     let made = issue(&session, None).await?;
     if session.writing.dry_run {
@@ -167,34 +167,34 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     let client_id = made.client_id;
     session.client.prove().await?;
     // The issuer of the old credential must learn about the new one before it is asked to revoke the old one.
-    tell_all(&session, None).await;
+    sync_cluster(&session, None).await;
     let ended = session.call_as_newcomer::<Value>(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
     ended.map_err(|e| e.with_fact("stored", &client_id).with_hint(format!("arctic credentials revoke {old}")))?;
-    tell_all(&session, None).await;
+    sync_cluster(&session, None).await;
     let text = format!("Credential {old} was revoked. Its replacement {client_id} is stored in the config file");
     session.print_result(&text, json!({ "client_id": client_id, "ended": old }))
 }
 
 /// The credentials that become invalid when the peer that issued them is removed.
-pub struct Ending {
+pub struct IssuerCredentials {
     issuer: String,
     credentials: Vec<Credential>,
 }
 
-impl Ending {
-    pub async fn with(session: &CliSession, issuer: &str) -> Result<Ending, CliError> {
+impl IssuerCredentials {
+    pub async fn with(session: &CliSession, issuer: &str) -> Result<IssuerCredentials, CliError> {
         let all = match session.call::<CredentialList>(ApiCall::get("/v1/credentials")).await {
-            Err(e) if cannot_look(&e) => {
+            Err(e) if cannot_list(&e) => {
                 session.log.warn(&format!(
                     "cannot list the credentials that become invalid when the peer is removed: {}",
                     e.text
                 ));
                 Vec::new()
             }
-            answer => answer?.credentials,
+            response => response?.credentials,
         };
         let credentials = all.into_iter().filter(|c| c.issuer_peer_id == issuer).collect();
-        Ok(Ending { issuer: issuer.to_owned(), credentials })
+        Ok(IssuerCredentials { issuer: issuer.to_owned(), credentials })
     }
 
     /// Returns one line per credential for the confirmation prompt.
@@ -254,7 +254,7 @@ impl Ending {
             let at = peer.id.parse::<PeerId>().ok().filter(|_| !peer.is_local);
             outcome = issue(session, at).await.and_then(|made| store(session, &made, peer));
             if outcome.is_ok() {
-                tell_all(session, at).await;
+                sync_cluster(session, at).await;
                 break;
             }
         }
@@ -262,7 +262,7 @@ impl Ending {
     }
 }
 
-fn cannot_look(e: &CliError) -> bool {
+fn cannot_list(e: &CliError) -> bool {
     matches!(e.code.as_str(), "FORBIDDEN" | "LICENSE_SUSPENDED")
 }
 
@@ -279,7 +279,7 @@ fn locked_out(reason: &str) -> CliError {
 /// config entry.
 pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
-    let staying = Ending::with(session, &own.id).await?;
+    let staying = IssuerCredentials::with(session, &own.id).await?;
     if staying.has(own_client(session)) {
         return Ok(Some(IssuedCredential {
             client_id: entry.client_id.clone(),
@@ -316,7 +316,7 @@ async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredent
     let call = || at.into_iter().fold(ApiCall::post("/v1/credentials", &body), ApiCall::at);
     let made: NewCredential = match session.write(call()).await {
         Err(e) if e.code == "UNAUTHORIZED" && at.is_some() => {
-            tell_all(session, None).await;
+            sync_cluster(session, None).await;
             session.call_as_newcomer(|| session.writing.call(call())).await
         }
         made => made,
@@ -349,7 +349,7 @@ pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
 
 /// Triggers a cluster sync, so that every peer learns about new and revoked credentials immediately. A failure is
 /// ignored, because the next heartbeats spread the changes anyway.
-pub async fn tell_all(session: &CliSession, at: Option<PeerId>) {
+pub async fn sync_cluster(session: &CliSession, at: Option<PeerId>) {
     if let Err(e) = session.call::<Value>(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
         session.log.debug(&format!("cluster sync failed: {}", e.text));
     }

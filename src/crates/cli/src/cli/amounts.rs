@@ -34,12 +34,12 @@ pub fn flow_rate(flow: &Flow) -> u64 {
 
 /// Summarizes the traffic of a service in one line.
 pub fn traffic_text(traffic: &Traffic) -> String {
-    let way = |bytes, bps| format!("{} at {}", bytes_text(bytes), rate_text(bps));
+    let direction = |bytes, bps| format!("{} at {}", bytes_text(bytes), rate_text(bps));
     let repaired = Some(traffic.repaired_total).filter(|n| *n > 0).map(|n| format!("; {n} lost datagrams recovered"));
     format!(
         "{} to the target, {} back; connections: {} open, {} total, {} refused{}",
-        way(traffic.bytes_to_target, traffic.bps_to_target),
-        way(traffic.bytes_to_source, traffic.bps_to_source),
+        direction(traffic.bytes_to_target, traffic.bps_to_target),
+        direction(traffic.bytes_to_source, traffic.bps_to_source),
         traffic.connections,
         traffic.connections_total,
         traffic.refused_total,

@@ -13,12 +13,12 @@ use serde_json::json;
 use std::time::Duration;
 
 /// The request timeout for `ping`. The agent sends probes for at most 20 s.
-const PING_PATIENCE: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The request timeout for `perf`. The agent responds within a minute.
-const PERF_PATIENCE: Duration = Duration::from_secs(65);
+const PERF_TIMEOUT: Duration = Duration::from_secs(65);
 /// The request timeout for `test`. The agent waits 10 s for an unresponsive server and 20 s for an unresponsive target
 /// peer.
-const TEST_PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PLANE: Noun<Plane> = Noun {
     keys: PlaneView::KEYS,
@@ -58,15 +58,15 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     let peer = session.peer_id("peer", &args.peer).await?;
     let call = ApiCall::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
     let Ping { peer_name: name, planes, .. } =
-        session.call(call.patience(PING_PATIENCE)).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+        session.call(call.min_timeout(PING_TIMEOUT)).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     let count = |status: &str| planes.iter().filter(|plane| plane.status == status).count();
-    let (well, silent) = (count("ok"), count("silent"));
+    let (ok, silent) = (count("ok"), count("silent"));
     session.print_list(&PLANE, planes, "")?;
-    match (well, silent) {
+    match (ok, silent) {
         (_, 0) => Ok(()),
         (0, _) => Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", format!("{name} does not respond"))),
         _ => {
-            let text = format!("{name} does not respond to {silent} of the {} kinds of probe", well + silent);
+            let text = format!("{name} does not respond to {silent} of the {} kinds of probe", ok + silent);
             Err(CliError::new(Exit::Degraded, "NOT_READY", text).with_hint("arctic doctor"))
         }
     }
@@ -78,29 +78,29 @@ pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let peer = session.peer_id("peer", &args.peer).await?;
     let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;
     let body = json!({ "compare": compare, "reverse": reverse, "seconds": seconds, "max_mbps": max_mbps });
-    let call = ApiCall::post(format!("/v1/peers/{peer}/perf"), &body).patience(PERF_PATIENCE);
-    let answer: Perf = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    session.print_result(&rates(&answer), answer.json.clone())?;
-    if answer.ways.iter().any(|way| way.status == "ok") {
+    let call = ApiCall::post(format!("/v1/peers/{peer}/perf"), &body).min_timeout(PERF_TIMEOUT);
+    let response: Perf = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    session.print_result(&rates(&response), response.json.clone())?;
+    if response.ways.iter().any(|way| way.status == "ok") {
         return Ok(());
     }
-    let text = format!("cannot measure the throughput to {}: every attempt failed", answer.peer_name);
+    let text = format!("cannot measure the throughput to {}: every attempt failed", response.peer_name);
     Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
 }
 
 /// Formats one table row per measurement, followed by the agent's conclusion.
-fn rates(answer: &Perf) -> String {
+fn rates(response: &Perf) -> String {
     let row = |way: &Measurement| {
         let rate = way.mbps.map_or_else(|| or_empty(&way.reason).to_owned(), |mbps| format!("{mbps:.1} Mbit/s"));
         let again = way.retransmits.zip(way.segments.filter(|all| *all > 0));
         let again = again.map(|(again, all)| format!("{:.1} %", f64::from(again) * 100.0 / f64::from(all)));
         let path = if way.way == "direct" { "direct".to_owned() } else { format!("arctic {}", way.way) };
-        let [idle, loaded] = [answer.rtt_idle_ms, way.rtt_loaded_ms].map(ms);
+        let [idle, loaded] = [response.rtt_idle_ms, way.rtt_loaded_ms].map(ms);
         vec![path, or_else(&way.congestion, "none"), or_else(&again, "none"), idle, loaded, rate]
     };
-    let rows: Vec<_> = answer.ways.iter().map(row).collect();
+    let rows: Vec<_> = response.ways.iter().map(row).collect();
     let table = output::lines(&["PATH", "CONGESTION", "RETRANSMITS", "IDLE RTT", "LOADED RTT", "RATE"], &rows);
-    match &answer.message {
+    match &response.message {
         Some(message) => format!("{table}\n{message}\n"),
         None => table,
     }
@@ -111,13 +111,13 @@ fn rates(answer: &Perf) -> String {
 pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let body = json!({ "dest": args.dest, "src": args.src });
-    let call = ApiCall::post("/v1/test", &body).patience(TEST_PATIENCE);
-    let answer: ConnectionTest = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    session.print_result(&story(&answer), answer.json.clone())?;
-    let ConnectionTest { source, dest, message, .. } = &answer;
-    let target = or_empty(&answer.target_peer_name);
+    let call = ApiCall::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
+    let response: ConnectionTest = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    session.print_result(&hops_text(&response), response.json.clone())?;
+    let ConnectionTest { source, dest, message, .. } = &response;
+    let target = or_empty(&response.target_peer_name);
     let error = |exit, text: String| CliError::new(exit, "NOT_OPENED", text);
-    Err(match (answer.result.as_str(), answer.refused_by.as_deref()) {
+    Err(match (response.result.as_str(), response.refused_by.as_deref()) {
         ("open", _) => return Ok(()),
         ("not_carried", _) => {
             let hint = format!("arctic routes explain --src {source} --dst {}", host_of(dest));
@@ -139,19 +139,19 @@ fn host_of(address: &str) -> &str {
 }
 
 /// Formats each hop of the test connection, with its latency if that is known.
-fn story(answer: &ConnectionTest) -> String {
+fn hops_text(response: &ConnectionTest) -> String {
     let row = |label: &str, what: &str, time: Option<f64>| {
         vec![label.to_owned(), what.to_owned(), time.map(|time| format!("{time:.1} ms")).unwrap_or_default()]
     };
-    let mut rows = vec![row("Client", &answer.source, None)];
-    if answer.service_id.is_some() {
-        let service = format!("{} ({})", or_empty(&answer.service_name), or_empty(&answer.transport));
+    let mut rows = vec![row("Client", &response.source, None)];
+    if response.service_id.is_some() {
+        let service = format!("{} ({})", or_empty(&response.service_name), or_empty(&response.transport));
         rows.push(row("Service", &service, None));
-        rows.push(row("Target", or_empty(&answer.target_peer_name), answer.peer_rtt_ms));
-        let beyond = answer.took_ms.zip(answer.peer_rtt_ms).map(|(took, peer)| (took - peer).max(0.0));
-        rows.push(row("Server", &answer.dest, beyond));
+        rows.push(row("Target", or_empty(&response.target_peer_name), response.peer_rtt_ms));
+        let beyond = response.took_ms.zip(response.peer_rtt_ms).map(|(took, peer)| (took - peer).max(0.0));
+        rows.push(row("Server", &response.dest, beyond));
     }
-    rows.push(row("Result", &answer.message, answer.took_ms));
+    rows.push(row("Result", &response.message, response.took_ms));
     output::lines(&[], &rows)
 }
 
@@ -162,10 +162,11 @@ mod tests {
 
     #[test]
     fn aligns_the_results_of_test_and_perf_in_columns() {
-        let answer = json!({"source":"10.71.1.10","dest":"10.71.2.10:443","result":"refused","refused_by":"server",
+        let response = json!({"source":"10.71.1.10","dest":"10.71.2.10:443","result":"refused","refused_by":"server",
             "message":"destination refused the connection (peer_1)","service_id":"svc_1","service_name":"lon-tyo","transport":"tcp",
             "target_peer_name":"tokyo","took_ms":163.5,"peer_rtt_ms":150.0});
-        let lines: Vec<String> = story(&ConnectionTest::read(&answer).unwrap()).lines().map(str::to_owned).collect();
+        let lines: Vec<String> =
+            hops_text(&ConnectionTest::read(&response).unwrap()).lines().map(str::to_owned).collect();
         assert_eq!(
             lines[1..4],
             [
@@ -174,11 +175,11 @@ mod tests {
                 "Server   10.71.2.10:443                               13.5 ms",
             ]
         );
-        let answer = json!({"rtt_idle_ms":150.04,"message":"Arctic is faster.","ways":[
+        let response = json!({"rtt_idle_ms":150.04,"message":"Arctic is faster.","ways":[
             {"way":"direct","status":"ok","congestion":"cubic","mbps":12.34,"segments":1000,"retransmits":5,"rtt_loaded_ms":151.0,"reason":null},
             {"way":"kcp","status":"failed","congestion":null,"mbps":null,"segments":null,"retransmits":null,"rtt_loaded_ms":null,"reason":"no answer"}]});
         assert_eq!(
-            rates(&Perf::read(&answer).unwrap()).lines().collect::<Vec<_>>(),
+            rates(&Perf::read(&response).unwrap()).lines().collect::<Vec<_>>(),
             [
                 "PATH        CONGESTION  RETRANSMITS  IDLE RTT  LOADED RTT  RATE",
                 "direct      cubic       0.5 %        150.0 ms  151.0 ms    12.3 Mbit/s",

@@ -127,14 +127,14 @@ fn restore(globals: &Globals, args: &BackupRestoreArgs) -> Result<(), CliError> 
         None => e,
     })?;
     let license = newer_license.as_ref().or(found.license.as_ref());
-    let mut answer = object(&args.file, &found, license);
-    answer["kept"] = json!(kept);
-    answer["kept_newer_license"] = json!(newer_license.is_some());
-    answer["behind"] = json!(is_behind);
+    let mut result = object(&args.file, &found, license);
+    result["kept"] = json!(kept);
+    result["kept_newer_license"] = json!(newer_license.is_some());
+    result["behind"] = json!(is_behind);
     print_result(
         &view,
         &format!("This host was restored as {host}{}", license_lines(&found, newer_license.as_ref())),
-        answer,
+        result,
     )?;
     warn_of_license(&log, &globals.trust_roots, license);
     operator::warn_of_settings(&found, &log);

@@ -51,13 +51,13 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
 /// request again with the token from the agent's token file.
 pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Bootstrapped, CliError> {
     let needs_token = |e: &CliError| {
-        e.answer
+        e.response
             .as_ref()
             .is_some_and(|a| matches!(a[key!(ErrorBody.details)]["needs"].as_str(), Some("recovery_token")))
     };
     let refused = match client.json(call().with_recovery_token(token)).await {
         Err(e) if needs_token(&e) => e,
-        answer => return answer.map_err(with_exact_text),
+        response => return response.map_err(with_exact_text),
     };
     match client.agent() {
         Some(agent) if is_of_this_host(agent).await => {}
@@ -88,15 +88,15 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     // Check the config file first, because the agent returns the client secret only once.
     let session = CliSession::for_bootstrap(globals, agent.clone())?;
     let token = given_recovery_token(globals)?;
-    let answer = send(&session.client, || session.writing.call(request.call()), token.as_deref()).await?;
+    let response = send(&session.client, || session.writing.call(request.call()), token.as_deref()).await?;
     if session.writing.dry_run {
         session.log.hint("Dry run: nothing was changed.");
     }
-    show(&session, &answer)?;
+    show(&session, &response)?;
     if session.writing.dry_run {
         return Ok(());
     }
-    save(&session, &agent, args, &license, &answer)
+    save(&session, &agent, args, &license, &response)
 }
 
 /// Reads a license file without changing its bytes.
@@ -132,9 +132,9 @@ const LABELS: [(&str, &str); 8] = [
     ("Max Services", key!(Bootstrapped.max_services)),
 ];
 
-fn show(session: &CliSession, answer: &Bootstrapped) -> Result<(), CliError> {
-    let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&answer.json[key])));
-    session.print_result(&output::labelled(rows), answer.json.clone())?;
+fn show(session: &CliSession, response: &Bootstrapped) -> Result<(), CliError> {
+    let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&response.json[key])));
+    session.print_result(&output::labelled(rows), response.json.clone())?;
     if !session.view.is_structured() {
         session.log.hint("Save the client secret now. It will not be shown again.");
     }
@@ -146,11 +146,11 @@ fn save(
     agent: &Endpoint,
     args: &BootstrapArgs,
     license: &RawValue,
-    answer: &Bootstrapped,
+    response: &Bootstrapped,
 ) -> Result<(), CliError> {
     let Some(path) = &session.config_path else { return Ok(()) };
-    let entry = entry_of(agent, given(&args.name).unwrap_or_default(), license, answer);
-    let becomes_current = Config::update(path, |config| config.take_up_bootstrap(entry, args.set_current))
+    let entry = entry_of(agent, given(&args.name).unwrap_or_default(), license, response);
+    let becomes_current = Config::update(path, |config| config.add_bootstrapped(entry, args.set_current))
         .map_err(|e| e.with_fact("bootstrap", "succeeded; save the client id and secret shown above"))?;
     let saved = format!("Configuration saved to {}", path.display());
     if session.view.is_structured() {
@@ -171,15 +171,15 @@ fn save(
     Ok(())
 }
 
-pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, answer: &Bootstrapped) -> ClusterEntry {
+pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, response: &Bootstrapped) -> ClusterEntry {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let document: Value = serde_json::from_str(license.get()).unwrap_or_default();
     ClusterEntry {
-        cluster_id: text(&answer.cluster_id),
+        cluster_id: text(&response.cluster_id),
         customer_id: output::plain(&document["customer_id"]),
-        client_id: text(&answer.client_id),
-        client_secret: text(&answer.client_secret),
-        peers: vec![peer_entry(&text(&answer.peer_id), name, std::slice::from_ref(agent))],
+        client_id: text(&response.client_id),
+        client_secret: text(&response.client_secret),
+        peers: vec![peer_entry(&text(&response.peer_id), name, std::slice::from_ref(agent))],
         ..ClusterEntry::default()
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     errors::{CliError, Exit},
-    exchange::{Ask, ExchangeError, HttpResponse, exchange, trace_answer, trace_ask},
+    exchange::{ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response},
     log::Log,
     tokens::TokenCache,
     values::agent_url,
@@ -32,7 +32,7 @@ const TARGET_HEADER: &str = "x-arctic-target-peer";
 const LOCK_HEADER: &str = "x-arctic-lock";
 const LICENSE_HEADER: &str = "x-arctic-license-state";
 /// The request timeout for a cluster sync, which contacts every peer and can take 60 s (api.md §2).
-const SYNC_PATIENCE: Duration = Duration::from_secs(65);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// How the CLI authenticates to the agent. The type does not implement `Debug`, because it holds secrets.
 pub enum Auth {
@@ -54,7 +54,7 @@ pub struct ApiCall {
     /// The peer to which the agent forwards this request. It overrides `Client::target`.
     at: Option<PeerId>,
     /// Whether failover to another agent is forbidden, even though the request is a read.
-    here: bool,
+    no_failover: bool,
     if_match: Option<u64>,
     /// Whether a list should contain full objects, as if each had been requested individually. Older agents ignore this
     /// preference.
@@ -62,9 +62,9 @@ pub struct ApiCall {
     /// Whether `--wait` applies to this request (api.md §2).
     pub waits: bool,
     /// The timeout for a request that may take longer than the default timeout (api.md §2).
-    patience: Option<Duration>,
+    min_timeout: Option<Duration>,
     /// Whether the response is an event stream. The stream starts with the events after `last_event_id`.
-    is_endless: bool,
+    is_stream: bool,
     last_event_id: Option<String>,
 }
 
@@ -97,7 +97,7 @@ impl ApiCall {
     }
     /// Builds the request that makes the agent sync with every peer immediately.
     pub fn sync() -> Self {
-        Self::post_empty("/v1/cluster/sync").patience(SYNC_PATIENCE)
+        Self::post_empty("/v1/cluster/sync").min_timeout(SYNC_TIMEOUT)
     }
     /// Marks the request as one that needs no credential.
     pub fn public(mut self) -> Self {
@@ -108,8 +108,8 @@ impl ApiCall {
         self.recovery_token = token.map(str::to_owned);
         self
     }
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = Some(patience);
+    pub fn min_timeout(mut self, min_timeout: Duration) -> Self {
+        self.min_timeout = Some(min_timeout);
         self
     }
     /// Makes the connected agent forward the request to `peer`.
@@ -118,8 +118,8 @@ impl ApiCall {
         self
     }
     /// Disables failover for a read whose result is used in a write to the intended agent.
-    pub fn here(mut self) -> Self {
-        self.here = true;
+    pub fn no_failover(mut self) -> Self {
+        self.no_failover = true;
         self
     }
     /// Makes the agent reject the request if the object is no longer at `version`.
@@ -153,9 +153,9 @@ pub struct Client {
     agents: Vec<Endpoint>,
     /// The number of leading entries in `agents` that belong to the intended agent. The rest are other agents, for
     /// failover.
-    meant: usize,
+    intended: usize,
     /// The index of the address that responded last. Later requests try it first.
-    answered: Cell<usize>,
+    last_used: Cell<usize>,
     pub auth: Auth,
     fresh_token: RefCell<Option<String>>,
     pub tokens: TokenCache,
@@ -169,16 +169,16 @@ pub struct Client {
     clock: SystemClock,
     pub log: Log,
     warned: Cell<bool>,
-    told_of_stand_in: Cell<bool>,
+    warned_of_failover: Cell<bool>,
 }
 
 impl Client {
     /// Creates a client for one agent that has the addresses `agents`.
     pub fn new(agents: Vec<Endpoint>, auth: Auth, tokens: TokenCache, log: Log) -> Self {
         Self {
-            meant: agents.len(),
+            intended: agents.len(),
             agents,
-            answered: Cell::new(0),
+            last_used: Cell::new(0),
             auth,
             fresh_token: RefCell::new(None),
             tokens,
@@ -189,56 +189,56 @@ impl Client {
             clock: SystemClock::new(),
             log,
             warned: Cell::new(false),
-            told_of_stand_in: Cell::new(false),
+            warned_of_failover: Cell::new(false),
         }
     }
 
-    /// Sends all further requests to `agents`. The first `meant` addresses belong to the intended agent, and the rest
-    /// are for failover.
-    pub fn call_at(&mut self, agents: Vec<Endpoint>, meant: usize) {
-        (self.agents, self.meant) = (agents, meant);
-        self.answered.set(0);
+    /// Sends all further requests to `agents`. The first `intended` addresses belong to the intended agent, and the
+    /// rest are for failover.
+    pub fn call_at(&mut self, agents: Vec<Endpoint>, intended: usize) {
+        (self.agents, self.intended) = (agents, intended);
+        self.last_used.set(0);
         self.fresh_token.take();
     }
 
     /// Sends all further requests to the agent that responded last, without failover.
-    pub fn settle(&mut self) {
-        let agents = match self.stand_in() {
+    pub fn pin_agent(&mut self) {
+        let agents = match self.failover() {
             Some((_, other)) => vec![other.clone()],
-            None => self.agents[..self.meant].to_vec(),
+            None => self.agents[..self.intended].to_vec(),
         };
-        let meant = agents.len();
-        self.call_at(agents, meant);
+        let intended = agents.len();
+        self.call_at(agents, intended);
     }
 
     /// Returns the address that responded last, or the first address if none has responded yet.
     pub fn agent(&self) -> Option<&Endpoint> {
-        self.agents.get(self.answered.get())
+        self.agents.get(self.last_used.get())
     }
 
     /// Returns whether the client knows any agent other than the intended one.
     pub fn lists_others(&self) -> bool {
-        self.agents.len() > self.meant
+        self.agents.len() > self.intended
     }
 
     /// After a failover, returns the address of the intended agent and that of the agent that responded instead.
-    pub fn stand_in(&self) -> Option<(&Endpoint, &Endpoint)> {
-        let other = self.agent().filter(|_| self.answered.get() >= self.meant)?;
-        self.agents.first().map(|meant| (meant, other))
+    pub fn failover(&self) -> Option<(&Endpoint, &Endpoint)> {
+        let other = self.agent().filter(|_| self.last_used.get() >= self.intended)?;
+        self.agents.first().map(|intended| (intended, other))
     }
 
-    fn tell_of_stand_in(&self) {
-        if let Some((meant, other)) = self.stand_in().filter(|_| !self.told_of_stand_in.replace(true)) {
-            self.log.warn(&stand_in_words(meant, other));
+    fn warn_of_failover(&self) {
+        if let Some((intended, other)) = self.failover().filter(|_| !self.warned_of_failover.replace(true)) {
+            self.log.warn(&failover_warning(intended, other));
         }
     }
 
     /// Returns how many of the leading addresses in `agents` may handle `call`. A client with a recovery token never
     /// fails over, because that token is the secret of one host.
     fn candidates(&self, call: &ApiCall) -> usize {
-        let is_free = || !call.here && may_fail_over(&call.method, &call.path, call.body.as_deref());
+        let is_free = || !call.no_failover && may_fail_over(&call.method, &call.path, call.body.as_deref());
         let may_go_on = self.target_of(call).is_some() || is_free();
-        if may_go_on && !matches!(self.auth, Auth::Recovery(_)) { self.agents.len() } else { self.meant }
+        if may_go_on && !matches!(self.auth, Auth::Recovery(_)) { self.agents.len() } else { self.intended }
     }
 
     /// Sends a request and parses its successful response. An empty body yields the default value of `T`.
@@ -248,14 +248,14 @@ impl Client {
     }
 
     async fn body_of(&self, call: &ApiCall) -> Result<Value, CliError> {
-        let answer = self.send(call).await?;
-        if !answer.is_success() {
-            return Err(self.refusal(&answer));
+        let response = self.send(call).await?;
+        if !response.is_success() {
+            return Err(self.refusal(&response));
         }
-        if answer.body.is_empty() {
+        if response.body.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&answer.body).map_err(|e| {
+        serde_json::from_slice(&response.body).map_err(|e| {
             let text = format!("the response to {} {} is not valid JSON: {e}", call.method, call.path);
             CliError::new(Exit::General, "INTERNAL", text)
         })
@@ -266,25 +266,26 @@ impl Client {
     pub async fn send(&self, call: &ApiCall) -> Result<HttpResponse, CliError> {
         let (token, was_cached) = self.token_for(call).await?;
         let candidates = self.candidates(call);
-        let mut answer = self.reach(&self.ask(call, token.as_deref())?, call.patience, candidates).await?;
+        let mut response = self.reach(&self.prepared(call, token.as_deref())?, call.min_timeout, candidates).await?;
         let has_expired =
-            || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&answer).code == "TOKEN_EXPIRED";
-        if answer.status == 401 && (was_cached || has_expired()) {
+            || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&response).code == "TOKEN_EXPIRED";
+        if response.status == 401 && (was_cached || has_expired()) {
             self.log.debug("the access token was rejected; fetching a new one");
             let token = self.fetch_token(candidates).await?;
-            answer = self.reach(&self.ask(call, Some(&token))?, call.patience, candidates).await?;
+            response = self.reach(&self.prepared(call, Some(&token))?, call.min_timeout, candidates).await?;
         }
-        self.tell_of_stand_in();
-        Ok(answer)
+        self.warn_of_failover();
+        Ok(response)
     }
 
-    pub fn refusal(&self, answer: &HttpResponse) -> CliError {
-        let mut error = CliError::from_answer(answer.status, &answer.body, answer.header("x-request-id"));
-        if let (401, Auth::Nobody | Auth::Credential { .. }, Some(agent)) = (answer.status, &self.auth, self.agent()) {
+    pub fn refusal(&self, response: &HttpResponse) -> CliError {
+        let mut error = CliError::from_response(response.status, &response.body, response.header("x-request-id"));
+        if let (401, Auth::Nobody | Auth::Credential { .. }, Some(agent)) = (response.status, &self.auth, self.agent())
+        {
             let login = format!("arctic login --url {} --recovery-token-file FILE", agent_url(agent));
             error = error.with_hint(login);
         }
-        if let (true, 429, Some(seconds)) = (error.facts.is_empty(), answer.status, answer.header("retry-after")) {
+        if let (true, 429, Some(seconds)) = (error.facts.is_empty(), response.status, response.header("retry-after")) {
             error = error.with_fact("retry after", format!("{seconds} s"));
         }
         error
@@ -325,13 +326,13 @@ impl Client {
         let mut headers = plain_headers();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(FORM));
         let (path, body) = ("/v1/oauth/token".to_owned(), Bytes::from(body));
-        let ask = Ask { method: Method::POST, path, headers, body, is_endless: false };
-        let answer = self.reach(&ask, None, candidates).await?;
-        if !answer.is_success() {
-            return Err(self.refusal(&answer).with_fact("credential", client_id.as_str()));
+        let prepared = PreparedRequest { method: Method::POST, path, headers, body, is_stream: false };
+        let response = self.reach(&prepared, None, candidates).await?;
+        if !response.is_success() {
+            return Err(self.refusal(&response).with_fact("credential", client_id.as_str()));
         }
         let Token { access_token, expires_in, .. } =
-            read(&format!("POST {}", ask.path), &serde_json::from_slice(&answer.body).unwrap_or_default())?;
+            read(&format!("POST {}", prepared.path), &serde_json::from_slice(&response.body).unwrap_or_default())?;
         if access_token.is_empty() {
             return Err(CliError::new(Exit::General, "INTERNAL", "the agent's token response has no access_token"));
         }
@@ -343,7 +344,7 @@ impl Client {
 
     /// Verifies that the agent accepts the credential itself, by fetching a new token instead of using a cached one.
     pub async fn prove(&self) -> Result<(), CliError> {
-        self.fetch_token(self.meant).await.map(drop)
+        self.fetch_token(self.intended).await.map(drop)
     }
 
     /// Returns whether the connected agent accepts the given credential. The token is not cached.
@@ -353,19 +354,19 @@ impl Client {
         let agents = self.agent().cloned().into_iter().collect();
         let mut probe = Client::new(agents, auth, TokenCache::new(None, self.log), self.log);
         probe.timeout = self.timeout;
-        probe.fetch_token(probe.meant).await.is_ok()
+        probe.fetch_token(probe.intended).await.is_ok()
     }
 
     /// Opens an event stream and returns the response body, which is read as it arrives.
     pub async fn stream(&self, call: ApiCall, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
         let last_event_id = last_event_id.map(str::to_owned);
-        let mut answer = self.send(&ApiCall { is_endless: true, last_event_id, ..call }).await?;
-        answer.stream.take().ok_or_else(|| self.refusal(&answer))
+        let mut response = self.send(&ApiCall { is_stream: true, last_event_id, ..call }).await?;
+        response.stream.take().ok_or_else(|| self.refusal(&response))
     }
 
     /// Returns the indices of the first `candidates` addresses, starting with the one that responded last.
-    fn in_turn(&self, candidates: usize) -> impl Iterator<Item = usize> + use<> {
-        let first = Some(self.answered.get()).filter(|last| *last < candidates).unwrap_or_default();
+    fn try_order(&self, candidates: usize) -> impl Iterator<Item = usize> + use<> {
+        let first = Some(self.last_used.get()).filter(|last| *last < candidates).unwrap_or_default();
         (first..candidates).chain(0..first)
     }
 
@@ -373,7 +374,7 @@ impl Client {
         call.at.or(self.target)
     }
 
-    fn ask(&self, call: &ApiCall, token: Option<&str>) -> Result<Ask, CliError> {
+    fn prepared(&self, call: &ApiCall, token: Option<&str>) -> Result<PreparedRequest, CliError> {
         let secret = |text: String, what: &str| {
             let value = HeaderValue::from_str(&text);
             let mut value = value.map_err(|_| {
@@ -383,7 +384,7 @@ impl Client {
             Ok::<_, CliError>(value)
         };
         let mut headers = plain_headers();
-        if call.is_endless {
+        if call.is_stream {
             headers.insert(ACCEPT, HeaderValue::from_static("text/event-stream"));
         }
         if let Some(id) = call.last_event_id.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
@@ -416,34 +417,46 @@ impl Client {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
         let body = Bytes::from(call.body.clone().unwrap_or_default());
-        Ok(Ask { method: call.method.clone(), path: call.path.clone(), headers, body, is_endless: call.is_endless })
+        Ok(PreparedRequest {
+            method: call.method.clone(),
+            path: call.path.clone(),
+            headers,
+            body,
+            is_stream: call.is_stream,
+        })
     }
 
     /// Tries the first `candidates` addresses in order until one responds. A request that may have reached an agent is
     /// retried only if it is a GET.
-    async fn reach(&self, ask: &Ask, patience: Option<Duration>, candidates: usize) -> Result<HttpResponse, CliError> {
-        let limit = if self.timeout_is_chosen { self.timeout } else { self.timeout.max(patience.unwrap_or_default()) };
+    async fn reach(
+        &self,
+        prepared: &PreparedRequest,
+        min_timeout: Option<Duration>,
+        candidates: usize,
+    ) -> Result<HttpResponse, CliError> {
+        let limit =
+            if self.timeout_is_chosen { self.timeout } else { self.timeout.max(min_timeout.unwrap_or_default()) };
         let mut failures = Vec::new();
-        for index in self.in_turn(candidates) {
+        for index in self.try_order(candidates) {
             let agent = &self.agents[index];
-            let line = format!("{} {}{}", ask.method, agent_url(agent), ask.path);
+            let line = format!("{} {}{}", prepared.method, agent_url(agent), prepared.path);
             self.log.debug(&line);
-            self.log.trace(|| trace_ask(agent, ask));
+            self.log.trace(|| trace_request(agent, prepared));
             let started = self.clock.mono();
-            match exchange(agent, ask, limit).await {
-                Ok(answer) => {
-                    self.answered.set(index);
+            match exchange(agent, prepared, limit).await {
+                Ok(response) => {
+                    self.last_used.set(index);
                     let took = (self.clock.mono() - started).as_millis();
-                    self.log.verbose(&format!("{line}: {} in {took} ms", answer.status));
-                    self.log.trace(|| trace_answer(&answer));
-                    if !ask.is_endless {
-                        self.warn_of_license(&answer);
+                    self.log.verbose(&format!("{line}: {} in {took} ms", response.status));
+                    self.log.trace(|| trace_response(&response));
+                    if !prepared.is_stream {
+                        self.warn_of_license(&response);
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(e) => {
                     self.log.debug(&e.to_string());
-                    let may_repeat = !e.was_sent || ask.method == Method::GET;
+                    let may_repeat = !e.was_sent || prepared.method == Method::GET;
                     failures.push(e);
                     if !may_repeat {
                         break;
@@ -465,7 +478,7 @@ impl Client {
     /// Suppresses the license and failover warnings, for commands that report both themselves.
     pub fn without_warnings(&self) {
         self.without_license_warning();
-        self.told_of_stand_in.set(true);
+        self.warned_of_failover.set(true);
     }
 
     /// Suppresses the license warning, for commands that show the license state themselves.
@@ -473,8 +486,8 @@ impl Client {
         self.warned.set(true);
     }
 
-    fn warn_of_license(&self, answer: &HttpResponse) {
-        if let Some(state) = answer.header(LICENSE_HEADER)
+    fn warn_of_license(&self, response: &HttpResponse) {
+        if let Some(state) = response.header(LICENSE_HEADER)
             && !self.warned.replace(true)
         {
             self.log.warn(&format!("the license state is {state}; see `arctic license status`"));
@@ -488,8 +501,8 @@ pub fn read<T: FromJson>(request: &str, body: &Value) -> Result<T, CliError> {
         .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("the response to {request} is malformed: {e}")))
 }
 
-pub fn stand_in_words(meant: &Endpoint, other: &Endpoint) -> String {
-    format!("the agent at {meant} does not respond; using the agent at {other} instead")
+pub fn failover_warning(intended: &Endpoint, other: &Endpoint) -> String {
+    format!("the agent at {intended} does not respond; using the agent at {other} instead")
 }
 
 fn plain_headers() -> HeaderMap {

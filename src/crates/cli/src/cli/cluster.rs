@@ -46,12 +46,12 @@ pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliE
 }
 
 async fn lock_status(session: &CliSession) -> Result<(), CliError> {
-    let answer: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
-    let text = match &answer.lock {
+    let response: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
+    let text = match &response.lock {
         None => "The cluster is not locked".to_owned(),
         Some(lock) => output::labelled(LOCK_ROWS.map(|(label, key)| (label, output::plain(&lock.json[key])))),
     };
-    session.print_result(&text, answer.json)
+    session.print_result(&text, response.json)
 }
 
 async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
@@ -63,12 +63,12 @@ async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Res
         }
     }
     let path = if force { "/v1/cluster/lock?force=true" } else { "/v1/cluster/lock" };
-    let answer: ClearedLock = session.write(ApiCall::delete(path)).await?;
-    let text = match &answer.cleared {
+    let response: ClearedLock = session.write(ApiCall::delete(path)).await?;
+    let text = match &response.cleared {
         None => "The cluster is not locked".to_owned(),
         Some(lock) => format!("Cluster lock cleared: {}", lock_text(lock)),
     };
-    session.print_result(&text, answer.json)
+    session.print_result(&text, response.json)
 }
 
 /// Describes a lock in one line, such as `tokyo (compose apply), until 2026-01-01T00:00:00Z`.
@@ -79,25 +79,25 @@ fn lock_text(lock: &ClusterLock) -> String {
 async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
     let init = ApiCall::post("/v1/cluster/init", &json!({ "force": force }));
     if !force {
-        let answer: ClusterInit = session.write(init).await?;
-        return session.print_result(&answer.message, answer.json);
+        let response: ClusterInit = session.write(init).await?;
+        return session.print_result(&response.message, response.json);
     }
     let asks = must_ask(globals)?;
     session.refuse_unnamed_agent(globals, "cluster init --force").await?;
     let own = session.own_peer().await?;
     if asks {
-        let goes = what_init_ends(session).await?;
+        let removals = what_init_ends(session).await?;
         let question =
             format!("Start a new cluster that contains only {}? The other agents keep their state.", own.title());
-        confirm(&question, &goes)?;
+        confirm(&question, &removals)?;
     }
     let credential = access::for_new_cluster(session, &own).await?;
-    let answer: ClusterInit = session.write(init).await?;
-    session.tell_name(&own);
+    let response: ClusterInit = session.write(init).await?;
+    session.print_name(&own);
     if let Some(credential) = credential {
-        access::move_to_new_cluster(session, &answer.cluster_id, &credential, &own)?;
+        access::move_to_new_cluster(session, &response.cluster_id, &credential, &own)?;
     }
-    session.print_result(&answer.message, answer.json)
+    session.print_result(&response.message, response.json)
 }
 
 /// Lists what `cluster init --force` removes from the connected agent.
@@ -105,11 +105,11 @@ async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
     let status: ClusterStatus = session.call(ApiCall::get("/v1/cluster/status")).await?;
     let peers = session.peers().await?;
     let others = peers.iter().filter(|p| !p.is_local);
-    let mut goes = vec![format!("membership in cluster {}", status.cluster_id)];
-    goes.extend(others.map(|p| format!("peer {} ({})", p.name, p.id)));
-    goes.extend(session.services().await?.iter().map(super::names::service_line));
-    goes.push("credentials issued by other peers, whose users lose access to this agent".to_owned());
-    Ok(goes)
+    let mut removals = vec![format!("membership in cluster {}", status.cluster_id)];
+    removals.extend(others.map(|p| format!("peer {} ({})", p.name, p.id)));
+    removals.extend(session.services().await?.iter().map(super::names::service_line));
+    removals.push("credentials issued by other peers, whose users lose access to this agent".to_owned());
+    Ok(removals)
 }
 
 async fn sync(session: &CliSession) -> Result<(), CliError> {

@@ -285,7 +285,7 @@ impl Config {
     ///
     /// The agent was not bootstrapped until now, so it cannot belong to any older cluster and is removed from their
     /// peer lists. Those clusters keep their credentials, because peers that are not listed may still accept them.
-    pub fn take_up_bootstrap(&mut self, entry: ClusterEntry, set_current: bool) -> bool {
+    pub fn add_bootstrapped(&mut self, entry: ClusterEntry, set_current: bool) -> bool {
         for other in self.clusters.values_mut() {
             other.peers.retain(|p| !entry.peers.iter().any(|new| new.is_same(p)));
         }
@@ -437,7 +437,7 @@ mod tests {
         let first = || config(vec![entry("clu_1", "c", &[("peer_a", "a")])]);
         let newcomer = |customer| entry("clu_2", customer, &[("peer_b", "b")]);
         let current_after = |mut config: Config, entry, set| {
-            let told = config.take_up_bootstrap(entry, set);
+            let told = config.add_bootstrapped(entry, set);
             assert_eq!(told, config.current_cluster.as_deref() == Some("clu_2"));
             config.current_cluster.unwrap()
         };
@@ -450,7 +450,7 @@ mod tests {
     #[test]
     fn bootstrapping_again_unlists_the_agent_but_keeps_the_old_credential() {
         let mut config = config(vec![entry("clu_1", "c", &[("peer_a", "a")])]);
-        assert!(config.take_up_bootstrap(entry("clu_2", "c", &[("peer_a", "a")]), false));
+        assert!(config.add_bootstrapped(entry("clu_2", "c", &[("peer_a", "a")]), false));
         assert_eq!(config.current_cluster.as_deref(), Some("clu_2"));
         assert!(config.clusters["clu_1"].peers.is_empty());
         assert_eq!(config.clusters["clu_1"].client_secret, "sec_of_clu_1");

@@ -186,11 +186,12 @@ fn delete_cluster(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let key = config.find_cluster(wanted)?.to_owned();
     if must_ask(globals)? {
         let entry = &config.clusters[&key];
-        let mut goes = vec![format!("{} peer entries in the config file (the agents keep running)", entry.peers.len())];
+        let mut removals =
+            vec![format!("{} peer entries in the config file (the agents keep running)", entry.peers.len())];
         if !entry.client_secret.is_empty() {
-            goes.push(format!("credential {}, whose secret cannot be recovered", entry.client_id));
+            removals.push(format!("credential {}, whose secret cannot be recovered", entry.client_id));
         }
-        confirm(&format!("Remove cluster {key} from the config file?"), &goes)?;
+        confirm(&format!("Remove cluster {key} from the config file?"), &removals)?;
     }
     Config::update(&path, |config| {
         config.clusters.remove(&key);

@@ -80,12 +80,12 @@ async fn create(session: &CliSession, scopes: &[String], description: Option<&st
     )
 }
 
-fn show_secret(session: &CliSession, answer: Value, labels: &[(&str, &str)]) -> Result<(), CliError> {
+fn show_secret(session: &CliSession, response: Value, labels: &[(&str, &str)]) -> Result<(), CliError> {
     if !session.writing.dry_run {
         session.log.warn("save the client secret now; it will not be shown again");
     }
-    let rows = labels.iter().map(|(label, key)| (format!("{label}:"), output::plain(&answer[*key])));
-    session.print_result(&output::labelled(rows), answer)
+    let rows = labels.iter().map(|(label, key)| (format!("{label}:"), output::plain(&response[*key])));
+    session.print_result(&output::labelled(rows), response)
 }
 
 async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
@@ -99,17 +99,17 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
         let known = all(&session).await?;
         let found = known.iter().find(|c| c.client_id == id);
         let scopes = found.map(|c| c.scopes.join(" ")).unwrap_or_default();
-        let goes = [format!("credential {id} ({scopes})"), "all of its access tokens, immediately".to_owned()];
-        confirm(&format!("Revoke credential {id}?"), &goes)?;
+        let removals = [format!("credential {id} ({scopes})"), "all of its access tokens, immediately".to_owned()];
+        confirm(&format!("Revoke credential {id}?"), &removals)?;
     }
-    let answer: Value =
+    let response: Value =
         session.write(ApiCall::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
             "CANNOT_REVOKE_CURRENT" => e.with_hint(
                 "use `arctic credentials replace`, which stores a new credential before it revokes this one",
             ),
             _ => e,
         })?;
-    session.print_deleted("Credential", &id, &answer)
+    session.print_deleted("Credential", &id, &response)
 }
 
 async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> {
@@ -120,16 +120,16 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
         return Err(CliError::config("--update-config requires a config file that lists this cluster"));
     }
     let call = ApiCall::post_empty("/v1/cluster/credentials/rotate");
-    let answer: RotatedCredential = session.write(call).await?;
+    let response: RotatedCredential = session.write(call).await?;
     let labels = [
         ("Client ID", key!(RotatedCredential.client_id)),
         ("Client Secret", key!(RotatedCredential.client_secret)),
         ("Version", key!(RotatedCredential.version)),
         ("Old secret valid until", key!(RotatedCredential.old_valid_until)),
     ];
-    show_secret(&session, answer.json, &labels)?;
+    show_secret(&session, response.json, &labels)?;
     if let (true, false, Some((path, cluster))) = (update_config, session.writing.dry_run, place) {
-        let (id, secret) = (answer.client_id, answer.client_secret.unwrap_or_default());
+        let (id, secret) = (response.client_id, response.client_secret.unwrap_or_default());
         let mut before = id.clone();
         Config::update_cluster(&path, &cluster, |entry| {
             before = std::mem::replace(&mut entry.client_id, id.clone());

@@ -31,7 +31,7 @@ const CHECK: Noun<Check> = Noun {
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
-    let (checks, has_agent) = look(&session, globals).await?;
+    let (checks, has_agent) = collect_checks(&session, globals).await?;
     let failed = checks.iter().filter(|check| check.status == "fail").count();
     let total = checks.len();
     if session.view.is_structured()
@@ -50,10 +50,10 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Returns the results of all checks, and whether an agent responded.
-async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
+async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
     let only = |finding: Finding| vec![Check::from(model::Check::from(finding))];
     let one = |id, cause: &str, fix: &str| only(Finding::new(id, cause, fix));
-    let identity: Identity = match session.client.json(ApiCall::identity().here()).await {
+    let identity: Identity = match session.client.json(ApiCall::identity().no_failover()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let agent = session.client.agent();
@@ -89,7 +89,7 @@ async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bo
         }
         return Ok((checks, true));
     }
-    match session.client.json(ApiCall::get("/v1/doctor").here()).await {
+    match session.client.json(ApiCall::get("/v1/doctor").no_failover()).await {
         Ok(CheckList { checks, .. }) => Ok((checks, true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
         Err(e) if e.code == "NOT_FOUND" => Ok((only(compat::missing_doctor(session, &identity)), true)),
@@ -99,7 +99,7 @@ async fn look(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bo
 
 /// Formats each check that did not pass with its fix or advice, followed by the number of checks that passed.
 fn screen(checks: &[Check]) -> String {
-    let (well, wrong): (Vec<&Check>, Vec<&Check>) = checks.iter().partition(|check| check.status == "pass");
+    let (passed, wrong): (Vec<&Check>, Vec<&Check>) = checks.iter().partition(|check| check.status == "pass");
     let width = wrong.iter().map(|check| check.id.chars().count()).max().unwrap_or(0);
     let mut out = String::new();
     for check in &wrong {
@@ -110,8 +110,8 @@ fn screen(checks: &[Check]) -> String {
             out.push_str(&format!("      {}\n", Finding::labelled(&fix)));
         }
     }
-    let noun = if well.len() == 1 { "check" } else { "checks" };
-    out.push_str(&format!("PASS  {} {noun} (to list them: arctic doctor -o wide)\n", well.len()));
+    let noun = if passed.len() == 1 { "check" } else { "checks" };
+    out.push_str(&format!("PASS  {} {noun} (to list them: arctic doctor -o wide)\n", passed.len()));
     out
 }
 

@@ -50,7 +50,7 @@ pub struct CliError {
     pub code: String,
     pub request_id: Option<Box<str>>,
     /// The API's error object as it was received, which `-j` prints.
-    pub answer: Option<Box<Value>>,
+    pub response: Option<Box<Value>>,
 }
 
 impl CliError {
@@ -62,7 +62,7 @@ impl CliError {
             hint: None,
             code: code.to_owned(),
             request_id: None,
-            answer: None,
+            response: None,
         }
     }
     pub fn usage(text: impl Into<String>) -> Self {
@@ -96,15 +96,15 @@ impl CliError {
     /// Replaces the error message, including in the object that `-j` prints.
     pub fn with_text(mut self, text: &str) -> Self {
         text.clone_into(&mut self.text);
-        if let Some(answer) = self.answer.as_mut().and_then(|a| a.as_object_mut()) {
-            answer.insert(key!(ErrorBody.error).to_owned(), Value::from(text));
+        if let Some(response) = self.response.as_mut().and_then(|a| a.as_object_mut()) {
+            response.insert(key!(ErrorBody.error).to_owned(), Value::from(text));
         }
         self
     }
 
     /// Builds the error for an HTTP error response. If the body is not an error object, the message gives the HTTP
     /// status.
-    pub fn from_answer(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
+    pub fn from_response(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
         let mut body = match serde_json::from_slice(body).map(|json| ErrorBody::read(&json)) {
             Ok(Ok(body)) if body.has(key!(ErrorBody.error)) => body,
             _ => return Self::from_bare_status(status, request_id),
@@ -120,7 +120,7 @@ impl CliError {
         error.hint = body.hint.map(|hint| one_line(&hint).into());
         error.request_id = body.request_id.as_deref().or(request_id).map(|id| one_line(id).into());
         error.facts = facts_of(body.details.as_ref());
-        error.answer = Some(Box::new(body.json));
+        error.response = Some(Box::new(body.json));
         error
     }
 
@@ -135,9 +135,9 @@ impl CliError {
     pub fn render_text(&self, color: bool) -> String {
         let (red, dim, plain) = if color { ("\x1b[31m", "\x1b[2m", "\x1b[0m") } else { ("", "", "") };
         let mut out = format!("{red}Error:{plain} {}", one_line(&self.text));
-        let room = LINES_MAX - 2 - usize::from(self.hint.is_some());
-        let width = self.facts.iter().take(room).map(|(name, _)| name.chars().count()).max().unwrap_or(0);
-        for (name, value) in self.facts.iter().take(room) {
+        let space = LINES_MAX - 2 - usize::from(self.hint.is_some());
+        let width = self.facts.iter().take(space).map(|(name, _)| name.chars().count()).max().unwrap_or(0);
+        for (name, value) in self.facts.iter().take(space) {
             let _ = write!(out, "\n  {:width$}  {}", one_line(name), one_line(value));
         }
         if let Some(hint) = &self.hint {
@@ -152,8 +152,8 @@ impl CliError {
 
     /// Returns the API's error object, or an object of the same shape for an error that arose in the CLI.
     pub fn render_object(&self) -> Value {
-        if let Some(answer) = &self.answer {
-            return Value::clone(answer);
+        if let Some(response) = &self.response {
+            return Value::clone(response);
         }
         let mut object = json!({ key!(ErrorBody.error): self.text, key!(ErrorBody.code): self.code });
         if let Some(hint) = &self.hint {
@@ -186,19 +186,19 @@ fn code_of_status(status: u16) -> &'static str {
 fn facts_of(details: Option<&Value>) -> Vec<(String, String)> {
     match details {
         Some(Value::Object(map)) => {
-            map.iter().filter(|(_, v)| !v.is_null()).map(|(k, v)| (k.clone(), in_words(v))).collect()
+            map.iter().filter(|(_, v)| !v.is_null()).map(|(k, v)| (k.clone(), detail_text(v))).collect()
         }
         Some(Value::Null) | None => Vec::new(),
-        Some(other) => vec![("details".to_owned(), in_words(other))],
+        Some(other) => vec![("details".to_owned(), detail_text(other))],
     }
 }
 
 /// Formats a JSON value for display, with semicolons between array items and commas between the values of an object.
-fn in_words(value: &Value) -> String {
+fn detail_text(value: &Value) -> String {
     match value {
         Value::String(s) => s.clone(),
-        Value::Array(items) => items.iter().map(in_words).collect::<Vec<_>>().join("; "),
-        Value::Object(map) => map.values().map(in_words).collect::<Vec<_>>().join(", "),
+        Value::Array(items) => items.iter().map(detail_text).collect::<Vec<_>>().join("; "),
+        Value::Object(map) => map.values().map(detail_text).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     }
 }
@@ -226,7 +226,7 @@ mod tests {
         let body =
             br#"{"error":"handshake failed: license mismatch","code":"LICENSE_MISMATCH","hint":"arctic license status",
             "details":{"peer":"10.0.0.12:8080","expected":"cust_A","none":null},"request_id":"req_1"}"#;
-        let error = CliError::from_answer(422, body, Some("req_2"));
+        let error = CliError::from_response(422, body, Some("req_2"));
         assert_eq!(error.exit, Exit::Licensed);
         assert_eq!(
             error.render_text(false),
@@ -249,8 +249,8 @@ mod tests {
 
     #[test]
     fn reports_the_http_status_if_the_body_is_not_an_error_object() {
-        let error = CliError::from_answer(502, b"<html>", None);
+        let error = CliError::from_response(502, b"<html>", None);
         assert_eq!((error.exit, error.text.as_str()), (Exit::General, "the agent responded with HTTP 502"));
-        assert_eq!(CliError::from_answer(401, b"", None).exit, Exit::Denied);
+        assert_eq!(CliError::from_response(401, b"", None).exit, Exit::Denied);
     }
 }

@@ -19,18 +19,18 @@ use tokio::{net::TcpStream, time::timeout};
 /// An agent that does not accept the TCP connection within this time is skipped.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest response body that is accepted. A list of 10 000 services takes about 8 MiB.
-const ANSWER_MAX_BYTES: usize = 64 << 20;
+const RESPONSE_MAX_BYTES: usize = 64 << 20;
 const MASK: &str = "***";
 
 /// An HTTP request that is ready to be sent. It has all headers except `Host`.
 #[derive(Clone)]
-pub struct Ask {
+pub struct PreparedRequest {
     pub method: Method,
     pub path: String,
     pub headers: HeaderMap,
     pub body: Bytes,
     /// Whether the response is a stream that continues until either side closes it.
-    pub is_endless: bool,
+    pub is_stream: bool,
 }
 
 pub struct HttpResponse {
@@ -62,22 +62,26 @@ pub struct ExchangeError {
 
 /// Sends a request to `agent` and waits at most `limit` for the complete response, or for the headers of a streaming
 /// response.
-pub async fn exchange(agent: &Endpoint, ask: &Ask, limit: Duration) -> Result<HttpResponse, ExchangeError> {
+pub async fn exchange(
+    agent: &Endpoint,
+    prepared: &PreparedRequest,
+    limit: Duration,
+) -> Result<HttpResponse, ExchangeError> {
     let stream = connect(agent, limit).await?;
     let failed = |reason| ExchangeError { agent: agent.clone(), reason, was_sent: true };
-    match timeout(limit, converse(stream, agent, ask)).await {
-        Ok(Ok(answer)) => Ok(answer),
+    match timeout(limit, converse(stream, agent, prepared)).await {
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(reason)) => Err(failed(reason)),
         Err(_) => Err(failed(format!("timeout after {} s", limit.as_secs_f64()))),
     }
 }
 
-fn request_of(agent: &Endpoint, ask: &Ask) -> Result<Request<Full<Bytes>>, String> {
-    let mut request = Request::builder().method(&ask.method).uri(&ask.path).header("host", agent.to_string());
-    for (name, value) in &ask.headers {
+fn request_of(agent: &Endpoint, prepared: &PreparedRequest) -> Result<Request<Full<Bytes>>, String> {
+    let mut request = Request::builder().method(&prepared.method).uri(&prepared.path).header("host", agent.to_string());
+    for (name, value) in &prepared.headers {
         request = request.header(name, value);
     }
-    request.body(Full::new(ask.body.clone())).map_err(|e| format!("cannot build the request: {e}"))
+    request.body(Full::new(prepared.body.clone())).map_err(|e| format!("cannot build the request: {e}"))
 }
 
 async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, ExchangeError> {
@@ -106,33 +110,33 @@ fn connect_reason(e: &io::Error) -> String {
     }
 }
 
-async fn converse(stream: TcpStream, agent: &Endpoint, ask: &Ask) -> Result<HttpResponse, String> {
+async fn converse(stream: TcpStream, agent: &Endpoint, prepared: &PreparedRequest) -> Result<HttpResponse, String> {
     let broken = |e: hyper::Error| format!("connection lost: {e}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     tokio::spawn(connection);
-    let (head, body) = sender.send_request(request_of(agent, ask)?).await.map_err(broken)?.into_parts();
-    let mut answer =
+    let (head, body) = sender.send_request(request_of(agent, prepared)?).await.map_err(broken)?.into_parts();
+    let mut response =
         HttpResponse { status: head.status.as_u16(), headers: head.headers, body: Bytes::new(), stream: None };
-    if ask.is_endless && answer.is_success() {
-        answer.stream = Some(body);
+    if prepared.is_stream && response.is_success() {
+        response.stream = Some(body);
     } else {
-        let body = Limited::new(body, ANSWER_MAX_BYTES).collect().await;
-        answer.body = body.map_err(|e| format!("incomplete response: {e}"))?.to_bytes();
+        let body = Limited::new(body, RESPONSE_MAX_BYTES).collect().await;
+        response.body = body.map_err(|e| format!("incomplete response: {e}"))?.to_bytes();
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Formats a request for `--trace`.
-pub fn trace_ask(agent: &Endpoint, ask: &Ask) -> String {
-    let mut out = format!("> {} http://{agent}{}\n", ask.method, ask.path);
-    trace_rest(&mut out, '>', &ask.headers, &ask.body);
+pub fn trace_request(agent: &Endpoint, prepared: &PreparedRequest) -> String {
+    let mut out = format!("> {} http://{agent}{}\n", prepared.method, prepared.path);
+    trace_rest(&mut out, '>', &prepared.headers, &prepared.body);
     out
 }
 
 /// Formats a response for `--trace`.
-pub fn trace_answer(answer: &HttpResponse) -> String {
-    let mut out = format!("< {}\n", answer.status);
-    trace_rest(&mut out, '<', &answer.headers, &answer.body);
+pub fn trace_response(response: &HttpResponse) -> String {
+    let mut out = format!("< {}\n", response.status);
+    trace_rest(&mut out, '<', &response.headers, &response.body);
     out
 }
 
@@ -222,21 +226,21 @@ mod tests {
         let body = br#"{"license":{"signature":"hidden3","max_nodes":3},"client_secret":"hidden4",
             "list":[{"access_token":"hidden5"}],"error":"bad secret sec_hidden6!","invitation":"inv_hidden8-_"}"#;
         let agent: Endpoint = "tokyo".parse().unwrap();
-        let ask = |body: &'static [u8]| Ask {
+        let prepared = |body: &'static [u8]| PreparedRequest {
             method: Method::POST,
             path: "/v1/bootstrap".to_owned(),
             headers: headers.clone(),
             body: Bytes::from_static(body),
-            is_endless: false,
+            is_stream: false,
         };
-        let text = trace_ask(&agent, &ask(body));
+        let text = trace_request(&agent, &prepared(body));
         assert!(!text.contains("hidden"), "{text}");
         assert!(text.starts_with("> POST http://tokyo:8080/v1/bootstrap\n"));
         assert!(text.contains("content-type: application/json") && text.contains("\"max_nodes\":3"));
-        let form = ask(b"grant_type=client_credentials&client_id=cli_1&client_secret=sec_hidden7");
-        let text = trace_ask(&agent, &form);
+        let form = prepared(b"grant_type=client_credentials&client_id=cli_1&client_secret=sec_hidden7");
+        let text = trace_request(&agent, &form);
         assert!(!text.contains("hidden") && text.contains("client_id=cli_1&client_secret=***"), "{text}");
-        let answer = HttpResponse { status: 200, headers, body: Bytes::from_static(body), stream: None };
-        assert!(!trace_answer(&answer).contains("hidden"));
+        let response = HttpResponse { status: 200, headers, body: Bytes::from_static(body), stream: None };
+        assert!(!trace_response(&response).contains("hidden"));
     }
 }

@@ -15,7 +15,7 @@ const INPUT_MAX_MIB: u64 = 1;
 /// The size limit in MiB for cluster files, saved plans, exports and compose backups.
 const CLUSTER_FILE_MAX_MIB: u64 = 256;
 /// Every cluster file and every saved plan contains one of these strings.
-const SIGNS: [&[u8]; 2] = [b"version", b"arctic-plan"];
+const CLUSTER_FILE_MARKERS: [&[u8]; 2] = [b"version", b"arctic-plan"];
 
 fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
     let absolute = |name: &str| env::var_os(name).map(PathBuf::from).filter(|p| p.is_absolute());
@@ -141,7 +141,7 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
         }
         // Drop zero bytes so that the search also works for UTF-16.
         let text: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
-        if !SIGNS.iter().any(|sign| text.windows(sign.len()).any(|word| word == *sign)) {
+        if !CLUSTER_FILE_MARKERS.iter().any(|sign| text.windows(sign.len()).any(|word| word == *sign)) {
             return too_large(format!(
                 "not a cluster file: it is larger than {INPUT_MAX_MIB} MiB and has no `version` key near its start"
             ));

@@ -15,8 +15,8 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most flows that `--follow` can show as started or ended between two polls.
 const FOLLOWED_MAX: u32 = 1000;
-const ELSEWHERE: &str = "An agent only sees the flows of services for which it is the source or target peer. Use --peer to query \
-     another agent.";
+const OTHER_AGENTS_HINT: &str = "An agent only sees the flows of services for which it is the source or target peer. \
+                                 Use --peer to query another agent.";
 
 const FLOW: Noun<Flow> = Noun {
     keys: FlowView::KEYS,
@@ -62,7 +62,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
         None => None,
     };
     if let Some(id) = &service {
-        tell_who_knows(&session, id).await?;
+        suggest_source_peer(&session, id).await?;
     }
     let asked = |limit: u32| {
         let state = args.state.as_ref().map(|state| ("state", state.to_lowercase()));
@@ -75,7 +75,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
     }
     let FlowList { flows, open, .. } = session.call(asked(args.limit)).await?;
     let shown = flows.iter().filter(|flow| flow.state == "open").count();
-    session.print_list(&FLOW, flows, &format!("No flows. {ELSEWHERE}"))?;
+    session.print_list(&FLOW, flows, &format!("No flows. {OTHER_AGENTS_HINT}"))?;
     if shown > 0 && shown < open && !session.view.is_structured() {
         session.log.hint(&format!("Showing {shown} of {open} open flows. Use --limit to show more."));
     }
@@ -84,7 +84,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
 
 /// Suggests querying the source peer if the connected agent is not an end of the service, because only the ends see its
 /// flows.
-async fn tell_who_knows(session: &CliSession, id: &str) -> Result<(), CliError> {
+async fn suggest_source_peer(session: &CliSession, id: &str) -> Result<(), CliError> {
     let service: Service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
     // An explicit null means that the agent is not an end of the service. A missing field allows no conclusion.
     if service.json.get(key!(Service.traffic)).is_some_and(Value::is_null) {
@@ -104,17 +104,17 @@ async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<
     loop {
         let FlowList { flows, .. } = session.call(call()).await?;
         // Disable failover, because another agent would report different flows.
-        session.client.settle();
+        session.client.pin_agent();
         let change = |flow: &Flow| format!("{} {}", flow.id, flow.state);
         let now: BTreeSet<String> = flows.iter().map(change).collect();
         if let Some(known) = known.replace(now) {
-            let news: Vec<&Flow> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
-            if news.len() == FOLLOWED_MAX as usize {
+            let updates: Vec<&Flow> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
+            if updates.len() == FOLLOWED_MAX as usize {
                 session.log.warn("some flows are not shown, because too many opened or closed within one second");
             }
-            for flow in news {
+            for flow in updates {
                 match session.view.format {
-                    Format::Table if session.view.columns.is_empty() => print(&news_line(flow)),
+                    Format::Table if session.view.columns.is_empty() => print(&update_line(flow)),
                     _ => session.print_next(&FLOW, flow.clone())?,
                 }
             }
@@ -123,17 +123,17 @@ async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<
     }
 }
 
-fn news_line(flow: &Flow) -> String {
+fn update_line(flow: &Flow) -> String {
     let [state, protocol, reason] =
         [flow.state.as_str(), flow.protocol.as_str(), or_empty(&flow.reason)].map(output::visible);
     let service = output::visible(&service_of(flow));
     let [client, destination] = [&flow.client, &flow.destination].map(|text| output::visible(&address_of(flow, text)));
-    let ways = match protocol.as_str() {
+    let ends = match protocol.as_str() {
         "" | "tcp" => format!("{client} -> {destination}"),
         protocol => format!("{client} -> {destination} ({protocol})"),
     };
     let rest = if state == "ended" { format!("{reason}, {}", bytes_text(flow_bytes(flow))) } else { reason };
-    format!("{state:7}  {ways:43}  {service}  {rest}").trim_end().to_owned() + "\n"
+    format!("{state:7}  {ends:43}  {service}  {rest}").trim_end().to_owned() + "\n"
 }
 
 #[cfg(test)]
@@ -166,6 +166,6 @@ mod tests {
         };
         let [flow, ended, ping] = [flow, ended, ping].map(|json| Flow::read(&json).unwrap());
         let list = output::render_list(&FLOW, vec![flow.clone(), ended.clone(), ping.clone()], &view).unwrap();
-        insta::assert_snapshot!([list, news_line(&flow), news_line(&ended), news_line(&ping)].concat());
+        insta::assert_snapshot!([list, update_line(&flow), update_line(&ended), update_line(&ping)].concat());
     }
 }

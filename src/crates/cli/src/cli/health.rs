@@ -21,11 +21,11 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let path = if readyz { "/readyz" } else { "/livez" };
-    let answer =
-        session.client.send(&ApiCall::get(path).public().here()).await.map_err(|e| session.explain_guess(e))?;
-    let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let response =
+        session.client.send(&ApiCall::get(path).public().no_failover()).await.map_err(|e| session.explain_guess(e))?;
+    let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     if !body.is_object() || body[key!(ErrorBody.error)].is_string() {
-        return Err(CliError::from_answer(answer.status, &answer.body, answer.header("x-request-id")));
+        return Err(CliError::from_response(response.status, &response.body, response.header("x-request-id")));
     }
     let (status, checks) = match readyz {
         true => read("GET /readyz", &body).map(|ready: Readiness| (ready.status, ready.checks))?,
@@ -33,7 +33,7 @@ pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
     };
     let failing: Vec<&str> = checks.iter().filter(|c| c.status == "fail").map(|c| c.name.as_str()).collect();
     session.print_result(&health_text(&status, &checks), body)?;
-    if answer.is_success() {
+    if response.is_success() {
         return Ok(());
     }
     let mut error =

@@ -170,13 +170,13 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     })?;
     let settings = Settings::of_file()?;
     settings.warn(log);
-    let mut goes = vec![format!("the systemd service {SERVICE} ({UNIT_FILE})"), PROGRAM.to_owned()];
+    let mut removals = vec![format!("the systemd service {SERVICE} ({UNIT_FILE})"), PROGRAM.to_owned()];
     if purge {
-        goes.push(format!("{SETTINGS_DIR} with all settings"));
-        goes.push(format!("{} with this host's identity and database", settings.config.data_dir.display()));
+        removals.push(format!("{SETTINGS_DIR} with all settings"));
+        removals.push(format!("{} with this host's identity and database", settings.config.data_dir.display()));
     }
     if must_ask(globals)? {
-        confirm("Uninstall the agent from this host?", &goes)?;
+        confirm("Uninstall the agent from this host?", &removals)?;
     }
     if !globals.dry_run {
         if Path::new(UNIT_FILE).exists() {

@@ -53,8 +53,8 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
         session.client.without_license_warning();
     }
     match (command, session.call::<LicenseState>(ApiCall::get("/v1/license")).await) {
-        (LicenseCommand::Show, answer) => session.print_one(&DOCUMENT, answer?.license),
-        (_, Ok(answer)) => status(&session, answer),
+        (LicenseCommand::Show, response) => session.print_one(&DOCUMENT, response?.license),
+        (_, Ok(response)) => status(&session, response),
         (_, Err(e)) if e.code == "UNAUTHORIZED" && given(&globals.url).is_some() => public_status(&session).await,
         (_, Err(e)) => Err(e),
     }
@@ -68,14 +68,14 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
     let license = read_license(file)?;
     let mut session = CliSession::open(globals).await?;
     session.client.without_license_warning();
-    let answer = put(&session, &license).await?;
+    let response = put(&session, &license).await?;
     if args.all {
-        return update_others(&mut session, &license, answer).await;
+        return update_others(&mut session, &license, response).await;
     }
-    session.log.warn_all(&answer.warnings);
-    let (id, LicenseState { state, expires_at, .. }) = (output::plain(&answer.license["license_id"]), &answer);
+    session.log.warn_all(&response.warnings);
+    let (id, LicenseState { state, expires_at, .. }) = (output::plain(&response.license["license_id"]), &response);
     let verb = if session.writing.dry_run { "would be installed" } else { "installed" };
-    session.print_result(&format!("License {id} {verb}: {state}, expires {expires_at}"), answer.json)
+    session.print_result(&format!("License {id} {verb}: {state}, expires {expires_at}"), response.json)
 }
 
 /// Uploads the license byte for byte, because serializing it again could invalidate its signature.
@@ -119,10 +119,10 @@ async fn put_on(session: &mut CliSession, peer: &Peer, license: &RawValue) -> Re
 fn row_of(peer: &Peer, result: &Result<LicenseState, CliError>) -> Value {
     let mut row = json!({ "id": peer.id, "name": peer.name, "updated": result.is_ok() });
     match result {
-        Ok(answer) => {
-            row["license_id"] = answer.license["license_id"].clone();
-            row["state"] = json!(answer.state);
-            row["expires_at"] = json!(answer.expires_at);
+        Ok(response) => {
+            row["license_id"] = response.license["license_id"].clone();
+            row["state"] = json!(response.state);
+            row["expires_at"] = json!(response.expires_at);
         }
         Err(e) => {
             row["error"] = json!(e.text);
@@ -132,25 +132,25 @@ fn row_of(peer: &Peer, result: &Result<LicenseState, CliError>) -> Value {
     row
 }
 
-fn status(session: &CliSession, answer: LicenseState) -> Result<(), CliError> {
-    session.log.warn_all(&answer.warnings);
-    session.print_result(&status_text(&answer), answer.json)
+fn status(session: &CliSession, response: LicenseState) -> Result<(), CliError> {
+    session.log.warn_all(&response.warnings);
+    session.print_result(&status_text(&response), response.json)
 }
 
-fn status_text(answer: &LicenseState) -> String {
-    let license = &answer.license;
+fn status_text(response: &LicenseState) -> String {
+    let license = &response.license;
     let used = |usage: &Usage| format!("{} of {}", usage.used, usage.max);
-    let clock = if answer.clock_suspect { "not trusted, because it jumped ahead" } else { "trusted" };
+    let clock = if response.clock_suspect { "not trusted, because it jumped ahead" } else { "trusted" };
     output::labelled([
         ("License ID", output::plain(&license["license_id"])),
         ("Customer ID", output::plain(&license["customer_id"])),
-        ("State", answer.state.clone()),
-        ("Since", answer.state_since.clone()),
-        ("Expires", answer.expires_at.clone()),
-        ("Days left", answer.days_left.to_string()),
-        ("Peers", used(&answer.nodes)),
-        ("Services", used(&answer.services)),
-        ("Features", answer.features.join(" ")),
+        ("State", response.state.clone()),
+        ("Since", response.state_since.clone()),
+        ("Expires", response.expires_at.clone()),
+        ("Days left", response.days_left.to_string()),
+        ("Peers", used(&response.nodes)),
+        ("Services", used(&response.services)),
+        ("Features", response.features.join(" ")),
         ("Clock", clock.to_owned()),
     ])
 }

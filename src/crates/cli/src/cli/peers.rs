@@ -3,7 +3,7 @@
 pub(super) mod approval;
 
 use super::{
-    access::{Ending, listed},
+    access::{IssuerCredentials, listed},
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
     client::ApiCall,
     config::{Config, SharedCredential},
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The request timeout for `peers add`, which takes up to 60 s until the handshake succeeds or fails for the third time
 /// (api.md §2).
-pub const ADD_PATIENCE: Duration = Duration::from_secs(65);
+pub const ADD_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub const PEER: Noun<Peer> = Noun {
     keys: PeerView::KEYS,
@@ -44,10 +44,10 @@ pub const PEER: Noun<Peer> = Noun {
 
 /// Formats the RTT to a peer, followed by the path if it is a reverse connection or via a relay.
 fn cell_rtt(peer: &Peer, _: &'static str, _: &View) -> String {
-    let way = peer.reached_by.as_deref().filter(|way| *way != "endpoint");
+    let path = peer.reached_by.as_deref().filter(|path| *path != "endpoint");
     match peer.rtt_ms {
         _ if peer.is_local => "local".to_owned(),
-        Some(ms) => format!("{ms:.1}ms{}", way.map(|way| format!(" via {way}")).unwrap_or_default()),
+        Some(ms) => format!("{ms:.1}ms{}", path.map(|path| format!(" via {path}")).unwrap_or_default()),
         None => "unknown".to_owned(),
     }
 }
@@ -97,7 +97,7 @@ async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
 
 /// Adds another agent as a peer of the connected agent, and updates the config file to match.
 pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Peer, CliError> {
-    let call = ApiCall::post("/v1/peers", body).patience(ADD_PATIENCE);
+    let call = ApiCall::post("/v1/peers", body).min_timeout(ADD_TIMEOUT);
     let peer: Peer = session.write(call).await?;
     session.log.warn_all(peer.warnings.iter().flatten());
     if session.writing.dry_run {
@@ -172,7 +172,7 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
         return Err(CliError::missing("--name or --qos"));
     }
     let session = CliSession::open(globals).await?;
-    let id = session.peer_id_here("peer", &args.argument.peer).await?;
+    let id = session.peer_id_for_write("peer", &args.argument.peer).await?;
     let peer: Peer = session.write(ApiCall::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
     if let (Some(name), false) = (&args.name, session.writing.dry_run)
         && let Err(e) = rename_in_config(&session, &id, name)
@@ -195,35 +195,35 @@ fn rename_in_config(session: &CliSession, id: &str, name: &str) -> Result<(), Cl
 async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
-    let id = session.peer_id_here("peer", peer).await?;
+    let id = session.peer_id_for_write("peer", peer).await?;
     let gone = session.find::<Peer>(format!("/v1/peers/{id}")).await?;
     // Read the admission mode first, because deleting the peer may invalidate this session's credential.
     let admission = approval::read_mode(&session).await;
     // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.
     if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
-        let ending = Ending::with(&session, &id).await?;
+        let ending = IssuerCredentials::with(&session, &id).await?;
         if asks {
-            let mut goes = what_goes(&session.services().await?, &id);
-            goes.extend(ending.words(&session));
-            confirm(&format!("Delete peer {}?", gone.title()), &goes)?;
+            let mut removals = removals_of(&session.services().await?, &id);
+            removals.extend(ending.words(&session));
+            confirm(&format!("Delete peer {}?", gone.title()), &removals)?;
         }
         ending.keep_access(&session).await?;
     }
-    let answer: Value = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
+    let response: Value = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
     forget_in_config(&session, &id);
     if let Some(gone) = &gone {
-        session.tell_name(gone);
+        session.print_name(gone);
     }
-    session.print_deleted("Peer", &id, &answer)?;
-    approval::tell_mode_after_delete(&session, &id, admission);
+    session.print_deleted("Peer", &id, &response)?;
+    approval::report_mode_after_delete(&session, &id, admission);
     Ok(())
 }
 
 /// Removes a deleted peer from the config file, so that the CLI no longer contacts it.
 fn forget_in_config(session: &CliSession, id: &str) {
     let lists_it = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id));
-    let goes = lists_it && !session.writing.dry_run;
-    let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, goes) else { return };
+    let is_removed = lists_it && !session.writing.dry_run;
+    let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, is_removed) else { return };
     if let Err(e) = Config::update_cluster(path, cluster, |entry| entry.forget_peer(id)) {
         session.log.warn(&format!("cannot remove the peer from the config file: {}", e.text));
     }
@@ -236,22 +236,22 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     session.refuse_unnamed_agent(globals, "remove-self").await?;
     let leaving = session.own_peer().await?;
     let (id, title) = (leaving.id.clone(), leaving.title());
-    let ending = Ending::with(&session, &id).await?;
+    let ending = IssuerCredentials::with(&session, &id).await?;
     if asks {
         let database = "the agent's database, with its license, credentials and peers (peer.key is kept)";
-        let mut goes = vec![format!("peer {title} from every member of the cluster"), database.to_owned()];
+        let mut removals = vec![format!("peer {title} from every member of the cluster"), database.to_owned()];
         // A suspended agent does not list its services, but it can still leave the cluster.
         match session.services().await {
-            Ok(services) => goes.extend(what_goes(&services, &id).iter().map(|s| format!("the traffic of {s}"))),
+            Ok(services) => removals.extend(removals_of(&services, &id).iter().map(|s| format!("the traffic of {s}"))),
             Err(e) => session.log.warn(&format!("cannot list the services: {}", e.text)),
         }
-        goes.extend(ending.words(&session));
-        confirm(&format!("Remove {title} from its cluster?"), &goes)?;
+        removals.extend(ending.words(&session));
+        confirm(&format!("Remove {title} from its cluster?"), &removals)?;
     }
     ending.keep_access(&session).await?;
     let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
     forget_in_config(&session, &id);
-    session.tell_name(&leaving);
+    session.print_name(&leaving);
     let text = match session.writing.dry_run {
         true => format!("Peer {id} would leave the cluster"),
         false => format!("Peer {id} left the cluster, and its agent is shutting down"),
@@ -260,7 +260,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Describes the services that stop with a peer: those whose source it is, and those whose only target it is.
-fn what_goes(services: &[Service], peer_id: &str) -> Vec<String> {
+fn removals_of(services: &[Service], peer_id: &str) -> Vec<String> {
     let leads_there = |s: &Service| s.target_peer_id == peer_id && s.fallback_peer_ids.is_empty();
     let involved = services.iter().filter(|s| s.source_peer_id == peer_id || leads_there(s));
     involved.map(service_line).collect()
@@ -276,7 +276,7 @@ mod tests {
         let service = |id: &str, source: &str, target: &str| json!({"id":id,"name":id,"source_peer_id":source,"target_peer_id":target,"route_count":2});
         let all = [service("a", "p1", "p2"), service("b", "p2", "p3"), service("c", "p3", "p1")];
         let all = all.map(|json| Service::read(&json).unwrap());
-        let goes = what_goes(&all, "p1");
-        assert_eq!(goes, ["service a (a) with 2 routes", "service c (c) with 2 routes"]);
+        let removals = removals_of(&all, "p1");
+        assert_eq!(removals, ["service a (a) with 2 routes", "service c (c) with 2 routes"]);
     }
 }

@@ -24,14 +24,15 @@ pub fn must_ask(globals: &Globals) -> Result<bool, CliError> {
 }
 
 /// Prompts on stderr, and returns an error unless the operator enters "y" or "yes".
-pub fn confirm(question: &str, goes: &[String]) -> Result<(), CliError> {
-    ask(&mut io::stdin().lock(), &mut io::stderr().lock(), question, goes)
+pub fn confirm(question: &str, removals: &[String]) -> Result<(), CliError> {
+    ask(&mut io::stdin().lock(), &mut io::stderr().lock(), question, removals)
 }
 
-fn ask(input: &mut impl BufRead, output: &mut impl Write, question: &str, goes: &[String]) -> Result<(), CliError> {
+fn ask(input: &mut impl BufRead, output: &mut impl Write, question: &str, removals: &[String]) -> Result<(), CliError> {
     let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("cannot ask for confirmation: {e}"));
-    let goes = if goes.is_empty() { String::new() } else { format!("This removes:\n  {}\n", goes.join("\n  ")) };
-    write!(output, "{goes}{question} [y/N] ").and_then(|()| output.flush()).map_err(failed)?;
+    let removals =
+        if removals.is_empty() { String::new() } else { format!("This removes:\n  {}\n", removals.join("\n  ")) };
+    write!(output, "{removals}{question} [y/N] ").and_then(|()| output.flush()).map_err(failed)?;
     let mut answer = String::new();
     input.read_line(&mut answer).map_err(failed)?;
     match answer.trim().to_ascii_lowercase().as_str() {

@@ -28,19 +28,19 @@ pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     if !is_get {
         call = session.writing.call(call);
     }
-    let answer = session.client.send(&call).await.map_err(|e| session.explain_guess(e))?;
-    if !answer.is_success() {
-        return Err(session.client.refusal(&answer));
+    let response = session.client.send(&call).await.map_err(|e| session.explain_guess(e))?;
+    if !response.is_success() {
+        return Err(session.client.refusal(&response));
     }
-    match serde_json::from_slice::<Value>(&answer.body) {
+    match serde_json::from_slice::<Value>(&response.body) {
         Ok(value) => session.print_result(&output::pretty(&value), value),
         Err(_) if session.view.is_structured() => {
-            let text = String::from_utf8_lossy(&answer.body);
+            let text = String::from_utf8_lossy(&response.body);
             let value = if text.is_empty() { Value::Null } else { Value::from(text) };
             session.print_one(&output::OBJECT, value)
         }
         Err(_) => {
-            print(&String::from_utf8_lossy(&answer.body));
+            print(&String::from_utf8_lossy(&response.body));
             Ok(())
         }
     }

@@ -49,7 +49,7 @@ impl<'a> RouteChoice<'a> {
             None => (None, Some(session.own_peer().await?.id)),
         };
         let target_peer = match via {
-            Some(peer) => Some(session.peer_id_here("peer", peer).await?),
+            Some(peer) => Some(session.peer_id_for_write("peer", peer).await?),
             None => None,
         };
         let fits = |required: &Option<String>, id: &String| required.as_ref().is_none_or(|required| required == id);

@@ -10,7 +10,7 @@ use super::{
     route_choice::RouteChoice,
     session::CliSession,
     values::{cleared_or, network, parsed},
-    via::{self, Carrier},
+    via::{self, ViaService},
 };
 use arctic_agent::api::responses::{AddedRoutes, Candidate, Explanation, Route, RouteList, RouteView, Service, key};
 use arctic_core::{
@@ -113,7 +113,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     let route = new_route(args)?;
     via::check(&route)?;
     let session = CliSession::open(globals).await?;
-    let Carrier { id, name, is_new, transport } = via::carrier(&session, peer).await?;
+    let ViaService { id, name, is_new, transport } = via::find_or_create(&session, peer).await?;
     if id.is_empty() {
         let text = format!("Service {name} would be created with this route");
         return session.print_result(
@@ -146,15 +146,15 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
 async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, priority: u16) -> Result<(), CliError> {
     let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
-    let answer: AddedRoutes = session.write(call).await.map_err(failed)?;
-    session.log.warn_all(answer.warnings.iter().flatten());
-    let route_id = answer.route_ids.first().map(u32::to_string).unwrap_or_default();
+    let response: AddedRoutes = session.write(call).await.map_err(failed)?;
+    session.log.warn_all(response.warnings.iter().flatten());
+    let route_id = response.route_ids.first().map(u32::to_string).unwrap_or_default();
     let text = match session.writing.dry_run {
         true => format!("Route would be added: Priority={priority}"),
         false => format!("Route added successfully: ID={route_id}, Priority={priority}"),
     };
-    session.print_result(&text, answer.json.clone())?;
-    session.writing.check(&answer.json)
+    session.print_result(&text, response.json.clone())?;
+    session.writing.check(&response.json)
 }
 
 pub(super) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
@@ -183,9 +183,9 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
     let call = ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
-    let answer: Route = session.write(call).await?;
-    session.print_one(&ROUTE, answer.clone())?;
-    session.writing.check(&answer.json)
+    let response: Route = session.write(call).await?;
+    session.print_one(&ROUTE, response.clone())?;
+    session.writing.check(&response.json)
 }
 
 /// The JSON keys shown in the table of candidate routes of `routes explain`.
@@ -211,11 +211,11 @@ async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), C
     if let Some(iface) = &args.iface {
         body["iface"] = json!(iface);
     }
-    let answer: Explanation = session.call(ApiCall::post("/v1/routes/explain", &body)).await?;
-    session.print_result(&explain_text(&answer), answer.json)
+    let response: Explanation = session.call(ApiCall::post("/v1/routes/explain", &body)).await?;
+    session.print_result(&explain_text(&response), response.json)
 }
 
-fn explain_text(answer: &Explanation) -> String {
+fn explain_text(response: &Explanation) -> String {
     let labels = [
         ("Result", key!(Explanation.result)),
         ("Reason", key!(Explanation.message)),
@@ -227,14 +227,14 @@ fn explain_text(answer: &Explanation) -> String {
         ("Mark", key!(Explanation.mark)),
         ("Limit (Mbit/s)", key!(Explanation.limit_mbps)),
     ];
-    let given = labels.iter().filter(|(_, key)| !answer.json[*key].is_null());
-    let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&answer.json[*key]))));
+    let given = labels.iter().filter(|(_, key)| !response.json[*key].is_null());
+    let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&response.json[*key]))));
     let row = |c: &Candidate| {
         CANDIDATE
             .map(|key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned()))
             .to_vec()
     };
-    let candidates: Vec<Vec<String>> = answer.candidates.iter().map(row).collect();
+    let candidates: Vec<Vec<String>> = response.candidates.iter().map(row).collect();
     if !candidates.is_empty() {
         let headings = ["OUTCOME", "SERVICE", "ROUTE", "SOURCE-CIDR", "DEST-CIDR", "PRIORITY", "INTERFACE", "REASON"];
         out.push_str(&format!("\n{}", output::lines(&headings, &candidates)));
@@ -247,15 +247,15 @@ async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliErr
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
     let (id, route) = choice.find(&session).await?;
-    let service = session.doomed_service(&id).await?;
+    let service = session.service_to_delete(&id).await?;
     if asks {
         let routes = routes_of(&session, &id).await?;
         let what = routes.iter().find(|r| r.id == route).map_or_else(|| format!("route {route}"), description);
         confirm(&format!("Delete {what} of service {}?", service.title()), &[])?;
     }
-    let answer: Value = session.write(ApiCall::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
-    session.tell_name(&service);
-    session.print_deleted("Route", route, &answer)
+    let response: Value = session.write(ApiCall::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
+    session.print_name(&service);
+    session.print_deleted("Route", route, &response)
 }
 
 fn description(route: &Route) -> String {

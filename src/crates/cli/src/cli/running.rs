@@ -22,15 +22,15 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-const METRICS_PATIENCE: Duration = Duration::from_secs(2);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reload waits for the new agent to start serving. It is shorter than systemd's own reload timeout.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The running systemd service whose binary is about to be replaced.
 pub struct Running {
     /// The control connection to the old agent, if that agent can drain instead of stopping.
-    retires: Option<Other>,
+    drainable: Option<Other>,
     /// The number of connections that the upgrade closes, or `None` if the agent does not report it.
     pub ending: Option<u64>,
 }
@@ -42,14 +42,14 @@ impl Running {
             && let Ok(state) = other.state().await
         {
             check_successor(config, &state, &globals.trust_roots).await?;
-            return Ok(Self { retires: Some(other), ending: Some(state.ending) });
+            return Ok(Self { drainable: Some(other), ending: Some(state.ending) });
         }
-        Ok(Self { retires: None, ending: open_connections(globals, config.api_bind.port()).await })
+        Ok(Self { drainable: None, ending: open_connections(globals, config.api_bind.port()).await })
     }
 
     /// Makes the running agent drain or stop, so that it releases its data directory.
     pub async fn halt(&mut self) -> Result<(), CliError> {
-        match &mut self.retires {
+        match &mut self.drainable {
             Some(other) => other.retire().await.map_err(|e| failed("the running agent", &e)),
             None => started(systemctl(&["stop", SERVICE])),
         }
@@ -57,12 +57,12 @@ impl Running {
 
     /// Starts the currently installed binary, by a reload if possible.
     pub fn begin(&mut self) -> Result<(), CliError> {
-        if self.retires.is_none() {
+        if self.drainable.is_none() {
             return started(systemctl(&["start", SERVICE]));
         }
         let reloaded = systemctl(&["reload", SERVICE]);
         if reloaded.is_err() && compat::reload_is_unknown() {
-            self.retires = None;
+            self.drainable = None;
             return started(systemctl(&["restart", SERVICE]));
         }
         started(reloaded)
@@ -70,7 +70,7 @@ impl Running {
 
     /// Stops systemd's attempts to restart a binary that failed to start.
     pub fn give_up(&self) {
-        if self.retires.is_none() {
+        if self.drainable.is_none() {
             drop(systemctl(&["stop", SERVICE]));
         }
     }
@@ -98,8 +98,8 @@ fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
 async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     let here = agent_address(&format!("http://localhost:{port}"));
     let session = here.and_then(|agent| CliSession::for_bootstrap(globals, agent)).ok()?;
-    let page = session.client.send(&ApiCall::get("/metrics").public().patience(METRICS_PATIENCE)).await;
-    let page = page.ok().filter(|answer| answer.is_success())?;
+    let page = session.client.send(&ApiCall::get("/metrics").public().min_timeout(METRICS_TIMEOUT)).await;
+    let page = page.ok().filter(|response| response.is_success())?;
     let page = String::from_utf8_lossy(&page.body);
     let of_services = page.lines().filter(|line| line.starts_with("arctic_service_connections{"));
     Some(of_services.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
@@ -146,6 +146,6 @@ async fn serves(agent: &mut Child) -> Result<(), CliError> {
         {
             return Ok(());
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

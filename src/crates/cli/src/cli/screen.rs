@@ -20,7 +20,7 @@ const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[2K";
 
 pub struct Screen {
-    _before: Before,
+    _before: SavedTerminal,
     keys: mpsc::Receiver<String>,
     interrupt: Signal,
     terminate: Signal,
@@ -47,7 +47,7 @@ impl Screen {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let (quit, hangup) = (signal(SignalKind::quit())?, signal(SignalKind::hangup())?);
         let resize = signal(SignalKind::window_change())?;
-        let before = Before(tcgetattr(stdin())?);
+        let before = SavedTerminal(tcgetattr(stdin())?);
         let mut now = before.0.clone();
         now.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
         // Deliver each key immediately, and disable Ctrl-Z, which would leave the terminal unrestored.
@@ -56,9 +56,9 @@ impl Screen {
         now.special_codes[SpecialCodeIndex::VSUSP] = 0;
         tcsetattr(stdin(), OptionalActions::Now, &now)?;
         // Restore the normal screen before a panic message is printed, so that the message stays visible.
-        let (on_panic, report) = (Before(before.0.clone()), std::panic::take_hook());
+        let (on_panic, report) = (SavedTerminal(before.0.clone()), std::panic::take_hook());
         std::panic::set_hook(Box::new(move |panic| {
-            on_panic.give_back();
+            on_panic.restore();
             report(panic);
         }));
         write(ENTER)?;
@@ -107,19 +107,19 @@ fn read_keys(typed: &mpsc::Sender<String>) {
 }
 
 /// The terminal's original settings, which are restored on drop.
-struct Before(Termios);
+struct SavedTerminal(Termios);
 
-impl Before {
+impl SavedTerminal {
     /// Restores the terminal. Errors are ignored, because a terminal that has gone needs no restoring.
-    fn give_back(&self) {
+    fn restore(&self) {
         let _ = write(LEAVE);
         let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-impl Drop for Before {
+impl Drop for SavedTerminal {
     fn drop(&mut self) {
-        self.give_back();
+        self.restore();
     }
 }
 

@@ -136,11 +136,11 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
     };
     let mut body = json!(settings_of(&args.fields)?);
     let session = CliSession::open(globals).await?;
-    let target = session.peer_id_here("target peer", target).await?;
+    let target = session.peer_id_for_write("target peer", target).await?;
     body["target_peer_id"] = json!(target);
     add_fallbacks(&session, &args.fields, &mut body).await?;
     if let Some(source) = &args.source_peer {
-        let source = session.peer_id_here("source peer", source).await?;
+        let source = session.peer_id_for_write("source peer", source).await?;
         body["source_peer_id"] = json!(source);
     }
     let service: Service = session.write(ApiCall::post("/v1/services", &body).applied()).await?;
@@ -177,7 +177,7 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
 async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Value) -> Result<(), CliError> {
     let mut ids = Vec::new();
     for peer in args.fallbacks.iter().filter(|peer| !peer.is_empty()) {
-        ids.push(session.peer_id_here("target peer", peer).await?);
+        ids.push(session.peer_id_for_write("target peer", peer).await?);
     }
     if !args.fallbacks.is_empty() {
         body["fallback_peer_ids"] = json!(ids);
@@ -208,18 +208,21 @@ pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliEr
 async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
-    let doomed = doomed(&session, args).await?;
-    if asks && !doomed.is_empty() {
-        let goes: Vec<String> = doomed.iter().map(service_line).collect();
-        confirm(&format!("Delete {} service{}?", doomed.len(), if doomed.len() == 1 { "" } else { "s" }), &goes)?;
+    let to_delete = to_delete(&session, args).await?;
+    if asks && !to_delete.is_empty() {
+        let removals: Vec<String> = to_delete.iter().map(service_line).collect();
+        confirm(
+            &format!("Delete {} service{}?", to_delete.len(), if to_delete.len() == 1 { "" } else { "s" }),
+            &removals,
+        )?;
     }
     let (mut done, mut failures, mut waiting) = (Vec::new(), Vec::new(), Ok(()));
-    for service in &doomed {
+    for service in &to_delete {
         let id = &service.id;
         match session.write::<Value>(ApiCall::delete(format!("/v1/services/{id}")).applied()).await {
-            Ok(answer) => {
-                waiting = waiting.and(session.writing.check(&answer));
-                session.tell_name(service);
+            Ok(response) => {
+                waiting = waiting.and(session.writing.check(&response));
+                session.print_name(service);
                 match (session.view.is_structured(), session.writing.dry_run) {
                     (true, dry_run) => done.push(output::deleted_if(id, !dry_run)),
                     (false, true) => print(&format!("Service {id} would be deleted\n")),
@@ -232,13 +235,13 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     if session.view.is_structured() && (failures.is_empty() || !done.is_empty()) {
         session.print_list(&output::DELETED, done, "")?;
     }
-    partial_failure(doomed.len(), failures)?;
+    partial_failure(to_delete.len(), failures)?;
     waiting
 }
 
-async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<Service>, CliError> {
+async fn to_delete(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<Service>, CliError> {
     if let (true, Some(peer)) = (args.all, &args.target_peer) {
-        let peer = session.peer_id_here("target peer", peer).await?;
+        let peer = session.peer_id_for_write("target peer", peer).await?;
         let mut services = session.services().await?;
         services.retain(|s| s.target_peer_id == peer);
         if services.is_empty() {
@@ -250,7 +253,7 @@ async fn doomed(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Vec<S
     for service in &args.services {
         let id = session.service_id(service).await?;
         if !services.iter().any(|s| s.id == id) {
-            services.push(session.doomed_service(&id).await?);
+            services.push(session.service_to_delete(&id).await?);
         }
     }
     Ok(services)

@@ -68,7 +68,7 @@ impl Writing {
         match self.wait.filter(|_| call.waits) {
             Some(wait) => {
                 let query = [("wait", "applied".to_owned()), ("timeout_s", wait.as_secs().to_string())];
-                call.with_query(&query).patience(wait + WAIT_MARGIN)
+                call.with_query(&query).min_timeout(wait + WAIT_MARGIN)
             }
             None => call,
         }
@@ -76,9 +76,9 @@ impl Writing {
 
     /// Fails with exit code 7 if `--wait` is given and the response to a write says that the change is not applied
     /// everywhere yet.
-    pub fn check(self, answer: &Value) -> Result<(), CliError> {
+    pub fn check(self, response: &Value) -> Result<(), CliError> {
         let Some(wait) = self.wait else { return Ok(()) };
-        let outcome: Applied = read("the write", answer)?;
+        let outcome: Applied = read("the write", response)?;
         if outcome.applied || !outcome.has(key!(Applied.applied)) {
             return Ok(());
         }
@@ -221,24 +221,24 @@ impl CliSession {
                     self.log.debug(&format!("the peer does not know the credential yet: {}", e.text));
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
 
     /// Sends a write request with the `--dry-run` and `--wait` options applied.
     pub async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
-        let answer: T = self.call(self.writing.call(call)).await?;
+        let response: T = self.call(self.writing.call(call)).await?;
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
         }
-        self.show_notices(answer.json())?;
-        Ok(answer)
+        self.show_notices(response.json())?;
+        Ok(response)
     }
 
     /// Prints the notices about a write's side effects on a host, such as enabling IP forwarding.
-    pub fn show_notices(&self, answer: &Value) -> Result<(), CliError> {
-        self.log.warn_all(&read::<Notices>("the write", answer)?.notices);
+    pub fn show_notices(&self, response: &Value) -> Result<(), CliError> {
+        self.log.warn_all(&read::<Notices>("the write", response)?.notices);
         Ok(())
     }
 
@@ -274,8 +274,8 @@ impl CliSession {
     }
 
     /// Resolves a peer for use in a write. It never fails over, because each agent has its own names for its peers.
-    pub async fn peer_id_here(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(|| ApiCall::get("/v1/peers").here(), kind, argument).await
+    pub async fn peer_id_for_write(&self, kind: &str, argument: &str) -> Result<String, CliError> {
+        self.peer_id_by(|| ApiCall::get("/v1/peers").no_failover(), kind, argument).await
     }
 
     async fn peer_id_by(&self, list: fn() -> ApiCall, kind: &str, argument: &str) -> Result<String, CliError> {
@@ -295,7 +295,7 @@ impl CliSession {
 
     /// Fetches a service that is about to be deleted. If it does not exist, returns a placeholder with only the id, so
     /// that the deletion reports the error.
-    pub async fn doomed_service(&self, id: &str) -> Result<Service, CliError> {
+    pub async fn service_to_delete(&self, id: &str) -> Result<Service, CliError> {
         let found = self.find(format!("/v1/services/{id}")).await?;
         Ok(found.unwrap_or_else(|| Service { id: id.to_owned(), ..Service::default() }))
     }
@@ -303,9 +303,9 @@ impl CliSession {
     /// Returns the id and name of the intended agent's own peer. A suspended agent does not report its name, so the
     /// name then comes from the config file.
     pub async fn own_peer(&self) -> Result<Peer, CliError> {
-        let Identity { peer_id: id, .. } = self.call(ApiCall::identity().here()).await?;
+        let Identity { peer_id: id, .. } = self.call(ApiCall::identity().no_failover()).await?;
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
-        let name = match self.call::<Peer>(ApiCall::get(format!("/v1/peers/{id}")).here()).await {
+        let name = match self.call::<Peer>(ApiCall::get(format!("/v1/peers/{id}")).no_failover()).await {
             Ok(peer) => peer.name,
             Err(_) => listed.map(|p| p.name.clone()).unwrap_or_default(),
         };
@@ -341,7 +341,7 @@ impl CliSession {
         let local: Vec<String> = local.collect();
         let id = match local.as_slice() {
             [one] => one.clone(),
-            _ => self.peer_id_here("peer", argument).await?,
+            _ => self.peer_id_for_write("peer", argument).await?,
         };
         id.parse::<PeerId>().map_err(|e| CliError::usage(e.to_string()))
     }
@@ -366,7 +366,7 @@ impl CliSession {
 
     /// Prints an object's name on stderr for the operator, because the line on stdout is for scripts and has only the
     /// id.
-    pub fn tell_name(&self, object: &impl Named) {
+    pub fn print_name(&self, object: &impl Named) {
         let (id, name) = (object.id(), object.name());
         if !name.is_empty() && !self.view.is_structured() {
             self.log.hint(&format!("Name of {id}: {name}"));
@@ -374,10 +374,10 @@ impl CliSession {
     }
 
     /// Reports a deletion. Fails if `--wait` timed out before the deletion was applied.
-    pub fn print_deleted(&self, what: &str, id: impl Display + Serialize, answer: &Value) -> Result<(), CliError> {
+    pub fn print_deleted(&self, what: &str, id: impl Display + Serialize, response: &Value) -> Result<(), CliError> {
         let verb = if self.writing.dry_run { "would be deleted" } else { "deleted" };
         self.print_result(&format!("{what} {id} {verb}"), output::deleted_if(&id, !self.writing.dry_run))?;
-        self.writing.check(answer)
+        self.writing.check(response)
     }
 
     pub fn print_result(&self, text: &str, object: Value) -> Result<(), CliError> {

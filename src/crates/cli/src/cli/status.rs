@@ -2,7 +2,7 @@
 
 use super::{
     args::Globals,
-    client::{ApiCall, stand_in_words},
+    client::{ApiCall, failover_warning},
     errors::{CliError, Exit},
     names::Named,
     output::{self, or_empty},
@@ -106,7 +106,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let mut report = Report::default();
-    let failure = look(&session, &mut report).await;
+    let failure = fill_report(&session, &mut report).await;
     session.print_result(&screen(&report), report.object())?;
     failure.map_or(Ok(()), Err)
 }
@@ -116,7 +116,7 @@ fn not_ready(state: &str, text: &str) -> Option<CliError> {
 }
 
 /// Fills in the report, and returns the error that the command exits with, if any.
-async fn look(session: &CliSession, report: &mut Report) -> Option<CliError> {
+async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliError> {
     let identity: Identity = match session.client.json(ApiCall::identity()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
@@ -130,8 +130,8 @@ async fn look(session: &CliSession, report: &mut Report) -> Option<CliError> {
         }
     };
     report.url = session.client.agent().map(super::values::agent_url);
-    if let Some((meant, other)) = session.client.stand_in() {
-        report.warn(stand_in_words(meant, other));
+    if let Some((intended, other)) = session.client.failover() {
+        report.warn(failover_warning(intended, other));
     }
     if report.identity.insert(identity).cluster_id.is_empty() {
         report.state = UNBOOTSTRAPPED;
@@ -169,8 +169,8 @@ fn is_starting(checks: &[ReadinessCheck]) -> bool {
 
 /// Adds the checks of `/readyz`, and returns whether the agent is ready.
 async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
-    let Ok(answer) = session.client.send(&ApiCall::get("/readyz").public()).await else { return false };
-    match Readiness::read(&serde_json::from_slice(&answer.body).unwrap_or_default()) {
+    let Ok(response) = session.client.send(&ApiCall::get("/readyz").public()).await else { return false };
+    match Readiness::read(&serde_json::from_slice(&response.body).unwrap_or_default()) {
         Ok(readiness) => {
             for check in readiness.checks.iter().filter(|check| check.status == "fail") {
                 report.warn(format!("{}: {}", check.name, check.message));
@@ -179,7 +179,7 @@ async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
         }
         Err(e) => report.warn(format!("the response to GET /readyz is malformed: {e}")),
     }
-    answer.is_success()
+    response.is_success()
 }
 
 async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), CliError> {
@@ -198,9 +198,9 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     let healthy = peers.iter().filter(|p| p.is_local || p.status == "healthy").count();
     report.peers = Some(Count { good: healthy, total: peers.len() });
     let services = session.services().await?;
-    let troubles: Vec<String> = services.iter().filter_map(trouble_of).collect();
-    report.services = Some(Count { good: services.len() - troubles.len(), total: services.len() });
-    troubles.into_iter().for_each(|trouble| report.warn(trouble));
+    let problems: Vec<String> = services.iter().filter_map(problem_of).collect();
+    report.services = Some(Count { good: services.len() - problems.len(), total: services.len() });
+    problems.into_iter().for_each(|problem| report.warn(problem));
     Ok(())
 }
 
@@ -218,7 +218,7 @@ fn add_failed_checks(report: &mut Report, checks: Vec<Check>) {
 }
 
 /// Returns why a service does not carry traffic, as far as the connected agent knows, or `None` if it is working.
-fn trouble_of(Service { name, state, conditions, .. }: &Service) -> Option<String> {
+fn problem_of(Service { name, state, conditions, .. }: &Service) -> Option<String> {
     match conditions.iter().find(|condition| condition.status == "failed") {
         Some(failed) => Some(format!("service {name}: {}", failed.message)),
         None => (state != "active").then(|| format!("service {name} is {state}")),
@@ -262,10 +262,10 @@ fn screen(report: &Report) -> String {
     if !entries.is_empty() {
         out.push_str("\nWarnings\n");
     }
-    let (mut shown, mut room) = (0, WARNING_LINES_MAX);
+    let (mut shown, mut space) = (0, WARNING_LINES_MAX);
     for lines in &entries {
-        let Some(left) = room.checked_sub(lines.len()) else { break };
-        (shown, room) = (shown + 1, left);
+        let Some(left) = space.checked_sub(lines.len()) else { break };
+        (shown, space) = (shown + 1, left);
         lines.iter().for_each(|line| out.push_str(&format!("{line}\n")));
     }
     if shown < entries.len() {
@@ -298,11 +298,11 @@ fn wrapped(text: &str) -> Vec<String> {
 
 /// Truncates a value so that it fits on one line after its label.
 fn clipped(text: &str) -> String {
-    let room = LINE_MAX_CHARS - 12;
-    if text.chars().count() <= room {
+    let space = LINE_MAX_CHARS - 12;
+    if text.chars().count() <= space {
         return text.to_owned();
     }
-    text.chars().take(room - 1).chain(['…']).collect()
+    text.chars().take(space - 1).chain(['…']).collect()
 }
 
 #[cfg(test)]
@@ -320,7 +320,7 @@ mod tests {
                 json!({"reconciler": "tproxy", "status": "applied", "message": "the engine carries it"}),
                 json!({"reconciler": "network", "status": status, "message": "10.0.0.1 is an address of lan0 already"}),
             ];
-            trouble_of(&read(json!({"name": "mac", "state": "active", "conditions": conditions})))
+            problem_of(&read(json!({"name": "mac", "state": "active", "conditions": conditions})))
         };
         assert_eq!(with("failed").as_deref(), Some("service mac: 10.0.0.1 is an address of lan0 already"));
         assert_eq!(with("applied"), None);

@@ -41,8 +41,8 @@ impl<T: Response> Subscription<T> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
         loop {
-            let patience = if stream.end == BacklogEnd::Guessed { BACKLOG_SILENCE } else { SILENCE_MAX };
-            match timeout(patience, stream.next()).await {
+            let silence_limit = if stream.end == BacklogEnd::Guessed { BACKLOG_SILENCE } else { SILENCE_MAX };
+            match timeout(silence_limit, stream.next()).await {
                 Ok(Next::Object(object)) => all.extend(self.wanted(&object)?),
                 Ok(Next::Live) => return Ok(all),
                 _ if stream.end == BacklogEnd::Guessed => return Ok(all),
@@ -72,7 +72,7 @@ impl<T: Response> Subscription<T> {
             }
             // The agent sends the first heartbeat immediately. If a stream ends without a second heartbeat or any
             // entry, the agent is not keeping streams open, so do not reconnect.
-            if !any && stream.signs < 2 {
+            if !any && stream.heartbeats < 2 {
                 return Err(self.ended());
             }
             last = stream.last_id.or(last);
@@ -94,7 +94,7 @@ impl<T: Response> Subscription<T> {
     async fn open(&self, session: &CliSession, last_id: Option<&str>) -> Result<Stream, CliError> {
         let call = ApiCall::get(self.path).with_query(&self.query);
         let body = session.client.stream(call, last_id).await.map_err(|e| session.explain_guess(e))?;
-        Ok(Stream { body, buffer: Vec::new(), end: BacklogEnd::Unknown, last_id: None, signs: 0 })
+        Ok(Stream { body, buffer: Vec::new(), end: BacklogEnd::Unknown, last_id: None, heartbeats: 0 })
     }
 }
 
@@ -104,7 +104,7 @@ enum BacklogEnd {
     /// No line has been received yet.
     Unknown,
     /// The agent marks the end of the stored entries.
-    Told,
+    Marked,
     /// The agent does not mark the end, so the CLI assumes it after [`BACKLOG_SILENCE`] without data.
     Guessed,
 }
@@ -123,7 +123,7 @@ struct Stream {
     end: BacklogEnd,
     last_id: Option<String>,
     /// The number of comment lines received, which serve as heartbeats.
-    signs: usize,
+    heartbeats: usize,
 }
 
 impl Stream {
@@ -146,9 +146,9 @@ impl Stream {
 
     fn take(&mut self, line: &str) -> Option<Next> {
         if self.end == BacklogEnd::Unknown {
-            self.end = if line == ": backlog" { BacklogEnd::Told } else { BacklogEnd::Guessed };
+            self.end = if line == ": backlog" { BacklogEnd::Marked } else { BacklogEnd::Guessed };
         }
-        self.signs += usize::from(line.starts_with(':') && line != ": backlog");
+        self.heartbeats += usize::from(line.starts_with(':') && line != ": backlog");
         if let Some(id) = line.strip_prefix("id:") {
             self.last_id = Some(id.trim_start().to_owned());
         }

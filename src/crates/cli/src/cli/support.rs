@@ -34,8 +34,8 @@ use tokio::{
 };
 
 /// A command that runs longer than this is killed, and the bundle records the timeout.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_UP_PATIENCE: Duration = Duration::from_secs(3);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size limit of one part. Only the end of longer output is kept.
 const PART_MAX_BYTES: usize = 16 << 20;
 
@@ -82,7 +82,7 @@ struct Part {
     source: String,
     text: Vec<u8>,
     /// Why the content is missing or incomplete. The string is empty if there was no problem.
-    trouble: String,
+    problem: String,
 }
 
 pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliError> {
@@ -121,14 +121,14 @@ pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliE
 
 async fn collect(globals: &Globals) -> io::Result<Vec<Part>> {
     // If resolving the agent's name times out, assume that the agent runs on another host.
-    let (is_here, has_credential) = timeout(LOOK_UP_PATIENCE, situation(globals)).await.unwrap_or((false, true));
+    let (is_here, has_credential) = timeout(LOOKUP_TIMEOUT, situation(globals)).await.unwrap_or((false, true));
     let host = if is_here { settings_in_force().ok() } else { None };
     // Root on the agent's host can use the recovery token if it has no credential.
     let recovery = host.as_ref().and_then(|host| fs::read_to_string(&host.recovery_token_path).ok());
     let mut parts = gather(globals, is_here, recovery.as_deref().filter(|_| !has_credential)).await?;
     if let Some(host) = &host {
         parts.push(settings());
-        if parts.iter().any(|part| part.name == "events.jsonl" && !part.trouble.is_empty()) {
+        if parts.iter().any(|part| part.name == "events.jsonl" && !part.problem.is_empty()) {
             parts.extend(history(&host.data_dir));
         }
     }
@@ -155,21 +155,21 @@ async fn situation(globals: &Globals) -> (bool, bool) {
 /// Runs all commands concurrently and returns their output.
 async fn gather(globals: &Globals, with_host: bool, recovery: Option<&str>) -> io::Result<Vec<Part>> {
     let own = std::env::current_exe()?;
-    let mut asked = Vec::new();
+    let mut tasks = Vec::new();
     for (name, line) in OF_AGENT {
         let mut command = Command::new(&own);
         command.args(line.split(' ')).args(["--timeout", "5s", "--no-input"]);
-        hand_on(globals, recovery, &mut command);
-        asked.push(tokio::spawn(ask(name, format!("arctic {line}"), command)));
+        pass_globals(globals, recovery, &mut command);
+        tasks.push(tokio::spawn(capture(name, format!("arctic {line}"), command)));
     }
     for (name, line) in OF_HOST.iter().filter(|_| with_host) {
         let mut words = line.split(' ');
         let mut command = Command::new(words.next().unwrap_or_default());
         command.args(words);
-        asked.push(tokio::spawn(ask(name, (*line).to_owned(), command)));
+        tasks.push(tokio::spawn(capture(name, (*line).to_owned(), command)));
     }
     let mut parts = Vec::new();
-    for part in asked {
+    for part in tasks {
         parts.push(part.await?);
     }
     Ok(parts)
@@ -177,7 +177,7 @@ async fn gather(globals: &Globals, with_host: bool, recovery: Option<&str>) -> i
 
 /// Passes the choice of agent and the authentication on to a child `arctic` command. Secrets go into the environment,
 /// which only this user can read.
-fn hand_on(globals: &Globals, recovery: Option<&str>, command: &mut Command) {
+fn pass_globals(globals: &Globals, recovery: Option<&str>, command: &mut Command) {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.as_os_str().to_owned());
     let text = |text: &Option<String>| text.as_ref().map(OsString::from);
     let given = [
@@ -198,7 +198,7 @@ fn hand_on(globals: &Globals, recovery: Option<&str>, command: &mut Command) {
 }
 
 /// Captures a command's output until it exits or times out.
-async fn ask(name: &str, source: String, mut command: Command) -> Part {
+async fn capture(name: &str, source: String, mut command: Command) -> Part {
     let (mut text, mut errors) = (Vec::new(), Vec::new());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let running = async {
@@ -207,31 +207,31 @@ async fn ask(name: &str, source: String, mut command: Command) -> Part {
         tokio::try_join!(read_end(out, &mut text), read_end(err, &mut errors))?;
         child.wait().await
     };
-    let ended = timeout(PATIENCE, running).await;
-    let said = complaint(&String::from_utf8_lossy(&errors));
-    let trouble = match ended {
-        Err(_) => format!("timed out after {} s", PATIENCE.as_secs()),
+    let ended = timeout(COMMAND_TIMEOUT, running).await;
+    let said = error_line(&String::from_utf8_lossy(&errors));
+    let problem = match ended {
+        Err(_) => format!("timed out after {} s", COMMAND_TIMEOUT.as_secs()),
         Ok(Err(e)) => e.to_string(),
         Ok(Ok(status)) if status.success() => String::new(),
         Ok(Ok(status)) if said.is_empty() => status.to_string(),
         Ok(Ok(_)) => said,
     };
-    cut_begin(&mut text);
-    Part { name: name.to_owned(), source, text, trouble }
+    truncate_start(&mut text);
+    Part { name: name.to_owned(), source, text, problem }
 }
 
 /// Reads `from` to its end, and keeps at least the last [`PART_MAX_BYTES`] bytes, rounded to whole lines.
 async fn read_end(mut from: impl AsyncRead + Unpin, text: &mut Vec<u8>) -> io::Result<()> {
     while from.read_buf(text).await? > 0 {
         if text.len() > 2 * PART_MAX_BYTES {
-            cut_begin(text);
+            truncate_start(text);
         }
     }
     Ok(())
 }
 
 /// Removes whole lines from the start of `text` until it fits in [`PART_MAX_BYTES`].
-fn cut_begin(text: &mut Vec<u8>) {
+fn truncate_start(text: &mut Vec<u8>) {
     let skipped = text.len().saturating_sub(PART_MAX_BYTES);
     if skipped > 0 {
         let rest_of_line = text[skipped..].iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
@@ -240,7 +240,7 @@ fn cut_begin(text: &mut Vec<u8>) {
 }
 
 /// Extracts a one-line error message from a command's stderr.
-fn complaint(errors: &str) -> String {
+fn error_line(errors: &str) -> String {
     let object: Option<Value> = errors.lines().find_map(|line| serde_json::from_str(line).ok());
     let text = object.as_ref().and_then(|object| object[key!(ErrorBody.error)].as_str());
     text.or(errors.lines().next()).unwrap_or_default().trim_start_matches("Error: ").to_owned()
@@ -248,7 +248,7 @@ fn complaint(errors: &str) -> String {
 
 /// Returns the agent's settings file as a part, without the lines that are not agent settings.
 fn settings() -> Part {
-    let (text, trouble) = match settings_shown() {
+    let (text, problem) = match settings_shown() {
         Ok(text) => (text, String::new()),
         Err(e) => (String::new(), e.text),
     };
@@ -256,7 +256,7 @@ fn settings() -> Part {
         name: "host/settings.txt".to_owned(),
         source: "the agent's settings file".to_owned(),
         text: text.into(),
-        trouble,
+        problem,
     }
 }
 
@@ -264,13 +264,13 @@ fn history(data_dir: &Path) -> impl Iterator<Item = Part> {
     HISTORY.iter().filter_map(|name| {
         let path = data_dir.join(name);
         let text = fs::read(&path).ok()?;
-        Some(Part { name: format!("host/{name}"), source: path.display().to_string(), text, trouble: String::new() })
+        Some(Part { name: format!("host/{name}"), source: path.display().to_string(), text, problem: String::new() })
     })
 }
 
 impl Part {
     fn listed(&self) -> Value {
-        json!({"name": self.name, "source": self.source, "bytes": self.text.len(), "trouble": self.trouble})
+        json!({"name": self.name, "source": self.source, "bytes": self.text.len(), "trouble": self.problem})
     }
 
     /// Masks the `known` secrets and anything that looks like a secret. This is a precaution, because no part should
@@ -278,7 +278,7 @@ impl Part {
     fn hide(&mut self, known: &[&str]) {
         let hidden = |text: &str| known.iter().fold(mask_secrets(text), |text, secret| text.replace(secret, "***"));
         self.text = hidden(&String::from_utf8_lossy(&self.text)).into();
-        self.trouble = hidden(&self.trouble);
+        self.problem = hidden(&self.problem);
     }
 }
 
@@ -286,7 +286,7 @@ impl Part {
 fn contents(parts: &[Part]) -> String {
     let row = |part: &Part| {
         let size = if part.text.is_empty() { "empty".to_owned() } else { bytes_text(part.text.len() as u64) };
-        vec![part.name.clone(), size, part.source.clone(), part.trouble.clone()]
+        vec![part.name.clone(), size, part.source.clone(), part.problem.clone()]
     };
     lines(&["FILE", "SIZE", "SOURCE", "PROBLEM"], &parts.iter().map(row).collect::<Vec<_>>())
 }
@@ -312,14 +312,14 @@ mod tests {
     #[test]
     fn reduces_errors_to_one_line_and_masks_secrets() {
         let object = "a notice\n{\"code\":\"CONFIG_INVALID\",\"error\":\"no current cluster set\"}\n";
-        assert_eq!(complaint(object), "no current cluster set");
-        assert_eq!(complaint("Error: not found\n  hint: look\n"), "not found");
-        assert_eq!(complaint(""), "");
+        assert_eq!(error_line(object), "no current cluster set");
+        assert_eq!(error_line("Error: not found\n  hint: look\n"), "not found");
+        assert_eq!(error_line(""), "");
         let text = b"client_secret: sec_abc-1, known, plain".to_vec();
-        let mut part = Part { name: "x".into(), source: "x".into(), text, trouble: "known".into() };
+        let mut part = Part { name: "x".into(), source: "x".into(), text, problem: "known".into() };
         part.hide(&["known"]);
         assert_eq!(String::from_utf8(part.text).unwrap(), "client_secret: sec_***, ***, plain");
-        assert_eq!(part.trouble, "***");
+        assert_eq!(part.problem, "***");
     }
 
     #[tokio::test]
@@ -329,7 +329,7 @@ mod tests {
         let mut text = Vec::new();
         read_end(printed.as_bytes(), &mut text).await.unwrap();
         assert!(text.len() <= 2 * PART_MAX_BYTES, "{}", text.len());
-        cut_begin(&mut text);
+        truncate_start(&mut text);
         assert!((PART_MAX_BYTES - line.len()..=PART_MAX_BYTES).contains(&text.len()), "{}", text.len());
         assert!(text.starts_with(line.as_bytes()) && text.ends_with(b"\nlast\n"));
     }

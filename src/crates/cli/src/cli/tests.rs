@@ -96,7 +96,11 @@ fn scalar(text: &str) -> String {
 /// name.
 fn agree(value: &str, api: Verdict, others: [Verdict; 2]) -> Result<(), TestCaseError> {
     let words = api.err().map(|text| {
-        let behind = text.split_once("`: ").or(text.split_once(" is not ")).map(|(_, words)| words.to_owned());
+        let behind = text
+            .split_once("`: ")
+            .or(text.split_once(" is not "))
+            .or(text.split_once(" must be "))
+            .map(|(_, words)| words.to_owned());
         behind.unwrap_or(text)
     });
     for other in others {

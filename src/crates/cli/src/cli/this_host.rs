@@ -9,7 +9,7 @@ use arctic_core::model::Endpoint;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use tokio::time::timeout;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn agent() -> Result<Endpoint, CliError> {
     let (address, _) = settings().await;
@@ -32,7 +32,7 @@ async fn settings() -> (SocketAddr, PathBuf) {
     for pid in agent_processes() {
         if let Ok(mut agent) = Other::reach(pid)
             && agent.is_of_root_or_own_user()
-            && let Ok(Ok(state)) = timeout(ANSWER_TIMEOUT, agent.state()).await
+            && let Ok(Ok(state)) = timeout(RESPONSE_TIMEOUT, agent.state()).await
             && let Some(running) = state.running.filter(|running| !running.is_retired)
         {
             return (running.api_bind, running.recovery_token_path);

@@ -64,13 +64,13 @@ impl Order {
 
 /// The most recent data from the agent.
 #[derive(Default)]
-struct Seen {
+struct Snapshot {
     agent: String,
     /// The services for which the agent is the source or target peer.
     services: Vec<ServiceTraffic>,
     flows: Vec<Flow>,
     open: usize,
-    trouble: Option<String>,
+    problem: Option<String>,
 }
 
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
@@ -81,10 +81,10 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let mut session = CliSession::open(globals).await?;
     // Fetch once before switching screens, so that an initial error stays visible.
     let agent = session.own_peer().await?.name;
-    let mut seen = Seen { agent, ..Seen::default() };
-    look(&session, &mut seen, FLOWS_MAX).await?;
+    let mut seen = Snapshot { agent, ..Snapshot::default() };
+    fetch(&session, &mut seen, FLOWS_MAX).await?;
     // Disable failover, because the figures must all come from one agent.
-    session.client.settle();
+    session.client.pin_agent();
     let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("terminal error: {e}"));
     let status = {
         let mut screen = Screen::take().map_err(failed)?;
@@ -97,15 +97,15 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Refreshes the screen until the operator quits, and returns the exit code.
-async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io::Result<i32> {
+async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Snapshot) -> io::Result<i32> {
     let (mut order, mut is_paused, mut due) = (Order::Rate, false, Instant::now() + REFRESH);
     loop {
         let (width, height) = screen.size();
         screen.show(&lines(seen, order, is_paused, session.log.color, width, height))?;
-        let looked = async {
+        let fetched = async {
             sleep_until(due).await;
             // The agent sorts by rate, so one screenful of flows is enough for that order.
-            look(session, seen, if order == Order::Rate { height.max(1) } else { FLOWS_MAX }).await
+            fetch(session, seen, if order == Order::Rate { height.max(1) } else { FLOWS_MAX }).await
         };
         tokio::select! {
             biased;
@@ -121,8 +121,8 @@ async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io
                     }
                 },
             },
-            looked = looked, if !is_paused => {
-                seen.trouble = looked.err().map(|e| e.text);
+            fetched = fetched, if !is_paused => {
+                seen.problem = fetched.err().map(|e| e.text);
                 due = Instant::now() + REFRESH;
             }
         }
@@ -130,14 +130,14 @@ async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Seen) -> io
 }
 
 /// Fetches the traffic of the services and at most `flows` of the busiest flows.
-async fn look(session: &CliSession, seen: &mut Seen, flows: usize) -> Result<(), CliError> {
+async fn fetch(session: &CliSession, seen: &mut Snapshot, flows: usize) -> Result<(), CliError> {
     let services = match session.find::<TrafficList>("/v1/traffic".to_owned()).await? {
         Some(list) => list.services,
         None => compat::traffic_from_services(session).await?,
     };
     let query = [("busiest", "true".to_owned()), ("limit", flows.to_string())];
-    let answer: FlowList = session.call(ApiCall::get("/v1/flows").with_query(&query)).await?;
-    (seen.services, seen.flows, seen.open) = (services, answer.flows, answer.open);
+    let response: FlowList = session.call(ApiCall::get("/v1/flows").with_query(&query)).await?;
+    (seen.services, seen.flows, seen.open) = (services, response.flows, response.open);
     Ok(())
 }
 
@@ -149,10 +149,10 @@ fn service_bytes(ServiceTraffic { traffic, .. }: &ServiceTraffic) -> u64 {
     traffic.bytes_to_target.saturating_add(traffic.bytes_to_source)
 }
 
-fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, height: usize) -> Vec<String> {
+fn lines(seen: &Snapshot, order: Order, is_paused: bool, color: bool, width: usize, height: usize) -> Vec<String> {
     let total = seen.services.iter().map(service_rate).fold(0, u64::saturating_add);
-    let state = match &seen.trouble {
-        Some(trouble) => trouble.as_str(),
+    let state = match &seen.problem {
+        Some(problem) => problem.as_str(),
         None if is_paused => "paused",
         None => "",
     };
@@ -166,8 +166,8 @@ fn lines(seen: &Seen, order: Order, is_paused: bool, color: bool, width: usize, 
     services.sort_by_key(|&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
     flows.sort_by_key(|&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
     // Each list gets half of the screen, plus any rows that the other list does not need.
-    let room = height.saturating_sub(6);
-    let for_services = services.len().min(room - flows.len().min(room / 2));
+    let space = height.saturating_sub(6);
+    let for_services = services.len().min(space - flows.len().min(space / 2));
     let names = width.saturating_sub(63).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX);
     let heading = |text: String| {
         let text = format!("{:width$}", clipped(&text, width));
@@ -232,11 +232,11 @@ struct FlowWidths {
 
 impl FlowWidths {
     fn of(rows: &[FlowRow], width: usize) -> Self {
-        let room = width.saturating_sub(FLOW_FIXED_WIDTH);
+        let space = width.saturating_sub(FLOW_FIXED_WIDTH);
         let longest = rows.iter().flat_map(|row| &row[..2]).map(|address| address.chars().count());
-        let available = (room.saturating_sub(NAME_WIDTH_MIN) / 2).max("DESTINATION".len());
+        let available = (space.saturating_sub(NAME_WIDTH_MIN) / 2).max("DESTINATION".len());
         let addresses = longest.fold(IPV4_WIDTH, usize::max).min(available);
-        Self { addresses, names: room.saturating_sub(2 * addresses).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX) }
+        Self { addresses, names: space.saturating_sub(2 * addresses).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX) }
     }
 
     fn line(&self, [client, destination, protocol, service, rate, bytes]: &FlowRow) -> String {
@@ -269,7 +269,7 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
     use serde_json::json;
 
-    fn seen(services: usize, flows: usize) -> Seen {
+    fn seen(services: usize, flows: usize) -> Snapshot {
         let service = |n: usize| {
             ServiceTraffic::read(&json!({
                 "id": format!("svc_{n}"), "name": format!("lon-tyo-{n}"), "bandwidth_limit_mbps": 100 * n,
@@ -283,12 +283,12 @@ mod tests {
                 "protocol": "tcp", "service_name": "lon-tyo-1", "bytes_to_target": 1000, "bytes_to_source": 5_000_000 * n,
                 "bps_to_target": 0, "bps_to_source": 8_000_000 / (n + 1)})
         };
-        Seen {
+        Snapshot {
             agent: "london".to_owned(),
             services: (0..services).map(service).collect(),
             flows: (0..flows).map(|n| Flow::read(&flow(n)).unwrap()).collect(),
             open: flows,
-            trouble: None,
+            problem: None,
         }
     }
 

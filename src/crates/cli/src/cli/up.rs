@@ -21,7 +21,7 @@ use serde_json::{json, value::RawValue};
 use std::{path::Path, time::Duration};
 
 /// The request timeout for the bootstrap. A joining host has 30 s to try the inviter's addresses.
-const BOOTSTRAP_PATIENCE: Duration = Duration::from_secs(35);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(35);
 
 pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     if globals.dry_run || given(&globals.peer).is_some() {
@@ -50,7 +50,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     };
     match &invitation {
         Some(invitation) => join(&session, invitation).await,
-        None => tell_member(&session, is_new).await,
+        None => report_membership(&session, is_new).await,
     }
 }
 
@@ -89,7 +89,7 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     };
     let (license, invitation) = (license.as_deref(), args.join.as_deref().map(str::trim));
     let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None };
-    let made = bootstrap::send(&new.client, || request.call().patience(BOOTSTRAP_PATIENCE), token).await;
+    let made = bootstrap::send(&new.client, || request.call().min_timeout(BOOTSTRAP_TIMEOUT), token).await;
     made.map_err(compat::explain_failed_join)
 }
 
@@ -164,7 +164,7 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
         Membership::WithOthers => None,
         Membership::Alone => {
             let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
-            Some(peers::join(session, &body).await.map_err(half_way)?)
+            Some(peers::join(session, &body).await.map_err(with_retry_hint)?)
         }
     };
     let own = session.own_peer().await?;
@@ -175,7 +175,7 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, 
         "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
     session.print_result(&text, object)?;
-    tell_next(session, if with.is_empty() { "PEER" } else { with });
+    suggest_route(session, if with.is_empty() { "PEER" } else { with });
     session.log.hint("To add another host, run: arctic peers invite");
     Ok(())
 }
@@ -212,7 +212,7 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
 
 /// Adds a hint to an error from the join step. The agent is already bootstrapped at that point, so the command can be
 /// repeated.
-fn half_way(error: CliError) -> CliError {
+fn with_retry_hint(error: CliError) -> CliError {
     match error.code.as_str() {
         "LICENSE_MISMATCH" => error.with_hint(
             "this agent is in its own cluster with a different license; run `arctic remove-self`, start the \
@@ -225,13 +225,13 @@ fn half_way(error: CliError) -> CliError {
     }
 }
 
-fn tell_next(session: &CliSession, peer: &str) {
+fn suggest_route(session: &CliSession, peer: &str) {
     let peer = shell_word(peer);
     session.log.hint(&format!("To route a network via {peer}, run: arctic routes add NETWORK --via {peer}"));
 }
 
 /// Reports that the agent is a member of its cluster, and prints the command with which the next host joins.
-async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError> {
+async fn report_membership(session: &CliSession, is_new: bool) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let name = &own.name;
@@ -244,7 +244,7 @@ async fn tell_member(session: &CliSession, is_new: bool) -> Result<(), CliError>
         "invitation": made.invitation, "expires_at": made.expires_at });
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
     session.log.hint(&invitations::good_for(&made));
-    tell_next(session, "NAME");
+    suggest_route(session, "NAME");
     Ok(())
 }
 

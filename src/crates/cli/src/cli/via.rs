@@ -10,7 +10,7 @@ use arctic_agent::api::responses::{Response, Service, key};
 use arctic_core::model::{RouteSettings, check_route};
 use serde_json::Value;
 
-pub struct Carrier {
+pub struct ViaService {
     /// The service id, or an empty string for a service that a dry run would create.
     pub id: String,
     pub name: String,
@@ -30,7 +30,7 @@ pub fn check(route: &RouteSettings) -> Result<(), CliError> {
 pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
     let path = format!("/v1/services/{id}");
     let deleted = async {
-        let service: Service = session.call(ApiCall::get(&path).here()).await?;
+        let service: Service = session.call(ApiCall::get(&path).no_failover()).await?;
         if service.routes.as_ref().is_some_and(|routes| !routes.is_empty()) {
             return Ok(false);
         }
@@ -41,13 +41,14 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
     match deleted.await {
         Ok(false) => error,
         Ok(true) => error.with_fact("undone", "the service that was created for this route has been deleted"),
-        Err(e) => error.with_fact("left", format!("the service that was created for this route could not be deleted ({}); run: arctic services delete {id}", e.text)),
+        Err(e) => error
+            .with_fact("left", format!("cannot delete the new service ({}); run: arctic services delete {id}", e.text)),
     }
 }
 
 /// Returns the service from the connected agent to `peer`, and creates it if there is none.
-pub async fn carrier(session: &CliSession, peer: &str) -> Result<Carrier, CliError> {
-    let target = session.peer_id_here("peer", peer).await?;
+pub async fn find_or_create(session: &CliSession, peer: &str) -> Result<ViaService, CliError> {
+    let target = session.peer_id_for_write("peer", peer).await?;
     let own = session.own_peer().await?;
     let mut found = session.services().await?;
     found.retain(|s| s.source_peer_id == own.id && s.target_peer_id == target);
@@ -55,11 +56,11 @@ pub async fn carrier(session: &CliSession, peer: &str) -> Result<Carrier, CliErr
         0 => {
             let (made, transport) = compat::create_with_best_transport(session, &target).await?;
             let id = if session.writing.dry_run { String::new() } else { made.id };
-            Ok(Carrier { id, name: made.name, is_new: true, transport })
+            Ok(ViaService { id, name: made.name, is_new: true, transport })
         }
         1 => {
             let Service { id, name, .. } = found.remove(0);
-            Ok(Carrier { id, name, is_new: false, transport: "" })
+            Ok(ViaService { id, name, is_new: false, transport: "" })
         }
         many => {
             let names: Vec<String> = found.iter().map(|s| s.name.clone()).collect();

@@ -393,9 +393,9 @@ impl Planning<'_> {
         // Omitting a route from the file does not delete it, but a route that was edited since the last apply replaces
         // its old version.
         let gets_new = changes.iter().any(|c| c.symbol == Symbol::Create);
-        let goes = |l: &LiveRoute| self.prune || gets_new && l.is_applied;
+        let is_removed = |l: &LiveRoute| self.prune || gets_new && l.is_applied;
         let unlisted = live.routes.iter().filter(|l| !service.routes.iter().any(|r| l.is_like(r)));
-        changes.extend(unlisted.map(|l| old_route(l, if goes(l) { Symbol::Delete } else { Symbol::Keep })));
+        changes.extend(unlisted.map(|l| old_route(l, if is_removed(l) { Symbol::Delete } else { Symbol::Keep })));
         changes
     }
 

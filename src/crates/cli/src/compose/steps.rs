@@ -21,7 +21,7 @@ pub struct Step {
     /// The condition that this step meets if it succeeds.
     pub makes: Option<Need>,
     /// The stage and the lane of a step on a service.
-    turn: (usize, usize),
+    position: (usize, usize),
 }
 
 /// The steps on one service, which run in order.
@@ -107,19 +107,19 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
     let begin_at = |peer: &str| file.services.iter().filter(|s| s.source_peer == peer).count();
     let fills_a_source =
         file.peers.iter().any(|peer| begin_at(&peer.name) + deletes > super::read::SERVICES_PER_SOURCE);
-    let no_room = (creates > 0 && fills_a_source) || spare_services.is_some_and(|spare| creates > spare);
+    let needs_free_slots = (creates > 0 && fills_a_source) || spare_services.is_some_and(|spare| creates > spare);
     let stage_of = |change: &Change| match change.symbol {
-        Symbol::Delete if no_room || needed_names.contains(&change.name.to_lowercase()) => 0,
+        Symbol::Delete if needs_free_slots || needed_names.contains(&change.name.to_lowercase()) => 0,
         Symbol::Change | Symbol::Keep => 1,
         Symbol::Create | Symbol::Replace => 2,
         Symbol::Delete => 3,
     };
     let on_services = services.iter().enumerate().flat_map(|(lane, change)| {
-        let turn = (stage_of(change), lane);
-        change.steps.iter().map(move |step| Step { turn, ..step.clone() })
+        let position = (stage_of(change), lane);
+        change.steps.iter().map(move |step| Step { position, ..step.clone() })
     });
     let mut on_services: Vec<Step> = on_services.collect();
-    on_services.sort_by_key(|step| step.turn);
+    on_services.sort_by_key(|step| step.position);
     steps.extend(on_services);
     steps
 }
@@ -130,14 +130,14 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
 pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
     let mut stages: BTreeMap<usize, BTreeMap<usize, Lane>> = BTreeMap::new();
     for step in steps {
-        let (stage, lane) = step.turn;
+        let (stage, lane) = step.position;
         stages.entry(stage).or_default().entry(lane).or_default().push(step);
     }
     stages.into_values().map(|lanes| lanes.into_values().collect()).collect()
 }
 
 fn step(title: String, work: Work) -> Step {
-    Step { title, work, needs: Vec::new(), makes: None, turn: (0, 0) }
+    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0) }
 }
 
 pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {

@@ -17,7 +17,10 @@ use std::{
 pub enum Obstacle {
     #[error("API_BIND={0} is not an address of this host; `ip -brief address` lists its addresses")]
     ForeignAddress(IpAddr),
-    #[error("cannot bind {} port {}; stop the program that uses it, or change {}", .port.protocol(), .address.port(), .port.setting())]
+    #[error(
+        "cannot bind {} port {}; stop the program that uses it, or change {}",
+        .port.protocol(), .address.port(), .port.setting()
+    )]
     Port { port: Port, address: SocketAddr, source: io::Error },
     #[error(
         "the running agent is a member of a cluster, but DATA_DIR={0} contains no cluster data; to move the \

@@ -49,8 +49,8 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     } else {
         show(&survey.session, &plan, plan_object(&plan))?;
     }
-    if !survey.away.is_empty() {
-        return Err(away_error(&survey.away));
+    if !survey.unreached.is_empty() {
+        return Err(unreached_error(&survey.unreached));
     }
     match args.exit_code && !plan.is_empty() {
         true => Err(CliError::new(Exit::Pending, "CHANGES_PENDING", "changes are pending")),
@@ -61,18 +61,18 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
 /// Prints a plan, or "No changes" if it is empty.
 fn show(session: &CliSession, plan: &Plan, object: Value) -> Result<(), CliError> {
     let text = plan_text(plan);
-    let text = if plan.is_empty() { text_of_none(&text) } else { text };
+    let text = if plan.is_empty() { no_changes_text(&text) } else { text };
     session.print_result(&text, object)
 }
 
 /// Replaces the summary of an empty plan with "No changes". The lines about kept objects are still shown.
-fn text_of_none(text: &str) -> String {
+fn no_changes_text(text: &str) -> String {
     let kept: Vec<&str> = text.lines().filter(|l| !l.starts_with("Plan: ")).collect();
     kept.into_iter().chain(["No changes"]).collect::<Vec<_>>().join("\n")
 }
 
 fn warn(survey: &Survey, plan: &Plan) {
-    for (name, reason) in &survey.away {
+    for (name, reason) in &survey.unreached {
         survey.session.log.warn(&format!("peer {name} does not respond: {reason}"));
     }
     for warning in &plan.warnings {
@@ -80,11 +80,11 @@ fn warn(survey: &Survey, plan: &Plan) {
     }
 }
 
-fn away_error(away: &[(String, String)]) -> CliError {
-    let names: Vec<&str> = away.iter().map(|(name, _)| name.as_str()).collect();
+fn unreached_error(unreached: &[(String, String)]) -> CliError {
+    let names: Vec<&str> = unreached.iter().map(|(name, _)| name.as_str()).collect();
     let text = format!("these peers were skipped because they are unreachable: {}", names.join(", "));
     let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
-    away.iter().fold(error, |error, (name, reason)| error.with_fact(name, reason))
+    unreached.iter().fold(error, |error, (name, reason)| error.with_fact(name, reason))
 }
 
 pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> {
@@ -186,20 +186,20 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
             remember(&survey, &job, false).await;
         }
         show(&survey.session, &job.plan, plan_object(&job.plan))?;
-        return if survey.away.is_empty() { Ok(()) } else { Err(away_error(&survey.away)) };
+        return if survey.unreached.is_empty() { Ok(()) } else { Err(unreached_error(&survey.unreached)) };
     }
     if !survey.session.view.is_structured() {
         print(&plan_text(&job.plan));
     }
     if must_ask(globals)? {
-        confirm("Apply these changes?", &what_goes(&job.plan))?;
+        confirm("Apply these changes?", &removals_of(&job.plan))?;
     }
     let interrupts = Interrupts::watch()?;
-    let lease = match (survey.seat, &survey.live.cluster_id) {
+    let lease = match (survey.control_peer, &survey.live.cluster_id) {
         (Some(_), Some(cluster)) => Some(Lease::take(&survey.session, cluster, &job.purpose).await?),
         _ => None,
     };
-    let prepared = match survey.seat {
+    let prepared = match survey.control_peer {
         Some(_) => prepare(&mut survey, &mut job).await,
         None => Ok(None),
     };
@@ -217,7 +217,7 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
         remember(&survey, &job, is_complete).await;
     }
     report(&survey.session, &job, &outcome)?;
-    verdict(outcome, &survey.away)
+    verdict(outcome, &survey.unreached)
 }
 
 /// Records the applied routes for the next apply on this machine. If that fails, the next apply only deletes fewer
@@ -276,15 +276,15 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
 /// Fails if an earlier change is still unconfirmed, because reverting it at its deadline would revert this change too.
 async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // Ignore errors: an agent that lacks this endpoint, or denies it to this caller, must not block the apply.
-    let answer: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
-    let Some(pending) = answer.pending.first() else { return Ok(()) };
+    let response: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
+    let Some(pending) = response.pending.first() else { return Ok(()) };
     let text = "an earlier change has not been confirmed yet";
     let error = CliError::new(Exit::General, "CONFLICT", text);
     let error = error.with_fact("undone at", &pending.deadline);
     Err(error.with_hint("run `arctic compose confirm`, or wait until the earlier change is reverted"))
 }
 
-fn what_goes(plan: &Plan) -> Vec<String> {
+fn removals_of(plan: &Plan) -> Vec<String> {
     let gone = plan.changes.iter().filter(|c| matches!(c.symbol, Symbol::Delete | Symbol::Replace));
     let services = gone.map(|c| format!("service {} ({})", c.name, c.about));
     let routes = plan.changes.iter().filter(|c| c.symbol == Symbol::Change).flat_map(|c| {
@@ -320,7 +320,7 @@ fn report(session: &CliSession, job: &Job, outcome: &RunSummary) -> Result<(), C
     Ok(())
 }
 
-fn verdict(outcome: RunSummary, away: &[(String, String)]) -> Result<(), CliError> {
+fn verdict(outcome: RunSummary, unreached: &[(String, String)]) -> Result<(), CliError> {
     let RunSummary { done, failed, skipped, interrupted, not_applied } = outcome;
     if let Some(exit) = interrupted {
         let text = format!("interrupted after {} steps; apply the file again to finish", done.len());
@@ -337,8 +337,8 @@ fn verdict(outcome: RunSummary, away: &[(String, String)]) -> Result<(), CliErro
         let error = first.facts.iter().fold(error, |error, (name, fact)| error.with_fact(name, fact));
         return Err(error.with_hint("fix the cause and apply the file again; only the missing steps will run"));
     }
-    if !away.is_empty() {
-        return Err(away_error(away));
+    if !unreached.is_empty() {
+        return Err(unreached_error(unreached));
     }
     not_applied.map_or(Ok(()), Err)
 }

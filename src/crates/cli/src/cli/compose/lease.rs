@@ -20,7 +20,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(20);
 const RELEASED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCKED: &str = "CLUSTER_LOCKED";
-const NO_ANSWER: &str = "AGENT_UNREACHABLE";
+const NO_RESPONSE: &str = "AGENT_UNREACHABLE";
 /// The prefix of the lock file's content while the lock is being requested. The lock's purpose follows it. Once the
 /// lock is granted, the token replaces the content.
 const ASKED: &str = "asked for: ";
@@ -60,7 +60,7 @@ impl Lease {
         }
         // If no response arrived, the lock may have been granted anyway, so the file keeps the purpose. After a
         // rejection, any lock with this purpose belongs to another run, so the file is restored.
-        if claimed.as_ref().is_err_and(|e| e.code != NO_ANSWER) {
+        if claimed.as_ref().is_err_and(|e| e.code != NO_RESPONSE) {
             keep(session, note.as_ref(), earlier.as_deref());
         }
         let token = claimed?.lock.and_then(|lock| lock.token?).unwrap_or_default();
@@ -85,7 +85,7 @@ impl Lease {
             .map(drop)
     }
 
-    pub async fn give_back(self, session: &CliSession) -> Result<(), CliError> {
+    pub async fn release_lock(self, session: &CliSession) -> Result<(), CliError> {
         let released = session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await;
         session.client.lock.take();
         if let (Ok(_), Some(note)) = (&released, &self.note) {

@@ -85,7 +85,7 @@ pub fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) 
     };
     let text = format!("{name} is not valid: {counted}");
     let mut error = CliError::new(Exit::General, "FILE_INVALID", text.clone());
-    error.answer = Some(Box::new(json!({"error": text, "code": "FILE_INVALID", "details": {"findings": found}})));
+    error.response = Some(Box::new(json!({"error": text, "code": "FILE_INVALID", "details": {"findings": found}})));
     error
 }
 

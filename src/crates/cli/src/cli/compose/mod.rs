@@ -60,17 +60,17 @@ fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
 
 async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let answer: Confirmed = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
-    for peer in &answer.unreached {
+    let response: Confirmed = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
+    for peer in &response.unreached {
         session.log.warn(&format!("peer {peer} could not be reached, so it will revert its changes"));
     }
-    let text = match answer.confirmed.len() {
+    let text = match response.confirmed.len() {
         0 => "No changes are waiting for confirmation".to_owned(),
         1 => "Confirmed the changes on 1 peer".to_owned(),
         n => format!("Confirmed the changes on {n} peers"),
     };
-    let unreached = answer.unreached.len();
-    session.print_result(&text, answer.json)?;
+    let unreached = response.unreached.len();
+    session.print_result(&text, response.json)?;
     if unreached > 0 {
         let text = format!("{unreached} peers could not be reached and will revert their changes");
         return Err(CliError::new(super::errors::Exit::Degraded, "PARTIAL_FAILURE", text)

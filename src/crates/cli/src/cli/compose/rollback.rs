@@ -27,7 +27,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     let mut session = CliSession::open(globals).await?;
     let live = survey::of_session(&session).await?;
     // Disable failover, because the lock and the writes under it must go to the same agent.
-    session.client.settle();
+    session.client.pin_agent();
     let then = Members { ids: compose::peer_ids(&text), live: &live };
     for name in then.leave_out_removed(&mut file) {
         session
@@ -48,8 +48,8 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
         confirm_within: None,
     };
     session.log.hint(&format!("Rolling back to {}", path.display()));
-    let seat = survey::called(&live);
-    let survey = Survey { session, live, contacts, away: Vec::new(), seat };
+    let control_peer = survey::connected_peer(&live);
+    let survey = Survey { session, live, contacts, unreached: Vec::new(), control_peer };
     carry_out(globals, survey, job).await
 }
 

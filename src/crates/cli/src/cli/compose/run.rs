@@ -4,18 +4,18 @@
 use super::{
     PENDING_CONFIRM, id_of,
     lease::Lease,
-    survey::{self, Seat, Survey, TAKES_NO_OPERATORS, is_member, view_of},
+    survey::{self, API_ACCESS_INTERNAL, ControlPeer, Survey, is_member, view_of},
 };
 use crate::{
     cli::{
-        access::tell_all,
+        access::sync_cluster,
         args::{Globals, ReachArgs},
         bootstrap::{self, BootstrapRequest, entry_of},
         client::{ApiCall, Auth},
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
         output::{self, or_empty},
-        peers::{ADD_PATIENCE, fold_newcomer},
+        peers::{ADD_TIMEOUT, fold_newcomer},
         session::CliSession,
         together::together,
     },
@@ -39,7 +39,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The time within which every peer learns about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
 /// The time within which every peer learns about a write.
-const HEARD_WITHIN: Duration = Duration::from_secs(20);
+const PROPAGATED_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The number of services that are written concurrently. Agents commit concurrent writes to disk in one batch.
 const LANES_AT_ONCE: usize = 32;
@@ -85,13 +85,13 @@ pub struct RunSummary {
 }
 
 /// A revert that the source peers of the changed services execute unless the operator confirms in time.
-struct WayBack {
+struct PendingRevert {
     id: String,
     owners: Vec<PeerId>,
 }
 
 /// Why a step was not completed.
-enum Undone {
+enum NotDone {
     Skipped(String),
     Failed(CliError),
 }
@@ -140,7 +140,7 @@ pub struct Run<'a> {
     owners: BTreeMap<ServiceId, PeerId>,
     /// Whether this run has deleted a service.
     deleted_any: Cell<bool>,
-    seat: Option<PeerId>,
+    control_peer: Option<PeerId>,
     lease: Option<Lease>,
     interrupts: Interrupts,
     interrupted: Cell<Option<Exit>>,
@@ -161,7 +161,7 @@ impl<'a> Run<'a> {
         lease: Option<Lease>,
         interrupts: Interrupts,
     ) -> Self {
-        let Survey { session, live, contacts, seat, .. } = survey;
+        let Survey { session, live, contacts, control_peer, .. } = survey;
         let mut peers = BTreeMap::new();
         let mut unmet = BTreeSet::new();
         for (peer, contact) in job.file.peers.iter().zip(contacts) {
@@ -185,7 +185,7 @@ impl<'a> Run<'a> {
             services: RefCell::default(),
             owners,
             deleted_any: Cell::new(false),
-            seat: *seat,
+            control_peer: *control_peer,
             lease,
             interrupts,
             interrupted: Cell::new(None),
@@ -204,15 +204,15 @@ impl<'a> Run<'a> {
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
         for step in &on_peers {
             let result = match self.begin(step, &self.unmet).await {
-                Ok(()) => self.change_peers(&step.work).await.map_err(Undone::Failed),
-                Err(reason) => Err(Undone::Skipped(reason)),
+                Ok(()) => self.change_peers(&step.work).await.map_err(NotDone::Failed),
+                Err(reason) => Err(NotDone::Skipped(reason)),
             };
             self.note(step, result);
         }
-        let mut way_back = None;
+        let mut revert = None;
         if self.job.confirm_within.is_some() && !on_services.is_empty() && self.may_go_on().await.is_ok() {
             // Every source peer must have stored its revert before any service changes.
-            way_back = self.arm(&on_services).await?;
+            revert = self.arm(&on_services).await?;
         }
         let before = (self.outcome.done.len(), self.outcome.failed.len());
         for lanes in stages(on_services) {
@@ -223,8 +223,8 @@ impl<'a> Run<'a> {
         let failed = &self.outcome.failed[before.1..];
         let may_have_changed =
             self.outcome.done.len() > before.0 || failed.iter().any(|(_, e)| e.exit == Exit::Unreachable);
-        if let (Some(way_back), false) = (&way_back, may_have_changed) {
-            self.disarm(way_back).await;
+        if let (Some(revert), false) = (&revert, may_have_changed) {
+            self.disarm(revert).await;
         }
         let lost = self.lock_lost.take().map(|e| ("keep the cluster lock".to_owned(), e));
         self.outcome.failed.extend(lost);
@@ -232,7 +232,7 @@ impl<'a> Run<'a> {
         if self.job.save_config {
             self.save_config().await;
         }
-        if let (Some(within), true, true) = (self.job.confirm_within, way_back.is_some(), may_have_changed) {
+        if let (Some(within), true, true) = (self.job.confirm_within, revert.is_some(), may_have_changed) {
             let seconds = within.as_secs();
             self.session
                 .log
@@ -244,13 +244,13 @@ impl<'a> Run<'a> {
 
     /// Prints the progress line for a step, or returns the reason why the step must be skipped.
     async fn begin(&self, step: &Step, unmet: &BTreeSet<Need>) -> Result<(), String> {
-        let turn = self.reached.get() + 1;
-        self.reached.set(turn);
+        let position = self.reached.get() + 1;
+        self.reached.set(position);
         self.may_go_on().await?;
         if let Some(need) = step.needs.iter().find(|need| unmet.contains(*need)) {
-            return Err(need_words(need));
+            return Err(skip_reason(need));
         }
-        self.session.log.hint(&format!("[{turn}/{}] {}", self.total, step.title));
+        self.session.log.hint(&format!("[{position}/{}] {}", self.total, step.title));
         Ok(())
     }
 
@@ -269,22 +269,22 @@ impl<'a> Run<'a> {
         lost.as_ref().map_or(Ok(()), |e| Err(format!("the cluster lock was lost: {}", e.text)))
     }
 
-    fn note(&mut self, step: &Step, result: Result<(), Undone>) {
+    fn note(&mut self, step: &Step, result: Result<(), NotDone>) {
         let title = step.title.clone();
         if result.is_err() {
             self.unmet.extend(step.makes.clone());
         }
         match result {
             Ok(()) => self.outcome.done.push(title),
-            Err(Undone::Skipped(reason)) => self.outcome.skipped.push((title, reason)),
-            Err(Undone::Failed(e)) => self.outcome.failed.push((title, e)),
+            Err(NotDone::Skipped(reason)) => self.outcome.skipped.push((title, reason)),
+            Err(NotDone::Failed(e)) => self.outcome.failed.push((title, e)),
         }
     }
 
     /// Releases the cluster lock and syncs, so that every peer accepts writes again immediately.
     pub async fn finish(mut self) -> Result<(), CliError> {
         let Some(lease) = self.lease.take() else { return Ok(()) };
-        let released = lease.give_back(self.session).await;
+        let released = lease.release_lock(self.session).await;
         self.sync().await;
         released
     }
@@ -299,13 +299,13 @@ impl<'a> Run<'a> {
     }
 
     /// Executes the steps on one service in order.
-    async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), Undone>)> {
+    async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), NotDone>)> {
         let mut unmet = self.unmet.clone();
         let mut ended = Vec::with_capacity(lane.len());
         for step in lane {
             let result = match self.begin(step, &unmet).await {
-                Ok(()) => self.write_service(&step.work).await.map_err(Undone::Failed),
-                Err(reason) => Err(Undone::Skipped(reason)),
+                Ok(()) => self.write_service(&step.work).await.map_err(NotDone::Failed),
+                Err(reason) => Err(NotDone::Skipped(reason)),
             };
             if result.is_err() {
                 unmet.extend(step.makes.clone());
@@ -343,7 +343,7 @@ impl<'a> Run<'a> {
                 let add = || ApiCall::post(path.clone(), &body);
                 // The source peer limits how many large request bodies it reads at once, so retry if it is busy.
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
-                self.write_once_heard::<Value>(add, is_early).await.map(drop)
+                self.write_once_propagated::<Value>(add, is_early).await.map(drop)
             }
             Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } => {
                 let text = format!("a step on peer {peer} was scheduled among the steps on services");
@@ -353,24 +353,24 @@ impl<'a> Run<'a> {
     }
 
     async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
-        let answer: T = self.session.call(self.session.writing.call(call.applied())).await?;
-        self.session.show_notices(answer.json())?;
-        if let Err(e) = self.session.writing.check(answer.json()) {
+        let response: T = self.session.call(self.session.writing.call(call.applied())).await?;
+        self.session.show_notices(response.json())?;
+        if let Err(e) = self.session.writing.check(response.json()) {
             self.not_applied.borrow_mut().get_or_insert(e);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends a write that may need a name or a service slot freed by this run, and retries until the agent sees the
     /// deletion.
     async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
-        self.write_once_heard(call, |code| self.deleted_any.get() && is_taken(code)).await
+        self.write_once_propagated(call, |code| self.deleted_any.get() && is_taken(code)).await
     }
 
     /// Sends a write that depends on an earlier write of this run, which may take a moment to reach the responsible
     /// agent. Retries while `is_early` returns true for the error code.
-    async fn write_once_heard<T: Response>(
+    async fn write_once_propagated<T: Response>(
         &self,
         call: impl Fn() -> ApiCall,
         is_early: impl Fn(&str) -> bool,
@@ -379,7 +379,7 @@ impl<'a> Run<'a> {
         let started = clock.mono();
         loop {
             match self.write(call()).await {
-                Err(e) if is_early(&e.code) && clock.mono() - started <= HEARD_WITHIN => {}
+                Err(e) if is_early(&e.code) && clock.mono() - started <= PROPAGATED_WITHIN => {}
                 other => return other,
             }
             self.sync().await;
@@ -421,7 +421,7 @@ impl<'a> Run<'a> {
     /// Bootstraps a peer and stores its credential immediately, because the agent returns the secret only once.
     async fn bootstrap(&mut self, name: &str) -> Result<(), CliError> {
         let peer = self.peer(name)?;
-        let first = self.seat.is_none();
+        let first = self.control_peer.is_none();
         if first && !self.job.save_config {
             let text = "cannot bootstrap the first peer with --save-config=false, because its credential would be lost";
             return Err(CliError::usage(text));
@@ -430,14 +430,14 @@ impl<'a> Run<'a> {
         let endpoints = Some(peer.endpoints.as_slice());
         let request = BootstrapRequest { license: Some(license), invitation: None, name: Some(name), endpoints };
         let client = survey::public_client(self.session, peer.endpoints.clone());
-        let answer = bootstrap::send(&client, || request.call(), None).await?;
-        let id: PeerId = id_of(or_empty(&answer.peer_id))?;
+        let response = bootstrap::send(&client, || request.call(), None).await?;
+        let id: PeerId = id_of(or_empty(&response.peer_id))?;
         self.peers.insert(name.to_owned(), id);
         let agent = client.agent().or(peer.endpoints.first());
         if let (true, Some(path), Some(agent)) = (self.job.save_config, &self.session.config_path, agent) {
-            let entry = entry_of(agent, name, license, &answer);
+            let entry = entry_of(agent, name, license, &response);
             let key = entry.cluster_id.clone();
-            Config::update(path, |config| config.take_up_bootstrap(entry, first))?;
+            Config::update(path, |config| config.add_bootstrapped(entry, first))?;
             if first {
                 self.session.reload(key)?;
             } else if let Some(cluster) = self.session.cluster.clone() {
@@ -445,21 +445,21 @@ impl<'a> Run<'a> {
             }
         }
         if first {
-            self.seat = Some(id);
-            let seat = Seat { peer, id, cluster_id: answer.cluster_id.unwrap_or_default() };
-            survey::use_agent_of(self.globals, self.session, &seat)?;
-            self.lease = Some(Lease::take(self.session, &seat.cluster_id, &self.job.purpose).await?);
+            self.control_peer = Some(id);
+            let control_peer = ControlPeer { peer, id, cluster_id: response.cluster_id.unwrap_or_default() };
+            survey::use_agent_of(self.globals, self.session, &control_peer)?;
+            self.lease = Some(Lease::take(self.session, &control_peer.cluster_id, &self.job.purpose).await?);
         }
         Ok(())
     }
 
     async fn join(&mut self, name: &str) -> Result<(), CliError> {
         let peer = self.peer(name)?;
-        if self.peers.get(name).is_some_and(|id| Some(*id) == self.seat) {
+        if self.peers.get(name).is_some_and(|id| Some(*id) == self.control_peer) {
             return Ok(());
         }
         let body = json!({ "endpoints": peer.endpoints, "name": name });
-        match self.session.call::<responses::Peer>(ApiCall::post("/v1/peers", &body).patience(ADD_PATIENCE)).await {
+        match self.session.call::<responses::Peer>(ApiCall::post("/v1/peers", &body).min_timeout(ADD_TIMEOUT)).await {
             Ok(added) => {
                 let id: PeerId = id_of(&added.id)?;
                 self.peers.insert(name.to_owned(), id);
@@ -483,7 +483,7 @@ impl<'a> Run<'a> {
         let wanted: Vec<(&Peer, PeerId)> =
             self.job.file.peers.iter().filter_map(|p| self.peers.get(&p.name).map(|id| (p, *id))).collect();
         let rows = match self.rows_once_known(viewer, &wanted).await {
-            Err(e) if e.code == TAKES_NO_OPERATORS => {
+            Err(e) if e.code == API_ACCESS_INTERNAL => {
                 self.session.log.warn(&compose::left_alone(name));
                 return Ok(());
             }
@@ -506,7 +506,7 @@ impl<'a> Run<'a> {
 
     /// Addresses `call` to `peer`. No forwarding is needed if `peer` is the connected agent.
     fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
-        if Some(peer) == self.seat { call } else { call.at(peer) }
+        if Some(peer) == self.control_peer { call } else { call.at(peer) }
     }
 
     async fn rows_once_known(
@@ -517,7 +517,7 @@ impl<'a> Run<'a> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
-            let rows = match Some(viewer) == self.seat {
+            let rows = match Some(viewer) == self.control_peer {
                 true => self.session.peers().await?,
                 false => survey::peers_at(self.session, viewer).await?,
             };
@@ -536,7 +536,7 @@ impl<'a> Run<'a> {
 
     /// Makes every affected source peer store a revert of the coming changes (compose.md §5). If one peer fails,
     /// cancels the reverts on all of them.
-    async fn arm(&self, steps: &[Step]) -> Result<Option<WayBack>, CliError> {
+    async fn arm(&self, steps: &[Step]) -> Result<Option<PendingRevert>, CliError> {
         let Some(within) = self.job.confirm_within else { return Ok(None) };
         let mut by_owner: BTreeMap<PeerId, Vec<String>> = BTreeMap::new();
         for step in steps {
@@ -554,38 +554,38 @@ impl<'a> Run<'a> {
                 }
             }
         }
-        let mut way_back: Option<WayBack> = None;
+        let mut revert: Option<PendingRevert> = None;
         for (owner, services) in by_owner {
             let mut body = json!({ "within_s": within.as_secs(), "services": services });
-            if let Some(way_back) = &way_back {
-                body["id"] = json!(way_back.id);
+            if let Some(revert) = &revert {
+                body["id"] = json!(revert.id);
             }
             let call = ApiCall::post(PENDING_CONFIRM, &body);
             match self.session.call::<NewPendingChange>(self.at(call, owner)).await {
                 Ok(armed) => {
-                    let new = || WayBack { id: armed.pending.id, owners: Vec::new() };
-                    way_back.get_or_insert_with(new).owners.push(owner);
+                    let new = || PendingRevert { id: armed.pending.id, owners: Vec::new() };
+                    revert.get_or_insert_with(new).owners.push(owner);
                 }
                 Err(e) => {
-                    if let Some(mut way_back) = way_back {
+                    if let Some(mut revert) = revert {
                         // If the peer did not respond, it may have stored the revert anyway.
-                        way_back.owners.push(owner);
-                        self.disarm(&way_back).await;
+                        revert.owners.push(owner);
+                        self.disarm(&revert).await;
                     }
                     return Err(e);
                 }
             }
         }
-        Ok(way_back)
+        Ok(revert)
     }
 
     /// Cancels a pending revert after a run that changed nothing. Otherwise it would revert changes that others make
     /// before its deadline.
-    async fn disarm(&self, way_back: &WayBack) {
+    async fn disarm(&self, revert: &PendingRevert) {
         let ended =
-            self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", way_back.id))).await;
-        let is_kept_at = |answer: &Confirmed, owner: &PeerId| answer.unreached.contains(&owner.to_string());
-        let is_ended = ended.is_ok_and(|answer| !way_back.owners.iter().any(|owner| is_kept_at(&answer, owner)));
+            self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
+        let is_kept_at = |response: &Confirmed, owner: &PeerId| response.unreached.contains(&owner.to_string());
+        let is_ended = ended.is_ok_and(|response| !revert.owners.iter().any(|owner| is_kept_at(&response, owner)));
         if !is_ended {
             let text = "the automatic revert of this apply is still pending and would revert later changes; to cancel \
                  it, run:";
@@ -594,8 +594,8 @@ impl<'a> Run<'a> {
     }
 
     async fn sync(&self) {
-        if self.seat.is_some() {
-            tell_all(self.session, None).await;
+        if self.control_peer.is_some() {
+            sync_cluster(self.session, None).await;
         }
     }
 
@@ -657,7 +657,7 @@ fn row_of(rows: &[responses::Peer], id: PeerId) -> Option<&responses::Peer> {
     rows.iter().find(|row| row.id == id)
 }
 
-fn need_words(need: &Need) -> String {
+fn skip_reason(need: &Need) -> String {
     match need {
         Need::Peer(name) => format!("peer {name} is unreachable or has not joined the cluster"),
         Need::License(name) => format!("peer {name} was not bootstrapped"),

@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, path::Path};
 
 /// The error code of an agent with `API_ACCESS=internal`, which rejects operator requests even if another agent
 /// forwards them.
-pub const TAKES_NO_OPERATORS: &str = "API_ACCESS_INTERNAL";
+pub const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
 
 pub struct Survey {
     pub session: CliSession,
@@ -30,33 +30,34 @@ pub struct Survey {
     /// What was found at the endpoints of each peer in the file, in the file's order.
     pub contacts: Vec<Contact>,
     /// The name of each peer that did not respond, with the reason.
-    pub away: Vec<(String, String)>,
+    pub unreached: Vec<(String, String)>,
     /// The peer that compose sends its requests to: a listed peer for which a credential is known, or the peer at
     /// `--url`. `None` if the first peer has to be bootstrapped before it can serve that purpose.
-    pub seat: Option<PeerId>,
+    pub control_peer: Option<PeerId>,
 }
 
 /// Requests the identity of every listed peer, and then reads the cluster state from one of them.
 pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
     let session = CliSession::without_agent(globals)?;
-    let answers = ask_all(&session, &file.peers).await;
-    let mut survey = Survey { session, live: Live::default(), contacts: Vec::new(), away: Vec::new(), seat: None };
+    let identities = identify_all(&session, &file.peers).await;
+    let mut survey =
+        Survey { session, live: Live::default(), contacts: Vec::new(), unreached: Vec::new(), control_peer: None };
     let mut clusters = Vec::new();
-    for (peer, answer) in file.peers.iter().zip(answers) {
-        let (contact, cluster) = answer.unwrap_or_else(|e| {
-            survey.away.push((peer.name.clone(), e.text));
+    for (peer, response) in file.peers.iter().zip(identities) {
+        let (contact, cluster) = response.unwrap_or_else(|e| {
+            survey.unreached.push((peer.name.clone(), e.text));
             (Contact::Unreachable, String::new())
         });
         survey.contacts.push(contact);
         clusters.push(cluster);
     }
-    if let (false, [(name, reason), ..]) = (reach.ignore_unreachable, survey.away.as_slice()) {
+    if let (false, [(name, reason), ..]) = (reach.ignore_unreachable, survey.unreached.as_slice()) {
         let text = format!("peer {name} does not respond: {reason}");
         let error = CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text);
-        let error = survey.away.iter().skip(1).fold(error, |e, (name, reason)| e.with_fact(name, reason));
+        let error = survey.unreached.iter().skip(1).fold(error, |e, (name, reason)| e.with_fact(name, reason));
         return Err(error.with_hint("pass --ignore-unreachable to continue without the unreachable peers"));
     }
-    if survey.away.len() == file.peers.len() {
+    if survey.unreached.len() == file.peers.len() {
         return Err(CliError::new(
             Exit::Unreachable,
             "PEER_UNREACHABLE",
@@ -64,14 +65,14 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
         ));
     }
     let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
-    let seats = seats(globals, &survey.session, file, &survey.contacts, &clusters, &credentials);
-    let mut seats = seats.into_iter().peekable();
-    while let Some(seat) = seats.next() {
-        survey.live = match sit(globals, &mut survey.session, &seat, &credentials).await {
-            Err(e) if e.code == TAKES_NO_OPERATORS && seats.peek().is_some() => continue,
+    let control_peers = control_peers(globals, &survey.session, file, &survey.contacts, &clusters, &credentials);
+    let mut control_peers = control_peers.into_iter().peekable();
+    while let Some(control_peer) = control_peers.next() {
+        survey.live = match connect_to(globals, &mut survey.session, &control_peer, &credentials).await {
+            Err(e) if e.code == API_ACCESS_INTERNAL && control_peers.peek().is_some() => continue,
             live => live?,
         };
-        survey.seat = called(&survey.live).or(Some(seat.id));
+        survey.control_peer = connected_peer(&survey.live).or(Some(control_peer.id));
         survey.add_listed_views(file, reach.ignore_unreachable).await?;
         break;
     }
@@ -91,10 +92,10 @@ impl Survey {
             match peers_at(&self.session, viewer).await {
                 Ok(rows) => add_view(&mut self.live, viewer, &rows)?,
                 // The plan warns about this peer.
-                Err(e) if e.code == TAKES_NO_OPERATORS => {}
+                Err(e) if e.code == API_ACCESS_INTERNAL => {}
                 Err(e) if e.exit == Exit::Unreachable && ignore_unreachable => {
                     *contact = Contact::Unreachable;
-                    self.away.push((peer.name.clone(), e.text));
+                    self.unreached.push((peer.name.clone(), e.text));
                 }
                 Err(e) => return Err(e),
             }
@@ -103,22 +104,23 @@ impl Survey {
     }
 }
 
-/// Connects the session to the agent of `seat` and reads the cluster state from it.
-async fn sit(
+/// Connects the session to the agent of `control_peer` and reads the cluster state from it.
+async fn connect_to(
     globals: &Globals,
     session: &mut CliSession,
-    seat: &Seat<'_>,
+    control_peer: &ControlPeer<'_>,
     credentials: &BTreeMap<String, GivenCredential>,
 ) -> Result<Live, CliError> {
-    use_agent_of(globals, session, seat)?;
-    if let Some(given) = credentials.get(&seat.peer.name).or_else(|| credentials.get(&seat.id.to_string()))
+    use_agent_of(globals, session, control_peer)?;
+    if let Some(given) =
+        credentials.get(&control_peer.peer.name).or_else(|| credentials.get(&control_peer.id.to_string()))
         && matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. })
     {
         let client_secret = Secret::from_input(&given.client_secret);
         session.client.auth = Auth::Credential { client_id: given.client_id.clone(), client_secret };
     }
     if matches!(session.client.auth, Auth::Nobody) {
-        let text = format!("you have no credential for the cluster of peer {}", seat.peer.name);
+        let text = format!("you have no credential for the cluster of peer {}", control_peer.peer.name);
         let error = CliError::new(Exit::Denied, "UNAUTHORIZED", text);
         return Err(error.with_hint("pass --credentials-file FILE, --token TOKEN or --recovery-token-file FILE"));
     }
@@ -126,7 +128,7 @@ async fn sit(
 }
 
 /// Returns the peer from which `live` was read. The result is valid only until the views of other peers are added.
-pub fn called(live: &Live) -> Option<PeerId> {
+pub fn connected_peer(live: &Live) -> Option<PeerId> {
     live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
 }
 
@@ -136,54 +138,55 @@ pub fn called(live: &Live) -> Option<PeerId> {
 /// If no credential is known and the file's first peer is not bootstrapped, returns nothing, because that peer will be
 /// used after its bootstrap. If no credential is known otherwise, returns the first bootstrapped peer, so that the
 /// operator gets an authentication error.
-fn seats<'f>(
+fn control_peers<'f>(
     globals: &Globals,
     session: &CliSession,
     file: &'f ClusterFile,
     contacts: &[Contact],
     clusters: &[String],
     credentials: &BTreeMap<String, GivenCredential>,
-) -> Vec<Seat<'f>> {
+) -> Vec<ControlPeer<'f>> {
     let is_at_url = given(&globals.url).is_some();
     let chosen = is_at_url || given(&globals.cluster).is_some();
     let is_token = !matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. });
     let all = file.peers.iter().zip(contacts).zip(clusters);
     let members = all.filter_map(|((peer, contact), cluster)| match contact {
-        Contact::Bootstrapped(id) => Some(Seat { peer, id: *id, cluster_id: cluster.clone() }),
+        Contact::Bootstrapped(id) => Some(ControlPeer { peer, id: *id, cluster_id: cluster.clone() }),
         _ => None,
     });
-    let mut members: Vec<Seat<'f>> = members.collect();
-    let is_known = |seat: &Seat<'_>| {
-        let given = [&seat.peer.name, &seat.id.to_string()].iter().any(|key| credentials.contains_key(*key));
-        chosen || is_token || given || seat.entry(&session.config).is_some()
+    let mut members: Vec<ControlPeer<'f>> = members.collect();
+    let is_known = |control_peer: &ControlPeer<'_>| {
+        let given =
+            [&control_peer.peer.name, &control_peer.id.to_string()].iter().any(|key| credentials.contains_key(*key));
+        chosen || is_token || given || control_peer.entry(&session.config).is_some()
     };
     // A host that is bootstrapped but has not joined yet forms a separate cluster.
     let current = session.config.choose_cluster(given(&globals.cluster)).ok();
-    let weight = |seat: &&Seat<'_>| {
-        let listed = members.iter().filter(|other| other.cluster_id == seat.cluster_id).count();
-        (listed, current.is_some() && seat.entry(&session.config).as_deref() == current)
+    let weight = |control_peer: &&ControlPeer<'_>| {
+        let listed = members.iter().filter(|other| other.cluster_id == control_peer.cluster_id).count();
+        (listed, current.is_some() && control_peer.entry(&session.config).as_deref() == current)
     };
     // `max_by_key` returns the last of equal elements, so reversing makes the first peer in the file win a tie.
-    let Some(best) = members.iter().rev().filter(|seat| is_known(seat)).max_by_key(weight) else {
+    let Some(best) = members.iter().rev().filter(|control_peer| is_known(control_peer)).max_by_key(weight) else {
         let first_is_new = contacts.first() == Some(&Contact::Unbootstrapped);
         members.truncate(usize::from(!first_is_new));
         return members;
     };
     let cluster_id = best.cluster_id.clone();
-    members.retain(|seat| seat.cluster_id == cluster_id && is_known(seat));
+    members.retain(|control_peer| control_peer.cluster_id == cluster_id && is_known(control_peer));
     // With `--url`, every candidate would be contacted at the same address, so one is enough.
     members.truncate(if is_at_url { 1 } else { members.len() });
     members
 }
 
 /// The peer that compose sends its requests to.
-pub struct Seat<'f> {
+pub struct ControlPeer<'f> {
     pub peer: &'f Peer,
     pub id: PeerId,
     pub cluster_id: String,
 }
 
-impl Seat<'_> {
+impl ControlPeer<'_> {
     /// Returns the key of the config entry for this peer's cluster.
     fn entry(&self, config: &Config) -> Option<String> {
         let id = self.id.to_string();
@@ -192,15 +195,19 @@ impl Seat<'_> {
     }
 }
 
-/// Connects the session to the agent of `seat`, or to the agent at `--url` if that is given.
-pub fn use_agent_of(globals: &Globals, session: &mut CliSession, seat: &Seat<'_>) -> Result<(), CliError> {
+/// Connects the session to the agent of `control_peer`, or to the agent at `--url` if that is given.
+pub fn use_agent_of(
+    globals: &Globals,
+    session: &mut CliSession,
+    control_peer: &ControlPeer<'_>,
+) -> Result<(), CliError> {
     let agents = match given(&globals.url) {
         Some(url) => vec![agent_address(url)?],
-        None => seat.peer.endpoints.clone(),
+        None => control_peer.peer.endpoints.clone(),
     };
     let cluster = match given(&globals.cluster) {
         Some(wanted) => Some(session.config.find_cluster(wanted)?.to_owned()),
-        None => entry_at_url(globals, session, &agents).or_else(|| seat.entry(&session.config)),
+        None => entry_at_url(globals, session, &agents).or_else(|| control_peer.entry(&session.config)),
     };
     session.use_agents(agents, cluster);
     Ok(())
@@ -240,31 +247,31 @@ fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliE
 }
 
 /// The state of the agent at a peer's endpoints, and the id of its cluster.
-type Answered = (Contact, String);
+type Identified = (Contact, String);
 
 /// Requests the identity of all peers concurrently.
-async fn ask_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Answered, CliError>> {
+async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identified, CliError>> {
     let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone())).collect();
-    let mut answers = together(clients.iter().map(who), clients.len()).await;
+    let mut identities = together(clients.iter().map(identify), clients.len()).await;
     // A peer's secondary endpoint may now belong to another listed peer, which then responds in its place.
-    let found = clients.iter().zip(peers).zip(&answers).map(|((client, peer), answer)| match answer {
+    let found = clients.iter().zip(peers).zip(&identities).map(|((client, peer), response)| match response {
         Ok((Contact::Bootstrapped(id), _)) => {
             Some((*id, peer.endpoints.iter().position(|e| Some(e) == client.agent())))
         }
         _ => None,
     });
     let found: Vec<Option<(PeerId, Option<usize>)>> = found.collect();
-    for (n, answer) in answers.iter_mut().enumerate() {
+    for (n, response) in identities.iter_mut().enumerate() {
         let Some((id, at)) = found[n] else { continue };
         let is_of_another = |(other, found): (usize, &Option<(PeerId, Option<usize>)>)| {
             other != n && found.is_some_and(|(found, place)| found == id && place <= at)
         };
         if found.iter().enumerate().any(is_of_another) {
             let text = "a different peer from the cluster file responds at its endpoints";
-            *answer = Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text));
+            *response = Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text));
         }
     }
-    answers
+    identities
 }
 
 /// Returns a client that sends unauthenticated requests to `agents`.
@@ -276,7 +283,7 @@ pub fn public_client(session: &CliSession, agents: Vec<Endpoint>) -> Client {
     client
 }
 
-async fn who(client: &Client) -> Result<Answered, CliError> {
+async fn identify(client: &Client) -> Result<Identified, CliError> {
     let Identity { peer_id, cluster_id, .. } = client.json(ApiCall::identity()).await?;
     let contact = if cluster_id.is_empty() { Contact::Unbootstrapped } else { Contact::Bootstrapped(id_of(&peer_id)?) };
     Ok((contact, cluster_id))
@@ -284,8 +291,8 @@ async fn who(client: &Client) -> Result<Answered, CliError> {
 
 /// Returns the peer list of the peer `viewer`.
 pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
-    let answer: PeerList = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
-    Ok(answer.peers)
+    let response: PeerList = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
+    Ok(response.peers)
 }
 
 /// Reads the names and QoS flags that every reachable peer has for the other peers, so that the export can warn about
@@ -296,7 +303,7 @@ pub async fn all_views(session: &CliSession, live: &mut Live) {
             continue;
         }
         let seen = session.call::<PeerList>(ApiCall::get("/v1/peers").at(id)).await;
-        if let Err(e) = seen.and_then(|answer| add_view(live, id, &answer.peers)) {
+        if let Err(e) = seen.and_then(|response| add_view(live, id, &response.peers)) {
             session.log.debug(&format!("cannot read the peer list of {id}: {}", e.text));
         }
     }

@@ -30,18 +30,18 @@ const WAITING_HOST: Noun<WaitingHost> = Noun {
 
 /// Runs `cluster admission`, which shows or sets the admission mode.
 pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
-    let answer = match mode {
+    let response = match mode {
         Some(mode) => session.write(ApiCall::put(MODE_PATH, &json!({ "mode": mode }))).await,
         None => read_mode(session).await,
     };
-    let answer = answer.map_err(compat::explain_missing_admission)?;
-    session.log.warn_all(&answer.warnings);
-    let meaning = match answer.mode.as_str() {
+    let response = response.map_err(compat::explain_missing_admission)?;
+    session.log.warn_all(&response.warnings);
+    let meaning = match response.mode.as_str() {
         "approval" => "a host that has only the license waits until an operator approves it",
         _ => "every host that has the license can join",
     };
-    let mode = format!("{} ({meaning})", answer.mode);
-    session.print_result(&output::labelled([("Mode", mode), ("Reason", answer.reason)]), answer.json)
+    let mode = format!("{} ({meaning})", response.mode);
+    session.print_result(&output::labelled([("Mode", mode), ("Reason", response.reason)]), response.json)
 }
 
 pub(super) async fn pending(session: &CliSession) -> Result<(), CliError> {
@@ -51,7 +51,7 @@ pub(super) async fn pending(session: &CliSession) -> Result<(), CliError> {
 
 pub(super) async fn approve(session: &CliSession, host: &str) -> Result<(), CliError> {
     let call = ApiCall::post_empty(format!("{HOSTS_PATH}/{}/approve", find(session, host).await?));
-    print_decision(session, session.write(call.patience(super::ADD_PATIENCE)).await?)
+    print_decision(session, session.write(call.min_timeout(super::ADD_TIMEOUT)).await?)
 }
 
 pub(super) async fn reject(session: &CliSession, host: &str) -> Result<(), CliError> {
@@ -75,16 +75,16 @@ pub(super) async fn read_mode(session: &CliSession) -> Result<Admission, CliErro
 
 /// Explains how deleting the peer `deleted` changed the admission mode. `before` is the mode that was read before the
 /// deletion.
-pub(super) fn tell_mode_after_delete(session: &CliSession, deleted: &str, before: Result<Admission, CliError>) {
+pub(super) fn report_mode_after_delete(session: &CliSession, deleted: &str, before: Result<Admission, CliError>) {
     match before {
-        Ok(answer) => {
+        Ok(response) => {
             let verb = if session.writing.dry_run { "would be" } else { "is now" };
             session.log.hint(&format!(
                 "The admission mode {verb} `approval`, because the deleted host still has the license and could \
                  rejoin under a new identity.\nInvitations and `arctic peers add` on an existing peer work as \
                  before. To undo this, run: arctic cluster admission license"
             ));
-            compat::warn_of_members_without_admission(session, &answer, deleted);
+            compat::warn_of_members_without_admission(session, &response, deleted);
         }
         Err(e) if e.code == "NOT_FOUND" => compat::warn_of_missing_admission(session),
         Err(e) => session.log.warn(&format!("cannot read the admission mode: {}", e.text)),

@@ -24,7 +24,7 @@ pub(super) async fn find_peer(
     argument: &str,
 ) -> Result<String, CliError> {
     let clock = SystemClock::new();
-    let (started, mut has_told) = (clock.mono(), false);
+    let (started, mut has_printed_hint) = (clock.mono(), false);
     let mut was_in_sync = false;
     loop {
         let PeerList { peers, .. } = session.call(list()).await?;
@@ -49,10 +49,10 @@ pub(super) async fn find_peer(
         }
         if awaits_gossip {
             // The loop reads the peer list once more afterwards, because the list may have grown in the meantime.
-            let status = session.call::<ClusterStatus>(ApiCall::get("/v1/cluster/status").here()).await;
-            was_in_sync = status.map_or(true, |status| status.converged && has_heard_all(&status));
+            let status = session.call::<ClusterStatus>(ApiCall::get("/v1/cluster/status").no_failover()).await;
+            was_in_sync = status.map_or(true, |status| status.converged && all_peers_reported(&status));
         }
-        if awaits_handshake && !std::mem::replace(&mut has_told, true) {
+        if awaits_handshake && !std::mem::replace(&mut has_printed_hint, true) {
             session.log.hint("Waiting for the agent to finish its handshakes with new peers...");
         }
         if awaits_handshake || !was_in_sync {
@@ -63,6 +63,6 @@ pub(super) async fn find_peer(
 
 /// Returns whether every other peer has reported its registry digests. Until then, `converged` does not cover all
 /// peers.
-fn has_heard_all(status: &ClusterStatus) -> bool {
+fn all_peers_reported(status: &ClusterStatus) -> bool {
     status.peers.iter().all(|peer| peer.id == status.local_peer_id || !peer.registries.is_empty())
 }
