@@ -96,7 +96,7 @@ impl Output {
         // Where it fails there is no log, and nobody to be told.
         drop(out.write_all(&text).and_then(|()| out.flush()));
         if dropped > 0 {
-            tracing::warn!(dropped, "lines are missing here: nobody read this log");
+            tracing::warn!(dropped, "some log lines were dropped because the log was not being read");
         }
         self.waiting().is_writing = false;
         self.shared.changed.notify_all();

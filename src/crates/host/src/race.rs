@@ -27,7 +27,7 @@ pub async fn connect(
         async move { socket?.connect(addr).await }
     };
     let connected = first(families_in_turn(addresses), HEAD_START, attempt).await;
-    connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "no address is known")))
+    connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "the host has no known IP address")))
 }
 
 /// A socket for a connection without wishes.

@@ -8,8 +8,9 @@ use tokio::time::timeout;
 
 /// Releases 963e031 and 867fc11 understand no proof of a license, so a handshake may send them the license itself. The
 /// operator gets this warning if the key of the receiver was not confirmed.
-pub const LICENSE_REVEALED: &str = "the peer answered like an older release, so it was sent the license before it had proved its \
-    own. This was allowed because it is on a private network. Use --public-key to be sure which host receives it.";
+pub const LICENSE_REVEALED: &str = "the peer responded like an older release, so it was sent the license before it had proved that it has one. \
+     This was allowed because the peer is on a private network. Use --public-key to be sure which host receives \
+     the license.";
 
 /// Whether every address of the endpoint is a private or loopback address. Only then may an agent of release 963e031 or
 /// 867fc11 whose key is not confirmed be sent the license.
@@ -34,6 +35,6 @@ pub fn signs_heartbeat_answers(peer: &PeerRow) -> bool {
 /// Release 963e031 cannot take part in `arctic perf`.
 pub fn too_old_to_measure(name: &str, version: Option<String>) -> Refused {
     let runs = version.map_or_else(String::new, |version| format!(" runs {version}, which"));
-    Refused::new(Code::Conflict, format!("{name}{runs} cannot measure a path yet"))
-        .with_hint("arctic agent upgrade --from ./arctic, on its host")
+    Refused::new(Code::Conflict, format!("{name}{runs} does not support `arctic perf`"))
+        .with_hint("upgrade the agent on that host: arctic agent upgrade --from ./arctic")
 }

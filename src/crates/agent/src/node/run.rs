@@ -28,9 +28,9 @@ const RETIRED_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Why a running node ends by itself.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    #[error("API port {addr} cannot be bound: free it, or set API_PORT or API_BIND")]
+    #[error("cannot bind API port {addr}: free the port, or set API_PORT or API_BIND")]
     Bind { addr: SocketAddr, source: std::io::Error },
-    #[error("a driver of the agent ended")]
+    #[error("a background task of the agent ended unexpectedly")]
     Driver(#[from] JoinError),
 }
 
@@ -94,7 +94,7 @@ impl Node {
             while drivers.join_next().await.is_some() {}
         };
         if timeout(STOP_TIMEOUT, all_ended).await.is_err() {
-            tracing::warn!("drivers did not end in {} s", STOP_TIMEOUT.as_secs());
+            tracing::warn!("some background tasks did not stop within {} s", STOP_TIMEOUT.as_secs());
         }
         tracing::info!("agent stopped");
         outcome

@@ -113,15 +113,15 @@ pub struct ServerMessage {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    #[error("the message is too short or is no answer of a DHCP server to an Ethernet host")]
+    #[error("the message is too short or is not a DHCP reply to an Ethernet host")]
     Head,
-    #[error("an option is cut short or has the wrong length")]
+    #[error("a DHCP option is truncated or has the wrong length")]
     Option,
-    #[error("the type of the message is missing or is none of a server")]
+    #[error("the DHCP message type is missing or is not one that a server sends")]
     Kind,
-    #[error("the message does not name its server")]
+    #[error("the DHCP message has no server identifier")]
     Server,
-    #[error("the subnet mask has holes")]
+    #[error("the subnet mask is not contiguous")]
     Mask,
 }
 

@@ -53,21 +53,21 @@ pub struct Lease {
 /// Why a message was passed over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
-    #[error("the frame holds no message of a DHCP server")]
+    #[error("the frame does not contain a message from a DHCP server")]
     Frame,
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    #[error("the message answers another question")]
+    #[error("the DHCP message belongs to another transaction")]
     Transaction,
-    #[error("the message is for another host")]
+    #[error("the DHCP message is for another host")]
     Mac,
-    #[error("the message is of another server than the one that was asked")]
+    #[error("the DHCP message is not from the server that the client selected")]
     Server,
-    #[error("nothing was asked that this would answer")]
+    #[error("the client does not expect this type of DHCP message in its current state")]
     Unexpected,
-    #[error("{0} is no address for a host")]
+    #[error("{0} is not a valid host address")]
     Address(Ipv4Addr),
-    #[error("the answer lacks the subnet mask or the time of the lease")]
+    #[error("the DHCP reply has no subnet mask or no lease time")]
     Incomplete,
 }
 

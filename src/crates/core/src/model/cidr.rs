@@ -12,7 +12,7 @@ pub enum CidrError {
     HostBits { input: String, network: IpNet },
     #[error("invalid CIDR notation: `{input}` is not ADDRESS/PREFIX")]
     Malformed { input: String },
-    #[error("{net} is not of {family}")]
+    #[error("{net} is not an {family} address")]
     OtherFamily { net: IpNet, family: &'static str },
     #[error("{net} is not the address of a host")]
     NoHost { net: IpNet },
@@ -65,7 +65,7 @@ pub fn special_networks() -> impl Iterator<Item = (IpNet, &'static str)> {
 /// What a destination is that no route can capture.
 pub fn never_captured(dest: IpNet) -> Option<&'static str> {
     let mapped = IpNet::new_assert(IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0, 0]), 96);
-    let special = special_networks().chain([(mapped, "IPv4 in a form that no packet has")]);
+    let special = special_networks().chain([(mapped, "an IPv4-mapped IPv6 network")]);
     special.into_iter().find(|(net, _)| net.contains(&dest)).map(|(_, what)| what)
 }
 
@@ -105,6 +105,6 @@ mod tests {
         assert_eq!(never_captured("127.0.0.0/8".parse().unwrap()), Some("loopback"));
         assert!(never_captured("::ffff:10.0.0.0/104".parse().unwrap()).is_some());
         assert!(never_captured("0.0.0.0/0".parse().unwrap()).is_none());
-        assert_eq!(parse_host_cidr("fd90::5/64", true).unwrap_err().to_string(), "fd90::5/64 is not of IPv4");
+        assert_eq!(parse_host_cidr("fd90::5/64", true).unwrap_err().to_string(), "fd90::5/64 is not an IPv4 address");
     }
 }

@@ -67,8 +67,8 @@ impl Refused {
     }
     /// An error of our own: logged whole, told to the caller only as INTERNAL.
     pub fn internal(e: impl std::error::Error) -> Self {
-        tracing::error!(error = %with_causes(&e), "request failed inside the agent");
-        Self::new(Code::Internal, "internal error; the agent's log has the reason")
+        tracing::error!(error = %with_causes(&e), "a request failed because of an internal error");
+        Self::new(Code::Internal, "internal error; see the agent's log for details")
     }
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());

@@ -6,9 +6,9 @@ const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
-    #[error("it is UTF-16 that cannot be read: save it as UTF-8")]
+    #[error("the file looks like UTF-16 but cannot be decoded: save it as UTF-8")]
     Utf16,
-    #[error("line {line} is not UTF-8: save it as UTF-8")]
+    #[error("line {line} is not UTF-8: save the file as UTF-8")]
     NotUtf8 { line: usize },
 }
 

@@ -27,7 +27,7 @@ impl Endpoint {
     pub fn new(host: &str, port: u16) -> Result<Self, EndpointError> {
         let bad = |reason| EndpointError { input: clip(host), reason };
         if port == 0 {
-            return Err(bad("port 0 cannot be dialled"));
+            return Err(bad("the port must not be 0"));
         }
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Ok(Self { host: ip.to_canonical().to_string(), port });
@@ -41,7 +41,7 @@ impl Endpoint {
         };
         let name = host.strip_suffix('.').unwrap_or(host);
         if name.is_empty() || name.len() > HOST_MAX_BYTES || !name.split('.').all(label_ok) {
-            return Err(bad("expected a host name or an IP address, then :port"));
+            return Err(bad("expected a host name or an IP address, optionally followed by :port"));
         }
         Ok(Self { host: name.to_ascii_lowercase(), port })
     }
@@ -97,12 +97,12 @@ impl FromStr for Endpoint {
         let address = match s.split_once("://") {
             None => s,
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
-            Some(_) => return Err(bad("agents speak plain HTTP: write http:// or leave it out")),
+            Some(_) => return Err(bad("agents use plain HTTP: write http:// or omit the scheme")),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
         let port_of = |p: &str| p.parse::<u16>().map_err(|_| bad("the port is not a number from 1 to 65535"));
         if address.contains('%') {
-            return Err(bad("an address with % means something on one host only"));
+            return Err(bad("an address with a % zone is valid on only one host"));
         }
         if let Some(rest) = address.strip_prefix('[') {
             let (host, tail) = rest.split_once(']').ok_or_else(|| bad("missing `]` after an IPv6 address"))?;
@@ -113,7 +113,7 @@ impl FromStr for Endpoint {
             };
             return match host.parse::<IpAddr>() {
                 Ok(_) => Self::new(host, port),
-                Err(_) => Err(bad("not an IPv6 address between the brackets")),
+                Err(_) => Err(bad("the text between the brackets is not an IPv6 address")),
             };
         }
         match address.rsplit_once(':') {
@@ -169,7 +169,7 @@ mod tests {
         assert_eq!(text("http://10.0.0.1:99/"), Ok("10.0.0.1:99".to_owned()));
         assert_eq!(text("HTTP://[fd00::1]"), Ok("[fd00::1]:8080".to_owned()));
         for bad in ["https://x", "ftp://x"] {
-            assert_eq!(text(bad), Err("agents speak plain HTTP: write http:// or leave it out"), "{bad}");
+            assert_eq!(text(bad), Err("agents use plain HTTP: write http:// or omit the scheme"), "{bad}");
         }
         assert!(text("http://x/v1").is_err() && text("http://").is_err());
     }

@@ -15,11 +15,11 @@ const PIECES_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
-    #[error("it is no invitation, which begins with {PREFIX}")]
+    #[error("the text is not an invitation; invitations begin with {PREFIX}")]
     Other,
-    #[error("it was not copied whole")]
+    #[error("the invitation is incomplete or damaged")]
     Damaged,
-    #[error("it is of a newer version of arctic")]
+    #[error("the invitation was created by a newer version of Arctic")]
     Newer,
 }
 

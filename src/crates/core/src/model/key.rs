@@ -12,11 +12,11 @@ pub const SIGNATURE_BYTES: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("expected base64 of {expected} bytes")]
+    #[error("expected {expected} bytes in base64")]
     Encoding { expected: usize },
     #[error("not a valid Ed25519 public key")]
     NotAPoint,
-    #[error("a public key of small order proves nothing")]
+    #[error("the public key is insecure because it has small order")]
     SmallOrder,
 }
 

@@ -7,13 +7,13 @@ pub const NAME_MAX_CHARS: usize = 63;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    #[error("a name has 1 to {NAME_MAX_CHARS} characters")]
+    #[error("a name must have 1 to {NAME_MAX_CHARS} characters")]
     Length,
-    #[error("a name neither begins nor ends with a blank")]
+    #[error("a name must not begin or end with whitespace")]
     Blank,
-    #[error("a name has no tabs, line ends or other control characters")]
+    #[error("a name must not contain tabs, line breaks or other control characters")]
     Control,
-    #[error("a service name is 1 to {NAME_MAX_CHARS} of A-Z a-z 0-9 . _ -")]
+    #[error("a service name must have 1 to {NAME_MAX_CHARS} characters from A-Z a-z 0-9 . _ -")]
     Letters,
     #[error("name `{0}` looks like an id")]
     LikeId(String),

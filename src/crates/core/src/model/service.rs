@@ -222,11 +222,11 @@ impl ServiceSettings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Contradiction {
-    #[error("fully_transparent needs an interface")]
+    #[error("fully_transparent needs an interface for the service")]
     TransparentWithoutInterface,
     #[error("fully_transparent needs transport_type tcp or auto")]
     TransparentOverUdp,
-    #[error("an address needs an interface")]
+    #[error("an IP address can be set only for a service that has an interface")]
     AddressWithoutInterface,
 }
 
@@ -245,9 +245,9 @@ pub fn check_ends<T: PartialEq>(source: Option<&T>, targets: &[T]) -> Result<(),
 pub enum EndsError {
     #[error("source_peer and target_peer are the same")]
     SourceIsTarget,
-    #[error("a target is listed twice")]
+    #[error("a target peer is listed twice")]
     SameTarget,
-    #[error("a service has at most {TARGETS_PER_SERVICE_MAX} targets")]
+    #[error("a service can have at most {TARGETS_PER_SERVICE_MAX} target peers")]
     TooMany,
 }
 
@@ -266,7 +266,7 @@ pub fn check_route(source: Option<IpNet>, dest: Option<IpNet>) -> Result<(), Rou
 pub enum RouteError {
     #[error("a route needs source_cidr or dest_cidr")]
     Everything,
-    #[error("{0} and {1} are of different families")]
+    #[error("{0} and {1} belong to different address families")]
     Families(IpNet, IpNet),
 }
 

@@ -7,12 +7,12 @@ use std::net::IpAddr;
 words! {
     /// Why a route does not match a packet.
     pub enum Mismatch {
-        SourceOutside, "SOURCE_OUTSIDE", "the source is outside its source_cidr";
-        DestOutside, "DEST_OUTSIDE", "the destination is outside its dest_cidr";
+        SourceOutside, "SOURCE_OUTSIDE", "the source address is outside the route's source_cidr";
+        DestOutside, "DEST_OUTSIDE", "the destination address is outside the route's dest_cidr";
         /// The route covers that network without naming it.
-        OwnNetwork, "OWN_NETWORK", "the destination is in a network of this host, which only a route for it takes";
-        OtherFamily, "OTHER_FAMILY", "it is of the other address family";
-        OtherInterface, "OTHER_INTERFACE", "the packet does not enter by its interface";
+        OwnNetwork, "OWN_NETWORK", "the destination is in a local network of this host, which a wider route does not capture";
+        OtherFamily, "OTHER_FAMILY", "the route is for the other address family";
+        OtherInterface, "OTHER_INTERFACE", "the packet does not arrive on the service's interface";
     }
 }
 
@@ -20,12 +20,12 @@ words! {
     /// What decides between two routes that match the same packet, by the rules of dataplane.md §6: what the preferred
     /// route has before the other one.
     pub enum Criterion {
-        Interface, "it is of the interface by which the packet enters (rule 1)";
-        Cidrs, "it names more: both CIDRs before the source alone before the destination alone (rule 2)";
+        Interface, "it belongs to the interface on which the packet arrives (rule 1)";
+        Cidrs, "a route with both CIDRs beats one with only a source, which beats one with only a destination (rule 2)";
         SourceLength, "its source prefix is longer (rule 3)";
         DestLength, "its destination prefix is longer (rule 4)";
         Priority, "its priority is higher (rule 5)";
-        Ids, "all else is equal and its ids come first (rule 6)";
+        Ids, "the routes are otherwise equal, and its ids sort first (rule 6)";
     }
 }
 

@@ -98,19 +98,20 @@ impl Bypass {
     pub fn effect(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let why = match cause {
-            BypassCause::WiderRoute => "its route is less specific",
-            BypassCause::SourceRoute => "its route names a source",
+            BypassCause::WiderRoute => "the outgoing route is less specific",
+            BypassCause::SourceRoute => "the outgoing route has a source CIDR",
             BypassCause::Loop => "the routes for that network form a loop",
             BypassCause::Transparent => {
                 return format!(
-                    "{exit} routes {network} into service {outgoing}, and refuses the TCP connections of service \
-                     {incoming} to that network, because transparent connections cannot be passed on"
+                    "{exit} routes {network} into service {outgoing}, and rejects the TCP connections of \
+                         service {incoming} to that network, because transparent connections cannot be forwarded \
+                         into another service"
                 );
             }
         };
         format!(
-            "{exit} does not pass the traffic of service {incoming} for {network} on to its service {outgoing}, because \
-             {why}; that traffic leaves {exit} unencrypted, by plain routing"
+            "{exit} does not forward the traffic of service {incoming} for {network} into its service \
+                 {outgoing}, because {why}; that traffic leaves {exit} unencrypted, by plain routing"
         )
     }
 
@@ -122,7 +123,9 @@ impl Bypass {
                 format!("add a route for {network} without a source to service {outgoing}")
             }
             BypassCause::Loop => format!("delete the route for {network} at the peer that should deliver it"),
-            BypassCause::Transparent => format!("replace service {incoming} with one that leads to the last peer"),
+            BypassCause::Transparent => {
+                format!("replace service {incoming} with one that leads directly to the last peer in the chain")
+            }
         };
         format!("If {network} is not at the site of {exit}, {action}.")
     }

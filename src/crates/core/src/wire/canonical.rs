@@ -11,9 +11,9 @@ const MAX_DEPTH_LEVELS: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CanonicalError {
-    #[error("number {0} has no canonical form: only integers of up to 53 bits have")]
+    #[error("number {0} cannot be written as canonical JSON, which allows only integers of up to 53 bits")]
     Number(String),
-    #[error("nested deeper than {MAX_DEPTH_LEVELS} levels")]
+    #[error("the JSON value is nested deeper than {MAX_DEPTH_LEVELS} levels")]
     Depth,
 }
 

@@ -46,9 +46,9 @@ const _: () = assert!(
 
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
-    #[error("gossip message of {bytes} bytes is over the limit of {MESSAGE_MAX_BYTES}")]
+    #[error("gossip message of {bytes} bytes exceeds the limit of {MESSAGE_MAX_BYTES} bytes")]
     TooLarge { bytes: usize },
-    #[error("reading a gossip {op}")]
+    #[error("cannot parse a gossip {op} message")]
     Json { op: &'static str, source: serde_json::Error },
     #[error("gossip message is malformed: {0}")]
     Malformed(#[from] Malformed),
@@ -105,7 +105,7 @@ impl<'de> Deserialize<'de> for Digest {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<str>::deserialize(d)?;
         let bytes = BASE64.decode(text.as_bytes()).map_err(|_| D::Error::custom("digest is not base64"))?;
-        bytes.try_into().map(Self).map_err(|_| D::Error::custom("digest is not of 32 bytes"))
+        bytes.try_into().map(Self).map_err(|_| D::Error::custom("digest is not 32 bytes long"))
     }
 }
 
@@ -225,7 +225,7 @@ impl Content for Heartbeat {
     fn check(&self) -> Result<(), Malformed> {
         let Facts { instance, version, endpoints, license_state, .. } = &self.facts;
         for text in [instance, version, license_state] {
-            bound(text.len() <= TEXT_MAX_BYTES, "a text of the heartbeat is too long")?;
+            bound(text.len() <= TEXT_MAX_BYTES, "a text field of the heartbeat is too long")?;
         }
         bound(endpoints.len() <= ENDPOINTS_MAX, "too many endpoints")?;
         self.lives.check()
@@ -252,8 +252,8 @@ impl Content for ReconcileRequest {
     fn check(&self) -> Result<(), Malformed> {
         bound(self.parts.len() <= ASKED_MAX_PARTS, "too many ranges")?;
         let branches = self.parts.iter().filter(|part| matches!(part, Part::Branch(..))).count();
-        bound(branches <= ASKED_MAX_BRANCHES, "too many ranges are told as digests")?;
-        bound(!self.parts.iter().any(|part| matches!(part, Part::Open(_))), "a request leaves a range open")?;
+        bound(branches <= ASKED_MAX_BRANCHES, "too many ranges are sent as digests")?;
+        bound(!self.parts.iter().any(|part| matches!(part, Part::Open(_))), "a request contains an open range")?;
         self.parts.iter().try_for_each(Part::check)?;
         range::check_disjoint(&self.parts)?;
         self.records.check()
@@ -297,7 +297,7 @@ pub struct PushRequest {
 
 impl Content for PushRequest {
     fn check(&self) -> Result<(), Malformed> {
-        bound(self.instance.len() <= TEXT_MAX_BYTES, "an instance is too long")?;
+        bound(self.instance.len() <= TEXT_MAX_BYTES, "the instance id is too long")?;
         self.records.check()
     }
 

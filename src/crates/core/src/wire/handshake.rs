@@ -34,13 +34,13 @@ pub const FINISH_PATH: &str = "/v1/handshake/finish";
 
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
-    #[error("message of {bytes} bytes is over the limit of {limit}")]
+    #[error("message of {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLarge { bytes: usize, limit: usize },
-    #[error("message is not of the documented form")]
+    #[error("the message is malformed")]
     Form(#[from] serde_json::Error),
-    #[error("message field {0} is over its limit")]
+    #[error("message field {0} exceeds its limit")]
     FieldTooLarge(&'static str),
-    #[error("protocol {0} is not supported, only {PROTOCOL} is")]
+    #[error("handshake protocol version {0} is not supported; this agent supports only version {PROTOCOL}")]
     Protocol(u32),
 }
 

@@ -35,9 +35,9 @@ pub mod kind {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    #[error("record body has no canonical form")]
+    #[error("record body cannot be written as canonical JSON")]
     Canonical(#[from] CanonicalError),
-    #[error("record of {bytes} bytes is over the limit of {RECORD_MAX_BYTES}")]
+    #[error("record of {bytes} bytes exceeds the limit of {RECORD_MAX_BYTES} bytes")]
     TooLarge { bytes: usize },
     #[error("record {0} is too long")]
     FieldTooLong(&'static str),
@@ -45,7 +45,7 @@ pub enum RecordError {
     BadSignature,
     #[error("record body is not a valid {kind}")]
     Body { kind: String, source: serde_json::Error },
-    #[error("a deleted record has a body")]
+    #[error("a deleted record must not have a body")]
     DeletedWithBody,
 }
 

@@ -26,7 +26,8 @@ const PROXIED: &str = "proxied";
 /// Two clocks are too far apart for a request to be taken; both are named.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "request was signed at {signed_at} by the clock of {sender}, and here it is {now}: clocks may differ by {} s",
+    "the clocks are too far apart: {sender} signed the request at {signed_at}, but this agent's clock reads \
+         {now}, and the limit is {} s",
     CLOCK_WINDOW.as_secs()
 )]
 pub struct ClocksApart {

@@ -153,20 +153,21 @@ words! {
     /// Why an exit did not open a stream. The discriminant is its code on the wire.
     #[repr(u8)]
     pub enum StreamRefusal {
-        UnknownService = 1, "exit_unknown_service", "service is unknown at the exit or inactive";
-        NotTheSource = 2, "exit_not_the_source", "stream comes from a peer that is not the source of the service";
-        OutsideRoutes = 3, "exit_outside_routes", "destination is outside the routes of the service";
-        ForbiddenDestination = 4, "exit_forbidden_destination", "destination may not be dialled";
-        ConnectionRefused = 5, "exit_connection_refused", "destination refused the connection";
-        ConnectionTimedOut = 6, "exit_connection_timed_out", "destination did not answer in time";
-        Unreachable = 7, "exit_unreachable", "destination is unreachable from the exit";
-        TransparentUnavailable = 8, "exit_transparent_unavailable", "exit does not offer transparent mode";
-        Busy = 9, "exit_busy", "exit is at its limit of flows";
-        BadHeader = 10, "exit_bad_header", "exit could not read the stream header";
-        ForbiddenSource = 11, "exit_forbidden_source", "the client's address may not be dialled with";
+        UnknownService = 1, "exit_unknown_service", "the service is unknown or inactive at the target peer";
+        NotTheSource = 2, "exit_not_the_source", "the stream came from a peer that is not the service's source peer";
+        OutsideRoutes = 3, "exit_outside_routes", "the destination is outside the routes of the service";
+        ForbiddenDestination = 4, "exit_forbidden_destination", "the target peer is not allowed to connect to this destination";
+        ConnectionRefused = 5, "exit_connection_refused", "the destination refused the connection";
+        ConnectionTimedOut = 6, "exit_connection_timed_out", "the connection to the destination timed out";
+        Unreachable = 7, "exit_unreachable", "the destination is unreachable from the target peer";
+        TransparentUnavailable = 8, "exit_transparent_unavailable", "transparent mode is not available at the target peer";
+        Busy = 9, "exit_busy", "the target peer has reached its limit of flows";
+        BadHeader = 10, "exit_bad_header", "the target peer could not parse the stream header";
+        ForbiddenSource = 11, "exit_forbidden_source", "the target peer is not allowed to connect from the client's address";
         Loop = 12, "exit_loop",
-            "exit has dialled this very connection itself: packets to its destination come back to the source peer";
-        Repeated = 13, "exit_repeated", "exit has this stream already, by another connection";
+            "routing loop: the target peer opened this connection itself, and its packets to the destination \
+                 come back to the source peer";
+        Repeated = 13, "exit_repeated", "the target peer already received this stream on another connection";
     }
 }
 

@@ -98,7 +98,7 @@ pub trait Engines: Send + Sync + 'static {
     /// Prepares a connection for a throughput measurement. A plain TCP connection gets the socket options that an
     /// application would have, and uses BBR if `bbr` is set.
     fn prepare_measurement(&self, _stream: BoxStream, _bbr: bool) -> io::Result<MeasuredStream> {
-        Err(io::Error::new(io::ErrorKind::Unsupported, "these engines cannot measure throughput"))
+        Err(io::Error::new(io::ErrorKind::Unsupported, "this data plane cannot measure throughput"))
     }
 }
 
@@ -212,7 +212,7 @@ pub struct Echo {
 pub enum EchoError {
     #[error("{0}")]
     Silent(String),
-    #[error("its agent is too old to answer where there is no service to it: upgrade it")]
+    #[error("the peer's agent is too old to respond unless a service leads to it: upgrade that agent")]
     TooOld,
     /// There is no such way, and why.
     #[error("{0}")]

@@ -78,8 +78,8 @@ impl ApplyProgress {
             };
             if !settings.is_empty() {
                 notices.push(format!(
-                    "this service turns on IP forwarding on {} ({}). That host will route packets between its \
-                     networks unless its firewall drops them. Run `arctic doctor` there to check.",
+                    "this service turns on IP forwarding on {} ({}). That host will route packets between \
+                         its networks unless its firewall drops them. Run `arctic doctor` on that host to check.",
                     peer.display_name(),
                     settings.join(", ")
                 ));
@@ -101,7 +101,9 @@ impl ApplyProgress {
         let Revision(wanted) = *self.store.revision().borrow();
         let late = |status: &Status| {
             let done = status.applied_revision >= wanted;
-            (!done).then(|| pending(Some(Reconciler::Firewall), "OLD_REVISION", "the last change was not applied yet"))
+            (!done).then(|| {
+                pending(Some(Reconciler::Firewall), "OLD_REVISION", "the latest change has not been applied yet")
+            })
         };
         self.wait_for_status(within, |status| late(status).into_iter().collect()).await
     }
@@ -115,10 +117,9 @@ impl ApplyProgress {
             ..AppliedReply::default()
         };
         match self.reachability.call_peer(peer, &call, None).await {
-            Ok(answer) if answer.status == 200 => {
-                serde_json::from_slice(&answer.body).unwrap_or_else(|e| silent(format!("malformed answer: {e}")))
-            }
-            Ok(answer) => silent(format!("peer answered with status {}", answer.status)),
+            Ok(answer) if answer.status == 200 => serde_json::from_slice(&answer.body)
+                .unwrap_or_else(|e| silent(format!("the peer sent a malformed response: {e}"))),
+            Ok(answer) => silent(format!("the peer responded with HTTP status {}", answer.status)),
             Err(Refused { text, .. }) => silent(text),
         }
     }
@@ -152,13 +153,13 @@ fn failed_for_good(unapplied: &Unapplied) -> bool {
 fn unapplied(status: &Status, wish: &AppliedRequest, is_source: bool) -> Vec<Unapplied> {
     let conditions = status.conditions.get(&wish.service).map_or(&[][..], Vec::as_slice);
     let Some(version) = wish.version else {
-        let left = |c: &Condition| pending(Some(c.reconciler), "STILL_APPLIED", "the service was not removed yet");
+        let left = |c: &Condition| pending(Some(c.reconciler), "STILL_APPLIED", "the service has not been removed yet");
         return conditions.iter().map(left).collect();
     };
     let needed =
         [Reconciler::Firewall, Reconciler::Tproxy].into_iter().filter(|r| is_source || *r != Reconciler::Firewall);
     let unseen = needed.filter(|r| !conditions.iter().any(|c| c.reconciler == *r));
-    let unseen = unseen.map(|r| pending(Some(r), "NOT_SEEN", "the service was not seen yet"));
+    let unseen = unseen.map(|r| pending(Some(r), "NOT_SEEN", "the reconciler has not processed the service yet"));
     unseen.chain(conditions.iter().filter_map(|c| judged(c, version))).collect()
 }
 
@@ -171,7 +172,7 @@ fn judged(condition: &Condition, version: u64) -> Option<Unapplied> {
         return Some(pending(
             Some(condition.reconciler),
             "OLD_VERSION",
-            "an earlier version of the service is applied",
+            "an earlier version of the service is still in effect",
         ));
     }
     if condition.is_applied() {

@@ -35,7 +35,7 @@ impl ConfirmTimer {
         loop {
             revision.borrow_and_update();
             let wait = self.tend_confirm(&mut counted).await.unwrap_or_else(|e| {
-                tracing::error!(error = %e, "a change that nobody may have confirmed was not undone; it is tried again");
+                tracing::error!(error = %e, "cannot check for or roll back an unconfirmed change; retrying");
                 STORE_RETRY
             });
             tokio::select! {
@@ -85,7 +85,12 @@ impl ConfirmTimer {
         });
         if let Some(restored) = write.await? {
             let (put_back, deleted) = (restored.put_back, restored.deleted);
-            tracing::warn!(confirm = id, put_back, deleted, "a change was not confirmed in time: it is undone");
+            tracing::warn!(
+                confirm = id,
+                put_back,
+                deleted,
+                "rolled back a change because it was not confirmed in time"
+            );
         }
         Ok(())
     }

@@ -46,7 +46,9 @@ pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(
     let tables = kernel.remove_tables().await;
     let policy = kernel.set_policy(&PolicyRouting::default()).await;
     if let Err(e) = kernel.delete_flows(bound_to_tunnel(mask)).await {
-        tracing::warn!("UDP flows that are already open keep their old NAT binding until they pause: {e}");
+        tracing::warn!(
+            "cannot delete conntrack entries, so open UDP flows keep their old NAT binding until they go idle: {e}"
+        );
     }
     let interfaces = remove_interfaces(kernel).await;
     let settings = kernel.set_host_settings(&BTreeSet::new()).await;
@@ -166,7 +168,7 @@ impl Applier {
         if self.lifecycle.phase().exit() == Some(Exit::Leave) {
             // Nothing of a cluster that this host has left stays behind.
             if let Err(e) = clear_kernel_state(&*env.kernel, config.fwmark_mask).await {
-                tracing::error!(error = %with_causes(&e), "kernel state of the left cluster was not removed");
+                tracing::error!(error = %with_causes(&e), "cannot remove Arctic's kernel state after leaving the cluster");
             }
         }
         match running {
@@ -189,7 +191,7 @@ impl Applier {
         local: &watch::Sender<Option<PeerId>>,
     ) -> Box<dyn RunningEngines> {
         if let Err(e) = &reserved {
-            tracing::warn!(error = %with_causes(e), "the port of the IP tunnel cannot be bound yet");
+            tracing::warn!(error = %with_causes(e), "cannot bind the UDP port of the IP tunnel yet");
         }
         let mut known = self.local.identity_watch();
         let identity = match known.wait_for(Option::is_some).await.map(|found| found.clone()) {
@@ -245,7 +247,7 @@ impl Applier {
         for name in names {
             match self.env.net.resolve(&name).await {
                 Ok(ips) => drop(found.insert(name, ips.into_iter().collect())),
-                Err(e) => tracing::debug!(%name, error = %e, "endpoint name cannot be resolved"),
+                Err(e) => tracing::debug!(%name, error = %e, "cannot resolve the host name of an endpoint"),
             }
         }
         found

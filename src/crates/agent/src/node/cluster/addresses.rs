@@ -64,12 +64,12 @@ impl AddressTracker {
         let host = match self.kernel.read_host().await {
             Ok(host) => host,
             Err(e) => {
-                tracing::debug!(error = %e, "the addresses of this host cannot be read");
+                tracing::debug!(error = %e, "cannot read the addresses of this host");
                 return false;
             }
         };
         let told = self.tell_where(&host, others).await;
-        told.inspect_err(|e| tracing::warn!(error = %e, "peers were not told the new address of this host"))
+        told.inspect_err(|e| tracing::warn!(error = %e, "cannot announce the new address of this host to its peers"))
             .unwrap_or(false)
     }
 
@@ -108,7 +108,7 @@ impl AddressTracker {
         let mut next = places.clone();
         let endpoints = next.follow(&listed, &host);
         if endpoints != listed {
-            tracing::info!(old = ?listed, new = ?endpoints, "the address of this host has changed: peers are told");
+            tracing::info!(old = ?listed, new = ?endpoints, "the address of this host has changed; announcing it to the peers");
         } else if next == places {
             return Ok(is_told);
         }

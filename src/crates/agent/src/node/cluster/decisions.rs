@@ -84,7 +84,7 @@ impl Decisions {
             match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {
                 Ok(()) | Err(StoreError::NotAMember) => {}
                 Err(e) => {
-                    tracing::error!(error = %e, "vouchers were not looked after; it is tried again within the hour")
+                    tracing::error!(error = %e, "cannot update the peer vouchers; retrying within an hour")
                 }
             }
             tokio::select! {

@@ -124,7 +124,7 @@ impl GossipDriver {
         let (mut has_begun, mut is_behind) = (false, false);
         loop {
             if let Err(e) = self.settle_gossip(&mut has_begun, &mut is_behind).await {
-                tracing::error!(error = %e, "gossip and database do not agree; it is tried again");
+                tracing::error!(error = %e, "cannot synchronize the gossip state with the database; retrying");
                 tokio::select! {
                     biased;
                     () = stop.cancelled() => return,
@@ -152,7 +152,7 @@ impl GossipDriver {
                 () = stop.cancelled() => return,
                 Some(done) = calls.join_next() => match done {
                     Ok((peer, reply)) => self.take_reply(peer, reply),
-                    Err(e) => tracing::error!(error = %e, "gossip call ended early"),
+                    Err(e) => tracing::error!(error = %e, "a gossip request task ended unexpectedly"),
                 },
                 Some(_) = joins.join_next() => {}
                 changed = revision.changed() => {
@@ -249,7 +249,7 @@ impl GossipDriver {
         let (this, to, op) = (self.clone(), transmit.to, transmit.request.op());
         let call = AbortOnDropHandle::new(tokio::spawn(async move { this.transmit(transmit).await }));
         call.await.unwrap_or_else(|e| {
-            tracing::error!(peer = %to, op = op.text(), error = %e, "gossip call ended early");
+            tracing::error!(peer = %to, op = op.text(), error = %e, "a gossip request task ended unexpectedly");
             (to, Err(CallFailed { op }))
         })
     }
@@ -263,7 +263,7 @@ impl GossipDriver {
         let reply = match self.reachability.call_member(to, &call, None).await {
             Ok(answer) if answer.status == 200 => match Reply::decode(op, &answer.body) {
                 Ok(Reply::Heartbeat(heard)) if !self.believes(to, &call.body, &answer, &heard.facts.instance) => {
-                    Err("the answer lacks the peer's signature".to_owned())
+                    Err("the response does not have a valid signature from the peer".to_owned())
                 }
                 reply => reply.map_err(|e| e.to_string()),
             },
@@ -273,7 +273,7 @@ impl GossipDriver {
                 } else if self.is_signed_conflict(to, &call.body, &answer.body) {
                     self.member.with(|member, now| member.gossip.handle_identity_refusal(to, now));
                 }
-                Err(format!("status {}", answer.status))
+                Err(format!("HTTP status {}", answer.status))
             }
             Err(refused) => Err(refused.text),
         };
@@ -282,7 +282,7 @@ impl GossipDriver {
             self.reachability.reached().forget(to);
         }
         let reply = reply.map_err(|reason| {
-            tracing::debug!(peer = %to, op = op.text(), %reason, "gossip call failed");
+            tracing::debug!(peer = %to, op = op.text(), %reason, "gossip request failed");
             CallFailed { op }
         });
         (to, reply)
@@ -323,17 +323,19 @@ impl GossipDriver {
         let taken = self.decisions.decide(move |tx, own, _| Member::take_refusal(tx, own, peer, &records));
         match taken.await {
             Ok(()) | Err(StoreError::NotAMember) => {}
-            Err(e) => tracing::error!(%peer, error = %e, "what the peer says of this one was not stored"),
+            Err(e) => {
+                tracing::error!(%peer, error = %e, "cannot store the records with which a peer rejected this agent")
+            }
         }
     }
 
     fn take_reply(&self, peer: PeerId, reply: Result<Reply, CallFailed>) {
         self.member.with(|member, now| {
             if let Err(e) = self.tell_own_changes(member, now) {
-                tracing::error!(error = %e, "own changes could not be read; the driver reads them again");
+                tracing::error!(error = %e, "cannot read local changes from the database; retrying");
             }
             if let Err(e) = member.gossip.handle_reply(peer, reply.as_ref().map_err(|failed| *failed), now) {
-                tracing::debug!(%peer, error = %e, "gossip answer refused");
+                tracing::debug!(%peer, error = %e, "rejected a gossip response");
             }
         });
     }
@@ -380,7 +382,7 @@ impl GossipDriver {
         let started = self.env.clock.mono();
         // What was written just now is part of it.
         if let Err(e) = self.push_local_changes() {
-            tracing::warn!(error = %e, "own changes could not be read for a round of gossip");
+            tracing::warn!(error = %e, "cannot read local changes from the database for a gossip round");
         }
         self.member.with(|member, now| member.gossip.handle_sync(now));
         self.member.wake_driver();
@@ -414,7 +416,7 @@ impl GossipDriver {
             while calls.join_next().await.is_some() {}
         };
         if tokio::time::timeout(LAST_WORDS_TIMEOUT, telling).await.is_err() {
-            tracing::debug!("not every peer heard in time that this agent stops");
+            tracing::debug!("timed out before every peer was notified of the shutdown");
         }
     }
 }

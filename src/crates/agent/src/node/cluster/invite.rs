@@ -92,8 +92,11 @@ impl Invites {
             }
         }
         if endpoints.is_empty() {
-            return Err(Refused::new(Code::Conflict, "this host has no address at which another one could reach it")
-                .with_hint("set ADVERTISE_ENDPOINTS of the agent to HOST:8080"));
+            return Err(Refused::new(
+                Code::Conflict,
+                "cannot create an invitation: this host has no address that another host could reach",
+            )
+            .with_hint("set ADVERTISE_ENDPOINTS=HOST:8080 for this agent and restart it"));
         }
         Ok(endpoints)
     }
@@ -134,7 +137,7 @@ impl Invites {
 pub fn invitation_refused(reason: Reason) -> Refused {
     let hint = match reason {
         Reason::NodeLimitExceeded => "arctic license status",
-        _ => "make another one at a member: arctic peers invite",
+        _ => "create a new invitation on a host in the cluster: arctic peers invite",
     };
     Refused::new(reason.code(), reason.text()).with_hint(hint)
 }

@@ -267,7 +267,7 @@ impl Handshakes {
                             let connected = this.connect_for_handshake(&endpoint, joined).await;
                             let offered = async { this.reachability.offer_call_back(connected?, session).await };
                             if let Err(e) = offered.await {
-                                tracing::debug!(%endpoint, error = %e, "no call back by a connection from here");
+                                tracing::debug!(%endpoint, error = %e, "cannot offer a reverse connection for the handshake callback");
                             }
                         }));
                         self.make_call(&call, joined).await
@@ -303,7 +303,10 @@ impl Handshakes {
         let own = self.local.entitlement().filter(|_| accepted.license_differs);
         let text = |own: Arc<Entitlement>| {
             let (own, other) = (own.document.license_id(), accepted.license_id);
-            format!("the licenses differ: {own} here, {other} on the peer; each agent enforces the limits of its own")
+            format!(
+                "the licenses differ: this agent has {own} and the peer has {other}; each agent enforces the \
+                 limits of its own license"
+            )
         };
         own.map(text).into_iter().collect()
     }
@@ -330,7 +333,7 @@ impl Handshakes {
             Request::Identity => PeerCall::get(IDENTITY_PATH),
             other => PeerCall::post(other.path(), other.body()),
         };
-        tracing::debug!(endpoint = %call.endpoint, path = call.request.path(), "handshake call");
+        tracing::debug!(endpoint = %call.endpoint, path = call.request.path(), "sending a handshake request");
         let connection = self.connect_for_handshake(&call.endpoint, meant).await.map_err(dial_failure)?;
         let answer = self.reachability.client().call_over(connection, &http).await.map_err(dial_failure)?;
         Ok(Reply::decode(&call.request, answer.status, &answer.body))
@@ -455,7 +458,7 @@ impl Handshakes {
         let (own_id, peer) = (self.local.participant()?.identity.peer_id, accepted.peer_id);
         let (initiator, responder) = if begun == By::Peer { (peer, own_id) } else { (own_id, peer) };
         if accepted.license_differs {
-            tracing::warn!(%peer, license = %accepted.license_id, "peer runs on another issue of the license");
+            tracing::warn!(%peer, license = %accepted.license_id, "the peer has a different license of the same customer");
         }
         let (this, participant, now) = (self.clone(), self.local.participant()?, self.clock.unix());
         let known = self.handshake_context(&participant)?.held.ground_for(&peer, &accepted.public_key);

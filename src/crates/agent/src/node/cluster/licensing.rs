@@ -141,7 +141,7 @@ impl Licensing {
             let licensed = self.licensed();
             let current = self.local.identity().zip(licensed.as_ref());
             let (identity, current) = current.ok_or_else(|| {
-                Refused::new(Code::NotBootstrapped, "a license is renewed once the agent is bootstrapped")
+                Refused::new(Code::NotBootstrapped, "cannot update the license because this agent is not bootstrapped")
             })?;
             (identity, current.document.customer_id(), current.clock.clone())
         };
@@ -169,8 +169,9 @@ impl Licensing {
     /// The stored license becomes the one that counts.
     fn adopt(&self, document: Arc<LicenseDocument>) -> Result<Arc<Entitlement>, Refused> {
         let mut licensed = self.licensed();
-        let licensed =
-            licensed.as_mut().ok_or_else(|| Refused::new(Code::NotBootstrapped, "the agent left its cluster"))?;
+        let licensed = licensed.as_mut().ok_or_else(|| {
+            Refused::new(Code::NotBootstrapped, "cannot update the license because this agent has left its cluster")
+        })?;
         licensed.document = document;
         let entitlement = licensed.entitlement();
         self.local.set_entitlement(Some(entitlement.clone()));
@@ -208,7 +209,7 @@ impl Licensing {
     pub async fn persist_license_clock(self: &Arc<Self>) {
         let this = self.clone();
         if let Err(e) = self.store.write(move |tx| this.write_kept(tx)).await {
-            tracing::error!(error = %e, "license clock was not persisted; it is tried again within the hour");
+            tracing::error!(error = %e, "cannot save the license clock to the database; retrying within an hour");
         }
     }
 

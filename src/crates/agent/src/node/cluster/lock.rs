@@ -136,7 +136,7 @@ impl ClusterLock {
             if let Err(Ok((view, _))) = done.send(taken)
                 && let Err(e) = this.clear_lock(&view).await
             {
-                tracing::error!(error = %e, "a lease that nobody waits for was not withdrawn; it expires");
+                tracing::error!(error = %e, "cannot release the cluster lock after its client disconnected; the lease will expire by itself");
             }
         });
         outcome.await.map_err(Refused::internal)?
@@ -208,7 +208,7 @@ impl ClusterLock {
         }
         self.with_lock(|lock, now| lock.hold(lease.token, now))?.map_err(|other| self.lost(other))?;
         self.publish(author, LEASE_ID, LockBody::Lease(lease.clone())).await?;
-        tracing::info!(purpose = lease.purpose, peers = granted.len(), "cluster lock taken");
+        tracing::info!(purpose = lease.purpose, peers = granted.len(), "cluster lock acquired");
         self.lock_view()?.filter(|view| view.lease.token == lease.token).ok_or_else(|| self.lost(None))
     }
 
@@ -227,9 +227,9 @@ impl ClusterLock {
                 let answer = tokio::time::timeout(within, this.reachability.call_peer(peer, &call, None)).await;
                 let refused = match &answer {
                     Ok(answer) => answer.as_ref().err().map(ToString::to_string),
-                    Err(_) => Some("no answer in time".to_owned()),
+                    Err(_) => Some("timed out waiting for a response".to_owned()),
                 };
-                tracing::debug!(%peer, refused, "asked about the cluster lock");
+                tracing::debug!(%peer, refused, "sent a cluster lock request");
                 let answer = answer.ok().and_then(Result::ok).filter(|answer| answer.status == 200);
                 (peer, answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()))
             }
@@ -239,10 +239,10 @@ impl ClusterLock {
 
     fn unanswered(&self, peers: &BTreeSet<PeerId>) -> Refused {
         let names: Vec<String> = peers.iter().map(|peer| peers::name_of(&self.store, *peer)).collect();
-        let text = format!("the lock was not acknowledged within 5 s by {}", names.join(", "));
+        let text = format!("cannot lock the cluster: no acknowledgement within 5 s from {}", names.join(", "));
         Refused::new(Code::PeerUnreachable, text)
             .with_details(json!({ "peers": peers }))
-            .with_hint("a peer that is down no longer counts 30 s after its last heartbeat: try again")
+            .with_hint("try again shortly; the lock ignores a peer that is down 30 s after its last heartbeat")
     }
 
     /// Why a lease of this agent is over: another one stands, or it has expired or was cleared.
@@ -313,7 +313,8 @@ impl ClusterLock {
     /// `POST /v1/gossip/lock`; `from` is proven by the signature of the request.
     pub fn lock_message(&self, from: PeerId, body: &[u8]) -> Result<LockReply, Refused> {
         let invalid = |text: String| Refused::new(Code::InvalidRequest, text);
-        let request: LockRequest = serde_json::from_slice(body).map_err(|e| invalid(format!("lock question: {e}")))?;
+        let request: LockRequest =
+            serde_json::from_slice(body).map_err(|e| invalid(format!("invalid cluster lock request: {e}")))?;
         self.with_lock(|lock, now| lock.handle_request(from, &request, now))?.map_err(|e| invalid(e.to_string()))
     }
 
@@ -323,7 +324,7 @@ impl ClusterLock {
         loop {
             revision.borrow_and_update();
             let retry = self.retire_lock_records().await.err().map(|e| {
-                tracing::error!(error = %e, "the cluster lock was not brought up to date; it is tried again");
+                tracing::error!(error = %e, "cannot update the state of the cluster lock; retrying");
                 STORE_RETRY
             });
             self.events.wake_observer();
@@ -372,7 +373,7 @@ impl ClusterLock {
     pub fn begin_lock(&self, local: PeerId) {
         *arctic_core::model::lock(&self.machine) = Some(Lock::new(local));
         if let Err(e) = self.refresh_lock() {
-            tracing::error!(error = %e, "the cluster lock was not read; the driver reads it again");
+            tracing::error!(error = %e, "cannot read the cluster lock from the database; retrying");
         }
     }
 
@@ -421,9 +422,10 @@ fn cluster_locked(view: &LockView) -> Refused {
     details["expires_at"] = json!(expires_at);
     Refused::new(Code::ClusterLocked, text)
         .with_details(details)
-        .with_hint("wait, or end it with `arctic cluster lock clear --force`")
+        .with_hint("wait for the lock to be released, or clear it with `arctic cluster lock clear --force`")
 }
 
 fn lease_gone() -> Refused {
-    Refused::new(Code::Conflict, "the lease has expired or was cleared").with_hint("take the lock anew")
+    Refused::new(Code::Conflict, "the lease on the cluster lock has expired or was cleared")
+        .with_hint("acquire the cluster lock again")
 }

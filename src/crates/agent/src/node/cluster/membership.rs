@@ -75,7 +75,7 @@ impl Membership {
     /// A peer that was stopped while it left has left.
     async fn finish_leaving(&self) -> Result<(), StoreError> {
         if self.store.read(|v| v.is_leaving())? {
-            tracing::warn!("this peer was leaving its cluster when it was stopped; it has left");
+            tracing::warn!("this agent was stopped while it was leaving its cluster; completing the departure now");
             self.store.write(|tx| tx.clear_membership()).await?;
         }
         Ok(())
@@ -92,7 +92,12 @@ impl Membership {
         let identity = Arc::new(identity.ok_or(StartError::IdentityMissing)?);
         let license = verified_license(&license.ok_or(StartError::LicenseMissing)?, self.local.trust_roots());
         if let Err(StartError::License { license_id, key_id, reason }) = &license {
-            tracing::error!(license = license_id, key = key_id, reason, "the stored license is refused: no start");
+            tracing::error!(
+                license = license_id,
+                key = key_id,
+                reason,
+                "cannot start because the stored license was rejected"
+            );
         }
         let license = Arc::new(license?);
         if !self.store.read(|v| backup::belongs_to(v, &identity))? {

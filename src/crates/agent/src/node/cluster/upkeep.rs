@@ -102,7 +102,7 @@ impl StoreUpkeep {
             && let (Some(author), Some(entitlement)) = (self.local.identity(), self.local.entitlement())
             && let Err(e) = self.write_start(&author, entitlement.document.license_id()).await
         {
-            tracing::error!(error = %e, "the start was not written");
+            tracing::error!(error = %e, "cannot record the start of the agent in the database");
         }
     }
 }

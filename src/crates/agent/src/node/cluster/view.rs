@@ -138,7 +138,7 @@ impl HealthView {
     fn clocks_apart(&self, peer: PeerId) -> Option<String> {
         let (signed_at, now) = self.clocks(peer)?;
         check_clock(peer, signed_at, now).err()?;
-        Some(format!("its clock says {signed_at}, and this one {now}"))
+        Some(format!("the peer's clock reads {signed_at}, but this host's clock reads {now}"))
     }
 
     fn wall_time_of(&self, at: Mono) -> UnixTime {

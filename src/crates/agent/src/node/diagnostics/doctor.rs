@@ -57,7 +57,8 @@ const SPREAD_WITHIN: Duration = Duration::from_secs(3);
 /// How long the check waits for a change that a peer has and that is still on its way here.
 const NEWS_UNDER_WAY: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-const DUPLICATE_ADVICE: &str = "Check which hosts run with this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
+const DUPLICATE_ADVICE: &str =
+    "Check which hosts use this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
 
 /// Examines this host, its peers and its services. It changes nothing.
 pub struct Doctor {
@@ -130,16 +131,18 @@ impl Doctor {
         let mut found = vec![];
         let Some(own) = self.local.identity() else { return Ok(found) };
         if self.store.read(|v| v.revoked_identities())?.contains(&(own.peer_id, own.key.public())) {
-            let cause = "another member has removed this peer from the cluster: `arctic peers add` there takes it back";
+            let cause =
+                "another peer has removed this host from the cluster; run `arctic peers add` on a peer to add it again";
             // Of the others nothing is known any more.
             let here = peers.iter().find(|peer| peer.peer_id == own.peer_id).map(PeerRow::all_endpoints);
             let here = here.into_iter().flatten().next().map_or_else(|| "HOST:8080".to_owned(), |at| at.to_string());
-            let fix = format!("arctic peers add {here} --url http://MEMBER:8080");
+            let fix = format!("arctic peers add {here} --url http://PEER:8080");
             found.push(Finding::new("identity.removed", cause, fix));
         }
         if peers::is_contested(&self.store) {
             let cause = format!(
-                "another live copy of this peer's identity is heard, and this one is refused: {IDENTITY_CONFLICT_HINT}"
+                "another running agent uses this agent's identity, so peers reject this agent: \
+                     {IDENTITY_CONFLICT_HINT}"
             );
             found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
         }
@@ -154,7 +157,7 @@ impl Doctor {
                 found.push(Finding::new("path.api", cause, silent_peer_advice(peer, &health)));
             }
             if health.has_two_copies {
-                let cause = format!("two live copies of peer {name} are heard: {IDENTITY_CONFLICT_HINT}");
+                let cause = format!("two running agents use the identity of peer {name}: {IDENTITY_CONFLICT_HINT}");
                 found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
             }
         }
@@ -173,7 +176,7 @@ impl Doctor {
             ("services", services, entitlement.document.max_services()),
         ];
         for (noun, used, max) in limits.into_iter().filter(|(_, used, max)| *used >= *max as usize) {
-            let cause = format!("{used} {noun} exist, and the license allows {max}: no more can be added");
+            let cause = format!("no more {noun} can be added: the cluster has {used}, and the license allows {max}");
             let flag = if noun == "peers" { "--max-nodes" } else { "--max-services" };
             found.push(Finding::new("license.limits", cause, entitlement.command_to_raise(flag)).into());
         }
@@ -189,14 +192,14 @@ impl Doctor {
                 .clocks(peer.peer_id)
                 .map(|(theirs, ours)| (theirs, ours, theirs.saturating_since(ours).max(ours.saturating_since(theirs))));
             if let Some((theirs, ours, apart)) = clocks.filter(|(.., apart)| *apart > CLOCKS_APART) {
-                let cause = format!("the clock of {name} says {theirs}, and this one {ours}");
+                let cause = format!("the clock of {name} reads {theirs}, but this host's clock reads {ours}");
                 let fix = clock_advice(&name);
                 let status = if apart > CLOCKS_FAR_APART { Verdict::Fail } else { Verdict::Warn };
                 found.push(Check::from(Finding::new("clock.skew", cause, fix)).as_bad_as(status));
             }
             let version = self.health.peer_health(peer.peer_id).version;
             if let Some(version) = version.filter(|version| version != VERSION) {
-                let cause = format!("{name} runs {version}, and this host {VERSION}");
+                let cause = format!("{name} runs version {version}, but this host runs {VERSION}");
                 let (host, newer) =
                     if is_older(&version, VERSION) { (&*name, VERSION) } else { ("this host", &*version) };
                 let fix = format!("Upgrade the agent on {host} to {newer}.");
@@ -230,8 +233,8 @@ impl Doctor {
         timeout(NEWS_UNDER_WAY, catches_up).await.err()?;
         let names = Some(out_of_sync().join(", ")).filter(|names| !names.is_empty())?;
         let fix = format!(
-            "Check whether it lasts after `arctic cluster sync`. If it does, run `arctic doctor` on {names} and look \
-             for a database that cannot be written."
+            "Run `arctic cluster sync` and check again. If the hosts are still not in sync, run `arctic \
+                 doctor` on {names} and look for a database that cannot be written."
         );
         Some(Finding::new("gossip.convergence", format!("{names} and this host are not in sync"), fix).into())
     }
@@ -272,7 +275,7 @@ impl Doctor {
             let goes_on = service.body.transport_type == Transport::Auto;
             let so = if goes_on { "falls back to TCP" } else { "cannot carry TCP connections" };
             let name = (&service.body.name, peer.display_name());
-            let cause = format!("{} does not answer over UDP, so service {} {so}", name.1, name.0);
+            let cause = format!("{} does not respond over UDP, so service {} {so}", name.1, name.0);
             let fix = udp_advice(&name.1, port);
             let status = if goes_on { Verdict::Warn } else { Verdict::Fail };
             found.push(Check::from(Finding::new("path.kcp", cause, fix)).as_bad_as(status));
@@ -285,9 +288,10 @@ impl Doctor {
         match free_bytes(directory) {
             Ok(free) if free >= FREE_MIN_BYTES => None,
             Ok(free) => {
-                let cause = format!("{} has {} MB left on its disk", directory.display(), free / 1_000_000);
+                let cause =
+                    format!("the disk that holds {} has only {} MB free", directory.display(), free / 1_000_000);
                 let fix =
-                    format!("Free some space on that disk. `df -h {}` shows which one it is.", directory.display());
+                    format!("Free some space on that disk. `df -h {}` shows which disk it is.", directory.display());
                 Some(Finding::new("disk.free", cause, fix).into())
             }
             Err(e) => Some(Check::skipped("disk.free", format!("{}: {e}", directory.display()))),
@@ -317,7 +321,7 @@ async fn nameless(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) ->
             let why = match answer {
                 Ok(Ok(_)) => return None,
                 Ok(Err(e)) => e.to_string(),
-                Err(_) => "no name server answers in time".to_owned(),
+                Err(_) => "the DNS query timed out".to_owned(),
             };
             let cause = format!("cannot resolve {host}, the host name of peer {name}: {why}");
             let fix = format!("Check the DNS record of {host}, and the name servers that this host uses.");
@@ -346,8 +350,8 @@ fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
         return clock_advice(&name);
     }
     format!(
-        "Check that {name} is up, that its agent runs, and that the network between the two hosts passes the API \
-         port. `arctic ping {}` tries every transport.",
+        "Check that {name} is up, that its agent is running, and that the network between the two hosts \
+             allows the API port. `arctic ping {}` tests every transport.",
         shell_word(&name)
     )
 }
@@ -359,7 +363,7 @@ fn clock_advice(peer: &str) -> String {
 
 /// This host cannot tell where on the path the packets are dropped.
 fn udp_advice(peer: &str, port: u16) -> String {
-    format!("Check that the firewalls of both hosts, and any between this host and {peer}, pass UDP port {port}.")
+    format!("Check that the firewalls on this host, on {peer} and between them allow UDP port {port}.")
 }
 
 /// Services that stay inactive because their source, or every target, is not a member.
@@ -377,9 +381,12 @@ fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<Pe
         let (why, fix) = if missing.iter().all(|peer| departed.contains(peer)) {
             ("has left the cluster", format!("arctic services delete {}", service.id))
         } else {
-            ("is not a trusted peer of this host", format!("Check the state of {} in `arctic peers list`.", missing[0]))
+            ("is not trusted by this agent", format!("Check the state of {} in `arctic peers list`.", missing[0]))
         };
-        Some(Finding::new("service.state", format!("service {name} is inactive because its {end} {why}"), fix).into())
+        Some(
+            Finding::new("service.state", format!("service {name} is inactive because its {end} peer {why}"), fix)
+                .into(),
+        )
     };
     services.iter().filter_map(orphaned).collect()
 }
@@ -392,7 +399,8 @@ fn route_checks(ours: &[&Service]) -> Vec<Check> {
         .map(|service| {
             let name = &service.body.name;
             let fix = format!("arctic routes add --service {name} --dest-cidr NETWORK");
-            Finding::new("service.routes", format!("service {name} has no route: it carries nothing"), fix).into()
+            Finding::new("service.routes", format!("service {name} has no routes, so it carries no traffic"), fix)
+                .into()
         })
         .collect();
     let mut routes: Vec<CompiledRoute> =
@@ -405,9 +413,11 @@ fn route_checks(ours: &[&Service]) -> Vec<Check> {
             && before != route
         {
             let (name, winning) = (name(route), name(before));
-            let cause =
-                format!("route {id} of {name} never matches: route {winner} of {winning} has the same networks");
-            let fix = "Check in `arctic routes list` which of the two routes you want, and delete the other.";
+            let cause = format!(
+                "route {id} of service {name} never matches, because route {winner} of service {winning} has \
+                     the same networks and takes precedence"
+            );
+            let fix = "Use `arctic routes list` to decide which of the two routes you want, and delete the other.";
             found.push(Finding::new("route.shadowed", cause, fix).into());
         }
     }
@@ -423,11 +433,12 @@ fn limit_checks(ours: &[&Service], traffic: &Traffic) -> Vec<Check> {
         (limit > 0 && mbps >= f64::from(limit) * LIMIT_REACHED).then(|| {
             let name = &service.body.name;
             let cause = format!(
-                "service {name} carries {mbps:.1} Mbit/s and may carry {limit}, so its clients are slowed down"
+                "service {name} carries {mbps:.1} Mbit/s and is limited to {limit} Mbit/s, so its clients \
+                     are slowed down"
             );
             let fix = format!(
-                "Check who uses it with `arctic top`. If the limit is too low, change it with `arctic services update \
-                 {name} --bandwidth-limit RATE`."
+                "Check which clients use the service with `arctic top`. If the limit is too low, change it \
+                     with `arctic services update {name} --bandwidth-limit RATE`."
             );
             Finding::new("service.limit", cause, fix)
         })

@@ -214,22 +214,22 @@ impl PerfRunner {
     async fn turn_to_measure(&self) -> Result<OwnedMutexGuard<()>, Refused> {
         let turn = timeout(TURN_WITHIN, self.measuring.clone().lock_owned()).await;
         turn.map_err(|_| {
-            Refused::new(Code::Conflict, "a path is being measured here already")
-                .with_hint("one at a time: try again in a few seconds")
+            Refused::new(Code::Conflict, "another throughput measurement is already running on this agent")
+                .with_hint("only one measurement can run at a time; try again in a few seconds")
         })
     }
 
     /// `POST /v1/gossip/perf`: uses the connection as the peer asks.
     pub async fn serve_perf(self: &Arc<Self>, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
         if asked.bbr && !self.data_plane.offers_bbr() {
-            return Err(Refused::new(Code::InvalidRequest, "this host has no BBR"));
+            return Err(Refused::new(Code::InvalidRequest, "BBR congestion control is not available on this host"));
         }
         let turn = self.turn_to_measure().await?;
         let this = self.clone();
         tokio::spawn(async move {
             let longest = Duration::from_millis(Perf::START_MS) + Duration::from_secs(asked.seconds.into());
             let served = timeout(longest + 2 * SILENCE_MAX, this.take_part(&asked, switched)).await;
-            tracing::debug!(%from, ?served, "measured a path");
+            tracing::debug!(%from, ?served, "finished a throughput measurement for a peer");
             drop(turn);
         });
         Ok(())
@@ -290,7 +290,7 @@ impl PerfRunner {
         for _ in 0..count {
             match way.ask_api().await {
                 Ok((round_trip, _)) => round_trips.push(round_trip),
-                Err(e) => tracing::debug!(%peer, error = %e, "no round trip"),
+                Err(e) => tracing::debug!(%peer, error = %e, "an RTT probe failed"),
             }
             sleep(PAUSE).await;
         }
@@ -363,7 +363,8 @@ impl PerfRunner {
     }
 
     async fn call_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
-        let questions = self.engines.questions().ok_or_else(|| Failure::Way("the engines do not run".to_owned()))?;
+        let questions =
+            self.engines.questions().ok_or_else(|| Failure::Way("the data plane is not running".to_owned()))?;
         match questions.call(peer, transport).await {
             Ok(stream) => Ok(Connection::to(peer, stream)),
             Err(EchoError::TooOld) => Err(Failure::Refused(self.too_old_to_measure(peer))),

@@ -142,7 +142,9 @@ impl<'a> Way<'a> {
                 let longest = answers.round_trips.iter().max().filter(|_| matches!(self.by, By::Tunnel));
                 let patience = longest.map_or(PATIENCE, |longest| LATE_ROUND_TRIPS * *longest + LATE);
                 let answer = timeout(patience, self.ask()).await;
-                if !answers.take(answer.unwrap_or_else(|_| Err(EchoError::Silent("no answer in time".to_owned())))) {
+                if !answers.take(
+                    answer.unwrap_or_else(|_| Err(EchoError::Silent("timed out waiting for a response".to_owned()))),
+                ) {
                     break;
                 }
             }
@@ -160,7 +162,7 @@ impl<'a> Way<'a> {
             By::Transport(transport) => Some(transport),
             By::Tunnel => None,
         };
-        let questions = self.pinger.engines.questions().ok_or(EchoError::Off("the engines do not run"))?;
+        let questions = self.pinger.engines.questions().ok_or(EchoError::Off("the data plane is not running"))?;
         let echo = questions.echo(self.peer, by).await?;
         let at = echo.at.map(|at| at.to_string());
         Ok((echo, at))

@@ -59,7 +59,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         for path in [files.older(), files.current.clone()] {
             let text = fs::read(&path).unwrap_or_else(|error| {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(path = %path.display(), %error, "what happened before this start is not known");
+                    tracing::warn!(path = %path.display(), %error, "cannot read the history file, so its entries from before this start are unavailable");
                 }
                 Vec::new()
             });
@@ -175,9 +175,9 @@ impl Files {
         let path = self.current.display();
         match &outcome {
             Err(error) if !self.is_refused => {
-                tracing::warn!(%path, %error, "what happens is kept in memory alone until the disk takes it");
+                tracing::warn!(%path, %error, "cannot write the history file; new entries are kept in memory until it can be written");
             }
-            Ok(()) if self.is_refused => tracing::info!(%path, "what happened is on disk again"),
+            Ok(()) if self.is_refused => tracing::info!(%path, "the history file can be written again"),
             _ => {}
         }
         self.is_refused = outcome.is_err();

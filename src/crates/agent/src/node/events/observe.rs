@@ -163,7 +163,7 @@ impl Seen {
             data["version"] = json!(version);
             data["reconciler"] = Value::Null;
             data["reason"] = json!("APPLIED");
-            data["message"] = json!("every reconciler of this host has applied it");
+            data["message"] = json!("every reconciler on this host has applied the service");
             news.push(News::new("service.applied", data));
         }
         news
@@ -376,7 +376,7 @@ impl Observer {
                     wait
                 }
                 Err(e) => {
-                    tracing::error!(error = %e, "what happened is not known; it is looked for again");
+                    tracing::error!(error = %e, "cannot read the database to detect events; retrying");
                     STORE_RETRY
                 }
             };

@@ -30,7 +30,7 @@ const PARTIAL_KEY: &str = "peer.key.new";
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostBackupError {
-    #[error("no agent has run with data directory {0}: there is nothing to save")]
+    #[error("there is nothing to back up, because no agent has run with data directory {0}")]
     Nothing(PathBuf),
     #[error(transparent)]
     DataDir(#[from] DataDirError),

@@ -22,21 +22,21 @@ pub struct ConfigError {
 /// Every setting: its variable, what holds without it, and what it is.
 pub const SETTINGS: [(&str, &str, &str); 16] = [
     ("API_PORT", "8080", "TCP port of the API"),
-    ("API_BIND", "any", "address at which the API listens"),
-    ("ADVERTISE_ENDPOINTS", "found out", "host:port,… at which other hosts reach this one"),
-    ("DATA_DIR", "/opt/tillered", "database and identity"),
-    ("LOG_FORMAT", "json; text on a terminal", "json or text"),
-    ("LOG_LEVEL", "info", "error, warn, info, debug or trace"),
-    ("TPROXY_PORT", "61000", "TCP port of carried traffic; may be closed"),
-    ("KCP_PORT", "61000", "UDP port of services with transport kcp; may be closed"),
-    ("IPTUN_PORT", "51840", "UDP port of what is not TCP"),
-    ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "file with which root of this host logs in"),
-    ("PARENT_INTERFACE", "that of the default route", "carries the interfaces of services"),
-    ("API_ACCESS", "public", "public, or internal: no operators from outside"),
+    ("API_BIND", "any", "IP address on which the API listens"),
+    ("ADVERTISE_ENDPOINTS", "detected", "host:port,… at which other hosts reach this host"),
+    ("DATA_DIR", "/opt/tillered", "directory for the database and the identity"),
+    ("LOG_FORMAT", "json; text on a terminal", "log format: json or text"),
+    ("LOG_LEVEL", "info", "log level: error, warn, info, debug or trace"),
+    ("TPROXY_PORT", "61000", "TCP port for the tcp transport; need not be open"),
+    ("KCP_PORT", "61000", "UDP port for the kcp transport; need not be open"),
+    ("IPTUN_PORT", "51840", "UDP port of the IP tunnel, for non-TCP traffic"),
+    ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "token file with which root on this host logs in"),
+    ("PARENT_INTERFACE", "default route's interface", "parent interface for the interfaces of services"),
+    ("API_ACCESS", "public", "public, or internal to reject remote operators"),
     ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
     ("METRICS_FROM", "any; none if internal", "networks that may read /metrics without a token"),
-    ("FWMARK_MASK", "0xfff00000", "bits of packet marks that no one else on the host uses"),
-    ("ON_STOP", "clear", "clear or keep: the kernel state after a stop"),
+    ("FWMARK_MASK", "0xfff00000", "fwmark bits that only Arctic uses on this host"),
+    ("ON_STOP", "clear", "clear or keep the kernel state when the agent stops"),
 ];
 
 /// What a clean stop does with the kernel state.
@@ -219,8 +219,8 @@ impl Setting {
     }
     fn mask(&self) -> Result<MarkMask, ConfigError> {
         let digits = self.value.trim_start_matches("0x");
-        let mask = u32::from_str_radix(digits, 16).map_err(|_| self.error("not a hexadecimal number of 32 bits"))?;
-        MarkMask::new(mask).ok_or_else(|| self.error("expected one run of at least 8 bits"))
+        let mask = u32::from_str_radix(digits, 16).map_err(|_| self.error("not a 32-bit hexadecimal number"))?;
+        MarkMask::new(mask).ok_or_else(|| self.error("the mask must be one contiguous run of at least 8 set bits"))
     }
 }
 

@@ -10,9 +10,9 @@ use std::{
 
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    #[error("data directory {path} cannot be used: create it for the agent's user, or set DATA_DIR")]
+    #[error("cannot use data directory {path}: create it and make it writable by the agent's user, or set DATA_DIR")]
     Unusable { path: PathBuf, source: io::Error },
-    #[error("data directory {path} is in use by another agent: stop it, or set DATA_DIR")]
+    #[error("data directory {path} is in use by another agent: stop that agent, or set DATA_DIR")]
     InUse { path: PathBuf },
 }
 

@@ -23,13 +23,13 @@ pub const FOREIGN_BITS: u32 = 0o077;
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("{path} cannot be read: make it readable by the agent's user, or remove it to become a new peer")]
+    #[error("cannot read {path}: make it readable by the agent's user, or remove it to give this host a new identity")]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} is readable by group or others (mode {mode:o}): run chmod 600 {path}")]
     LooseMode { path: PathBuf, mode: u32 },
-    #[error("{path} is malformed ({reason}): restore it from a backup, or remove it to become a new peer")]
+    #[error("{path} is malformed ({reason}): restore it from a backup, or remove it to give this host a new identity")]
     Malformed { path: PathBuf, reason: String },
-    #[error("{path} cannot be written: check that the directory exists and has space")]
+    #[error("cannot write {path}: check that the directory exists and has free space")]
     Unwritable { path: PathBuf, source: io::Error },
 }
 
@@ -60,7 +60,10 @@ pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityE
         return Err(IdentityError::LooseMode { path, mode });
     }
     if meta.len() > FILE_MAX_BYTES {
-        return Err(IdentityError::Malformed { path, reason: format!("{} bytes long", meta.len()) });
+        return Err(IdentityError::Malformed {
+            path,
+            reason: format!("the file is too large at {} bytes", meta.len()),
+        });
     }
     Ok(Some(Zeroizing::new(fs::read_to_string(&path).map_err(unreadable)?)))
 }
@@ -70,7 +73,10 @@ pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
     let malformed = |reason: String| IdentityError::Malformed { path: path.to_owned(), reason };
     let file: KeyFile = serde_json::from_str(text).map_err(|e| malformed(e.to_string()))?;
     if file.v != FILE_VERSION {
-        return Err(malformed(format!("version {} is not {FILE_VERSION}", file.v)));
+        return Err(malformed(format!(
+            "the file has version {}, but this agent expects version {FILE_VERSION}",
+            file.v
+        )));
     }
     let seed = Zeroizing::new(BASE64.decode(file.seed.as_bytes()).map_err(|_| malformed("seed is not base64".into()))?);
     let seed = <[u8; 32]>::try_from(seed.as_slice()).map_err(|_| malformed("seed is not 32 bytes".into()))?;

@@ -25,7 +25,7 @@ impl RecoveryToken {
         let Err(e) = write(path, &token) else { return Ok(Self(token)) };
         let file = path.display();
         if let Some(before) = read(path) {
-            tracing::warn!(%file, error = %e, "the recovery token cannot be renewed: the one before is still good");
+            tracing::warn!(%file, error = %e, "cannot write a new recovery token, so the previous token stays valid");
             return Ok(before);
         }
         let cause = format!("there is no recovery token: {file} cannot be written ({e})");

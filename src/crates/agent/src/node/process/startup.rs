@@ -20,19 +20,21 @@ pub enum StartError {
     Identity(#[from] IdentityError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("an interrupted restore cannot be completed: run `arctic backup restore` again")]
+    #[error("cannot complete an interrupted restore: run `arctic backup restore` again")]
     Restore(#[source] backup::HostBackupError),
     #[error(
-        "the database belongs to a cluster, but peer.key is missing: restore it from a backup, or remove the database"
+        "the database belongs to a cluster, but peer.key is missing: restore peer.key from a backup, or \
+             remove the database"
     )]
     IdentityMissing,
     #[error(
-        "peer.key is of {peer_id}, which is not the peer that the database belongs to: put the two of one backup together, or remove the database"
+        "peer.key belongs to {peer_id}, but the database belongs to another peer: restore both from the same \
+             backup, or remove the database"
     )]
     IdentityOfAnother { peer_id: PeerId },
-    #[error("the stored license {license_id} (key {key_id}) is refused: {reason}")]
+    #[error("the stored license {license_id} (key {key_id}) was rejected: {reason}")]
     License { license_id: String, key_id: String, reason: String },
-    #[error("the database belongs to a cluster, but holds no license")]
+    #[error("the database belongs to a cluster, but contains no license")]
     LicenseMissing,
 }
 

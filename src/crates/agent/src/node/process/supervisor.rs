@@ -52,7 +52,7 @@ pub fn notify_stopping() {
 
 fn notify(state: NotifyState<'_>) {
     if let Err(e) = sd_notify::notify(&[state]) {
-        tracing::warn!(error = %e, "systemd cannot be told how the agent is");
+        tracing::warn!(error = %e, "cannot send a status notification to systemd");
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// Of a call that got no answer.
-pub const MAYBE_DONE_HINT: &str = "the request may have been carried out; look before you repeat it";
+pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
 impl Reachability {
     /// A peer-signed call to a trusted peer, endpoints in order; a fallback is tried only while nothing was sent. Without an

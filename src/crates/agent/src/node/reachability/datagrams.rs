@@ -59,7 +59,9 @@ impl Reachability {
             return None;
         }
         let bound = bind().and_then(|socket| Ok((socket.local_addr()?, socket)));
-        let (at, socket) = bound.inspect_err(|e| tracing::warn!(%peer, "no port for its datagrams: {e}")).ok()?;
+        let (at, socket) = bound
+            .inspect_err(|e| tracing::warn!(%peer, "cannot open a local UDP port to relay datagrams to the peer: {e}"))
+            .ok()?;
         // The bridge owns the task, so a strong reference in the task would form a cycle.
         let weak = self.this.clone();
         let if_trusted = move || weak.upgrade().filter(|this| peers::is_trusted(&this.store, peer));
@@ -72,7 +74,7 @@ impl Reachability {
                     Err(e) => Err(e),
                 };
                 if let Err(e) = carried {
-                    tracing::debug!(%peer, error = %e, "datagrams are not carried to the peer");
+                    tracing::debug!(%peer, error = %e, "cannot relay datagrams to the peer");
                 }
                 sleep(RETRY).await;
             }
@@ -95,7 +97,9 @@ impl Reachability {
             DatagramPort::Iptun => ports.iptun,
             DatagramPort::Kcp => ports.kcp,
         };
-        let socket = bind().map_err(|e| Refused::new(Code::Internal, format!("no port for datagrams: {e}")))?;
+        let socket = bind().map_err(|e| {
+            Refused::new(Code::Internal, format!("cannot open a local UDP port for relayed datagrams: {e}"))
+        })?;
         let room = self.room_for_relayed()?;
         tokio::spawn(async move {
             let passed = async {
@@ -103,7 +107,7 @@ impl Reachability {
                 pass(TokioIo::new(stream), &socket, Some((Ipv4Addr::LOCALHOST, port).into())).await
             };
             if let Err(e) = passed.await {
-                tracing::debug!(%from, error = %e, "its datagrams ended");
+                tracing::debug!(%from, error = %e, "the relayed datagram stream from the peer ended");
             }
             drop(room);
         });

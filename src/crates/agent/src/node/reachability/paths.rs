@@ -176,7 +176,7 @@ pub async fn ask(
     let round_trip = clock.mono() - sent_at;
     let is_meant = answer.headers().get(HEADER_PEER).is_some_and(|id| id.as_bytes() == peer.to_string().as_bytes());
     Limited::new(answer.into_body(), ANSWER_MAX_BYTES).collect().await.map_err(io::Error::other)?;
-    if is_meant { Ok((line, round_trip)) } else { Err(io::Error::other("another peer answers at the endpoint")) }
+    if is_meant { Ok((line, round_trip)) } else { Err(io::Error::other("a different peer responded at the endpoint")) }
 }
 
 impl Line {

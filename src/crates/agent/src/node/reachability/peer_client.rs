@@ -42,21 +42,21 @@ pub enum CallError {
     #[error("connection timeout")]
     Timeout,
     /// Connected, but no answer in time: the request may have been acted upon.
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     NoAnswer,
     #[error("host name not found")]
     NoSuchHost,
-    #[error("the endpoint leads to the agent's own host or to none")]
+    #[error("the endpoint is not the address of another host")]
     NotAnotherHost,
     #[error("connection failed: {0}")]
     Io(io::Error),
-    #[error("not an answer of an agent: {0}")]
+    #[error("the response is not from an Arctic agent: {0}")]
     Protocol(String),
     /// It does not do what was asked, and says so.
-    #[error("status {status}: {text}")]
+    #[error("HTTP status {status}: {text}")]
     Denied { status: u16, text: String },
     /// Whoever answered cannot have acted upon the request: it was signed for the peer that was meant.
-    #[error("another peer answers at the endpoint")]
+    #[error("a different peer responded at the endpoint")]
     OtherPeer,
 }
 
@@ -222,7 +222,7 @@ impl PeerClient {
             let parts = hyper::upgrade::on(response).await.map_err(protocol)?.downcast::<TokioIo<BoxStream>>();
             match parts {
                 Ok(parts) if parts.read_buf.is_empty() => Ok(parts.io.into_inner()),
-                _ => Err(CallError::Protocol("it speaks before it is asked".to_owned())),
+                _ => Err(CallError::Protocol("unexpected data followed the HTTP upgrade".to_owned())),
             }
         };
         timeout(call.answer_timeout, switching).await.map_err(|_| CallError::NoAnswer)?
@@ -326,7 +326,9 @@ async fn pass_on(mut body: Incoming, chunks: mpsc::Sender<Bytes>) {
             match frame.map(Frame::into_data) {
                 Ok(Ok(bytes)) => drop(chunks.send(bytes).await),
                 Ok(Err(_)) => {}
-                Err(e) => return tracing::debug!(error = %e, "a stream of another agent ended"),
+                Err(e) => {
+                    return tracing::debug!(error = %e, "a streaming response from another agent ended with an error");
+                }
             }
         }
     };

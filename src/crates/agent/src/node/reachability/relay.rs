@@ -54,7 +54,7 @@ impl Relayed {
             Err(_) if purpose == Purpose::Call => self.reserved.clone().try_acquire_owned(),
             place => place,
         };
-        place.map_err(|_| Refused::new(Code::RateLimited, "this relay has reached its limit of connections"))
+        place.map_err(|_| Refused::new(Code::RateLimited, "this relay has reached its connection limit"))
     }
 }
 
@@ -154,12 +154,16 @@ impl Reachability {
 
     async fn relay_for(&self, purpose: Purpose, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
         let own_id = self.local.identity().ok_or_else(not_bootstrapped)?.peer_id;
-        let unreachable = |why: &str| Refused::new(Code::PeerUnreachable, format!("{to} cannot be reached: {why}"));
+        let unreachable =
+            |why: &str| Refused::new(Code::PeerUnreachable, format!("the relay cannot reach {to}: {why}"));
         if to == own_id || to == from {
-            return Err(Refused::new(Code::InvalidRequest, "a relay leads to a third member"));
+            return Err(Refused::new(
+                Code::InvalidRequest,
+                "the destination of a relayed connection must be a peer other than the caller and the relay",
+            ));
         }
         if !peers::is_trusted(&self.store, to) || !self.member.is_healthy(to) {
-            return Err(unreachable("it is no healthy member"));
+            return Err(unreachable("it is not a healthy member of the cluster"));
         }
         let room = self.relayed.take(purpose)?;
         let onward = self.connect_near(to).await.map_err(|e| unreachable(&e.to_string()))?;

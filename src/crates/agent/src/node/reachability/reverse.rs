@@ -173,7 +173,7 @@ impl Reachability {
         tokio::spawn(async move {
             match ready(switched).await {
                 Ok(stream) => this.reverse.put(peer, stream, this.clock.mono()),
-                Err(e) => tracing::debug!(%peer, error = %e, "a reverse connection was not opened"),
+                Err(e) => tracing::debug!(%peer, error = %e, "cannot accept a reverse connection"),
             }
         });
     }
@@ -260,7 +260,7 @@ impl Reachability {
             keeping.retain(|peer, _| now.contains(peer));
             for peer in now {
                 keeping.entry(peer).or_insert_with(|| {
-                    tracing::info!(%peer, "the peer cannot call this host: connections to it are kept open");
+                    tracing::info!(%peer, "the peer cannot connect to this host, so this agent keeps reverse connections open to it");
                     AbortOnDropHandle::new(tokio::spawn(self.clone().keep_open(peer)))
                 });
             }
@@ -292,7 +292,7 @@ impl Reachability {
                     pause = None;
                 }
                 Some(Ok(Err(e))) => {
-                    tracing::debug!(%peer, error = %e, "a reverse connection was not opened");
+                    tracing::debug!(%peer, error = %e, "cannot open a reverse connection");
                     if !peers::is_trusted(&self.store, peer) {
                         self.reverse.wished.send_if_modified(|wished| wished.remove(&peer));
                         return;
@@ -301,7 +301,7 @@ impl Reachability {
                     pause = Some(now);
                     sleep(now).await;
                 }
-                Some(Err(e)) => tracing::error!(%peer, "a reverse connection broke off: {e}"),
+                Some(Err(e)) => tracing::error!(%peer, "a reverse connection task ended unexpectedly: {e}"),
                 None => {}
             }
         }

@@ -60,8 +60,8 @@ impl Lives {
     }
 
     pub(super) fn check(&self) -> Result<(), Malformed> {
-        bound(self.0.len() <= LIVES_MAX, "too many signs of life")?;
-        bound(self.0.iter().all(|life| life.hops >= 1), "a relayed sign of life was not relayed")
+        bound(self.0.len() <= LIVES_MAX, "too many liveness updates")?;
+        bound(self.0.iter().all(|life| life.hops >= 1), "a relayed liveness update has a hop count of 0")
     }
 }
 
@@ -75,10 +75,10 @@ impl Serialize for Lives {
 impl<'de> Deserialize<'de> for Lives {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<str>::deserialize(d)?;
-        let bytes = BASE64.decode(text.as_bytes()).map_err(|_| D::Error::custom("signs of life are not base64"))?;
+        let bytes = BASE64.decode(text.as_bytes()).map_err(|_| D::Error::custom("liveness updates are not base64"))?;
         let (all, rest) = bytes.as_chunks::<LIFE_BYTES>();
         if !rest.is_empty() {
-            return Err(D::Error::custom("signs of life are of 8 bytes each"));
+            return Err(D::Error::custom("liveness updates must be 8 bytes each"));
         }
         Ok(Self(all.iter().map(|bytes| Life::read(*bytes)).collect()))
     }

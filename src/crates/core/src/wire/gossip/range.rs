@@ -171,10 +171,12 @@ impl Part {
     pub(super) fn check(&self) -> Result<(), Malformed> {
         match self {
             Part::Leaf(_, heads) => {
-                bound(heads.len() <= LEAF_MAX_RECORDS, "a range lists too many heads")?;
-                bound(heads.iter().all(|h| h.version <= VERSION_MAX), "a version is too high")
+                bound(heads.len() <= LEAF_MAX_RECORDS, "a range lists too many records")?;
+                bound(heads.iter().all(|h| h.version <= VERSION_MAX), "a record version is too high")
             }
-            Part::Wants(_, ids) => bound(ids.len() <= LEAF_MAX_RECORDS, "too many records of a range are wanted"),
+            Part::Wants(_, ids) => {
+                bound(ids.len() <= LEAF_MAX_RECORDS, "too many records are requested from one range")
+            }
             Part::Branch(..) | Part::Open(_) => Ok(()),
         }
     }
@@ -243,7 +245,7 @@ impl Serialize for Part {
 impl<'de> Deserialize<'de> for Part {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<str>::deserialize(d)?;
-        Part::parse(&text).ok_or_else(|| D::Error::custom("not a part of a comparison"))
+        Part::parse(&text).ok_or_else(|| D::Error::custom("not a valid range of a reconcile message"))
     }
 }
 
@@ -257,12 +259,12 @@ impl<'de> Deserialize<'de> for Salt {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<str>::deserialize(d)?;
         let bytes = BASE64.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| D::Error::custom("salt is not base64 of 8 bytes"))
+        bytes.map(Self).ok_or_else(|| D::Error::custom("salt is not 8 bytes in base64"))
     }
 }
 
 /// Sorted, and none inside another: no record is in two of them.
 pub(super) fn check_disjoint(parts: &[Part]) -> Result<(), Malformed> {
     let apart = |pair: &[Part]| pair[0].prefix() < pair[1].prefix() && !pair[0].prefix().contains(pair[1].prefix());
-    bound(parts.windows(2).all(apart), "ranges are not in order or overlap")
+    bound(parts.windows(2).all(apart), "ranges are out of order or overlap")
 }

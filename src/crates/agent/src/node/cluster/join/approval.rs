@@ -45,7 +45,10 @@ impl Handshakes {
         self.decisions
             .decide(move |tx, own, _| {
                 if tx.peer(peer)?.is_some_and(|row| row.trusted) {
-                    let refused = Refused::new(Code::Conflict, format!("host {peer} has joined in the meantime"));
+                    let refused = Refused::new(
+                        Code::Conflict,
+                        format!("cannot reject host {peer} because it has already joined the cluster"),
+                    );
                     return Err(refused.with_hint(format!("arctic peers delete {peer}")));
                 }
                 membership::end_approval(tx, own.author, key)?;

@@ -42,7 +42,7 @@ impl Handshakes {
     fn examined(&self, endpoint: Endpoint, identity: Identity) -> Option<Examined> {
         let own_license = self.local.entitlement()?.document.license_id();
         let differs = identity.license_id.filter(|id| *id != own_license);
-        let warning = |id| format!("the licenses differ: {own_license} here, {id} on the peer");
+        let warning = |id| format!("the licenses differ: this agent has {own_license} and the peer has {id}");
         Some(Examined {
             peer_id: identity.peer_id?,
             public_key: identity.public_key?,

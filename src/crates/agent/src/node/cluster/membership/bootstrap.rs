@@ -150,7 +150,7 @@ impl Membership {
                     Err(_) => decode(&answer.body).map_or(Reason::UnexpectedAnswer, |body| Reason::of_answer(&body)),
                 },
             };
-            tracing::info!(%endpoint, "an invitation was not redeemed: {reason}");
+            tracing::info!(%endpoint, "cannot redeem the invitation: {reason}");
             tried.push(format!("{endpoint}: {}", reason.short()));
             // An address may lead to another cluster's agent, which knows no invitation of ours.
             if reason.is_definite() && refusal.is_none_or(|known| known == Reason::InvitationUnknown) {
@@ -159,8 +159,10 @@ impl Membership {
         }
         let refused = match refusal {
             Some(reason) => invitation_refused(reason),
-            None => Refused::new(Code::PeerUnreachable, "the member that made the invitation cannot be reached")
-                .with_hint("open its port to this host, or set ADVERTISE_ENDPOINTS there and make another invitation"),
+            None => Refused::new(Code::PeerUnreachable, "cannot reach the peer that created the invitation").with_hint(
+                "allow this host to reach that peer's API port, or set ADVERTISE_ENDPOINTS on that peer and \
+                     create a new invitation",
+            ),
         };
         Err(refused.with_details(json!({ "tried": tried })))
     }

@@ -63,7 +63,7 @@ impl Membership {
                 tx.set_pending_confirm(None)
             })
             .await?;
-        tracing::warn!(cluster = %id, "this agent is a cluster of its own now; all state of other peers was dropped");
+        tracing::warn!(cluster = %id, "this agent now forms a new cluster by itself; all state from other peers was deleted");
         self.gossip.start_member()
     }
 
@@ -74,9 +74,12 @@ impl Membership {
             return Ok(());
         }
         let names: Vec<String> = healthy.iter().map(|p| p.display_name()).collect();
-        let text = format!("healthy peers would bring the old cluster back: {}", names.join(", "));
+        let text = format!(
+            "cannot create a new cluster, because these healthy peers would merge this agent back into the old one: {}",
+            names.join(", ")
+        );
         Err(Refused::new(Code::Conflict, text)
             .with_details(json!({ "peers": healthy.iter().map(|p| p.peer_id).collect::<Vec<_>>() }))
-            .with_hint(format!("first, at one of them: arctic peers delete {own}")))
+            .with_hint(format!("first run this command on one of those peers: arctic peers delete {own}")))
     }
 }

@@ -59,7 +59,7 @@ impl Membership {
         self.announce(&identity, departure.last_words, digests).await?;
         self.store.write(|tx| tx.clear_membership()).await?;
         self.end_membership();
-        tracing::info!(peer = %identity.peer_id, "left the cluster; the agent stops");
+        tracing::info!(peer = %identity.peer_id, "left the cluster; the agent is shutting down");
         let lifecycle = self.lifecycle.clone();
         tokio::spawn(async move {
             tokio::time::sleep(STOP_DELAY).await;
@@ -106,7 +106,11 @@ impl Membership {
         };
         drop(tokio::time::timeout(ANNOUNCE_TIMEOUT, all).await);
         if told < others.len() {
-            tracing::warn!(told, of = others.len(), "not every peer could be told; the others pass it on");
+            tracing::warn!(
+                told,
+                of = others.len(),
+                "cannot notify every peer that this agent is leaving; the notified peers will pass it on"
+            );
         }
         Ok(())
     }

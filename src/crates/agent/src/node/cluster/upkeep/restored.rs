@@ -20,8 +20,9 @@ impl StoreUpkeep {
         let restored_from = self.store.read(|v| v.restored_from())?;
         let finding = restored_from.map(|saved_at| {
             let cause = format!(
-                "this host was restored from a backup of {saved_at} and is behind the cluster until it reaches a peer: \
-                 its services and credentials may be outdated, and it refuses changes to its services"
+                "this host was restored from a backup taken at {saved_at} and is behind the cluster until it \
+                     reaches a peer: its services and credentials may be outdated, and it rejects changes to its \
+                     services"
             );
             Finding::new("database.behind", cause, BEHIND_HINT)
         });
@@ -36,7 +37,7 @@ impl StoreUpkeep {
                 Ok(false) | Err(StoreError::NotAMember) => return,
                 Ok(true) => POLL_INTERVAL,
                 Err(e) => {
-                    tracing::error!(error = %e, "cannot update the state of the restored database; trying again");
+                    tracing::error!(error = %e, "cannot update the state of the restored database; retrying");
                     STORE_RETRY
                 }
             };

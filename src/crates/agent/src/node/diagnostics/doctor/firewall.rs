@@ -207,7 +207,7 @@ fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
     };
     let fix = match (hook, iptables) {
         (BarrierHook::Prerouting, _) => {
-            format!("Check which rule drops them: `nft list chain {family} {table} {chain}`.")
+            format!("Check which rule drops the traffic: `nft list chain {family} {table} {chain}`.")
         }
         (BarrierHook::Input, Some(tool)) => format!("{tool} -I INPUT -m mark ! --mark 0/{mask:#x} -j ACCEPT"),
         (BarrierHook::Input, None) => {
@@ -225,5 +225,5 @@ fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
         BarrierHook::Input => ("fw.input_drop", "the TCP connections of clients"),
         _ => ("fw.forward_drop", "the UDP and ICMP packets of clients"),
     };
-    Finding::new(id, format!("the host's firewall drops {what}: chain {chain} of table {family} {table}"), fix)
+    Finding::new(id, format!("the host's firewall drops {what} in chain {chain} of table {family} {table}"), fix)
 }

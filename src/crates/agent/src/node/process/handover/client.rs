@@ -80,7 +80,10 @@ fn connect(pid: u32, first: Option<&Request>) -> io::Result<UnixStream> {
     // Any user may have taken the name.
     match stream.peer_cred()?.pid() {
         Some(found) if found.cast_unsigned() == pid => Ok(stream),
-        _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, "another process answers for the agent")),
+        _ => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the agent's control socket belongs to another process",
+        )),
     }
 }
 

@@ -77,7 +77,7 @@ impl Handover {
         }
         let process = Arc::new(OldProcess::new(shared, predecessors, supervisor::notify_main_pid));
         if let Err(e) = process.listen() {
-            tracing::warn!(error = %e, "no other agent can take over from this one without an end of its connections");
+            tracing::warn!(error = %e, "cannot open the control socket, so this agent cannot be reloaded without closing its connections");
         }
         let (api, lifecycle) = (shared.config.api_bind, shared.lifecycle.clone());
         let forwarding = shared.engines.forwarding.clone();

@@ -33,7 +33,7 @@ impl NewProcess {
     /// Tells the predecessor that this process serves, and starts to send changes of trust to all retired processes.
     pub(super) async fn complete(mut self, forwarding: &Publisher) {
         if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
-            tracing::warn!(error = %e, "the agent before this one is gone, with its connections");
+            tracing::warn!(error = %e, "the previous agent process exited during the reload, so its connections were lost");
         }
         let earlier = self.retired.iter().skip(1).filter_map(|pid| Other::reach(*pid).ok());
         for process in std::iter::once(self.predecessor).chain(earlier) {
