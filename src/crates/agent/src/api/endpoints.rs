@@ -89,6 +89,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 openapi "Get this OpenAPI document." [200 Json("Anything")] before_bootstrap: true;
         }
         "dashboard" {
+            GET "/", Dashboard, Public, ui::find;
+                getRoot "Redirect to the dashboard." [308 Nothing] before_bootstrap: true;
             GET "/ui", Dashboard, Public, ui::find;
                 findDashboard "Redirect to the dashboard." [308 Nothing] before_bootstrap: true;
             GET "/ui/", Dashboard, Public, ui::serve;
@@ -362,7 +364,7 @@ mod tests {
             assert!(!(e.is_blocked_by_lock() && e.cancel_on_disconnect), "{name} runs to completion");
             assert_eq!(e.access == Peer, e.path.starts_with("/v1/gossip/"), "{name}");
             let first = ["/livez", "/readyz", "/v1/cluster/identity", "/v1/bootstrap", "/metrics", "/v1/openapi.json"];
-            let first = first.contains(&e.path) || e.path.starts_with("/ui");
+            let first = first.contains(&e.path) || e.path == "/" || e.path.starts_with("/ui");
             assert_eq!(e.before_bootstrap, first, "{name}");
         }
     }

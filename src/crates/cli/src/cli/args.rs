@@ -1,15 +1,19 @@
-//! The command line itself (cli.md §1 and §3). Every command that is listed here works.
+//! The definition of the command line (cli.md §1 and §3). Doc comments on commands and arguments are their help texts.
 
 mod admission;
 mod compose;
 mod examples;
 mod globals;
+mod help;
 mod host;
 mod more;
+#[cfg(test)]
+mod reference;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
 pub use globals::{ColorWhen, Format, Globals};
+pub use help::global_options_help;
 pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
 pub use more::{
     ApiArgs, AuditCommand, CacheCommand, CompleteArgs, ConfigCommand, CredentialsCommand, EventsArgs, FlowsArgs,
@@ -24,12 +28,10 @@ use clap::{
 };
 use std::{ffi::OsString, path::PathBuf};
 
-/// Arctic carries chosen traffic between sites over encrypted, tuned tunnels.
+/// Arctic speeds up and encrypts traffic between sites, with no change to clients or servers.
 #[derive(Parser)]
 #[command(name = "arctic", version = arctic_core::model::VERSION)]
 #[command(arg_required_else_help = true, subcommand_required = true, disable_help_subcommand = true)]
-#[command(after_help = "Exit codes: 0 done, 1 general, 2 usage, 3 config, 4 agent not reachable, 5 not allowed, \
-    6 degraded or partial, 7 not applied in time, 8 refused by license or limit. More: arctic help exit-codes")]
 pub struct Cli {
     #[command(flatten)]
     pub globals: Globals,
@@ -38,14 +40,13 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Parses; `-h` leaves out the global options, which `--help` lists. An empty variable counts as not set.
+    /// Parses the arguments. An empty environment variable counts as not set.
     pub fn try_parse_args(args: Vec<OsString>) -> Result<Cli, clap::Error> {
-        let brief = |arg: Arg| {
+        let without_empty_variable = |arg: Arg| {
             let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-            let arg = if is_empty { arg.env(None::<&str>) } else { arg };
-            if arg.is_global_set() { arg.hide_short_help(true).hide_env_values(true) } else { arg }
+            if is_empty { arg.env(None::<&str>) } else { arg }
         };
-        let mut command = command().mut_args(brief);
+        let mut command = command().mut_args(without_empty_variable);
         let matches = command.try_get_matches_from_mut(args)?;
         let mut cli = Cli::from_arg_matches(&matches)?;
         let is_typed = |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
@@ -55,184 +56,210 @@ impl Cli {
     }
 }
 
-/// The whole command line, with examples.
+/// Returns the command tree with its examples and the layout of its help.
 pub fn command() -> clap::Command {
-    examples::with_examples(Cli::command())
+    help::with_layout(examples::with_examples(Cli::command()))
 }
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Make the agent of this host a member: the first of a new cluster, or with --join one more
+    /// Create a cluster on this host, or join one with --join
     Up(UpArgs),
     /// Give a new agent its license and save its credential
     Bootstrap(BootstrapArgs),
-    /// Save a credential for a cluster that runs already
+    /// Save a credential for an existing cluster
     Login(LoginArgs),
-    /// Peers of the cluster
+    /// List, add and remove the peers of the cluster
     #[command(subcommand, visible_alias = "peer")]
     Peers(PeersCommand),
-    /// Services: directed carriers between two peers
+    /// Manage services, which carry traffic from one peer to another
     #[command(subcommand, visible_aliases = ["service", "svc"])]
     Services(ServicesCommand),
-    /// Routes: which traffic a service carries
+    /// Manage routes, which choose the traffic that a service carries
     #[command(subcommand, visible_alias = "route")]
     Routes(RoutesCommand),
-    /// Peers and services of a cluster in one file
+    /// Manage a cluster's peers, services and routes from one YAML file
     #[command(subcommand)]
     Compose(ComposeCommand),
-    /// Clients of the API and what they may do
+    /// Manage API credentials and their scopes
     #[command(subcommand, visible_alias = "credential")]
     Credentials(CredentialsCommand),
-    /// The cluster as a whole
+    /// Inspect and manage the cluster as a whole
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// License of the agent
+    /// Show, create or replace the license
     #[command(subcommand)]
     License(LicenseCommand),
-    /// Take the called agent out of its cluster for good; same as peers remove-self
+    /// Permanently remove the connected agent from its cluster
+    ///
+    /// This is the same as `arctic peers remove-self`.
     RemoveSelf,
-    /// The agent and its cluster on one screen (exit 4 when unreachable, 6 when degraded)
+    /// Show a summary of the agent and its cluster
+    ///
+    /// The exit code is 4 if the agent is unreachable, and 6 if the agent or its cluster is degraded.
     Status,
-    /// What is wrong, with a command that mends each; works without an agent too (exit 4 without one, 6 when a check fails)
+    /// Open the web dashboard, already signed in
+    ///
+    /// The link that this command prints contains an access token, which is valid for one hour.
+    Dashboard {
+        /// Only print the link, without starting a browser
+        #[arg(long)]
+        no_open: bool,
+    },
+    /// Diagnose problems and suggest a fix for each
+    ///
+    /// If no agent is running, the checks of the host still run and the exit code is 4. The exit code is 6 if a check
+    /// fails.
     Doctor,
-    /// Ask a peer by every way that leads to it: API, TCP, kcp, IP tunnel (exit 4 when none answers, 6 when some do)
+    /// Ping a peer over the API, TCP, kcp and the IP tunnel
+    ///
+    /// The exit code is 4 if none of them responds, and 6 if only some do.
     Ping(PingArgs),
-    /// How fast the path to a peer is, and with --compare whether Arctic gains anything on it
+    /// Measure throughput to a peer, optionally against a direct connection
     Perf(PerfArgs),
-    /// Open a connection as a client would, and say who refused it
+    /// Open a test connection as a client would, and show where it fails
     Test(TestArgs),
-    /// Who uses which service, how much, and who was refused
+    /// List open, ended and refused flows with their traffic
     Flows(FlowsArgs),
-    /// Services and their busiest flows on one screen, each second anew: q quits, s sorts, p pauses
+    /// Show services and their busiest flows, refreshed every second
+    ///
+    /// Press q to quit, s to change the sort order and p to pause.
     Top,
-    /// What happened to peers, services and the cluster
+    /// Show the history of peers, services and the cluster
     Events(EventsArgs),
-    /// Who changed what
+    /// Show who changed what
     #[command(subcommand)]
     Audit(AuditCommand),
-    /// What the agent logs
+    /// Show the agent's log
     Logs(LogsArgs),
-    /// What others need to see who are to help
+    /// Collect diagnostic information for a support request
     #[command(subcommand)]
     Support(SupportCommand),
-    /// Whether the agent works (exit 4 when unreachable, 6 when not ready)
+    /// Check whether the agent is alive or ready
+    ///
+    /// The exit code is 4 if the agent is unreachable, and 6 if it is not ready.
     Health {
-        /// Every check of the agent, not only that it lives
+        /// Run all readiness checks instead of only the liveness check
         #[arg(long)]
         readyz: bool,
     },
-    /// Versions of CLI and agent; with -v the license keys that this build embeds
+    /// Show the versions and builds of the CLI and the agent
+    ///
+    /// With -v, it also lists the license keys that this build trusts.
     Version,
-    /// The config file of this command
+    /// View and edit the CLI's config file
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// What completions know
+    /// Manage the cache of names for shell completion
     #[command(subcommand)]
     Cache(CacheCommand),
-    /// What a field means: of the API, the cluster file or the config file
+    /// Describe a field of the API, the cluster file or the config file
     Explain {
-        /// For example bandwidth_limit_mbps, service.state or peer
+        /// The field, for example bandwidth_limit_mbps, service.state or peer
         #[arg(value_name = "FIELD")]
         field: String,
     },
-    /// Any request to the API, with the credential of the config file
+    /// Send any request to the API with your saved credential
     Api(ApiArgs),
-    /// Print the completions of a shell
+    /// Print the completion script for a shell
     Completion {
+        /// Shell to print the script for
         #[arg(value_enum, value_name = "SHELL")]
         shell: Shell,
     },
     /// Print the manual page
     Man {
-        /// Write one page for each command into this directory, instead of the page of arctic to stdout
+        /// Write one page per command into this directory, instead of printing the main page
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// Help about a command, a topic or an error code
+    /// Show help for a command, a topic or an error code
     Help {
-        /// A command, exit-codes, environment, files, output, names, or an error code
+        /// A command, an error code, or one of options, exit-codes, environment, files, output and names
         #[arg(value_name = "TOPIC")]
         topic: Vec<String>,
     },
     #[command(name = "__complete", hide = true)]
     Complete(CompleteArgs),
-    /// The agent itself
+    /// Install, run, upgrade or remove the agent on this host
     #[command(subcommand)]
     Agent(AgentCommand),
-    /// The agent of this host in one file: its identity and all it knows
+    /// Back up or restore the identity and database of this host's agent
     #[command(subcommand)]
     Backup(BackupCommand),
 }
 
 #[derive(Args)]
 pub struct BootstrapArgs {
-    /// License document; - is stdin
+    /// License file, or - for stdin
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
-    /// Name of the agent
+    /// Name to give the agent
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Make the new cluster the current one
+    /// Make the new cluster the current one in the config file
     #[arg(long)]
     pub set_current: bool,
 }
 
 #[derive(Subcommand)]
 pub enum PeersCommand {
-    /// All peers. STATUS: discovered, handshaking, healthy, unhealthy, unreachable; RTT: round trip of heartbeats
+    /// List the peers
+    ///
+    /// STATUS is discovered, handshaking, healthy, unhealthy or unreachable. RTT is the round-trip time of heartbeats.
     #[command(visible_alias = "ls")]
     List(PeersListArgs),
-    /// Everything about one peer
+    /// Show the details of one peer
     #[command(visible_alias = "show")]
     Get(PeerArgument),
     /// Add a bootstrapped agent to the cluster
     Add(PeersAddArgs),
-    /// Print the line by which one more host joins; it is good for an hour
+    /// Print the command with which another host can join; it is valid for one hour
     Invite,
-    /// List the hosts that called this agent and are waiting for approval
+    /// List the hosts that contacted this agent and are waiting for approval
     Pending,
     /// Let a waiting host join the cluster
     Approve(WaitingHostArgument),
-    /// Refuse a waiting host
+    /// Refuse to let a waiting host join the cluster
     Reject(WaitingHostArgument),
-    /// Change the name or QoS that the called agent gives a peer
+    /// Change a peer's name or QoS setting on the connected agent
     Update(PeersUpdateArgs),
     /// Remove a peer with its services and routes, and set the admission mode to approval
     #[command(visible_alias = "rm")]
     Delete(PeerArgument),
-    /// Take the called agent out of its cluster for good
+    /// Permanently remove the connected agent from its cluster
     RemoveSelf,
 }
 
 #[derive(Args)]
 pub struct PeerArgument {
-    /// Id, id prefix or name; not the global `--peer`
+    /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
     pub peer: String,
 }
 
 #[derive(Args)]
 pub struct PeersListArgs {
-    /// Without the peer of the called agent
+    /// Leave out the agent you are connected to
     #[arg(long, conflicts_with = "local")]
     pub remote: bool,
-    /// Only the peer of the called agent
+    /// List only the agent you are connected to
     #[arg(long)]
     pub local: bool,
-    /// Only peers in this status
+    /// List only peers with this status
     #[arg(long, value_name = "STATUS", value_parser = PossibleValuesParser::new(PeerStatus::ALL.iter().map(|s| s.text())))]
     pub status: Option<String>,
 }
 
 #[derive(Args)]
 pub struct PeersAddArgs {
-    /// Address of the new agent; several are its ordered endpoints (port 8080 unless given)
+    /// Addresses of the new agent, tried in this order; the default port is 8080
     #[arg(required = true, value_name = "HOST[:PORT]")]
     pub endpoints: Vec<String>,
-    /// Name of the peer here
+    /// Name for the peer on the agent you are connected to
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Public key the agent must have, base64
+    /// Add the agent only if it has this public key
     #[arg(long, value_name = "BASE64")]
     pub public_key: Option<PublicKey>,
 }
@@ -241,7 +268,7 @@ pub struct PeersAddArgs {
 pub struct PeersUpdateArgs {
     #[command(flatten)]
     pub argument: PeerArgument,
-    /// Name of the peer here
+    /// New name for the peer on the agent you are connected to
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     #[command(flatten)]
@@ -250,27 +277,33 @@ pub struct PeersUpdateArgs {
 
 #[derive(Subcommand)]
 pub enum ServicesCommand {
-    /// All services. FLAGS: I own interface, T fully transparent, Q bandwidth limit
+    /// List the services
+    ///
+    /// In the FLAGS column, I means that the service has its own interface, T that it is fully transparent, and Q that
+    /// it has a bandwidth limit.
     #[command(visible_alias = "ls")]
     List(ServicesListArgs),
-    /// Everything about one service, with its routes
+    /// Show the details and routes of one service
     #[command(visible_alias = "show")]
-    Get { service: String },
-    /// Create a service; it carries nothing until routes are added
+    Get {
+        /// Name, id or id prefix of the service
+        service: String,
+    },
+    /// Create a service; it carries no traffic until you add routes
     Create(ServicesCreateArgs),
-    /// Change a service; what is not given stays
+    /// Change a service; settings that you omit keep their values
     Update(ServicesUpdateArgs),
-    /// Delete services with their routes
+    /// Delete services and their routes
     #[command(visible_alias = "rm")]
     Delete(ServicesDeleteArgs),
 }
 
 #[derive(Args)]
 pub struct ServicesListArgs {
-    /// Only services from this peer
+    /// List only services with this source peer
     #[arg(long, value_name = "PEER")]
     pub source_peer: Option<String>,
-    /// Only services to this peer
+    /// List only services with this target peer
     #[arg(long, value_name = "PEER")]
     pub target_peer: Option<String>,
     #[command(flatten)]
@@ -279,10 +312,10 @@ pub struct ServicesListArgs {
 
 #[derive(Args)]
 pub struct ServicesCreateArgs {
-    /// Peer where the traffic leaves the tunnel
+    /// Peer that delivers the traffic to its destination
     #[arg(long, value_name = "PEER")]
     pub target_peer: Option<String>,
-    /// Peer where the traffic enters [default: the called agent's]
+    /// Peer that intercepts the traffic [default: the agent you are connected to]
     #[arg(long, value_name = "PEER")]
     pub source_peer: Option<String>,
     #[command(flatten)]
@@ -291,22 +324,23 @@ pub struct ServicesCreateArgs {
 
 #[derive(Args)]
 pub struct ServicesUpdateArgs {
+    /// Name, id or id prefix of the service
     #[arg(value_name = "SERVICE")]
     pub service: String,
     #[command(flatten)]
     pub fields: ServiceFields,
 }
 
-/// What `services create` sets and `services update` changes.
+/// The settings that `services create` and `services update` share.
 #[derive(Args)]
 pub struct ServiceFields {
-    /// Unique name [default at creation: SOURCE-to-TARGET]
+    /// Unique name of the service [default for a new service: SOURCE-to-TARGET]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Another target, while those before it do not answer; may be repeated
+    /// Fallback target, used while the targets before it are unreachable; may be repeated
     #[arg(long = "or", value_name = "PEER")]
     pub fallbacks: Vec<String>,
-    /// tcp, kcp, or auto for what serves the path best [default: tcp]
+    /// tcp, kcp, or auto to choose the better one for the path [default for a new service: tcp]
     #[arg(long, value_name = "TRANSPORT")]
     pub transport: Option<Transport>,
     #[command(flatten)]
@@ -315,18 +349,18 @@ pub struct ServiceFields {
     pub fully_transparent: FullyTransparent,
     #[command(flatten)]
     pub fail_closed: FailClosed,
-    /// Address of the interface, for example 192.168.100.10/24
+    /// IPv4 address of the service's interface, for example 192.168.100.10/24
     #[arg(long, value_name = "CIDR")]
     pub desired_ipv4: Option<String>,
-    /// IPv6 address of the interface
+    /// IPv6 address of the service's interface
     #[arg(long, value_name = "CIDR")]
     pub desired_ipv6: Option<String>,
-    /// Mbit/s, or 500Mbit, 1.5G; 0 is unlimited
+    /// Bandwidth limit in Mbit/s, or with a unit such as 500Mbit or 1.5G; 0 means unlimited
     #[arg(long, value_name = "RATE", value_parser = parse_rate_mbps)]
     pub bandwidth_limit: Option<u32>,
 }
 
-/// `--flag`, `--flag=false` and `--no-flag` (cli.md §1); the last one given wins.
+/// Defines a boolean option that accepts `--flag`, `--flag=false` and `--no-flag` (cli.md §1). The last one given wins.
 macro_rules! switch {
     ($name:ident, $field:ident, $no:ident, $help:literal) => {
         #[derive(Args)]
@@ -347,121 +381,129 @@ macro_rules! switch {
     };
 }
 
-switch!(Qos, qos, no_qos, "Whether traffic to this peer is shaped; --no-qos for not");
+switch!(Qos, qos, no_qos, "Apply traffic shaping to this peer; --no-qos turns it off");
 switch!(
     RequiresInterface,
     requires_interface,
     no_requires_interface,
-    "With an interface of its own (MACVLAN); --no-requires-interface for without"
+    "Whether the service has its own MACVLAN interface; --no-requires-interface means false"
 );
 switch!(
     FullyTransparent,
     fully_transparent,
     no_fully_transparent,
-    "Keep the client's address at the destination (TCP only, needs an interface)"
+    "Show the client's own address to the destination (TCP only; needs an interface)"
 );
-switch!(FailClosed, fail_closed, no_fail_closed, "Drop traffic that cannot be carried, instead of using plain routing");
+switch!(
+    FailClosed,
+    fail_closed,
+    no_fail_closed,
+    "Drop traffic that the service cannot carry, instead of routing it normally"
+);
 
 #[derive(Args)]
 pub struct ServicesDeleteArgs {
+    /// Names, ids or id prefixes of the services
     #[arg(value_name = "SERVICE", required_unless_present = "all", conflicts_with = "all")]
     pub services: Vec<String>,
-    /// Every service to the peer of --target-peer
+    /// Delete every service whose target is --target-peer
     #[arg(long, requires = "target_peer")]
     pub all: bool,
-    /// With --all: the peer whose services go
+    /// With --all, the target peer whose services are deleted
     #[arg(long, value_name = "PEER", requires = "all")]
     pub target_peer: Option<String>,
 }
 
 #[derive(Subcommand)]
 pub enum RoutesCommand {
-    /// Routes in evaluation order, of one service or of all
+    /// List routes in the order in which they are evaluated
     #[command(visible_alias = "ls")]
     List {
-        /// Only routes of this service
+        /// List only the routes of this service
         #[arg(long, value_name = "SERVICE")]
         service: Option<String>,
     },
     /// Add a route to a service
     Add(RoutesAddArgs),
-    /// Change a route; "" clears a network
+    /// Change a route
     Update(RoutesUpdateArgs),
-    /// Which service takes a packet, and why
+    /// Show which service would carry a packet, and why
     Explain(RoutesExplainArgs),
-    /// Delete a route, named by its network or by its id
+    /// Delete a route by its network or its id
     #[command(visible_alias = "rm")]
     Delete(RoutesDeleteArgs),
 }
 
 #[derive(Args)]
 pub struct RoutesAddArgs {
-    /// Traffic to this network; the same as --dest-cidr
+    /// Destination network to match; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with = "dest_cidr")]
     pub network: Option<String>,
+    /// Service that carries the matching traffic
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
-    /// Instead of a service: by way of this peer, with a service that is made if there is none
+    /// Send the traffic via this peer, and create a service for it if there is none
     #[arg(long, value_name = "PEER", conflicts_with = "service")]
     pub via: Option<String>,
-    /// Traffic from this network; without it any source matches
+    /// Source network to match [default: any source]
     #[arg(long, value_name = "CIDR")]
     pub source_cidr: Option<String>,
-    /// Traffic to this network; without it any destination matches
+    /// Destination network to match [default: any destination]
     #[arg(long, value_name = "CIDR")]
     pub dest_cidr: Option<String>,
-    /// Among equally specific routes the higher value wins
+    /// Priority among equally specific routes; the higher value wins
     #[arg(long, value_name = "0-65535", value_parser = parse_priority, default_value_t = default_priority())]
     pub priority: u16,
 }
 
 #[derive(Args)]
 pub struct RoutesUpdateArgs {
+    /// Service that has the route
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
-    /// Id of the route in its service
+    /// Id of the route within its service
     #[arg(long, value_name = "ID")]
     pub route: Option<u32>,
-    /// Traffic from this network; "" for any source
+    /// Source network to match, or "" for any source
     #[arg(long, value_name = "CIDR")]
     pub source_cidr: Option<String>,
-    /// Traffic to this network; "" for any destination
+    /// Destination network to match, or "" for any destination
     #[arg(long, value_name = "CIDR")]
     pub dest_cidr: Option<String>,
-    /// Among equally specific routes the higher value wins
+    /// Priority among equally specific routes; the higher value wins
     #[arg(long, value_name = "0-65535", value_parser = parse_priority)]
     pub priority: Option<u16>,
 }
 
 #[derive(Subcommand)]
 pub enum ClusterCommand {
-    /// Ids, key and version of the agent; needs no credential
+    /// Show the agent's ids, public key and version; this needs no credential
     Identity,
-    /// Members and whether their registries agree
+    /// Show the peers and whether they are in sync
     Status,
-    /// Run a gossip round with every peer now and wake all reconcilers
+    /// Synchronize with every peer now, and apply the configuration again
     Sync,
     /// Show or set whether a host that has the license can join without approval
     Admission(AdmissionArgs),
-    /// Make the agent a cluster of its own
+    /// Start a new cluster that contains only the connected agent
     Init {
-        /// Although it belongs to one: a new cluster id, and everything of other peers goes
+        /// Proceed although the agent is in a cluster: it gets a new cluster id and forgets all other peers
         #[arg(long)]
         force: bool,
     },
-    /// The cluster lock, which keeps single writes out while somebody changes many things
+    /// Inspect or clear the lock that blocks other changes during a compose apply
     #[command(subcommand)]
     Lock(LockCommand),
 }
 
 #[derive(Subcommand)]
 pub enum LockCommand {
-    /// Who holds the lock, what for, and until when
+    /// Show who holds the lock, why, and until when
     #[command(visible_alias = "show")]
     Status,
     /// Release your own lock
     Clear {
-        /// End the lock of anyone (needs admin scope or the recovery token)
+        /// Release the lock whoever holds it (needs the admin scope or the recovery token)
         #[arg(long)]
         force: bool,
     },
@@ -469,13 +511,15 @@ pub enum LockCommand {
 
 #[derive(Subcommand)]
 pub enum LicenseCommand {
-    /// State, expiry, use and limits
+    /// Show the license's state, expiry date, limits and usage
     Status,
-    /// The license document
+    /// Show the license document
     Show,
-    /// Replace the license of the called agent; it takes effect at once
+    /// Replace the license of the connected agent, with immediate effect
     Update(LicenseUpdateArgs),
-    /// Make a license for your own hosts, signed by a key that you keep; for builds without a vendor's keys
+    /// Create a self-signed license for your own hosts
+    ///
+    /// You keep the key that signs it. Builds that contain a vendor's keys do not accept such a license.
     Create(LicenseCreateArgs),
 }
 
@@ -484,33 +528,35 @@ pub const LICENSE_DAYS: u32 = 36500;
 
 #[derive(Args)]
 pub struct LicenseCreateArgs {
-    /// Whose hosts they are
+    /// Name of the licensee, such as your organization
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Sign with the key that exists; name and limits of the license that is replaced stay
+    /// Sign with the existing key, and keep the name and limits of the previous license
     #[arg(long)]
     pub renew: bool,
-    /// Days until its end date, from which agents warn but keep working
+    /// Days until the license expires; agents then warn but keep working
     #[arg(long, value_name = "N", default_value_t = LICENSE_DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     pub days: u32,
+    /// Maximum number of peers in the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_nodes: Option<u32>,
+    /// Maximum number of services in the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_services: Option<u32>,
-    /// The license to write; - is stdout
+    /// File to write the license to, or - for stdout
     #[arg(long, value_name = "FILE", default_value = "license.json")]
     pub out: PathBuf,
-    /// The secret key that signs; - is stdout, or stdin with --renew [default: ~/.config/arctic/license.key]
+    /// File of the secret signing key; - means stdout, or stdin with --renew [default: ~/.config/arctic/license.key]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct LicenseUpdateArgs {
-    /// License document; - is stdin
+    /// License file, or - for stdin
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
-    /// On every peer of the cluster, through the called agent
+    /// Replace the license on every peer of the cluster
     #[arg(long)]
     pub all: bool,
 }
@@ -519,21 +565,15 @@ pub struct LicenseUpdateArgs {
 mod tests {
     use super::*;
 
-    /// Of the command and all below it, without what every command has.
-    fn helps(command: &mut clap::Command) -> String {
-        let text = command.render_long_help().to_string();
-        let own = text.split("\nGlobal options:").next().unwrap_or_default().trim_end();
-        let path = command.get_bin_name().unwrap_or("arctic").to_owned();
-        let below: String =
-            command.get_subcommands_mut().filter(|below| below.get_name() != "help").map(helps).collect();
-        format!("===== {path}\n{own}\n\n{below}")
-    }
-
     #[test]
-    fn the_help_of_every_command() {
-        let mut command = command().term_width(100);
-        command.build();
-        insta::assert_snapshot!(helps(&mut command));
+    fn every_visible_argument_has_help() {
+        fn check(command: &clap::Command) {
+            for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
+                assert!(argument.get_help().is_some(), "{} {}", command.get_name(), argument.get_id());
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
     }
 
     #[test]
@@ -542,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn no_argument_of_a_command_is_taken_for_a_global_one() {
+    fn no_argument_shares_its_id_with_a_global_option() {
         fn check(command: &clap::Command, globals: &[String]) {
             for argument in command.get_arguments().filter(|a| !a.is_global_set()) {
                 let id = argument.get_id().as_str();

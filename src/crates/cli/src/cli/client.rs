@@ -347,6 +347,23 @@ impl Client {
         self.fetch_token(self.intended).await.map(drop)
     }
 
+    /// Returns an agent that responds, and an access token for it with its full lifetime ahead.
+    pub async fn token_for_browser(&self) -> Result<(Endpoint, String), CliError> {
+        let token = match &self.auth {
+            Auth::Credential { .. } => self.fetch_token(self.agents.len()).await?,
+            Auth::Token(token) => {
+                self.send(&ApiCall::identity()).await?;
+                token.clone()
+            }
+            Auth::Nobody | Auth::Recovery(_) => {
+                let error = CliError::new(Exit::Denied, "UNAUTHORIZED", "the dashboard needs a saved credential");
+                return Err(error.with_hint("run `arctic login` to save one"));
+            }
+        };
+        let agent = self.agent().ok_or_else(|| CliError::config("the config file lists no agent for this cluster"))?;
+        Ok((agent.clone(), token))
+    }
+
     /// Returns whether the connected agent accepts the given credential. The token is not cached.
     pub async fn accepts(&self, client_id: &str, client_secret: &str) -> bool {
         let auth =

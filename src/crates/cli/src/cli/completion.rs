@@ -1,4 +1,5 @@
-//! `arctic completion SHELL` and what its scripts call: candidates from the command tree and the cache alone.
+//! `arctic completion SHELL` prints a completion script. The script calls back for candidates, which come only from the
+//! command tree and the cache.
 
 use super::{
     args::{CompleteArgs, Shell, command},
@@ -55,7 +56,7 @@ pub fn script(shell: Shell) -> &'static str {
     }
 }
 
-/// Prints the candidates for the last word, one a line. Never fails, never calls an agent.
+/// Prints the candidates for the last word, one per line. This never fails and never contacts an agent.
 pub fn complete(args: &CompleteArgs) {
     let (typed, words): (_, Vec<String>) = match &args.line {
         Some(line) => {
@@ -67,7 +68,7 @@ pub fn complete(args: &CompleteArgs) {
     };
     let mut found = candidates(&command(), &words, || Cache::read().refreshed_behind());
     found.retain(|c| !c.contains(char::is_control));
-    // Other shells than bash quote by themselves.
+    // Only Bash needs the candidates quoted. The other shells quote them themselves.
     let shown = |c: &String| typed.as_ref().map_or_else(|| c.clone(), |typed| typed.completed(c));
     print(&found.iter().map(|c| shown(c) + "\n").collect::<String>());
 }
@@ -135,7 +136,7 @@ fn takes_value(arg: &Arg) -> bool {
 }
 
 fn flags(root: &Command, command: &Command) -> Vec<String> {
-    let visible = arguments(root, command).filter(|a| !a.is_hide_set());
+    let visible = arguments(root, command).filter(|a| !a.is_hide_set() || a.is_global_set());
     let mut all: Vec<String> = visible.filter_map(Arg::get_long).map(|l| format!("--{l}")).collect();
     all.push("--help".to_owned());
     all
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_flags_and_names_are_offered_where_they_fit() {
+    fn completes_commands_flags_and_names_in_context() {
         assert_eq!(complete("pee"), ["peers"]);
         assert_eq!(complete("peers upd"), ["update"]);
         assert_eq!(complete("peer get "), ["oslo", "peer_2", "tokyo"]);
@@ -192,6 +193,7 @@ mod tests {
         assert_eq!(complete("services create --target-peer TO"), ["tokyo"]);
         assert_eq!(complete("svc delete a2b a"), ["a2b"]);
         assert_eq!(complete("services get a"), ["a2b"]);
+        assert_eq!(complete("peers list --dry"), ["--dry-run"]);
         assert_eq!(complete("peers list --stat"), ["--status"]);
         assert_eq!(complete("peers list --status un"), ["unhealthy", "unreachable"]);
         assert_eq!(complete("completion z"), ["zsh"]);

@@ -24,7 +24,7 @@ pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
                 session.log.warn(&format!("cannot start {}: {e}. Open the link yourself.", browser.display()));
             }
         }
-        None if is_of_this_host(&agent) => session
+        None if is_of_this_host(&agent).await => session
             .log
             .hint("To open it on another machine, put this host's name in the link, or forward the port with ssh -L."),
         None => {}

@@ -1,6 +1,9 @@
 //! `arctic help TOPIC`: help for commands, general topics and every error code.
 
-use super::{args::command, errors::CliError};
+use super::{
+    args::{command, global_options_help},
+    errors::CliError,
+};
 use arctic_core::model::Code;
 
 const EXIT_CODES: &str = "\
@@ -33,6 +36,7 @@ const FILES: &str = "\
 ~/.config/arctic/config.yaml      Clusters, credentials, peers and preferences (mode 0600)
 ~/.cache/arctic/tokens.json       Access tokens, cached until a minute before they expire (mode 0600)
 ~/.cache/arctic/completion.json   Peers and services for shell completion; `arctic cache refresh` updates it
+~/.cache/arctic/dashboard.html    The page through which `arctic dashboard` signs the browser in (mode 0600)
 ~/.local/state/arctic/backups/    The cluster state before each compose apply; `arctic compose history` lists it
 ";
 
@@ -53,6 +57,9 @@ You can refer to an object by its id, by its id without the prefix (such as peer
 its id, or by its name. Names are case-insensitive and must not look like ids.
 ";
 
+/// The topic whose text is generated from the command tree.
+const OPTIONS_TOPIC: &str = "options";
+
 const TOPICS: [(&str, &str); 5] =
     [("exit-codes", EXIT_CODES), ("environment", ENVIRONMENT), ("files", FILES), ("output", OUTPUT), ("names", NAMES)];
 
@@ -66,7 +73,13 @@ fn codes() -> impl Iterator<Item = (&'static str, &'static str)> {
 pub fn names() -> Vec<String> {
     let commands: Vec<String> =
         command().get_subcommands().filter(|c| !c.is_hide_set()).map(|c| c.get_name().to_owned()).collect();
-    TOPICS.into_iter().chain(codes()).map(|(name, _)| name.to_owned()).chain(commands).collect()
+    TOPICS
+        .into_iter()
+        .chain(codes())
+        .map(|(name, _)| name.to_owned())
+        .chain([OPTIONS_TOPIC.to_owned()])
+        .chain(commands)
+        .collect()
 }
 
 pub fn help(topic: &[String]) -> Result<String, CliError> {
@@ -83,10 +96,13 @@ pub fn help(topic: &[String]) -> Result<String, CliError> {
     }
     let help = command.render_long_help().to_string();
     let topics = TOPICS.map(|(name, _)| name).join(", ");
-    Ok(if topic.is_empty() { format!("{help}\nTopics: {topics}\n") } else { help })
+    Ok(if topic.is_empty() { format!("{help}\nTopics: {OPTIONS_TOPIC}, {topics}\n") } else { help })
 }
 
 fn text_of(topic: &str) -> Option<String> {
+    if topic.eq_ignore_ascii_case(OPTIONS_TOPIC) {
+        return Some(global_options_help(command()));
+    }
     if let Some((_, text)) = TOPICS.iter().find(|(name, _)| name.eq_ignore_ascii_case(topic)) {
         return Some((*text).to_owned());
     }

@@ -1,4 +1,4 @@
-//! `arctic man`: manual pages from the command tree, in the macros of man(7).
+//! `arctic man` generates manual pages in man(7) format from the command tree.
 
 use super::{
     args::{Globals, command},
@@ -18,7 +18,7 @@ pub fn run(globals: &Globals, dir: Option<&Path>) -> Result<(), CliError> {
     };
     let mut pages = Vec::new();
     collect(&root, true, &mut pages);
-    let written = format!("{} pages written\n", pages.len());
+    let written = format!("Wrote {} pages\n", pages.len());
     for (name, text) in pages {
         let path = dir.join(format!("{name}.1"));
         files::replace(&path, &text)
@@ -92,7 +92,7 @@ fn options<'a>(out: &mut String, heading: &str, arguments: impl Iterator<Item = 
     }
 }
 
-/// Backslashes, dashes and leading dots mean something to roff.
+/// Escapes backslashes, dashes and leading dots, which are special in roff.
 fn escaped(text: &str) -> String {
     let line = |line: &str| {
         let line = line.replace('\\', "\\e").replace('-', "\\-");

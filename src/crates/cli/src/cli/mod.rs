@@ -1,28 +1,22 @@
-//! The operator's commands (cli.md): parse, call an agent, print.
+//! The operator's commands (cli.md). Each one parses its arguments, sends requests to an agent and prints the result.
 //!
-//! | file | holds |
+//! Most commands have a module of the same name. These modules are shared:
+//!
+//! | Modules | Job |
 //! |---|---|
-//! | `args`, `values` | the command line; values of its flags |
-//! | `session` | one run: config, credential, agents and view from flags, environment and config |
-//! | `client`, `exchange`, `tokens` | which agent answers and with which token; one HTTP exchange and its trace; the token cache |
-//! | `config`, `files` | the config file; private files written atomically |
-//! | `output`, `errors`, `log`, `prompt` | stdout; failures and exit codes; the rest of stderr; confirmations |
-//! | `names`, `route_choice` | what an argument names |
-//! | `screen` | a terminal that one command has for itself |
-//! | `amounts` | bytes and rates for people |
-//! | `access` | the operator's own credential: `login`, and another one before it ends |
-//! | `this_host` | where the agent of this host listens, and its recovery token |
-//! | `together` | several calls at a time |
-//! | `up`, `via` | the short forms: a member by one line, a network by way of a peer |
-//! | `bootstrap`, `peers`, `services`, `routes`, `credentials`, `cluster`, `license`, `license_create`, `install`, `service_user`, `check`, `backup`, `health`, `status`, `doctor`, `ask`, `flows`, `top`, `events`, `config_command` | one file for each noun |
-//! | `compose` | the cluster file against live agents |
-//! | `cache`, `completion`, `typed`, `help_topics`, `manual`, `fields` | what helps at the keyboard, without any agent but for `cache refresh` |
-//! | `compat` | what is needed only for agents that run a released version |
-//! | `raw_api` | `arctic api`: any request |
+//! | `args`, `values` | Define the command line and parse the values of its flags. |
+//! | `session` | Combines flags, environment and config file into the context of one run. |
+//! | `client`, `exchange`, `tokens` | Choose an agent, make HTTP requests and cache access tokens. |
+//! | `config`, `files` | Read the config file, and write private files atomically. |
+//! | `output`, `amounts`, `screen` | Format data for stdout, and draw full-screen views. |
+//! | `errors`, `log`, `prompt` | Write errors, warnings and confirmation prompts to stderr. |
+//! | `names`, `route_choice` | Resolve an argument to a peer, service or route. |
+//! | `this_host` | Finds the local agent's address and recovery token. |
+//! | `compat` | Supports agents of earlier releases. |
 //!
-//! Commands read responses as the types of `api::responses`. Each of those keeps its JSON, which is what `--json` and the
-//! other structured formats print, so fields that this version does not know are shown too.
-//! Data goes to stdout, everything else to stderr. `agent run` is not run here: `bin` starts the daemon.
+//! Commands read responses as the types of `api::responses`. Each of those keeps its original JSON, which is what `--json`
+//! and the other structured formats print, so fields that this version does not know are shown too.
+//! Data goes to stdout and everything else to stderr. The program itself starts `agent run`, not this module.
 
 mod access;
 mod amounts;
@@ -40,6 +34,7 @@ mod compose;
 mod config;
 mod config_command;
 mod credentials;
+mod dashboard;
 mod doctor;
 mod errors;
 mod events;
@@ -96,7 +91,7 @@ use std::{
     process::ExitCode,
 };
 
-/// Parses the command line. Help and usage errors are printed; their exit code is the error.
+/// Parses the command line. After printing help or a usage error, it returns the exit code as the error.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
     let args = invitations::rejoin(args.into_iter().collect());
     let wants_json = asks_for_json(&args);
@@ -141,6 +136,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Config(command) => config_command::run(globals, command).await,
         Command::Cache(command) => cache::run(globals, command).await,
         Command::Status => status::run(globals).await,
+        Command::Dashboard { no_open } => dashboard::run(globals, *no_open).await,
         Command::Doctor => doctor::run(globals).await,
         Command::Ping(args) => ask::ping(globals, args).await,
         Command::Perf(args) => ask::perf(globals, args).await,
@@ -174,7 +170,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Agent(AgentCommand::Prepare) => install::prepare(globals),
         Command::Agent(AgentCommand::Clear) => install::clear(globals).await,
         Command::Agent(AgentCommand::Run { .. }) => {
-            Err(CliError::usage("agent run is started by the arctic program itself"))
+            Err(CliError::usage("only the arctic program itself can start `agent run`"))
         }
     }
 }
@@ -186,7 +182,7 @@ fn report(error: &CliError, as_object: bool, color: bool) -> ExitCode {
     ExitCode::from(error.exit as u8)
 }
 
-/// Whether failures are shown as objects.
+/// Returns whether errors are printed as JSON objects.
 fn wants_error_object(globals: &Globals) -> bool {
     globals.json || matches!(globals.output, Some(Format::Json | Format::Jsonl))
 }
@@ -197,7 +193,7 @@ fn wants_color(globals: &Globals) -> bool {
     log::Log::new(globals, config.and_then(|config| config.preferences?.color)).color
 }
 
-/// Whether objects are wanted by arguments that could not be parsed.
+/// Returns whether the arguments ask for JSON output, even if they cannot be parsed.
 fn asks_for_json(args: &[OsString]) -> bool {
     let texts: Vec<&str> = args.iter().skip(1).map_while(|a| a.to_str()).take_while(|a| *a != "--").collect();
     let format_at = |n: usize| match texts[n] {
@@ -209,7 +205,7 @@ fn asks_for_json(args: &[OsString]) -> bool {
     texts.iter().any(|a| matches!(*a, "-j" | "--json")) || matches!(format, Some("json" | "jsonl"))
 }
 
-/// Clap's finding in our error style: its first sentence, its suggestion, or else the usage line.
+/// Converts Clap's error to our format: its first sentence, followed by its suggestion or the usage line.
 fn usage_error(e: &clap::Error) -> CliError {
     let rendered = e.render().to_string();
     let sentence: Vec<&str> = rendered.lines().map(str::trim).take_while(|l| !l.is_empty()).collect();
@@ -218,7 +214,7 @@ fn usage_error(e: &clap::Error) -> CliError {
     let suggested = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
     let suggestion = suggested.into_iter().find_map(|kind| match e.get(kind) {
         Some(ContextValue::String(s)) => Some(s.clone()),
-        // Clap sorts by likeness, the best one last.
+        // Clap sorts its suggestions by similarity, with the best one last.
         Some(ContextValue::Strings(all)) => all.last().cloned(),
         _ => None,
     });
@@ -227,7 +223,7 @@ fn usage_error(e: &clap::Error) -> CliError {
         (Some(s), _) => error.with_hint(format!("did you mean {s}?")),
         (None, Some(usage)) => {
             let error = error.with_fact("usage", usage);
-            // How a name that begins with a dash is given.
+            // Clap's tip explains how to pass a name that begins with a dash.
             match line("tip: ") {
                 Some(tip) => error.with_hint(tip),
                 None => error,

@@ -68,6 +68,7 @@ const ROWS: &[Row] = &[
     row("GET", "/v1/cluster/identity", Always, [200; 3]),
     row("GET", "/ui/", Always, [200; 3]),
     row("GET", "/ui/{file}", Always, [404; 3]),
+    row("GET", "/", Always, [308; 3]),
     row("GET", "/ui", Always, [308; 3]),
     row("GET", "/metrics", UntilSuspended, [200; 3]),
     row("GET", "/v1/openapi.json", UntilSuspended, [200; 3]),

@@ -5,7 +5,7 @@ use clap::{Args, builder::PossibleValuesParser};
 
 #[derive(Args)]
 pub struct AdmissionArgs {
-    /// The mode to set: with license every host that has the license can join, with approval an operator must agree
+    /// Mode to set: "license" admits every host that has the license, and "approval" requires an operator's consent
     #[arg(value_name = "MODE", value_parser = PossibleValuesParser::new(AdmissionMode::ALL.map(AdmissionMode::text)))]
     pub mode: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! `arctic compose …` (compose.md §2).
+//! The arguments of `arctic compose` (compose.md §2).
 
 use crate::cli::values::parse_confirm_within;
 use clap::{Args, Subcommand};
@@ -6,37 +6,37 @@ use std::{path::PathBuf, time::Duration};
 
 #[derive(Subcommand)]
 pub enum ComposeCommand {
-    /// Write a commented file to start from, of the current cluster if there is one
+    /// Write a commented cluster file to start from, based on the current cluster if there is one
     Init {
-        /// Where to; - is stdout
+        /// File to write, or - for stdout
         #[arg(long, value_name = "FILE", default_value = "cluster.yaml")]
         file: PathBuf,
         /// Replace the file if it exists
         #[arg(long)]
         force: bool,
     },
-    /// Print the live state as a file; applied again it changes nothing
+    /// Print the cluster's current state as a cluster file
     Export {
-        /// Where to, instead of stdout
+        /// Write to this file instead of stdout
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Print a file in canonical order and layout, with its comments
+    /// Print a cluster file in canonical order and layout, keeping its comments
     Fmt {
         #[command(flatten)]
         file: FileArg,
-        /// Change the file itself
+        /// Rewrite the file in place
         #[arg(long)]
         write: bool,
-        /// Print nothing; exit 1 if the layout is another
+        /// Print nothing, and exit with 1 if the file is not formatted
         #[arg(long, conflicts_with = "write")]
         check: bool,
     },
-    /// Check a file without any agent
+    /// Check a cluster file without contacting an agent
     Validate {
         #[command(flatten)]
         file: FileArg,
-        /// Warnings are errors
+        /// Treat warnings as errors
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
@@ -44,53 +44,53 @@ pub enum ComposeCommand {
     },
     /// Show what apply would change
     Diff(DiffArgs),
-    /// Make the cluster as the file says
+    /// Change the cluster to match a cluster file
     Apply(ApplyArgs),
-    /// Print the JSON Schema of the file, for editors
+    /// Print the JSON Schema of the cluster file, for editors
     Schema,
-    /// Print the topology of a file, with -o dot for Graphviz or -o mermaid [default: mermaid]
+    /// Print a cluster file's topology for Mermaid, or with -o dot for Graphviz
     Graph {
         #[command(flatten)]
         file: FileArg,
         #[command(flatten)]
         env: EnvArg,
     },
-    /// List the kept backups of the cluster, the newest first
+    /// List the states saved before each apply, newest first
     History,
-    /// Apply a backup, with everything it does not list removed
+    /// Return the cluster to a saved state, removing everything that it does not list
     Rollback {
-        /// Number of `compose history`, or a file [default: 1, the newest]
+        /// A number from `compose history`, or a file [default: 1, the newest]
         #[arg(value_name = "N|FILE")]
         backup: Option<String>,
     },
-    /// Keep the changes of an apply with --confirm-within
+    /// Keep the changes made by `compose apply --confirm-within`
     Confirm,
 }
 
 #[derive(Args)]
 pub struct FileArg {
-    /// Cluster file; - is stdin
+    /// Cluster file, or - for stdin
     #[arg(value_name = "FILE", default_value = "cluster.yaml")]
     pub path: PathBuf,
 }
 
 #[derive(Args, Default)]
 pub struct EnvArg {
-    /// Values of ${NAME}, one NAME=VALUE a line; the environment gives the others
+    /// File of NAME=VALUE lines for ${NAME} in the cluster file; other values come from the environment
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
 }
 
-/// What diff and apply share.
+/// The options that `compose diff` and `compose apply` share.
 #[derive(Args, Default)]
 pub struct ReachArgs {
     /// Delete services and routes that the file does not list
     #[arg(long)]
     pub prune: bool,
-    /// Go on without listed peers that do not answer (exit 6)
+    /// Skip peers that do not respond, and exit with 6
     #[arg(long)]
     pub ignore_unreachable: bool,
-    /// Credentials of peers bootstrapped elsewhere: JSON {"PEER": {"client_id", "client_secret"}}
+    /// JSON file with the credentials of peers bootstrapped elsewhere: {"PEER": {"client_id", "client_secret"}}
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
     #[command(flatten)]
@@ -103,35 +103,35 @@ pub struct DiffArgs {
     pub file: FileArg,
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// Exit 10 if changes are pending
+    /// Exit with 10 if there are changes to apply
     #[arg(long)]
     pub exit_code: bool,
-    /// Save the plan, for apply
+    /// Save the plan to this file, to apply it later
     #[arg(long, value_name = "PLAN")]
     pub out: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct ApplyArgs {
-    /// Cluster file, or a plan of diff --out; - is stdin
+    /// Cluster file or a plan saved by `compose diff --out`, or - for stdin
     #[arg(value_name = "FILE|PLAN", default_value = "cluster.yaml")]
     pub path: PathBuf,
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// License for new peers, instead of that of the file
+    /// License for new peers, instead of the one that the cluster file names
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
-    /// Keep the peers and the credential in the config file; --save-config=false for not
+    /// Save the peers and the credential in the config file; --save-config=false turns this off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "true", default_missing_value = "true", action = clap::ArgAction::Set)]
     pub save_config: bool,
-    /// Leave warnings of the file out
+    /// Do not show warnings about the cluster file
     #[arg(long, conflicts_with = "strict")]
     pub skip_validate: bool,
-    /// Refuse a file with warnings
+    /// Refuse a cluster file that has warnings
     #[arg(long)]
     pub strict: bool,
-    /// Undo everything unless `compose confirm` comes in this time, 5s to 1h
+    /// Undo the changes unless you run `compose confirm` within this time (5s to 1h)
     #[arg(long, value_name = "TIME", value_parser = parse_confirm_within)]
     pub confirm_within: Option<Duration>,
 }

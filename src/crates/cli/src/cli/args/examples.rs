@@ -1,10 +1,10 @@
-//! Lines to copy, at the end of each command's `--help`. Words in capitals stand for values that nobody can guess.
+//! The examples in each command's help. Words in capitals are placeholders.
 
 use arctic_agent::node::SETTINGS;
 use clap::Command;
 
-/// The words of a command, and what follows them in each of its examples. One that is not listed here is its own example;
-/// an example that names its command is a whole line.
+/// Each command with the arguments of its examples. An unlisted command has one example, without arguments. An entry
+/// that contains the command itself is used as the whole line.
 const EXAMPLES: &[(&str, &[&str])] = &[
     ("up", &["--name london", "--name london --license-file license.json", "--name tokyo --join INVITATION"]),
     (
@@ -87,6 +87,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("perf", &["tokyo", "tokyo --compare", "tokyo --compare --reverse"]),
     ("test", &["10.71.2.10:443", "10.71.2.10:443 --src 10.71.1.10"]),
     ("flows", &["", "lon-tyo --state refused", "-f"]),
+    ("dashboard", &["", "--no-open --url http://tokyo:8080"]),
     ("top", &["", "--peer tokyo"]),
     ("events", &["--since 1h --type 'peer.*'", "-f"]),
     ("audit list", &["--limit 20"]),
@@ -115,7 +116,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("agent uninstall", &["", "--purge --yes"]),
 ];
 
-/// The command with the examples of all that is below it.
+/// Adds the examples to every command in the tree.
 pub(super) fn with_examples(command: Command) -> Command {
     at(command, "")
 }
@@ -148,8 +149,7 @@ fn about_settings() -> String {
     let line = |(variable, default, what): &(&str, &str, &str)| format!("  {variable:width$}  {what} [{default}]\n");
     let lines: String = SETTINGS.iter().map(line).collect();
     format!(
-        "Run the agent in the foreground (needs root)\n\n\
-         Its settings are variables of the environment, and of /etc/arctic/agent.env where it is installed:\n\n{lines}"
+        "Run the agent in the foreground (needs root)\n\nThe agent reads these settings from the environment, and from /etc/arctic/agent.env once it is installed:\n\n{lines}"
     )
 }
 
@@ -158,11 +158,11 @@ mod tests {
     use super::super::{Cli, command};
     use super::*;
 
-    /// Clap folds longer ones, and a folded line cannot be copied.
+    /// Clap wraps longer lines, and a wrapped example cannot be copied.
     const MAX_LINE_CHARS: usize = 96;
 
     #[test]
-    fn every_command_has_examples_of_its_own_and_each_parses() {
+    fn every_command_has_examples_that_parse() {
         fn walk(command: &Command, path: &str, found: &mut Vec<String>) {
             for inner in command.get_subcommands().filter(|c| !c.is_hide_set()) {
                 let path = format!("{path} {}", inner.get_name());

@@ -11,28 +11,28 @@ pub struct Globals {
     /// The keys that may sign licenses. They come from the program, not from the command line.
     #[arg(skip)]
     pub trust_roots: TrustRoots,
-    /// Agent to call, for example http://10.0.0.1:8080
+    /// Agent to connect to, for example http://10.0.0.1:8080
     #[arg(long, global = true, env = "ARCTIC_URL", value_name = "URL")]
     pub url: Option<String>,
-    /// Cluster of the config file, by id or name
+    /// Cluster from the config file to use, by name or id
     #[arg(long, global = true, env = "ARCTIC_CLUSTER", value_name = "CLUSTER")]
     pub cluster: Option<String>,
-    /// Peer that handles the call; the first agent that answers forwards it
+    /// Peer that should handle the request; the agent you are connected to forwards it
     #[arg(long, global = true, env = "ARCTIC_PEER", value_name = "PEER")]
     pub peer: Option<String>,
     /// Config file [default: ~/.config/arctic/config.yaml]
     #[arg(long, global = true, env = "ARCTIC_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Bearer token instead of the stored credential [env: ARCTIC_TOKEN]
+    /// Bearer token to use instead of the saved credential [env: ARCTIC_TOKEN]
     #[arg(long, global = true, value_name = "TOKEN")]
     pub token: Option<String>,
-    /// File that holds the bearer token; - is stdin
+    /// File that contains the bearer token, or - for stdin
     #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
-    /// Recovery token of the agent's host
+    /// Recovery token of the agent's host, for access without a credential
     #[arg(long, global = true, env = "ARCTIC_RECOVERY_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     pub recovery_token: Option<String>,
-    /// File that holds the recovery token; - is stdin
+    /// File that contains the recovery token, or - for stdin
     #[arg(long, global = true, value_name = "FILE")]
     pub recovery_token_file: Option<PathBuf>,
     /// Output format
@@ -41,58 +41,58 @@ pub struct Globals {
     /// Same as -o json
     #[arg(short = 'j', long, global = true)]
     pub json: bool,
-    /// Columns of tables and CSV, by heading or API key
+    /// Columns to show in tables and CSV, by heading or API key
     #[arg(long, global = true, value_name = "A,B", value_delimiter = ',')]
     pub columns: Vec<String>,
-    /// Leave the headings out
+    /// Omit the headings of tables and CSV
     #[arg(long, global = true)]
     pub no_headers: bool,
     /// Sort lists by a column or API key
     #[arg(long, global = true, value_name = "KEY")]
     pub sort_by: Option<String>,
-    /// Keep only list entries whose key has this value; may be repeated
+    /// List only entries whose key has this value; may be repeated
     #[arg(long, global = true, value_name = "KEY=VALUE", value_parser = parse_filter)]
     pub filter: Vec<(String, String)>,
-    /// Show times as dates in UTC on a terminal too
+    /// Show times as UTC dates, even on a terminal
     #[arg(long, global = true)]
     pub utc: bool,
-    /// Longest wait for one answer [default: 30s]
+    /// Time to wait for each response [default: 30s]
     #[arg(long, global = true, env = "ARCTIC_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
-    /// Wait until the change is applied at both ends
+    /// Wait until both peers of the service have applied the change
     #[arg(long, global = true)]
     pub wait: bool,
-    /// Longest wait of --wait
+    /// Maximum time to wait with --wait
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration, default_value = "30s")]
     pub wait_timeout: Duration,
-    /// Check the change and show what it would be; nothing is changed
+    /// Validate and show the change without making it
     #[arg(long, global = true)]
     pub dry_run: bool,
-    /// Skip the confirmation
+    /// Do not ask for confirmation
     #[arg(short, long, global = true)]
     pub yes: bool,
-    /// Never ask
+    /// Never prompt for input
     #[arg(long, global = true)]
     pub no_input: bool,
-    /// Print every step on stderr
+    /// Print every step to stderr
     #[arg(long, global = true)]
     pub debug: bool,
-    /// Print the full HTTP exchange on stderr, secrets masked
+    /// Print the full HTTP exchange to stderr, with secrets masked
     #[arg(long, global = true)]
     pub trace: bool,
-    /// No hints and no progress
+    /// Do not print hints or progress
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// One line on stderr for each request
+    /// Print one line to stderr for each request
     #[arg(short, long, global = true)]
     pub verbose: bool,
-    /// Colour of errors
+    /// When to print errors in color
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto")]
     pub color: ColorWhen,
     /// Same as --color never
     #[arg(long, global = true)]
     pub no_color: bool,
-    /// Variables whose flags were typed.
+    /// The environment variables that a flag on the command line overrides.
     #[arg(skip)]
     pub overridden: Vec<OsString>,
 }
@@ -106,7 +106,7 @@ pub enum Format {
     Yaml,
     Name,
     Csv,
-    /// `compose graph` alone knows these two.
+    /// Only `compose graph` supports the formats `dot` and `mermaid`.
     #[value(hide = true)]
     Dot,
     #[value(hide = true)]

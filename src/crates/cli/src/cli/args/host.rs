@@ -1,4 +1,4 @@
-//! Commands about the agent of the host that they are typed on.
+//! The arguments of the commands that act on the local host's agent.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -7,74 +7,74 @@ use std::path::PathBuf;
 pub enum AgentCommand {
     /// Run the agent in the foreground (needs root)
     Run {
-        /// Take over from the agent that runs as this process; connections that it carries over TCP go on
+        /// Take over from the running agent with this process id, without breaking its connections
         #[arg(long, value_name = "PID")]
         replace: Option<u32>,
     },
-    /// Look whether this host can run the agent, and say what to do where it cannot; changes nothing
+    /// Check whether this host can run the agent and suggest fixes, without changing anything
     Check,
-    /// Make the agent a service of this host that starts with it, or change its settings
+    /// Install the agent as a systemd service, or change its settings
     Install {
-        /// A setting of the agent, for example API_PORT=9090; may be repeated
+        /// Agent setting, for example API_PORT=9090; may be repeated
         #[arg(long, value_name = "NAME=VALUE")]
         env: Vec<String>,
     },
-    /// Run another program as the agent of this host; where it does not start, the old one runs again
+    /// Replace the installed agent with a new version, and roll back if that fails to start
     Upgrade {
-        /// The new program; - is stdin [default: the one that runs this command]
+        /// New program file, or - for stdin [default: the program you are running]
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
     },
-    /// Stop the agent of this host, and remove the service and all it set in the kernel
+    /// Stop the agent, and remove its systemd service and its kernel configuration
     Uninstall {
-        /// Its settings, identity and database too
+        /// Also delete the agent's settings, identity and database
         #[arg(long)]
         purge: bool,
     },
-    /// For the unit: another agent takes over from the one that runs; connections over TCP go on
+    /// Used by the systemd unit: start a new agent process that takes over without breaking connections
     #[command(hide = true)]
     Reload,
-    /// For the unit, as root: make the user of the agent, and give it the files of the agent
+    /// Used by the systemd unit, as root: create the agent's user and make it the owner of the agent's files
     #[command(hide = true)]
     Prepare,
-    /// For packages: remove what a stopped agent left in the kernel, and print what else it made
+    /// Used by packages: remove a stopped agent's kernel configuration, and print what else it created
     #[command(hide = true)]
     Clear,
 }
 
 #[derive(Subcommand)]
 pub enum BackupCommand {
-    /// Save the agent of this host, which may run, to a new file
+    /// Back up this host's agent to a new file; the agent can keep running
     Save(BackupSaveArgs),
-    /// Check a backup, and show its host and the state of its license
+    /// Verify a backup, and show its host and the state of its license
     Inspect {
-        /// The backup; - is stdin
+        /// Backup file, or - for stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Make this host the one of a backup
+    /// Restore a backup, so that this host takes over its identity and state
     Restore(BackupRestoreArgs),
 }
 
 #[derive(Args)]
 pub struct BackupSaveArgs {
-    /// The new file; - is stdout [default: arctic-TIME.backup]
+    /// File to create, or - for stdout [default: arctic-TIME.backup]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// DATA_DIR of the agent [default: that of its service]
+    /// The agent's data directory [default: DATA_DIR of the installed agent]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct BackupRestoreArgs {
-    /// The backup; - is stdin
+    /// Backup file, or - for stdin
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Accept changes before a peer has been reached; they overwrite whatever changed in a service since the backup
+    /// Accept changes before any peer has been reached; they overwrite what changed in a service since the backup
     #[arg(long)]
     pub allow_changes: bool,
-    /// DATA_DIR of the agent [default: that of its service]
+    /// The agent's data directory [default: DATA_DIR of the installed agent]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }

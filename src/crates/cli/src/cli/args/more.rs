@@ -1,4 +1,4 @@
-//! Verbs around the nouns: credentials, config, cache, help, events.
+//! The arguments of the commands for credentials, the config file, the cache and diagnostics.
 
 use crate::cli::values::{parse_rate_mbps, parse_since};
 use arctic_core::{
@@ -10,107 +10,111 @@ use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum CredentialsCommand {
-    /// All credentials of the cluster; never their secrets
+    /// List the cluster's credentials, without their secrets
     #[command(visible_alias = "ls")]
     List,
-    /// Make a credential; its secret is printed this once
+    /// Create a credential; its secret is shown only once
     Create {
-        /// admin, peers.read, peers.write, services.read, services.write, credentials.read, credentials.write
-        /// [default: those of the caller]
+        /// Any of admin, peers.read, peers.write, services.read, services.write, credentials.read and credentials.write
+        /// [default: your own scopes]
         #[arg(long, value_name = "A,B", value_delimiter = ',')]
         scopes: Vec<String>,
-        /// What it is for
+        /// What the credential is used for
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
     },
-    /// End a credential and all its tokens at once
+    /// Revoke a credential and all of its tokens immediately
     #[command(visible_aliases = ["rm", "delete"])]
     Revoke {
-        /// Client id
+        /// Client id of the credential
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// A new secret for the cluster's shared credential; the old one works for 24 h
+    /// Give the cluster's shared credential a new secret; the old one works for 24 more hours
     Rotate {
         /// Write the new secret to the config file
         #[arg(long)]
         update_config: bool,
     },
-    /// For a secret that leaked: store another credential, then end the old one and its tokens at once
+    /// Replace a leaked credential: save a new one, then revoke the old one and its tokens
     Replace,
 }
 
 #[derive(Args)]
 pub struct UpArgs {
-    /// Name of the agent [default: that of its host]
+    /// Name to give the agent [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// What a member printed for this host
+    /// Join a cluster with the invitation that `arctic up` or `arctic peers invite` printed on one of its hosts
     #[arg(long, value_name = "INVITATION", conflicts_with = "license_file")]
     pub join: Option<String>,
-    /// License for the first member; - is stdin [default: one of your own, in a build without a vendor's keys]
+    /// License file for a new cluster, or - for stdin [default: a self-signed license, unless the build has a vendor's
+    /// keys]
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct LoginArgs {
-    /// An existing credential; without it a new one is made, which needs the recovery token
+    /// Client id of an existing credential; without it, a new credential is created with the recovery token
     #[arg(long, value_name = "ID", requires = "client_secret_file")]
     pub client_id: Option<String>,
-    /// File that holds its secret; - is stdin
+    /// File that contains the credential's secret, or - for stdin
     #[arg(long, value_name = "FILE", requires = "client_id")]
     pub client_secret_file: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 pub enum ConfigCommand {
-    /// The configuration, secrets masked
+    /// Show the configuration, with secrets masked
     View {
-        /// Where each value in use comes from: flag, environment, file or default
+        /// Show whether each value comes from a flag, the environment, the file or a default
         #[arg(long)]
         show_origin: bool,
     },
-    /// Where the config file is
+    /// Print the path of the config file
     Path,
-    /// The clusters of the config file
+    /// List the clusters in the config file
     #[command(visible_alias = "ls")]
     List,
     /// Make a cluster the current one
     UseCluster {
-        /// Id or name
+        /// Name or id of the cluster
         #[arg(id = "cluster_argument", value_name = "CLUSTER")]
         cluster: String,
     },
-    /// Give a cluster a name
+    /// Rename a cluster in the config file
     RenameCluster {
-        /// Id or name
+        /// Name or id of the cluster
         #[arg(id = "cluster_argument", value_name = "CLUSTER")]
         cluster: String,
+        /// New name of the cluster
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Forget a cluster and its credential
+    /// Remove a cluster and its credential from the config file
     DeleteCluster {
-        /// Id or name
+        /// Name or id of the cluster
         #[arg(id = "cluster_argument", value_name = "CLUSTER")]
         cluster: String,
     },
-    /// List an agent that is a peer of the current cluster
+    /// Add the addresses of one of the current cluster's peers to the config file
     AddPeer {
-        /// Addresses of the agent, in the order they are tried
+        /// Addresses of the agent, tried in this order
         #[arg(required = true, value_name = "URL")]
         endpoints: Vec<String>,
+        /// Name of the peer in the config file
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
-    /// Forget a peer of the current cluster; the peer itself stays
+    /// Remove a peer from the config file; it stays in the cluster
     DeletePeer(super::PeerArgument),
-    /// Set current_cluster, default_peer or a preference
+    /// Set the current cluster, the default peer or a preference
     Set {
-        /// current_cluster, default_peer, output_format, timeout, cache_ttl, backup_retention, color
+        /// One of current_cluster, default_peer, output_format, timeout, cache_ttl, backup_retention and color
         #[arg(value_name = "KEY")]
         key: String,
+        /// New value of the setting
         #[arg(value_name = "VALUE")]
         value: String,
     },
@@ -118,9 +122,9 @@ pub enum ConfigCommand {
 
 #[derive(Subcommand)]
 pub enum CacheCommand {
-    /// Fetch peers and services of all clusters for completions
+    /// Fetch the names of all clusters' peers and services for shell completion
     Refresh,
-    /// Where the cache is, and how old
+    /// Show the location and age of the cache
     Status,
     /// Remove the cache and the cached tokens
     Clear,
@@ -128,35 +132,35 @@ pub enum CacheCommand {
 
 #[derive(Args)]
 pub struct EventsArgs {
-    /// Go on with what comes
+    /// Keep printing new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events from then on: 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
+    /// Show only events since this time, such as 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<UnixTime>,
-    /// Only this type, for example peer.unhealthy or peer.*
+    /// Show only events of this type, for example peer.unhealthy or peer.*
     #[arg(long = "type", value_name = "TYPE")]
     pub kind: Option<String>,
 }
 
 #[derive(Args)]
 pub struct LogsArgs {
-    /// Go on with what comes
+    /// Keep printing new log lines
     #[arg(short, long)]
     pub follow: bool,
-    /// Only lines from then on: 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
+    /// Show only lines since this time, such as 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<UnixTime>,
-    /// Lines of this level and above; with -f also more than the agent's log holds, as long as this command runs
+    /// Lowest level to show; with -f, this may be more detailed than the agent's own log level
     #[arg(long, value_name = "LEVEL", ignore_case = true, value_parser = ["error", "warn", "info", "debug", "trace"])]
     pub level: Option<String>,
 }
 
 #[derive(Subcommand)]
 pub enum SupportCommand {
-    /// Collect state, events, logs and the agent's own kernel rules in one file, without secrets; nothing is sent
+    /// Save state, events, logs and Arctic's kernel rules to one file, without secrets; nothing is uploaded
     Bundle {
-        /// The file to write; - is stdout [default: arctic-support-TIME.tar.gz]
+        /// File to write, or - for stdout [default: arctic-support-TIME.tar.gz]
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
     },
@@ -164,65 +168,65 @@ pub enum SupportCommand {
 
 #[derive(Args)]
 pub struct PingArgs {
-    /// Id, id prefix or name
+    /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
     pub peer: String,
-    /// Questions by each way
+    /// Number of probes to send over each transport
     #[arg(short, long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub count: u32,
 }
 
 #[derive(Args)]
 pub struct PerfArgs {
-    /// Id, id prefix or name
+    /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
     pub peer: String,
-    /// Also over a direct connection and by the other transport, one after the other
+    /// Also measure a direct connection and the other transport, one after the other
     #[arg(long)]
     pub compare: bool,
-    /// Send from here to the peer
+    /// Measure the upload to the peer instead of the download from it
     #[arg(long)]
     pub reverse: bool,
-    /// How long each way is measured, behind a start of 2 s
+    /// Duration of each measurement in seconds, after a 2-second warm-up
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=i64::from(SECONDS_MAX)))]
     pub seconds: u32,
-    /// Send no faster than this
+    /// Maximum rate to send at
     #[arg(long, value_name = "MBIT/S", default_value = "250", value_parser = parse_rate_mbps)]
     pub max_mbps: u32,
 }
 
 #[derive(Args)]
 pub struct TestArgs {
-    /// The server, as its clients name it
+    /// Server to connect to, as its clients address it
     #[arg(value_name = "HOST:PORT")]
     pub dest: String,
-    /// Address of the client [default: that of the called agent's host]
+    /// Client address to test with [default: the address of the connected agent's host]
     #[arg(long, value_name = "IP")]
     pub src: Option<std::net::IpAddr>,
 }
 
 #[derive(Args)]
 pub struct FlowsArgs {
-    /// Only those of this service
+    /// List only the flows of this service
     #[arg(value_name = "SERVICE")]
     pub service: Option<String>,
-    /// Print each one that opens, ends or is refused from now on
+    /// Keep printing flows as they open, end or are refused
     #[arg(short, long)]
     pub follow: bool,
-    /// Only those that are open, that ended, or that were refused
+    /// List only flows in this state
     #[arg(long, value_name = "STATE", ignore_case = true, value_parser = PossibleValuesParser::new(FlowState::ALL.iter().map(|s| s.text())))]
     pub state: Option<String>,
-    /// The newest ones only
+    /// Maximum number of flows to list; the newest are kept
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub limit: u32,
 }
 
 #[derive(Subcommand)]
 pub enum AuditCommand {
-    /// Changes that were asked for: when, by whom, what, with which result
+    /// List the requested changes with their time, author and result
     #[command(visible_alias = "ls")]
     List {
-        /// The newest ones only
+        /// Maximum number of entries to list; the newest are kept
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
     },
@@ -230,13 +234,13 @@ pub enum AuditCommand {
 
 #[derive(Args)]
 pub struct ApiArgs {
-    /// GET, POST, PUT or DELETE
+    /// HTTP method: GET, POST, PUT or DELETE
     #[arg(value_name = "METHOD")]
     pub method: String,
-    /// For example /v1/peers
+    /// Request path, for example /v1/peers
     #[arg(value_name = "PATH")]
     pub path: String,
-    /// JSON body; @FILE reads a file, @- stdin
+    /// JSON body, or @FILE to read a file, or @- to read stdin
     #[arg(short, long, value_name = "JSON")]
     pub data: Option<String>,
 }
@@ -249,13 +253,13 @@ pub struct RoutesExplainArgs {
     /// Destination address
     #[arg(long, value_name = "IP")]
     pub dst: Option<std::net::IpAddr>,
-    /// tcp, udp, icmp, icmpv6 or a number
+    /// Protocol: tcp, udp, icmp, icmpv6 or a number
     #[arg(long, value_name = "PROTO", default_value = "tcp")]
     pub proto: String,
     /// Destination port
     #[arg(long, value_name = "PORT")]
     pub dport: Option<u16>,
-    /// Interface that the packet enters by
+    /// Interface on which the packet arrives
     #[arg(long, value_name = "NAME")]
     pub iface: Option<String>,
 }
@@ -269,10 +273,10 @@ pub enum Shell {
 
 #[derive(Args)]
 pub struct CompleteArgs {
-    /// The line of bash up to the cursor, instead of words
+    /// Bash's command line up to the cursor, given instead of the words
     #[arg(long)]
     pub line: Option<String>,
-    /// COMP_WORDBREAKS of bash
+    /// The value of Bash's COMP_WORDBREAKS
     #[arg(long, default_value = "")]
     pub breaks: String,
     /// The words of the command line after `arctic`; the last one is being typed
@@ -285,13 +289,13 @@ pub struct RoutesDeleteArgs {
     /// Destination network of the route; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with_all = ["dest_cidr", "route"])]
     pub network: Option<String>,
-    /// Service that has the route [default with a network: any service that begins at the called agent]
+    /// Service that has the route [default with a network: any service whose source is the connected agent]
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
-    /// Id of the route in its service
+    /// Id of the route within its service
     #[arg(long, value_name = "ID")]
     pub route: Option<u32>,
-    /// Instead of a service: the peer that the route leads to
+    /// Target peer of the route, instead of its service
     #[arg(long, value_name = "PEER", conflicts_with_all = ["service", "route"])]
     pub via: Option<String>,
     /// Source network of the route, if it has one
