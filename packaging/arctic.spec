@@ -6,12 +6,14 @@
 Name: arctic
 Version: %{version}
 Release: 1
-Summary: Carries chosen traffic between sites over encrypted, tuned connections
+Summary: Speeds up and encrypts traffic between sites
 License: Apache-2.0
 Requires(post): /usr/sbin/useradd
 
 %description
-An agent for Linux hosts that form a cluster without a coordinator, and its command line.
+Arctic links Linux hosts into a cluster without a coordinator and carries chosen
+traffic between them. TCP connections over long or lossy paths become faster,
+with no change to clients or servers.
 
 %install
 cp -a %{tree}/. %{buildroot}
