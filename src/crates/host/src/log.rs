@@ -1,5 +1,5 @@
-//! Log lines (operations.md §3): one JSON object a line with `ts`, `level`, `msg` and the event's fields beside them; and
-//! their way to standard output, on which nobody waits for whoever reads the log.
+//! Formats log lines and writes them to standard output without blocking on the reader (operations.md §3). Each line is
+//! a JSON object with `ts`, `level`, `msg` and the event's fields.
 
 use crate::env::{Clock, SystemClock};
 use arctic_core::model::lock;
@@ -21,20 +21,20 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// Of lines that wait to be read; further ones are dropped and counted.
+/// The maximum size of the buffered log lines. Further lines are dropped and counted.
 const WAITING_MAX_BYTES: usize = 1 << 20;
-/// How long the end of the process is held up for a log that nobody reads.
+/// How long the process delays its exit for a log reader that is not reading.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Lines on their way, by a thread of their own.
+/// A log writer that buffers lines and writes them from its own thread.
 #[derive(Clone, Default)]
 pub struct Output {
     shared: Arc<Shared>,
-    /// Whoever reads them is systemd's journal, which takes the priority from the line's begin (sd-daemon(3)).
+    /// Whether the reader is the systemd journal, which takes each line's priority from a prefix (sd-daemon(3)).
     is_journal: bool,
 }
 
-/// Takes the lines of one event.
+/// The writer for the log lines of one event.
 pub struct Lines {
     output: Output,
     priority: &'static [u8],
@@ -50,14 +50,14 @@ struct Shared {
 struct Waiting {
     text: Vec<u8>,
     dropped: u64,
-    /// Some more are being written.
+    /// Whether the writer thread is currently writing lines that it has taken from the buffer.
     is_writing: bool,
 }
 
-/// That of the process.
+/// The log output of this process.
 static OUTPUT: OnceLock<Output> = OnceLock::new();
 
-/// Waits until the lines of the process are written, or nobody takes them.
+/// Waits until the buffered log lines are written, or until the flush times out.
 pub fn flush() {
     if let Some(output) = OUTPUT.get() {
         output.flush(FLUSH_TIMEOUT);
@@ -65,7 +65,7 @@ pub fn flush() {
 }
 
 impl Output {
-    /// To standard output. What was logged before a panic is written, whatever comes of that.
+    /// Starts logging to standard output. A panic hook flushes the lines that were logged before a panic.
     pub fn start() -> Self {
         let output = Self { is_journal: is_journal(), ..OUTPUT.get_or_init(|| Self::to(io::stdout())).clone() };
         let tell = std::panic::take_hook();
@@ -93,7 +93,7 @@ impl Output {
         let (text, dropped) = (mem::take(&mut waiting.text), mem::take(&mut waiting.dropped));
         waiting.is_writing = true;
         drop(waiting);
-        // Where it fails there is no log, and nobody to be told.
+        // If writing the log fails, there is nowhere to report the error.
         drop(out.write_all(&text).and_then(|()| out.flush()));
         if dropped > 0 {
             tracing::warn!(dropped, "some log lines were dropped because the log was not being read");
@@ -112,13 +112,13 @@ impl Output {
     }
 }
 
-/// Whether standard output is what systemd connected with the journal (systemd.exec(5)).
+/// Returns whether systemd has connected standard output to the journal (systemd.exec(5)).
 fn is_journal() -> bool {
     let Some(stream) = std::env::var_os("JOURNAL_STREAM") else { return false };
     fs::metadata("/proc/self/fd/1").is_ok_and(|out| stream == *format!("{}:{}", out.dev(), out.ino()))
 }
 
-/// Takes a whole line at a time.
+/// Each call to `write` must pass one complete log line.
 impl Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut waiting = self.output.waiting();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_one_json_object_whatever_the_message_holds() {
+    fn a_line_is_one_json_object_whatever_the_message_contains() {
         let kept = Kept::default();
         let layer = tracing_subscriber::fmt::layer().event_format(JsonLines).with_writer(kept.clone());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_is_told_the_priority_of_a_line() {
+    fn lines_for_the_journal_start_with_their_priority() {
         let kept = Kept::default();
         let output = Output { is_journal: true, ..Output::to(kept.clone()) };
         let layer = tracing_subscriber::fmt::layer().event_format(JsonLines).with_writer(output.clone());
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(priorities, ["<3>", "<6>"], "{text}");
     }
 
-    /// Takes text only while somebody reads it.
+    /// A writer that blocks until the test lets it proceed, like a pipe that nobody reads.
     struct Pipe(mpsc::Receiver<()>, Kept);
 
     impl io::Write for Pipe {
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn who_logs_never_waits_for_who_reads_and_what_finds_no_room_is_counted() {
+    fn logging_never_blocks_on_the_reader_and_dropped_lines_are_counted() {
         let (read, pipe) = mpsc::channel();
         let kept = Kept::default();
         let output = Output::to(Pipe(pipe, kept.clone()));

@@ -1,4 +1,5 @@
-//! One connection to a host of several addresses (RFC 8305): one that does not answer holds nobody up.
+//! Happy Eyeballs (RFC 8305), which connects to a host with several addresses without waiting for an address that does
+//! not respond.
 
 use std::{
     collections::VecDeque,
@@ -12,10 +13,10 @@ use tokio::{
     time::sleep,
 };
 
-/// So long an address is tried alone before the next one is tried as well.
+/// How long one address is tried before the next one is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Connects to whichever of these addresses answers first, by a socket that `open` makes; the caller bounds the time.
+/// Connects to whichever address responds first, using sockets that `open` creates. The caller sets the timeout.
 pub async fn connect(
     addresses: Vec<IpAddr>,
     port: u16,
@@ -30,13 +31,13 @@ pub async fn connect(
     connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "the host has no known IP address")))
 }
 
-/// A socket for a connection without wishes.
+/// Creates a TCP socket with default options for a connection to `to`.
 pub fn plain_socket(to: SocketAddr) -> io::Result<TcpSocket> {
     if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
-/// The first success; else the failure that came last, or None without candidates. Each candidate begins `head_start`
-/// after the one before it, or at once when one fails.
+/// Races the candidates, starting each one `head_start` after the previous one, or immediately when one fails. Returns
+/// the first success, else the last failure, or `None` if there are no candidates.
 pub async fn first<C, T, E, F>(
     candidates: impl IntoIterator<Item = C>,
     head_start: Duration,
@@ -72,7 +73,7 @@ where
     }
 }
 
-/// The order of the system, but after each address one of the other family, as long as there is one.
+/// Interleaves IPv4 and IPv6 addresses, keeping the system's order within each family.
 fn families_in_turn(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
     let is_v6_first = addresses.first().is_some_and(IpAddr::is_ipv6);
     let (mut next, mut other): (VecDeque<_>, VecDeque<_>) =
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failure_lets_the_next_one_begin_at_once_and_the_last_one_is_told() {
+    async fn a_failure_starts_the_next_candidate_immediately_and_the_last_error_is_returned() {
         let attempt = |n: u32| ready(if n == 3 { Ok(n) } else { Err(n) });
         assert_eq!(first([1, 2, 3, 4], LONG, attempt).await, Some(Ok(3)));
         assert_eq!(first([1, 2], LONG, attempt).await, Some(Err(2)));
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn families_take_turns_in_the_order_of_the_system() {
+    fn address_families_alternate_in_the_order_of_the_system() {
         let order = |texts: &[&str]| {
             let addresses = texts.iter().map(|text| text.parse().unwrap()).collect();
             families_in_turn(addresses).iter().map(IpAddr::to_string).collect::<Vec<_>>()

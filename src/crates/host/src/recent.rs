@@ -1,5 +1,5 @@
-//! The last lines of the log in memory, for who asks the agent for them. A listener may ask for more than the log of the
-//! agent holds: such lines are made as long as it listens, and go nowhere else.
+//! Keeps the latest log lines in memory for API clients. A subscriber may request a more verbose level than the agent
+//! logs. Those extra lines are generated only while it is subscribed, and are written nowhere else.
 
 use super::log::JsonLines;
 use arctic_core::model::lock;
@@ -20,20 +20,21 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// Of the lines of the log, and again of those that were only asked for.
+/// The size limit of each buffer: one for the regular log lines, and one for the more verbose lines that subscribers
+/// requested.
 const KEPT_MAX_BYTES: usize = 1 << 20;
-/// From the least to the most.
+/// The log levels from least to most verbose.
 pub const LEVELS: [Level; 5] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE];
 
-/// That of the process.
+/// The recent log lines of this process.
 static RECENT: LazyLock<Recent> = LazyLock::new(Recent::default);
 
 #[derive(Debug)]
 pub struct Line {
-    /// From 1 at each start of the process.
+    /// The line's sequence number, which starts at 1 in each process.
     pub number: u64,
     pub level: Level,
-    /// A JSON object.
+    /// The line as a JSON object.
     pub text: String,
 }
 
@@ -41,13 +42,13 @@ pub struct Line {
 pub struct Recent {
     kept: Mutex<Kept>,
     newest: watch::Sender<u64>,
-    /// Place in [`LEVELS`] of what is taken now.
+    /// The index in [`LEVELS`] of the most verbose level that is currently recorded.
     taken: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Kept {
-    /// Place in [`LEVELS`] of what the log holds.
+    /// The index in [`LEVELS`] of the agent's configured log level.
     own: usize,
     raised: Vec<usize>,
     lines: Ring,
@@ -60,14 +61,14 @@ struct Ring {
     bytes: usize,
 }
 
-/// Lines of a level are made as long as it lives.
+/// Keeps a more verbose log level enabled until it is dropped.
 pub struct LevelGuard(&'static Recent, usize);
 
 pub fn recent() -> &'static Recent {
     &RECENT
 }
 
-/// Keeps the lines of a log of this level.
+/// Returns a tracing layer that keeps recent lines in memory, for a log with the configured `level`.
 pub fn layer<S>(level: Level) -> impl Layer<S>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -83,17 +84,17 @@ fn place(level: Level) -> usize {
 }
 
 impl Recent {
-    /// The number of the last line; changes with each.
+    /// Returns a watch on the sequence number of the latest line.
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
 
-    /// The level of the log.
+    /// Returns the agent's configured log level.
     pub fn level(&self) -> Level {
         LEVELS[self.kept().own]
     }
 
-    /// Lines up to this level that are kept and came after the one of this number.
+    /// Returns the retained lines after line `number` that are no more verbose than `level`.
     pub fn after(&self, number: u64, level: Level) -> Vec<Arc<Line>> {
         let kept = self.kept();
         let rings = [&kept.lines, &kept.beyond].into_iter().flat_map(|ring| {
@@ -128,7 +129,7 @@ impl Recent {
         self.newest.send_replace(number);
     }
 
-    /// What is taken follows from the log and all guards.
+    /// Recomputes the recorded level from the configured level and all active guards.
     fn retake(&self) {
         let mut kept = self.kept();
         let most = kept.raised.iter().copied().fold(kept.own, usize::max);
@@ -162,7 +163,7 @@ impl Drop for LevelGuard {
 struct Taken(&'static Recent);
 
 impl Taken {
-    /// As the log does: of other crates only what goes wrong.
+    /// Returns whether an event is recorded. As in the main log, other crates contribute only warnings and errors.
     fn takes(&self, of: &Metadata<'_>) -> bool {
         let level = LEVELS[self.0.taken.load(Relaxed)];
         *of.level() <= if of.target().starts_with("arctic") { level } else { level.min(Level::WARN) }
@@ -181,7 +182,7 @@ impl<S> Filter<S> for Taken {
     }
 }
 
-/// Takes the line of one event.
+/// The writer for the log line of one event.
 pub struct OneLine(&'static Recent, Level);
 
 impl Write for OneLine {
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_log_holds_is_there_as_long_as_somebody_asks_for_it() {
+    fn verbose_lines_are_kept_only_while_a_subscriber_requests_them() {
         let recent: &'static Recent = Box::leak(Box::default());
         recent.kept().own = place(Level::INFO);
         recent.retake();
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn old_lines_are_forgotten_and_debugging_pushes_out_none_of_the_log() {
+    fn old_lines_are_dropped_and_debug_lines_do_not_evict_regular_lines() {
         let recent = Recent::default();
         recent.kept().own = place(Level::INFO);
         recent.record(Level::INFO, b"first\n");

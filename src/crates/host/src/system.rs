@@ -1,20 +1,20 @@
-//! What this process may do on its host.
+//! Queries about this process's user, permissions and disk space.
 
 use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 use std::{io, path::Path};
 
-/// Whether this process may make files in a directory.
+/// Checks whether this process may create files in a directory.
 pub fn may_write(directory: &Path) -> io::Result<()> {
     Ok(accessat(CWD, directory, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
 }
 
-/// The free space that this process may use on the file system of a directory.
+/// Returns the free bytes that this process may use on the file system of a directory.
 pub fn free_bytes(directory: &Path) -> io::Result<u64> {
     let found = statvfs(directory)?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// The user of this process.
+/// Returns the effective user ID of this process.
 pub fn own_user() -> u32 {
     rustix::process::geteuid().as_raw()
 }

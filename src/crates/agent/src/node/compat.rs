@@ -1,4 +1,4 @@
-//! What the node does only because agents of releases 963e031 and 867fc11 may be its peers.
+//! Behaviour that exists only because a peer may run release 963e031 or 867fc11.
 
 use crate::store::PeerRow;
 use arctic_core::model::{Code, Endpoint, Refused};
@@ -6,14 +6,14 @@ use arctic_host::env::Net;
 use std::{net::IpAddr, time::Duration};
 use tokio::time::timeout;
 
-/// Releases 963e031 and 867fc11 understand no proof of a license, so a handshake may send them the license itself. The
-/// operator gets this warning if the key of the receiver was not confirmed.
+/// Releases 963e031 and 867fc11 cannot verify a proof of a license, so a handshake may send them the license itself.
+/// The operator gets this warning if the receiver's key was not confirmed.
 pub const LICENSE_REVEALED: &str = "the peer responded like an older release, so it was sent the license before it had proved that it has one. \
      This was allowed because the peer is on a private network. Use --public-key to be sure which host receives \
      the license.";
 
-/// Whether every address of the endpoint is a private or loopback address. Only then may an agent of release 963e031 or
-/// 867fc11 whose key is not confirmed be sent the license.
+/// Returns whether every address of the endpoint is private or loopback. Only then may the license be sent to an agent
+/// of release 963e031 or 867fc11 whose key is not confirmed.
 pub async fn is_on_private_network(net: &dyn Net, endpoint: &Endpoint, resolve_timeout: Duration) -> bool {
     let is_private = |ip: &IpAddr| match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_private() || ip.is_loopback(),
@@ -26,13 +26,13 @@ pub async fn is_on_private_network(net: &dyn Net, endpoint: &Endpoint, resolve_t
     found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty() && addresses.iter().all(is_private)))
 }
 
-/// Releases 963e031 and 867fc11 do not sign their answers to heartbeats. They are recognized by their peer record, which
-/// lacks `enforces_admission`.
+/// Returns whether the peer signs its heartbeat responses. Releases 963e031 and 867fc11 do not, and are recognized by a
+/// peer record without `enforces_admission`.
 pub fn signs_heartbeat_answers(peer: &PeerRow) -> bool {
     peer.body.as_ref().is_some_and(|body| body.enforces_admission)
 }
 
-/// Release 963e031 cannot take part in `arctic perf`.
+/// Returns the error for a peer that runs release 963e031, which does not support `arctic perf`.
 pub fn too_old_to_measure(name: &str, version: Option<String>) -> Refused {
     let runs = version.map_or_else(String::new, |version| format!(" runs {version}, which"));
     Refused::new(Code::Conflict, format!("{name}{runs} does not support `arctic perf`"))

@@ -1,5 +1,5 @@
-//! What the API, the CLI and the simulator can ask of a [`Node`]. Each method forwards to the part that does the work, and
-//! is documented there.
+//! The methods that the API, the CLI and the simulator call on a [`Node`]. Each method forwards to the component that
+//! does the work, and is documented there.
 
 use super::{
     Node,
@@ -57,7 +57,7 @@ use std::{
 };
 use tokio::sync::{mpsc, watch};
 
-/// The state of the node, its logs, and queries of the engines.
+/// Access to the agent's state and logs, and queries to the engines.
 impl Node {
     pub fn is_contested(&self) -> bool {
         peers::is_contested(self.store())
@@ -144,7 +144,7 @@ impl Node {
     }
 }
 
-/// Calls to peers, and the connections that peers open or have relayed.
+/// Requests to peers, reverse connections and relayed connections.
 impl Node {
     pub async fn call_peer(
         &self,
@@ -212,7 +212,7 @@ impl Node {
     }
 }
 
-/// The license.
+/// License renewal.
 impl Node {
     pub async fn update_license(&self, document: &Value, dry_run: bool) -> Result<Arc<Entitlement>, Refused> {
         self.inner.cluster.licensing.update_license(document, dry_run).await
@@ -229,7 +229,7 @@ impl Node {
     }
 }
 
-/// Invitations.
+/// Creating and redeeming invitations.
 impl Node {
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
         self.inner.cluster.invites.invite(called_at).await
@@ -299,7 +299,7 @@ impl Node {
     }
 }
 
-/// Gossip.
+/// Gossip with other peers.
 impl Node {
     pub async fn gossip_message(&self, from: PeerId, op: Op, body: &[u8]) -> Result<Vec<u8>, Refused> {
         self.inner.cluster.gossip.gossip_message(from, op, body).await
@@ -386,7 +386,7 @@ impl Node {
     }
 }
 
-/// Diagnostics.
+/// The diagnostics behind `arctic doctor`, `arctic perf` and `arctic ping`.
 impl Node {
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
         self.inner.diagnostics.doctor.examine(seen).await

@@ -1,18 +1,18 @@
-//! The drivers of an agent: they read clocks, move bytes and feed the state machines. The daemon and the simulator both
-//! call [`Node::start`] and [`Node::run`].
+//! The drivers of an agent, which read clocks, perform I/O and feed the state machines. The daemon and the simulator
+//! both call [`Node::start`] and [`Node::run`].
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `process` | Settings, files, the lifecycle, and the handover at a reload |
-//! | `state` | What several groups read: the identity, the gossip state machine and the handle to the engines |
-//! | `reachability` | Connections to peers, either direct, reverse or relayed |
+//! | `process` | Settings, files, the lifecycle, and the handover during a reload |
+//! | `state` | Shared state: the identity, the gossip state machine and the handle to the engines |
+//! | `reachability` | Direct, reverse and relayed connections to peers |
 //! | `cluster` | Membership, handshakes, gossip, the license and the cluster lock |
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
 //! | `diagnostics` | `ping`, `perf` and `doctor` |
-//! | `compat` | What only released agents need |
+//! | `compat` | Compatibility with agents of earlier releases |
 //!
-//! Each job has a type whose fields list everything that it can reach. None of these types knows [`Node`], which builds
+//! Each job has a type whose fields list all of its dependencies. None of these types depends on [`Node`], which builds
 //! them here, runs their drivers in `run.rs`, and offers their methods to the API in `facade.rs`.
 
 mod apply;
@@ -83,7 +83,7 @@ use reachability::Reachability;
 use state::Shared;
 use std::sync::Arc;
 
-/// A running node. Clones are handles to the same node.
+/// A running agent. Clones are handles to the same agent.
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,

@@ -1,4 +1,5 @@
-//! The life of a node: API and reconcilers from the start, everything else once it is a member of a cluster.
+//! Runs an agent. The API and the reconcilers run from the start, and the other drivers start once the agent is a
+//! member of a cluster.
 
 use super::{
     Inner, Node,
@@ -20,12 +21,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long drivers may take to end after a stop.
+/// How long the drivers may take to stop during a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stop waits for processes that retired at a reload. systemd stops them together with this one.
+/// How long a shutdown waits for the processes that are still draining after a reload. systemd stops them together with
+/// this process.
 const RETIRED_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why a running node ends by itself.
+/// Why a running agent exits without being asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error("cannot bind API port {addr}: free the port, or set API_PORT or API_BIND")]
@@ -35,14 +37,15 @@ pub enum RunError {
 }
 
 impl Node {
-    /// Opens the socket on which a successor and the CLI reach this process, and reports to systemd. Only a real agent
-    /// calls this, before [`Self::run`]. `takeover` is present if this process replaces another one.
+    /// Opens the control socket on which the CLI and the new process of a reload reach this process, and reports to
+    /// systemd. Only a real agent calls this, before [`Self::run`]. `takeover` is present if this process replaces
+    /// another one.
     pub fn start_handover(&self, takeover: Option<NewProcess>) -> Handover {
         Handover::start(&self.inner.shared, &self.inner.predecessors, takeover)
     }
 
-    /// Runs until `stop` is cancelled, the peer leaves its cluster, or the process is asked to retire. A driver that
-    /// panics ends the node too, so that the supervisor restarts it.
+    /// Runs the agent until `stop` is cancelled, the peer leaves its cluster, or a reload begins. A driver that panics
+    /// also ends the agent, so that the supervisor restarts it.
     pub async fn run(self, recovery: Option<RecoveryToken>, stop: CancellationToken) -> Result<(), RunError> {
         let Shared { env, config, events, lifecycle, .. } = &self.inner.shared;
         let addr = config.api_bind;
@@ -51,7 +54,7 @@ impl Node {
         tracing::info!(%addr, version = arctic_core::model::VERSION, "agent started");
         events.record([News::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);
 
-        // The tunnel's port must be open by the time that the API answers.
+        // The IP tunnel's port must be open by the time that the API responds.
         let reserved = env.engines.reserve(config.data_ports, config.fwmark_mask.own());
         let mut drivers: JoinSet<Result<(), RunError>> = JoinSet::new();
         // The drivers have their own token, so that subscribers get `agent.stopping` before their streams end.
@@ -87,7 +90,7 @@ impl Node {
         ending.cancel();
         let outcome = first.map_or(Ok(()), |ended| ended?);
         let all_ended = async {
-            // The peers must not hear of a stop if another process takes over, or if this peer has left the cluster.
+            // Send no shutdown notice if another process takes over, or if this peer has left the cluster.
             if stop.is_cancelled() {
                 self.inner.cluster.gossip.say_last_words().await;
             }
@@ -100,8 +103,8 @@ impl Node {
         outcome
     }
 
-    /// Waits until this peer is a member of a cluster, and then runs the drivers that need a membership. They retry
-    /// when the store fails, so one that ends has panicked or was stopped.
+    /// Waits until this agent is a member of a cluster, and then runs the drivers that need a membership. The drivers
+    /// retry when the store fails, so a driver ends only if it panics or is stopped.
     async fn run_as_member(self, stop: CancellationToken) -> Result<(), RunError> {
         let Inner { shared, reachability, cluster, apply, observer, .. } = &*self.inner;
         let mut identity = shared.local.identity_watch();

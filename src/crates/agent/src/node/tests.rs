@@ -1,4 +1,4 @@
-//! One node on a network that the test plays.
+//! Tests of a single agent on a scripted network.
 
 use super::{AddPeer, BootstrapRequest, Config, Node, PeerAnswer, PeerCall};
 use crate::store::{PeerRow, StoreError};
@@ -27,7 +27,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Follows tokio's clock. The tests pause that clock, so no timeout depends on the speed of the machine.
+/// A clock that follows tokio's clock. The tests pause tokio's clock, so no timeout depends on the speed of the
+/// machine.
 pub(super) struct VirtualClock(Instant);
 
 impl VirtualClock {
@@ -53,7 +54,7 @@ impl Listener for NoCallers {
     }
 }
 
-/// What a connection to an endpoint leads to.
+/// A network in which a closure decides the result of connecting to each endpoint.
 pub(super) struct Played<F>(pub F);
 
 impl<F> Net for Played<F>
@@ -87,7 +88,8 @@ async fn start_with(net: impl Net, kernel: FakeKernel, engines: impl Engines, co
     Node::start(env, config, TrustRoots::from_keys([vendor.public()])).await.unwrap()
 }
 
-/// A member of a cluster that can run. Nobody calls its API, and it reaches nobody.
+/// Returns a bootstrapped agent that is ready to run. Its API receives no requests, and all of its connections are
+/// refused.
 pub(super) async fn member_with_engines(engines: impl Engines) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
@@ -120,7 +122,7 @@ pub(super) async fn bootstrap(node: &Node, endpoints: Vec<Endpoint>) {
     node.bootstrap(request).await.unwrap();
 }
 
-/// An agent that says this of itself to the first who asks, a while later.
+/// Returns a connection to a fake agent, which responds to the first request with `identity` after a delay.
 pub(super) fn agent(identity: &Value, after: Duration) -> BoxStream {
     let (here, mut there) = duplex(4096);
     let body = identity.to_string();
@@ -145,7 +147,7 @@ pub(super) fn identity(seed: u8) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_look_passes_over_an_endpoint_that_leads_to_another_agent() {
+async fn a_dry_run_skips_an_endpoint_that_leads_to_another_agent() {
     let net = Played(|to: &Endpoint| {
         let found = agent(&identity(if to.host() == "tokyo" { 2 } else { 3 }), Duration::ZERO);
         Box::pin(async { Ok(found) }) as BoxFuture<_>
@@ -163,7 +165,7 @@ async fn a_look_passes_over_an_endpoint_that_leads_to_another_agent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_trusted_peer_is_refused_only_where_it_is_known_to_be() {
+async fn adding_a_trusted_peer_is_rejected_only_at_an_endpoint_that_is_already_known() {
     let net = Played(|_: &Endpoint| {
         let found = agent(&identity(2), Duration::ZERO);
         Box::pin(async { Ok(found) }) as BoxFuture<_>
@@ -182,7 +184,7 @@ async fn a_trusted_peer_is_refused_only_where_it_is_known_to_be() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_to_a_peer_that_is_called_around_does_not_try_its_endpoints() {
+async fn a_stream_to_a_peer_on_an_indirect_path_does_not_try_its_endpoints() {
     let called = Arc::new(Mutex::new(0));
     let count = called.clone();
     let net = Played(move |_: &Endpoint| {
@@ -203,5 +205,5 @@ async fn a_stream_to_a_peer_that_is_called_around_does_not_try_its_endpoints() {
     assert_eq!(open().await.unwrap_err().code, Code::PeerUnreachable);
     assert_eq!(*called.lock().unwrap(), 0);
     open().await.unwrap_err();
-    assert_eq!(*called.lock().unwrap(), 1, "the detour does not serve any more");
+    assert_eq!(*called.lock().unwrap(), 1, "the endpoint is tried once the indirect path has failed");
 }

@@ -1,4 +1,5 @@
-//! DHCP messages in UDP, IPv4 and Ethernet: before it has an address, a host has no UDP socket to send them by.
+//! Wraps DHCP messages in UDP, IPv4 and Ethernet headers, because a host without an address cannot send them through a
+//! UDP socket.
 
 use crate::wire::ip::{UDP, checksum};
 use std::net::Ipv4Addr;
@@ -13,7 +14,7 @@ const SERVER_PORT: u16 = 67;
 const TIME_TO_LIVE: u8 = 64;
 const FRAGMENT_BITS: u16 = 0x3fff;
 
-/// To whom a message goes.
+/// The destination MAC and IP address of a DHCP message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct To {
     pub mac: [u8; 6],
@@ -24,7 +25,7 @@ impl To {
     pub const ALL: Self = Self { mac: BROADCAST, address: Ipv4Addr::BROADCAST };
 }
 
-/// A message of at most 1,400 bytes from a client.
+/// Builds the Ethernet frame for a client's DHCP message of at most 1,400 bytes.
 pub fn wrap(to: To, mac: [u8; 6], from: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     let length = |header: usize| u16::try_from(header + message.len()).unwrap_or(u16::MAX).to_be_bytes();
     let mut ip = vec![0x45, 0];
@@ -38,14 +39,15 @@ pub fn wrap(to: To, mac: [u8; 6], from: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     frame.extend(CLIENT_PORT.to_be_bytes());
     frame.extend(SERVER_PORT.to_be_bytes());
     frame.extend(length(UDP_BYTES));
-    // No checksum, as UDP over IPv4 allows.
+    // Omit the UDP checksum, which IPv4 allows.
     frame.extend([0, 0]);
     frame.extend(message);
     frame
 }
 
-/// The message of a server to a client, and the MAC that sent it; nothing if the frame holds none. The checksum of UDP is
-/// not looked at: a packet of this machine has none yet when it is met here.
+/// Extracts the sender's MAC and the DHCP message from a frame that a server sent to a client, or returns `None` for
+/// any other frame. The UDP checksum is not verified, because it is not filled in yet for a packet that comes from this
+/// machine.
 pub fn unwrap(frame: &[u8]) -> Option<([u8; 6], &[u8])> {
     let from = frame.get(6..12)?.try_into().ok()?;
     let packet = frame.get(ETHERNET_BYTES..).filter(|_| frame[12..14] == ETHERTYPE_IPV4)?;

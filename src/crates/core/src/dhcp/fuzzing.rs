@@ -2,7 +2,7 @@
 
 use super::{ServerMessage, frame, message};
 
-/// Encodes a message of a server.
+/// Encodes a DHCP server's message.
 pub fn encode(answer: &ServerMessage) -> Vec<u8> {
     message::encoded(answer)
 }

@@ -1,4 +1,4 @@
-//! DHCPv4 messages (RFC 2131 §2, RFC 2132), as far as a client that wants an address and nothing else needs them.
+//! The subset of DHCPv4 messages (RFC 2131 §2, RFC 2132) that a client needs to lease an address.
 
 use std::net::Ipv4Addr;
 
@@ -7,12 +7,12 @@ const REPLY: u8 = 2;
 const ETHERNET: u8 = 1;
 const MAC_BYTES: u8 = 6;
 const MAC_AT: usize = 28;
-/// Where the names of a server and of a boot file stand, or further options in their place.
+/// The offsets of the `sname` and `file` fields, which may hold further options instead of names.
 const SERVER_NAME: std::ops::Range<usize> = 44..108;
 const BOOT_FILE: std::ops::Range<usize> = 108..236;
 const COOKIE_AT: usize = 236;
 const COOKIE: [u8; 4] = [99, 130, 83, 99];
-/// Some servers and relays drop shorter ones (RFC 1542 §2.1).
+/// The size to which DHCP messages are padded, because some servers and relays drop shorter ones (RFC 1542 §2.1).
 const MESSAGE_MIN_BYTES: usize = 300;
 const OPTION_PAD: u8 = 0;
 const OPTION_MASK: u8 = 1;
@@ -46,15 +46,15 @@ impl Asking {
     }
 }
 
-/// What a client says.
+/// A DHCP message from a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
     pub kind: Asking,
     pub transaction: u32,
-    /// Since the client began to ask.
+    /// The seconds since the client began to acquire or renew its lease.
     pub seconds: u16,
     pub mac: [u8; 6],
-    /// The address that it has and answers for; unspecified if none.
+    /// The client's current address (`ciaddr`), or the unspecified address if it has none.
     pub from: Ipv4Addr,
     pub requested: Option<Ipv4Addr>,
     pub server: Option<Ipv4Addr>,
@@ -97,7 +97,7 @@ pub enum Answering {
     Nak,
 }
 
-/// What a server says.
+/// A DHCP message from a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerMessage {
     pub kind: Answering,
@@ -134,7 +134,7 @@ impl ServerMessage {
         }
         let mut found = Options::default();
         found.read(options)?;
-        // In this order (RFC 2131 §4.1).
+        // RFC 2131 §4.1 requires `file` to be read before `sname`.
         for (bit, place) in [(1, BOOT_FILE), (2, SERVER_NAME)] {
             if found.overload & bit != 0 {
                 found.read(&head[place])?;

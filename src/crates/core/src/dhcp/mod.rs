@@ -1,7 +1,7 @@
-//! A DHCPv4 client (RFC 2131) that leases one address for one interface and wants nothing else of the server.
+//! A DHCPv4 client (RFC 2131) that leases one address for one interface and requests no other configuration.
 //!
-//! Sans-IO: `handle_*` takes what happened, `poll_*` gives what to do. A message that is not the answer to what was asked
-//! changes nothing.
+//! The client does no I/O: `handle_*` methods take input, and `poll_*` methods return output. A message that does not
+//! match the outstanding request changes nothing.
 
 mod frame;
 #[cfg(feature = "fuzzing")]
@@ -17,40 +17,41 @@ use crate::model::{Mono, Rng};
 use ipnet::Ipv4Net;
 use std::{collections::VecDeque, net::Ipv4Addr, time::Duration};
 
-/// Pauses between questions that nobody answers; each ± 1 s (RFC 2131 §4.1).
+/// The backoff between retransmits of an unanswered DHCP message, each with a jitter of ±1 s (RFC 2131 §4.1).
 const PAUSE_FIRST: Duration = Duration::from_secs(4);
 const PAUSE_LONGEST: Duration = Duration::from_secs(64);
 const JITTER: Duration = Duration::from_secs(1);
-/// Questions for an offered address before another offer is looked for.
+/// How many DHCPREQUESTs are sent for an offered address before discovery starts again.
 const REQUESTS_MAX: u32 = 4;
-/// Before a client whose address was refused begins anew.
+/// The delay before discovery restarts after a DHCPNAK.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
-/// Before a client begins anew whose address somebody else has (RFC 2131 §3.1, 5).
+/// The delay before discovery restarts after the client declined an address that is in use (RFC 2131 §3.1, step 5).
 const DECLINED_PAUSE: Duration = Duration::from_secs(10);
-/// Before what was not sent is sent again.
+/// The delay before a DHCP message that could not be sent is retried.
 const UNSENT_PAUSE: Duration = Duration::from_secs(1);
-/// A server that gives less is taken to give this much: nobody makes the client ask all the time.
+/// The minimum lease time. Shorter leases are rounded up, so that a server cannot make the client send requests
+/// constantly.
 const LEASE_MIN: Duration = Duration::from_secs(20);
 const RENEWAL_MIN: Duration = Duration::from_secs(5);
-/// The longest that is waited for anything; also what "for ever" is taken for.
+/// The maximum lease time and timeout, which also stands in for an infinite lease.
 const LEASE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Between two questions for the renewal of a lease.
+/// The minimum interval between two requests to renew a lease.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(60);
 
-/// An address, for a time.
+/// A DHCP lease of one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// With the length of its network.
+    /// The leased address with its prefix length.
     pub address: Ipv4Net,
     pub server: Ipv4Addr,
-    /// By whom it was brought; questions for renewal go there.
+    /// The MAC from which the lease was received, and to which renewal requests are sent.
     server_mac: [u8; 6],
     renew_at: Mono,
     rebind_at: Mono,
     pub until: Mono,
 }
 
-/// Why a message was passed over.
+/// Why the DHCP client ignored a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
     #[error("the frame does not contain a message from a DHCP server")]
@@ -73,45 +74,45 @@ pub enum Reject {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Whoever has an address may offer it.
+    /// The client is waiting for an offer from any server.
     Selecting,
     Requesting {
         address: Ipv4Addr,
         server: Ipv4Addr,
     },
     Bound(Lease),
-    /// Asks the server of the lease.
+    /// The client is asking the server that granted the lease to extend it.
     Renewing(Lease),
-    /// Asks any server.
+    /// The client is asking any server to extend the lease.
     Rebinding(Lease),
-    /// It wants nothing any more.
+    /// The client has released its lease and sends nothing more.
     Released,
 }
 
-/// The client of one interface.
+/// The DHCP client for one interface.
 #[derive(Debug)]
 pub struct Client {
     mac: [u8; 6],
     state: State,
     transaction: u32,
-    /// When the present search or renewal began.
+    /// When the current discovery or renewal began.
     began: Mono,
-    /// What the last search said of that: a request repeats it (RFC 2131 §4.4.1).
+    /// The `secs` value of the last DHCPDISCOVER, which the DHCPREQUEST must repeat (RFC 2131 §4.4.1).
     seconds: u16,
-    /// Questions since then that nobody answered.
+    /// The number of unanswered messages in the current exchange.
     asked: u32,
     due: Mono,
     frames: VecDeque<Vec<u8>>,
 }
 
 impl Client {
-    /// Begins to look for a server at its first time-out, which is at once.
+    /// Creates a client whose first timeout is due immediately and starts discovery.
     pub fn new(mac: [u8; 6], now: Mono) -> Self {
         let (state, frames) = (State::Selecting, VecDeque::new());
         Self { mac, state, transaction: 0, began: now, seconds: 0, asked: 0, due: now, frames }
     }
 
-    /// The address that the interface may have now.
+    /// Returns the lease that the interface may currently use.
     pub fn lease(&self) -> Option<&Lease> {
         match &self.state {
             State::Bound(lease) | State::Renewing(lease) | State::Rebinding(lease) => Some(lease),
@@ -119,12 +120,12 @@ impl Client {
         }
     }
 
-    /// The next Ethernet frame to send.
+    /// Returns the next Ethernet frame to send.
     pub fn poll_frame(&mut self) -> Option<Vec<u8>> {
         self.frames.pop_front()
     }
 
-    /// When `handle_timeout` is due.
+    /// Returns when `handle_timeout` must be called next.
     pub fn poll_timeout(&self) -> Mono {
         self.due
     }
@@ -156,14 +157,14 @@ impl Client {
         }
     }
 
-    /// A frame was not sent: the link was away. What it asked is asked again soon.
+    /// Handles a frame that could not be sent because the link was down, by retransmitting soon.
     pub fn handle_unsent(&mut self, now: Mono) {
         if self.asked > 0 {
             self.due = self.due.min(now + UNSENT_PAUSE);
         }
     }
 
-    /// One received Ethernet frame. A rejected one has changed nothing.
+    /// Handles a received Ethernet frame. A rejected frame leaves the state unchanged.
     pub fn handle_frame(&mut self, now: Mono, frame: &[u8], rng: &mut Rng) -> Result<(), Reject> {
         let (from, bytes) = frame::unwrap(frame).ok_or(Reject::Frame)?;
         let answer = ServerMessage::decode(bytes)?;
@@ -173,7 +174,7 @@ impl Client {
         if answer.mac != self.mac {
             return Err(Reject::Mac);
         }
-        // What was asked for, and of whom.
+        // The address that was requested, and the server that was asked.
         let (address, server) = match self.state {
             State::Selecting if answer.kind == Answering::Offer => {
                 lease_of(&answer, from, now)?;
@@ -184,7 +185,7 @@ impl Client {
             }
             State::Requesting { address, server } => (address, server),
             State::Renewing(lease) => (lease.address.addr(), lease.server),
-            // Any server may answer.
+            // While rebinding, any server may respond.
             State::Rebinding(lease) => (lease.address.addr(), answer.server),
             _ => return Err(Reject::Unexpected),
         };
@@ -204,7 +205,7 @@ impl Client {
         Ok(())
     }
 
-    /// Somebody else has the address: the server is told, and asked for another one later.
+    /// Handles an address conflict by declining the address and restarting discovery after a delay.
     pub fn handle_conflict(&mut self, address: Ipv4Addr, now: Mono, rng: &mut Rng) {
         let Some(lease) = self.lease().copied().filter(|lease| lease.address.addr() == address) else { return };
         self.begin(now);
@@ -215,7 +216,8 @@ impl Client {
         self.due = now + DECLINED_PAUSE;
     }
 
-    /// The machine has slept, for how long nobody knows for sure: whether the address is still ours is asked at once.
+    /// Handles a resume from suspend. The length of the sleep is uncertain, so the client immediately asks whether its
+    /// lease is still valid.
     pub fn handle_wake(&mut self, now: Mono, rng: &mut Rng) {
         if let Some(lease) = self.lease().copied() {
             self.begin(now);
@@ -224,7 +226,7 @@ impl Client {
         }
     }
 
-    /// The address is given back; the last frames say so.
+    /// Releases the lease, and queues a DHCPRELEASE as the last frame.
     pub fn handle_release(&mut self, now: Mono, rng: &mut Rng) {
         if let Some(lease) = self.lease().copied() {
             self.transaction = new_transaction(rng);
@@ -240,13 +242,13 @@ impl Client {
         self.due = now + LEASE_MAX;
     }
 
-    /// Starts to look for an address, as if there had never been one.
+    /// Resets the client to the start of discovery, as if it had never had a lease.
     fn begin(&mut self, now: Mono) {
         (self.state, self.began, self.asked, self.due) = (State::Selecting, now, 0, now);
     }
 
     fn ask(&mut self, now: Mono, rng: &mut Rng) {
-        // A request repeats the transaction of the offer that it takes (RFC 2131 §4.4.1).
+        // A DHCPREQUEST reuses the transaction ID of the offer that it accepts (RFC 2131 §4.4.1).
         if self.asked == 0 && !matches!(self.state, State::Requesting { .. }) {
             self.transaction = new_transaction(rng);
         }
@@ -308,7 +310,7 @@ fn pause(asked: u32, rng: &mut Rng) -> Duration {
     doubled - JITTER + Duration::from_millis(rng.below(jitter))
 }
 
-/// The wait before a question for renewal is repeated (RFC 2131 §4.4.5), at most until `end`.
+/// Returns the delay before a renewal request is retransmitted (RFC 2131 §4.4.5), limited by the time until `end`.
 fn half_of_the_rest(now: Mono, end: Mono) -> Duration {
     let rest = end.saturating_since(now);
     (rest / 2).max(RENEWAL_PAUSE_MIN).min(rest.max(JITTER))

@@ -1,4 +1,4 @@
-//! A lease from its first question to its end, and servers that mean no good.
+//! Tests of the whole life of a DHCP lease, and of misbehaving servers.
 
 use super::*;
 use crate::model::Rng;
@@ -19,7 +19,7 @@ impl World {
         Self { client: Client::new(MAC, now), now, rng: Rng::from_seed([1; 32]) }
     }
 
-    /// Lets time pass until the client speaks; its messages.
+    /// Advances time to the client's next timeout, and returns the messages that the client sends.
     fn speak(&mut self) -> Vec<Said> {
         self.now = self.now.max(self.client.poll_timeout());
         self.client.handle_timeout(self.now, &mut self.rng);
@@ -63,7 +63,7 @@ impl World {
     }
 }
 
-/// What a frame of the client says.
+/// The relevant fields of a frame that the client sent.
 #[derive(Debug, PartialEq, Eq)]
 struct Said {
     kind: u8,
@@ -90,7 +90,7 @@ const ALL: &str = "255.255.255.255";
 const NONE: &str = "0.0.0.0";
 
 #[test]
-fn an_address_is_found_renewed_rebound_and_lost() {
+fn an_address_is_leased_renewed_rebound_and_lost() {
     let mut world = World::new();
     assert_eq!(world.speak(), said(1, ALL, NONE, false));
     assert_eq!(world.address(), None);
@@ -100,13 +100,13 @@ fn an_address_is_found_renewed_rebound_and_lost() {
     assert_eq!(world.address().as_deref(), Some("10.0.0.9/24"));
     let bound = world.now;
 
-    // Half the time is over: its server is asked, and answers.
+    // After half of the lease time, the client asks its server, which responds.
     assert_eq!(world.speak(), said(3, "10.0.0.1", "10.0.0.9", false));
     assert_eq!(world.now.saturating_since(bound), Duration::from_secs(1800));
     world.hear(&world.answer(Answering::Ack)).unwrap();
     let renewed = world.now;
 
-    // Its server is silent: then all are asked, then the address is gone.
+    // The server stays silent, so the client broadcasts and finally loses the address.
     let mut all = Vec::new();
     while world.client.lease().is_some() {
         all.push((world.speak(), world.now.saturating_since(renewed).as_secs()));
@@ -120,7 +120,7 @@ fn an_address_is_found_renewed_rebound_and_lost() {
 }
 
 #[test]
-fn a_lease_is_renewed_and_rebound_when_the_server_said() {
+fn a_lease_is_renewed_and_rebound_at_the_times_that_the_server_set() {
     let mut world = World::new();
     world.speak();
     world.hear(&world.answer(Answering::Offer)).unwrap();
@@ -131,11 +131,11 @@ fn a_lease_is_renewed_and_rebound_when_the_server_said() {
     assert_eq!(world.speak(), said(3, "10.0.0.1", "10.0.0.9", false));
     assert_eq!(world.now.saturating_since(bound).as_secs(), 600);
     while world.speak() == said(3, "10.0.0.1", "10.0.0.9", false) {}
-    assert_eq!(world.now.saturating_since(bound).as_secs(), 1200, "then all servers are asked");
+    assert_eq!(world.now.saturating_since(bound).as_secs(), 1200, "the client broadcasts at the rebinding time");
 }
 
 #[test]
-fn the_server_is_told_when_the_address_is_given_back() {
+fn releasing_the_address_sends_a_release_to_the_server() {
     let mut world = World::bound();
     world.client.handle_release(world.now, &mut world.rng);
     assert_eq!(world.said(), said(7, "10.0.0.1", "10.0.0.9", true));
@@ -143,11 +143,11 @@ fn the_server_is_told_when_the_address_is_given_back() {
     assert!(world.client.poll_timeout() > world.now + Duration::from_secs(1_000_000));
     let mut never = World::new();
     never.client.handle_release(never.now, &mut never.rng);
-    assert!(never.said().is_empty(), "there was nothing to give back");
+    assert!(never.said().is_empty(), "there was no lease to release");
 }
 
 #[test]
-fn silence_is_met_with_ever_longer_pauses_and_an_offer_that_is_not_kept_with_a_new_search() {
+fn retransmits_back_off_and_an_unconfirmed_offer_restarts_discovery() {
     let mut world = World::new();
     let mut times = Vec::new();
     for _ in 0..8 {
@@ -164,7 +164,7 @@ fn silence_is_met_with_ever_longer_pauses_and_an_offer_that_is_not_kept_with_a_n
 }
 
 #[test]
-fn a_refused_address_is_given_up_at_once() {
+fn a_nak_drops_the_address_immediately() {
     let mut world = World::bound();
     world.speak();
     world.hear(&world.answer(Answering::Nak)).unwrap();
@@ -173,7 +173,7 @@ fn a_refused_address_is_given_up_at_once() {
 }
 
 #[test]
-fn answers_to_something_else_change_nothing() {
+fn replies_that_do_not_match_the_request_change_nothing() {
     let mut world = World::new();
     world.speak();
     let good = world.answer(Answering::Offer);
@@ -203,14 +203,14 @@ fn answers_to_something_else_change_nothing() {
     let moved = Ipv4Addr::new(10, 0, 0, 10);
     assert_eq!(world.hear(&ServerMessage { address: moved, ..ack.clone() }), Err(Reject::Address(moved)));
     world.hear(&ack).unwrap();
-    assert_eq!(world.hear(&ack), Err(Reject::Transaction), "nothing is asked now");
+    assert_eq!(world.hear(&ack), Err(Reject::Transaction), "no request is outstanding");
 }
 
 #[test]
-fn what_was_not_sent_is_asked_again_soon() {
+fn a_frame_that_could_not_be_sent_is_retried_soon() {
     let mut world = World::bound();
     world.client.handle_unsent(world.now);
-    assert!(world.client.poll_timeout() > world.now + UNSENT_PAUSE, "nothing was asked");
+    assert!(world.client.poll_timeout() > world.now + UNSENT_PAUSE, "there was no request to retry");
     world.speak();
     let asked = world.now;
     world.client.handle_unsent(world.now);
@@ -220,7 +220,7 @@ fn what_was_not_sent_is_asked_again_soon() {
 }
 
 #[test]
-fn a_hasty_server_does_not_make_the_client_ask_all_the_time() {
+fn a_zero_lease_time_does_not_make_the_client_send_requests_constantly() {
     let mut world = World::new();
     world.speak();
     world.hear(&world.answer(Answering::Offer)).unwrap();
@@ -234,7 +234,7 @@ fn a_hasty_server_does_not_make_the_client_ask_all_the_time() {
 }
 
 #[test]
-fn every_cut_of_a_message_is_refused() {
+fn every_truncation_of_a_message_is_rejected() {
     let mut world = World::new();
     world.speak();
     let frame = frame::answered(SERVER_MAC, &message::encoded(&world.answer(Answering::Offer)));
@@ -242,7 +242,7 @@ fn every_cut_of_a_message_is_refused() {
         assert!(world.client.handle_frame(world.now, &frame[..length], &mut world.rng).is_err(), "{length}");
     }
     let bytes = message::encoded(&world.answer(Answering::Offer));
-    // The last byte only says that no option follows.
+    // The last byte is only the end option.
     for length in 0..bytes.len() - 1 {
         let whole = ServerMessage::decode(&bytes[..length]);
         assert!(whole.as_ref() != Ok(&world.answer(Answering::Offer)), "{length}");
@@ -252,7 +252,7 @@ fn every_cut_of_a_message_is_refused() {
 
 proptest! {
     #[test]
-    fn no_frames_and_times_break_the_client(
+    fn arbitrary_frames_and_times_do_not_break_the_client(
         steps in proptest::collection::vec((any::<u8>(), proptest::collection::vec(any::<u8>(), 0..400), 0u64..4000), 0..60),
     ) {
         let mut world = World::new();
@@ -283,11 +283,15 @@ proptest! {
 const COOKIE_END: usize = 240;
 
 #[test]
-fn an_address_that_somebody_has_is_declined_and_asked_for_anew_after_a_while() {
+fn an_address_in_use_is_declined_and_discovery_restarts_after_a_delay() {
     let mut world = World::bound();
     let (now, mut rng) = (world.now, Rng::from_seed([2; 32]));
     world.client.handle_conflict(Ipv4Addr::new(10, 0, 0, 8), now, &mut rng);
-    assert_eq!((world.said(), world.address().as_deref()), (vec![], Some("10.0.0.9/24")), "it was about another one");
+    assert_eq!(
+        (world.said(), world.address().as_deref()),
+        (vec![], Some("10.0.0.9/24")),
+        "the conflict was about another address"
+    );
     world.client.handle_conflict(Ipv4Addr::new(10, 0, 0, 9), now, &mut rng);
     assert_eq!((world.said(), world.address()), (said(4, ALL, NONE, true), None));
     assert_eq!(world.speak(), said(1, ALL, NONE, false));
@@ -295,7 +299,7 @@ fn an_address_that_somebody_has_is_declined_and_asked_for_anew_after_a_while() {
 }
 
 #[test]
-fn after_a_sleep_of_the_machine_the_lease_is_asked_for_at_once_and_kept_meanwhile() {
+fn after_a_suspend_the_lease_is_verified_immediately_and_kept_meanwhile() {
     let mut world = World::bound();
     world.client.handle_wake(world.now, &mut world.rng);
     assert_eq!((world.said(), world.address().as_deref()), (said(3, ALL, "10.0.0.9", false), Some("10.0.0.9/24")));
@@ -304,7 +308,7 @@ fn after_a_sleep_of_the_machine_the_lease_is_asked_for_at_once_and_kept_meanwhil
 }
 
 #[test]
-fn a_request_tells_the_same_time_as_the_search_before_it() {
+fn a_request_repeats_the_elapsed_seconds_of_the_preceding_discover() {
     let seconds = |frame: Vec<u8>| u16::from_be_bytes([frame[42 + 8], frame[42 + 9]]);
     let mut world = World::new();
     world.speak();
@@ -318,7 +322,7 @@ fn a_request_tells_the_same_time_as_the_search_before_it() {
 }
 
 #[test]
-fn options_may_stand_in_place_of_the_names_of_server_and_file() {
+fn options_may_overload_the_server_name_and_file_fields() {
     let answer = World::new().answer(Answering::Offer);
     let mut bytes = message::encoded(&ServerMessage { prefix: None, lease_s: None, ..answer.clone() });
     let end = bytes.len() - 1;

@@ -1,36 +1,36 @@
-//! What `arctic doctor` looks at: a finding is a check that does not hold (operations.md §4).
+//! The checks that `arctic doctor` runs. A finding is a check that did not pass (operations.md §4).
 
 use super::Finding;
 use serde::Serialize;
 
-/// Worst first.
+/// The outcome of a check, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Fail,
     Warn,
-    /// It could not be looked at.
+    /// The check could not be run.
     Skip,
     Pass,
 }
 
-/// One line of the answer.
+/// The result of one check in the output of `arctic doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
     pub id: &'static str,
     pub status: Verdict,
-    /// What is to hold.
+    /// The condition that the check verifies.
     pub summary: &'static str,
-    /// Why it does not.
+    /// Why the check did not pass.
     pub cause: Option<String>,
-    /// The command that fixes it, or a sentence that says what to check (`Finding::fix`).
+    /// The command that fixes the problem, or a sentence that says what to check (`Finding::fix`).
     pub fix: Option<String>,
 }
 
 use Verdict::{Fail, Pass, Warn};
 
-/// Of a running agent; first what matters most where traffic does not flow. Id, what it amounts to where it does not hold,
-/// and what is to hold.
+/// The checks of a running agent, starting with those that matter most when traffic does not flow. Each entry has the
+/// check's ID, its verdict if it does not pass, and the condition that it verifies.
 pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("path.api", Fail, "every peer responds"),
     ("path.tunnel", Fail, "the IP tunnel reaches its peers"),
@@ -74,7 +74,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("credential.rotation", Warn, "no client logs in with an old secret that is about to expire"),
 ];
 
-/// Of a host on which no agent answers.
+/// The checks of a host on which no agent responds.
 pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("agent.answers", Fail, "an agent responds"),
     ("agent.member", Fail, "the agent belongs to a cluster"),
@@ -86,7 +86,7 @@ pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("port.kcp", Fail, "the port for the kcp transport is free"),
     ("port.iptun", Fail, "the port for the IP tunnel is free"),
     ("data.writable", Fail, "the data directory is writable"),
-    ("clock.host", Fail, "this host's clock is not earlier than the program's date"),
+    ("clock.host", Fail, "this host's clock is not earlier than the date of the arctic binary"),
 ];
 
 fn definition(id: &str) -> Option<&'static (&'static str, Verdict, &'static str)> {
@@ -99,12 +99,12 @@ impl Check {
         Self { id, status: Pass, summary, cause: None, fix: None }
     }
 
-    /// Could not be looked at, and why.
+    /// Returns the result of a check that could not be run, with the reason.
     pub fn skipped(id: &'static str, why: impl Into<String>) -> Self {
         Self { status: Verdict::Skip, cause: Some(why.into()), ..Self::passed(id) }
     }
 
-    /// As bad as it says, instead of as its kind is.
+    /// Overrides the check's default verdict.
     pub fn as_bad_as(self, status: Verdict) -> Self {
         Self { status, ..self }
     }
@@ -117,7 +117,7 @@ impl From<Finding> for Check {
     }
 }
 
-/// What was found, and a line for each check of an agent that holds; worst first.
+/// Adds a passing result for each agent check that is not in `found`, and sorts the results worst first.
 pub fn examined(mut found: Vec<Check>) -> Vec<Check> {
     let holds = |id: &str| !found.iter().any(|check| check.id == id);
     let passed: Vec<Check> = OF_AGENT.iter().filter(|(id, ..)| holds(id)).map(|(id, ..)| Check::passed(id)).collect();
@@ -132,7 +132,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_check_has_a_line_and_the_worst_comes_first() {
+    fn every_check_has_a_result_and_the_worst_comes_first() {
         let found = |id| Check::from(Finding::new(id, "why", "mend"));
         let grave = found("license.state").as_bad_as(Fail);
         let all = examined(vec![found("clock.skew"), grave, found("path.api"), found("path.api")]);

@@ -1,4 +1,4 @@
-//! CIDR input with the errors of api.md §6.
+//! Parses CIDR input, with the errors of api.md §6.
 
 use super::text::clip;
 use ipnet::IpNet;
@@ -25,13 +25,14 @@ fn parse(input: &str) -> Result<IpNet, CidrError> {
     input.parse::<IpNet>().map_err(|_| CidrError::Malformed { input: clip(input) })
 }
 
-/// A network for a route: slash notation whose address matches its mask; `0.0.0.0/0` is allowed.
+/// Parses the network of a route, which must have a prefix length and no host bits. `0.0.0.0/0` is allowed.
 pub fn parse_route_cidr(input: &str) -> Result<IpNet, CidrError> {
     let net = parse(input)?;
     if net.trunc() == net { Ok(net) } else { Err(CidrError::HostBits { input: net.to_string(), network: net.trunc() }) }
 }
 
-/// The address of an interface with its prefix, as in `192.168.100.10/24`, of IPv4 or IPv6.
+/// Parses an interface address with its prefix length, such as `192.168.100.10/24`. It must be IPv4 if `v4` is set, and
+/// IPv6 otherwise.
 pub fn parse_host_cidr(input: &str, v4: bool) -> Result<IpNet, CidrError> {
     let net = parse(input)?;
     let ip = net.addr();
@@ -46,7 +47,7 @@ pub fn parse_host_cidr(input: &str, v4: bool) -> Result<IpNet, CidrError> {
     Ok(net)
 }
 
-/// Destinations that are never captured, whatever a route says, and what they are (dataplane.md §8).
+/// Returns the destinations that are never captured, whatever a route says, each with a description (dataplane.md §8).
 pub fn special_networks() -> impl Iterator<Item = (IpNet, &'static str)> {
     let net = |ip: [u8; 4], len| IpNet::new_assert(IpAddr::from(ip), len);
     let net6 = |first: u16, last: u16, len| IpNet::new_assert(IpAddr::from([first, 0, 0, 0, 0, 0, 0, last]), len);
@@ -62,7 +63,7 @@ pub fn special_networks() -> impl Iterator<Item = (IpNet, &'static str)> {
     .into_iter()
 }
 
-/// What a destination is that no route can capture.
+/// Returns a description of `dest` if no route can capture it.
 pub fn never_captured(dest: IpNet) -> Option<&'static str> {
     let mapped = IpNet::new_assert(IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0, 0]), 96);
     let special = special_networks().chain([(mapped, "an IPv4-mapped IPv6 network")]);
@@ -75,7 +76,7 @@ mod tests {
 
     // accepts: 002-45, 002-46
     #[test]
-    fn host_bits_and_missing_prefixes_are_refused_with_the_network() {
+    fn host_bits_or_a_missing_prefix_are_rejected_with_a_suggestion() {
         let err = |s: &str| parse_route_cidr(s).unwrap_err().to_string();
         assert_eq!(
             err("10.1.2.3/8"),
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_has_the_address_of_a_host_in_its_family() {
+    fn an_interface_needs_a_host_address_of_the_right_family() {
         for good in ["192.168.100.10/24", "192.168.77.0/31", "192.168.77.10/32", "10.0.0.1/0"] {
             assert!(parse_host_cidr(good, true).is_ok(), "{good}");
         }

@@ -1,11 +1,11 @@
-//! Error codes of the API (api.md §1) and the HTTP status each goes with.
+//! The error codes of the API (api.md §1), and the HTTP status of each.
 
 use super::text::json_words;
 
 macro_rules! codes {
     ($($variant:ident = $text:literal, $status:literal;)*) => {
         json_words! {
-            /// What went wrong, for programs.
+            /// A machine-readable error code.
             pub enum Code { $($variant, $text;)* }
         }
 
@@ -51,7 +51,7 @@ codes! {
     Internal = "INTERNAL", 500;
 }
 
-/// A refusal that a caller sees: api.md §1 as a value. Every room that refuses maps its own error into this one.
+/// An error as an API client sees it (api.md §1). Each module converts its own errors into this type.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{text}")]
 pub struct Refused {
@@ -65,7 +65,7 @@ impl Refused {
     pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), hint: None, details: None }
     }
-    /// An error of our own: logged whole, told to the caller only as INTERNAL.
+    /// Logs an internal error in full, and returns an INTERNAL error that reveals no details to the caller.
     pub fn internal(e: impl std::error::Error) -> Self {
         tracing::error!(error = %with_causes(&e), "a request failed because of an internal error");
         Self::new(Code::Internal, "internal error; see the agent's log for details")
@@ -80,7 +80,7 @@ impl Refused {
     }
 }
 
-/// An error with its causes, outermost first.
+/// Formats an error followed by its causes, outermost first.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |e| e.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

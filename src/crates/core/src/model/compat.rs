@@ -1,4 +1,4 @@
-//! What the model needs only for release 963e031.
+//! The parts of the model that only release 963e031 needs.
 
 /// Release 963e031 does not know the transport `auto`. Records therefore store it as `tcp` with the flag `any_transport`,
 /// and an agent of that release carries such a service over TCP.

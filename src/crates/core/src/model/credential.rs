@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 pub struct UnknownScope(pub String);
 
 words! {
-    /// One permission. Written as its urn; short names are accepted as input.
+    /// A permission of an API client. It is written as a URN, and short names are accepted as input.
     pub enum Scope {
         Admin, "admin", "urn:tillered:arctic:admin";
         PeersRead, "peers.read", "urn:tillered:arctic:peers.read";
@@ -27,7 +27,8 @@ words! {
 }
 
 impl Scope {
-    /// Whether holding `self` permits what `wanted` permits: admin everything, a write scope its read scope.
+    /// Returns whether this scope includes `wanted`. Admin includes every scope, and a write scope includes its read
+    /// scope.
     pub fn grants(self, wanted: Scope) -> bool {
         self == wanted
             || self == Scope::Admin
@@ -50,7 +51,7 @@ impl FromStr for Scope {
 
 json_as_text!(Scope);
 
-/// A set of scopes; as text, space-separated urns (RFC 6749 §3.3).
+/// A set of scopes. Its text form is a space-separated list of URNs (RFC 6749 §3.3).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ScopeSet(pub BTreeSet<Scope>);
@@ -62,7 +63,7 @@ impl ScopeSet {
     pub fn grants(&self, wanted: Scope) -> bool {
         self.0.iter().any(|s| s.grants(wanted))
     }
-    /// Whether every scope of `other` is granted by this set.
+    /// Returns whether this set grants every scope in `other`.
     pub fn covers(&self, other: &ScopeSet) -> bool {
         other.0.iter().all(|s| self.grants(*s))
     }
@@ -78,13 +79,14 @@ impl fmt::Display for ScopeSet {
 impl FromStr for ScopeSet {
     type Err = UnknownScope;
 
-    /// Separated by spaces or commas.
+    /// Parses scopes that are separated by spaces or commas.
     fn from_str(s: &str) -> Result<Self, UnknownScope> {
         s.split([' ', ',']).filter(|p| !p.is_empty()).map(str::parse).collect::<Result<_, _>>().map(Self)
     }
 }
 
-/// A client secret, `sec_` and 43 base64url characters. No `Debug`, no `Serialize`; wiped on drop.
+/// A client secret, which is `sec_` followed by 43 base64url characters. It implements neither `Debug` nor `Serialize`,
+/// and is zeroed on drop.
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
@@ -94,18 +96,18 @@ impl Secret {
     pub fn from_input(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
-    /// The text itself, to be shown once.
+    /// Returns the secret in plain text, so that it can be shown to the user once.
     pub fn reveal(&self) -> &str {
         &self.0
     }
-    /// SHA-256 of the text: all that is stored and replicated.
+    /// Returns the SHA-256 of the secret. Only this digest is stored and replicated.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::digest(self.0.as_bytes()).into()
     }
     pub fn digest_hex(&self) -> String {
         hex(&self.digest())
     }
-    /// Constant-time comparison with a stored digest.
+    /// Compares the secret with a stored digest in constant time.
     pub fn matches(&self, digest: &[u8; 32]) -> bool {
         self.digest().ct_eq(digest).into()
     }

@@ -1,4 +1,4 @@
-//! Text files as people save them.
+//! Decodes text files in the encodings in which editors commonly save them.
 
 use std::borrow::Cow;
 
@@ -12,13 +12,13 @@ pub enum EncodingError {
     NotUtf8 { line: usize },
 }
 
-/// Text in UTF-8, or in UTF-16 that says so by its byte-order mark, which is taken off.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark. The byte-order mark is removed.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     let units = |from_bytes: fn([u8; 2]) -> u16| bytes[2..].chunks_exact(2).map(move |c| from_bytes([c[0], c[1]]));
     let utf16: Vec<u16> = match bytes {
         [0xFF, 0xFE, ..] => units(u16::from_le_bytes).collect(),
         [0xFE, 0xFF, ..] => units(u16::from_be_bytes).collect(),
-        // A text begins with no control character: this is half of a letter in UTF-16.
+        // Text never begins with a NUL, so this byte is half of a UTF-16 character.
         [0, _, ..] | [_, 0, ..] => return Err(EncodingError::Utf16),
         _ => return utf8(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes)).map(Cow::Borrowed),
     };
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_byte_order_mark_names_the_encoding_and_is_no_part_of_the_text() {
+    fn a_byte_order_mark_selects_the_encoding_and_is_removed() {
         let utf16 = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
             mark.into_iter().chain("Zürich 🏢\n".encode_utf16().flat_map(bytes)).collect::<Vec<u8>>()
         };
@@ -49,13 +49,13 @@ mod tests {
             assert_eq!(decode(bytes).unwrap(), "Zürich 🏢\n");
         }
         assert_eq!(decode(&little[..little.len() - 1]), Err(EncodingError::Utf16));
-        assert_eq!(decode(&little[2..]), Err(EncodingError::Utf16), "without a mark");
-        assert_eq!(decode(b"\xFF\xFE\x00\xD8"), Err(EncodingError::Utf16), "half of a pair");
+        assert_eq!(decode(&little[2..]), Err(EncodingError::Utf16), "no byte-order mark");
+        assert_eq!(decode(b"\xFF\xFE\x00\xD8"), Err(EncodingError::Utf16), "an unpaired surrogate");
         assert_eq!(decode(b""), Ok("".into()));
     }
 
     #[test]
-    fn other_encodings_are_named_with_their_line() {
+    fn other_encodings_are_rejected_with_the_line_number() {
         assert_eq!(decode(b"a\nZ\xFCrich"), Err(EncodingError::NotUtf8 { line: 2 }));
     }
 }

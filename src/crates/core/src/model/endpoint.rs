@@ -1,11 +1,11 @@
-//! `host:port` where an agent can be reached.
+//! Endpoints, which are the `host:port` addresses at which an agent can be reached.
 
 use super::text::{as_text, clip};
 use std::{fmt, net::IpAddr, str::FromStr};
 
-/// The API port where none is given (spec README).
+/// The API port that is assumed if none is given (spec README).
 pub const DEFAULT_API_PORT: u16 = 8080;
-/// Endpoints of one peer.
+/// The maximum number of endpoints of one peer.
 pub const ENDPOINTS_MAX: usize = 16;
 const HOST_MAX_BYTES: usize = 253;
 
@@ -45,8 +45,8 @@ impl Endpoint {
         }
         Ok(Self { host: name.to_ascii_lowercase(), port })
     }
-    /// Reads an endpoint that a person typed. It is stricter than `parse`, which must accept whatever an earlier release
-    /// stored or gossips.
+    /// Parses an endpoint that a user typed. This is stricter than `parse`, which must accept anything that an earlier
+    /// release stored or gossips.
     pub fn typed(text: &str) -> Result<Self, EndpointError> {
         let endpoint: Self = text.parse()?;
         // No top-level domain is a number, and the resolver would read `10.91.0` as 10.91.0.0 and `010` as octal.
@@ -59,11 +59,11 @@ impl Endpoint {
         }
         Ok(endpoint)
     }
-    /// Reads a new endpoint at which others are to reach a peer.
+    /// Parses a new endpoint for a peer, which must be the address of a single host.
     pub fn of_peer(text: &str) -> Result<Self, EndpointError> {
         Self::typed(text)?.of_one_host()
     }
-    /// Refuses the unspecified, multicast and broadcast addresses.
+    /// Rejects the unspecified, multicast and broadcast addresses.
     pub(super) fn of_one_host(self) -> Result<Self, EndpointError> {
         let is_everybody = |ip: IpAddr| matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
         match self.ip() {
@@ -82,7 +82,7 @@ impl Endpoint {
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
-    /// The same host with another port: where the data ports of this peer are.
+    /// Returns the same host with another port, such as one of the peer's data ports.
     pub fn with_port(&self, port: u16) -> Self {
         Self { host: self.host.clone(), port }
     }
@@ -91,7 +91,7 @@ impl Endpoint {
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
-    /// `HOST:PORT`, also as a URL; a missing port means 8080 (api.md §4).
+    /// Parses `HOST:PORT` or an `http://` URL. A missing port means 8080 (api.md §4).
     fn from_str(s: &str) -> Result<Self, EndpointError> {
         let bad = |reason| EndpointError { input: clip(s), reason };
         let address = match s.split_once("://") {
@@ -127,7 +127,7 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Whether the end of an IPv6 address reads like a port behind a whole one, as in `fd90::3:8080`.
+/// Returns whether an IPv6 address could also be read as a shorter address followed by a port, as in `fd90::3:8080`.
 fn may_hold_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, last)| {
         last.len() == 4 && last.bytes().all(|b| b.is_ascii_digit()) && host.parse::<IpAddr>().is_ok()
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_port_is_8080_and_families_are_told_apart() {
+    fn a_missing_port_is_8080_and_both_address_families_are_parsed() {
         let text = |s: &str| s.parse::<Endpoint>().map(|e| e.to_string());
         assert_eq!(text("tokyo").unwrap(), "tokyo:8080");
         assert_eq!(text("10.0.0.1:99").unwrap(), "10.0.0.1:99");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pasted_url_is_read_and_one_that_no_agent_has_is_refused() {
+    fn an_http_url_is_accepted_and_other_urls_are_rejected() {
         let text = |s: &str| s.parse::<Endpoint>().map(|e| e.to_string()).map_err(|e| e.reason);
         assert_eq!(text("http://10.0.0.1:99/"), Ok("10.0.0.1:99".to_owned()));
         assert_eq!(text("HTTP://[fd00::1]"), Ok("[fd00::1]:8080".to_owned()));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_reached_at_addresses_of_hosts() {
+    fn a_peer_endpoint_must_be_the_address_of_a_single_host() {
         for bad in ["0.0.0.0:1", "[::]:1", "224.0.0.1:1", "[ff02::1]:1", "255.255.255.255:1", "[::ffff:0.0.0.0]:1"] {
             assert_eq!(Endpoint::of_peer(bad).unwrap_err().reason, "not the address of a host", "{bad}");
         }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_ipv4_address_is_refused_as_input_and_still_loads_where_it_was_stored() {
+    fn a_mistyped_ipv4_address_is_rejected_as_input_but_still_loads_from_storage() {
         for mistyped in ["10.91.0", "10.91.0.300:81", "010.091.000.001", "10.0.0.1.5", "8080", "10.0.0.0x1"] {
             assert!(Endpoint::of_peer(mistyped).unwrap_err().reason.contains("four numbers"), "{mistyped}");
             assert!(serde_json::from_value::<Endpoint>(mistyped.into()).is_ok(), "{mistyped}");

@@ -16,7 +16,7 @@ impl Family {
         if ip.is_ipv4() { Family::V4 } else { Family::V6 }
     }
 
-    /// The network of all its addresses.
+    /// Returns the network that contains every address of this family.
     pub fn everything(self) -> IpNet {
         match self {
             Family::V4 => IpNet::V4(Default::default()),
@@ -32,9 +32,10 @@ impl Family {
     }
 }
 
-/// Where the exit of the IP tunnel puts clients, each under an address of its own, so that clients of two peers may have
-/// the same one (dataplane.md §3). IPv4: a part of 240.0.0.0/4, which is reserved (RFC 1112 §4) and on no host; IPv6: a
-/// unique local prefix (RFC 4193) of our own, `arctic` in ASCII behind `fd`.
+/// Returns the network from which a target peer gives each IP tunnel client an alias address, so that clients behind
+/// two peers may use the same address (dataplane.md §3). For IPv4 it is part of 240.0.0.0/4, which is reserved (RFC
+/// 1112 §4) and unused on hosts. For IPv6 it is a unique local prefix (RFC 4193) made of `fd` followed by `arctic` in
+/// ASCII.
 pub fn alias_network(family: Family) -> IpNet {
     match family {
         Family::V4 => IpNet::new_assert(IpAddr::from([251, 97, 0, 0]), 16),
@@ -42,7 +43,8 @@ pub fn alias_network(family: Family) -> IpNet {
     }
 }
 
-/// The upper half of the aliases. Packets from these addresses are passed on into the exit's own routes.
+/// Returns the upper half of the alias network. Packets from these addresses are forwarded into the target peer's own
+/// routes.
 pub fn onward_network(family: Family) -> IpNet {
     match family {
         Family::V4 => IpNet::new_assert(IpAddr::from([251, 97, 128, 0]), 17),

@@ -1,4 +1,5 @@
-//! What is wrong with this host, as far as Arctic sees: things in its way, and things in whose way it would be.
+//! Findings, which are problems that Arctic detects on this host: things that obstruct Arctic, and things that Arctic
+//! would obstruct.
 
 use super::lock;
 use serde::Serialize;
@@ -9,12 +10,12 @@ use std::{
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// Stable, for programs: `rule.before`, `sysctl.src_valid_mark` (operations.md §4).
+    /// A stable, machine-readable ID, such as `rule.before` or `sysctl.src_valid_mark` (operations.md §4).
     pub id: &'static str,
-    /// One line: what is so, whose it is, and what it does to whom.
+    /// One line that says what is wrong, which program is responsible, and what the effect is.
     pub cause: String,
-    /// A command, but only if it is known to cure the cause. Otherwise a full sentence that says what to check or do.
-    /// Such a sentence starts with a capital letter, and a command never does.
+    /// A command that is known to fix the cause, or else a full sentence that says what to check or do. A sentence
+    /// starts with a capital letter, and a command never does.
     pub fix: String,
 }
 
@@ -27,18 +28,18 @@ impl Finding {
         !fix.starts_with(char::is_uppercase)
     }
 
-    /// How a fix is shown: a command with a label, a sentence as it is.
+    /// Formats a fix for display. A command gets the label "Fix:", and a sentence is unchanged.
     pub fn labelled(fix: &str) -> String {
         if Self::is_command(fix) { format!("Fix: {fix}") } else { fix.to_owned() }
     }
 }
 
-/// All that holds now, by who looks. Clones share it.
+/// The current findings, grouped by the component that reported them. Clones share the same set.
 #[derive(Debug, Clone, Default)]
 pub struct Findings(Arc<Mutex<BTreeMap<&'static str, Vec<Finding>>>>);
 
 impl Findings {
-    /// What `looker` finds now, in place of what it found before. The log tells what is new and what has gone.
+    /// Replaces the findings of the component `looker`, and logs those that are new or resolved.
     pub fn set(&self, looker: &'static str, found: Vec<Finding>) {
         let mut all = lock(&self.0);
         let before = all.insert(looker, found).unwrap_or_default();
@@ -51,7 +52,7 @@ impl Findings {
         }
     }
 
-    /// In the order of their ids, each once.
+    /// Returns all findings without duplicates, sorted by ID.
     pub fn all(&self) -> Vec<Finding> {
         let all = lock(&self.0);
         let mut found: Vec<Finding> = all.values().flatten().cloned().collect();
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_looker_replaces_what_it_found_and_leaves_what_others_found() {
+    fn a_reporter_replaces_only_its_own_findings() {
         let findings = Findings::default();
         let shared = findings.clone();
         let of = |id| Finding::new(id, "c", "f");

@@ -1,9 +1,9 @@
-//! Flows, as the data planes tell of them (api.md §5).
+//! The attributes of flows that the data plane reports (api.md §5).
 
 use super::{Transport, text::json_words};
 
 json_words! {
-    /// How far a flow is.
+    /// Whether a flow is open, has ended or was rejected.
     pub enum FlowState {
         Open, "open";
         Ended, "ended";
@@ -12,7 +12,7 @@ json_words! {
 }
 
 json_words! {
-    /// What carries a flow to the other peer.
+    /// The transport or tunnel that carries a flow to the other peer.
     pub enum FlowCarrier {
         Tcp, "tcp";
         Kcp, "kcp";
@@ -23,7 +23,7 @@ json_words! {
 impl From<Transport> for FlowCarrier {
     fn from(transport: Transport) -> Self {
         match transport {
-            // Who carries has chosen already.
+            // By the time that a flow is carried, `auto` has already been resolved to a transport.
             Transport::Tcp | Transport::Auto => Self::Tcp,
             Transport::Kcp => Self::Kcp,
         }

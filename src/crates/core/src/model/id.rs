@@ -1,4 +1,5 @@
-//! Prefixed ULIDs (spec README, glossary): `peer_01H…`. Input accepts a bare ULID, output is always prefixed.
+//! IDs, which are prefixed ULIDs such as `peer_01H…` (spec README, glossary). Input may be a bare ULID, and output
+//! always has the prefix.
 
 use super::text::{as_text, clip};
 use super::{Rng, UnixTime};
@@ -22,12 +23,12 @@ macro_rules! id {
         impl $name {
             pub const PREFIX: &'static str = $prefix;
 
-            /// A new id from a wall-clock time and 80 random bits.
+            /// Creates an ID from a wall-clock time and 80 random bits.
             pub fn mint(now: UnixTime, rng: &mut Rng) -> Self {
                 Self(Ulid::from_parts(now.as_ms(), rng.u128()))
             }
 
-            /// Big-endian, the order of the text form.
+            /// Returns the ID in big-endian bytes, which sort in the same order as the text form.
             pub fn to_bytes(self) -> [u8; 16] {
                 self.0.to_bytes()
             }
@@ -56,19 +57,19 @@ macro_rules! id {
     };
 }
 
-id!(/// A peer: an agent with an identity.
+id!(/// The ID of a peer.
     PeerId, "peer", "peer");
-id!(/// A cluster; the smaller id wins a merge.
+id!(/// The ID of a cluster. When two clusters merge, the smaller ID is kept.
     ClusterId, "clu", "cluster");
-id!(/// A service; its first 15 characters name its interface.
+id!(/// The ID of a service. Its first 15 characters are the name of the service's interface.
     ServiceId, "svc", "service");
-id!(/// A client credential.
+id!(/// The ID of a client credential.
     ClientId, "cli", "client");
-id!(/// One issue of a license.
+id!(/// The ID of one issued license document.
     LicenseId, "lic", "license");
-id!(/// The customer a license was issued to: the boundary of a cluster.
+id!(/// The ID of the customer to whom a license was issued. All peers of a cluster must have the same customer.
     CustomerId, "cust", "customer");
-id!(/// One HTTP request.
+id!(/// The ID of one HTTP request.
     RequestId, "req", "request");
 
 fn parse_ulid(s: &str, prefix: &str) -> Option<Ulid> {
@@ -77,11 +78,11 @@ fn parse_ulid(s: &str, prefix: &str) -> Option<Ulid> {
         None => s,
     };
     let upper = bare.len() == 26 && bare.bytes().all(|b| b.is_ascii_alphanumeric());
-    // Ulid accepts 26 Crockford characters of which the first may overflow 128 bits.
+    // `Ulid` accepts any 26 Crockford characters, even if the first one overflows 128 bits.
     (upper && bare.as_bytes()[0] <= b'7').then(|| Ulid::from_string(bare).ok()).flatten()
 }
 
-/// Whether a name could be mistaken for an id (names may not look like ids, cli.md).
+/// Returns whether a name could be mistaken for an ID, which is not allowed (cli.md).
 pub fn looks_like_id(s: &str) -> bool {
     let prefixes = ["peer_", "clu_", "svc_", "cli_", "sec_", "lic_", "cust_", "req_"];
     prefixes.iter().any(|p| s.to_ascii_lowercase().starts_with(p)) || parse_ulid(s, PeerId::PREFIX).is_some()
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bare_and_prefixed_ulids_are_one_id() {
+    fn a_bare_and_a_prefixed_ulid_parse_to_the_same_id() {
         let mut rng = Rng::from_seed([7; 32]);
         let id = PeerId::mint(UnixTime::from_ms(1_700_000_000_000), &mut rng);
         let text = id.to_string();

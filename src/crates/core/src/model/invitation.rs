@@ -1,4 +1,4 @@
-//! The one word by which a new host joins a cluster (cluster.md §11).
+//! The invitation, which is a single token with which a new host joins a cluster (cluster.md §11).
 
 use super::{ClusterId, ENDPOINTS_MAX, Endpoint, PublicKey, Rng};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -9,7 +9,8 @@ use zeroize::Zeroizing;
 const PREFIX: &str = "inv_";
 const FORM: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
-/// Bounds the work of reading: more than an invitation with the most and the longest endpoints has.
+/// The maximum length that is parsed as an invitation. It exceeds an invitation with the most and the longest
+/// endpoints.
 const CODE_MAX_CHARS: usize = 8192;
 const PIECES_MAX: usize = 128;
 
@@ -23,13 +24,14 @@ pub enum InvitationError {
     Newer,
 }
 
-/// Where a member is, how to know it, and what proves to it that the bearer is invited. Holds a secret, hence no `Debug`.
+/// The inviting peer's endpoints and public key, and the secret that proves that the bearer is invited. It does not
+/// implement `Debug` because of the secret.
 pub struct Invitation {
     pub cluster_id: ClusterId,
-    /// Of the member that made it.
+    /// The public key of the peer that created the invitation.
     pub public_key: PublicKey,
     pub secret: Zeroizing<[u8; 16]>,
-    /// Where the member may be reached, in the order in which to try.
+    /// The endpoints of the inviting peer, in the order in which to try them.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -38,7 +40,7 @@ impl Invitation {
         Self { cluster_id, public_key, secret: Zeroizing::new(rng.bytes()), endpoints }
     }
 
-    /// The text itself, to be shown once.
+    /// Returns the invitation as text, including its secret, so that it can be shown to the user once.
     pub fn reveal(&self) -> Zeroizing<String> {
         let endpoints: Vec<String> = self.endpoints.iter().map(Endpoint::to_string).collect();
         let mut bytes = Zeroizing::new(vec![FORM]);
@@ -55,8 +57,8 @@ impl Invitation {
 impl FromStr for Invitation {
     type Err = InvitationError;
 
-    /// Finds the invitation in pasted text. Mail and chat wrap it, quote it and put words around it, so its pieces are
-    /// joined until the checksum matches.
+    /// Finds an invitation in pasted text. Email and chat programs wrap it, quote it and surround it with words, so its
+    /// pieces are joined until the checksum matches.
     fn from_str(text: &str) -> Result<Self, InvitationError> {
         let (_, rest) = text.split_once(PREFIX).ok_or(InvitationError::Other)?;
         let pieces = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_');
@@ -104,7 +106,7 @@ fn read(bytes: &[u8]) -> Option<Invitation> {
     })
 }
 
-/// Against a text that was cut off or mistyped.
+/// Returns the checksum that detects a truncated or mistyped invitation.
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest: [u8; 32] = Sha256::digest(bytes).into();
     *digest.first_chunk().expect("32 bytes are more than 4")
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_one_word_that_says_all_it_was_made_of() {
+    fn an_invitation_is_one_word_and_parses_back_to_its_fields() {
         let made = invitation();
         let text = made.reveal();
         assert!(text.starts_with("inv_") && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c)));
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_lost_or_changed_a_letter_is_refused_and_never_misread() {
+    fn a_truncated_or_altered_invitation_is_rejected_and_never_misread() {
         let text = invitation().reveal();
         let refusal = |text: &str| text.parse::<Invitation>().err();
         for at in "inv_".len()..text.len() {
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_found_in_what_mail_and_chat_make_of_it() {
+    fn an_invitation_is_found_in_wrapped_or_quoted_text() {
         let text = invitation().reveal();
         let (head, tail) = text.split_at(45);
         for pasted in [

@@ -1,4 +1,4 @@
-//! Ed25519 identities and signatures over `domain || 0x00 || lp(f1) || lp(f2) …` live in `wire::sign`; here are the keys.
+//! Ed25519 and X25519 keys. The format of signed messages, `domain || 0x00 || lp(f1) || lp(f2) …`, is in `wire::sign`.
 
 mod knowledge;
 
@@ -20,13 +20,13 @@ pub enum KeyError {
     SmallOrder,
 }
 
-/// The bytes that a text is the base64 of, if it is so many.
+/// Decodes base64 text that must contain exactly `N` bytes.
 pub fn fixed_base64<const N: usize>(s: &str) -> Result<[u8; N], KeyError> {
     let bytes = BASE64.decode(s).ok().and_then(|bytes| bytes.try_into().ok());
     bytes.ok_or(KeyError::Encoding { expected: N })
 }
 
-/// So many bytes, whose text and JSON are their base64.
+/// Defines a fixed-length byte array whose text and JSON form is base64.
 macro_rules! base64_bytes {
     ($(#[$doc:meta])* $name:ident, $length:expr) => {
         $(#[$doc])*
@@ -60,11 +60,13 @@ pub(crate) use base64_bytes;
 const SOUND_KEYS: usize = 1024;
 
 thread_local! {
-    /// Keys that were found sound, by their first bytes: the same few are read from records again and again.
+    /// A cache of validated public keys, indexed by their first bytes, because the same few keys are parsed from
+    /// records repeatedly.
     static SOUND: RefCell<Vec<Option<[u8; 32]>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An Ed25519 public key: the canonical encoding of a point not of small order. JSON: base64 of 32 bytes.
+/// An Ed25519 public key, which is the canonical encoding of a point that does not have small order. In JSON it is 32
+/// bytes in base64.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicKey([u8; 32]);
 
@@ -94,7 +96,8 @@ impl PublicKey {
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
-    /// Strict verification: canonical S, no small-order R or key (RFC 8032 with the checks of cluster.md §1).
+    /// Verifies a signature strictly: S must be canonical, and neither R nor the key may have small order (RFC 8032
+    /// with the checks of cluster.md §1).
     pub fn verify(&self, message: &[u8], signature: &Signature) -> bool {
         #[cfg(feature = "simulation")]
         stub::count();
@@ -107,7 +110,8 @@ impl PublicKey {
     }
 }
 
-/// Whether y is below 2^255 - 19; otherwise the same point has another encoding, and one peer could have two keys.
+/// Returns whether the y coordinate is below 2^255 - 19. Otherwise the same point has a second encoding, and one peer
+/// could have two keys.
 fn is_reduced(bytes: &[u8; 32]) -> bool {
     bytes[31] & 0x7f != 0x7f || bytes[1..31].iter().any(|b| *b != 0xff) || bytes[0] < 0xed
 }
@@ -130,10 +134,11 @@ base64_bytes!(
     /// An Ed25519 signature.
     Signature, SIGNATURE_BYTES);
 base64_bytes!(
-    /// An X25519 public key: tunnels and handshake ephemerals.
+    /// An X25519 public key, as used for tunnels and for the ephemeral keys of a handshake.
     X25519Public, 32);
 
-/// An Ed25519 private key. Has neither `Debug` nor `Serialize`; wiped on drop. Derives its own public key.
+/// An Ed25519 private key, from which the public key is derived. It implements neither `Debug` nor `Serialize`, and is
+/// zeroed on drop.
 #[derive(Clone)]
 pub struct SigningKey {
     seed: Zeroizing<[u8; 32]>,
@@ -157,14 +162,15 @@ impl SigningKey {
         }
         Signature(self.inner.sign(message).to_bytes())
     }
-    /// PKCS#8 DER of the key, the form that TLS and JWT libraries take.
+    /// Returns the key in PKCS#8 DER, the form that TLS and JWT libraries accept.
     pub fn to_pkcs8_der(&self) -> Zeroizing<Vec<u8>> {
         // RFC 8410 §7: version 0, algorithm 1.3.101.112, an OCTET STRING within an OCTET STRING.
         const PREFIX: [u8; 16] =
             [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
         Zeroizing::new([&PREFIX[..], &self.seed[..]].concat())
     }
-    /// The X25519 private key of the tunnels (cluster.md §1: HKDF-SHA256 of the seed, info `arctic/x25519/v1`).
+    /// Derives the X25519 private key for tunnels as HKDF-SHA256 of the seed, with info `arctic/x25519/v1`
+    /// (cluster.md §1).
     pub fn x25519_secret(&self) -> x25519_dalek::StaticSecret {
         let mut okm = Zeroizing::new([0u8; 32]);
         hkdf::Hkdf::<sha2::Sha256>::new(None, self.seed.as_slice())
@@ -177,7 +183,7 @@ impl SigningKey {
     }
 }
 
-/// Signatures that anyone could forge and that cost little: a simulator that forges none runs ten times as fast.
+/// Cheap stub signatures that anyone could forge. A simulation that forges none runs ten times as fast with them.
 #[cfg(feature = "simulation")]
 pub mod stub {
     use super::Signature;
@@ -189,7 +195,7 @@ pub mod stub {
         static VERIFICATIONS: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// Signatures that this thread has verified, real ones and stubs.
+    /// Returns the number of real and stub signatures that this thread has verified.
     pub fn verifications() -> u64 {
         VERIFICATIONS.get()
     }
@@ -198,7 +204,8 @@ pub mod stub {
         VERIFICATIONS.set(VERIFICATIONS.get() + 1);
     }
 
-    /// Whether this thread signs and verifies with a keyed hash instead of Ed25519, and takes every key for a point.
+    /// Sets whether this thread signs and verifies with a keyed hash instead of Ed25519, and accepts every public key
+    /// as a valid point.
     pub fn switch(on: bool) {
         ON.set(on);
     }
@@ -207,7 +214,7 @@ pub mod stub {
         ON.get()
     }
 
-    /// Differs for another key, message or domain, which begins the message.
+    /// Returns a stub signature, which depends on the key and the message. The message begins with its domain.
     pub(super) fn signature(public: &[u8; 32], message: &[u8]) -> Signature {
         let half: [u8; 32] = Sha256::new().chain_update(public).chain_update(message).finalize().into();
         let mut bytes = [0; 64];
@@ -222,12 +229,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_order_and_malformed_keys_are_refused() {
+    fn small_order_and_malformed_keys_are_rejected() {
         assert_eq!(PublicKey::from_bytes([0; 32]), Err(KeyError::SmallOrder));
         let mut identity = [0; 32];
         identity[0] = 1;
         assert_eq!(PublicKey::from_bytes(identity), Err(KeyError::SmallOrder));
-        // y = 3 is on the curve; 3 + p is the same point written otherwise.
+        // y = 3 is on the curve, and 3 + p is a non-canonical encoding of the same point.
         let mut three = [0; 32];
         three[0] = 3;
         assert!(PublicKey::from_bytes(three).is_ok());
@@ -250,13 +257,13 @@ mod tests {
 
     #[cfg(feature = "simulation")]
     #[test]
-    fn a_stub_signature_fits_only_its_key_and_message() {
+    fn a_stub_signature_verifies_only_for_its_key_and_message() {
         let (key, other) = (SigningKey::from_seed([3; 32]), SigningKey::from_seed([4; 32]));
         stub::switch(true);
         let signature = key.sign(b"a");
         let verdicts = [(&key, b"a"), (&key, b"b"), (&other, b"a")].map(|(k, m)| k.public().verify(m, &signature));
         stub::switch(false);
         assert_eq!(verdicts, [true, false, false]);
-        assert!(!key.public().verify(b"a", &signature), "a stub signature is no Ed25519 signature");
+        assert!(!key.public().verify(b"a", &signature), "a stub signature is not a valid Ed25519 signature");
     }
 }

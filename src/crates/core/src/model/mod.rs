@@ -1,4 +1,4 @@
-//! The nouns: what the cluster is made of. No I/O, no clock, no randomness.
+//! The data types that describe a cluster. Nothing here does I/O, reads a clock or has its own source of randomness.
 
 mod check;
 mod cidr;
@@ -56,7 +56,8 @@ pub const VERSION: &str = concat!("v", env!("CARGO_PKG_VERSION"));
 /// Whether this build has the stub signatures of the simulator. The `arctic` program refuses to be built with them.
 pub const HAS_STUB_SIGNATURES: bool = cfg!(feature = "simulation");
 
-/// Nothing is left half-done where these locks are held, so one whose holder ended by a defect is as good as any.
+/// Locks a mutex and ignores poisoning. No holder of these locks leaves its data half updated, so the data is still
+/// valid after a panic.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Names of peers and services: what may be one, and which are the same.
+//! Validates and compares the names of peers and services.
 
 use super::looks_like_id;
 use unicode_normalization::UnicodeNormalization;
@@ -37,8 +37,8 @@ pub fn check_service_name(name: &str) -> Result<(), NameError> {
     check_peer_name(name)
 }
 
-/// The form in which names are compared. It ignores case, and whether a letter such as ü is one code point or two, as
-/// macOS writes it. Names are stored and shown as they were given.
+/// Returns the normalized form in which names are compared. It ignores case, and whether a letter such as ü is one code
+/// point or two, as macOS writes it. Names are stored and shown as they were given.
 pub fn name_key(name: &str) -> String {
     name.to_lowercase().nfc().collect()
 }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_is_refused_says_what_is_wrong_with_it() {
+    fn an_invalid_name_is_rejected_with_the_reason() {
         for good in ["new-agent", "Büro Nord", "🏢 HQ", "Kasse ${HOME}", &"ü".repeat(63)] {
             assert_eq!(check_peer_name(good), Ok(()), "{good}");
         }
@@ -70,12 +70,12 @@ mod tests {
     }
 
     #[test]
-    fn case_makes_no_other_name() {
+    fn names_are_compared_without_case() {
         assert!(same_name("Zürich", "ZÜRICH") && !same_name("Zürich", "Zurich"));
     }
 
     #[test]
-    fn a_decomposed_letter_makes_no_other_name() {
+    fn a_decomposed_letter_equals_its_composed_form() {
         assert!(same_name("Z\u{fc}rich", "ZU\u{308}RICH") && !same_name("Zu\u{308}rich", "Zurich"));
     }
 }

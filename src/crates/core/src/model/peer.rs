@@ -1,4 +1,4 @@
-//! What a peer says of itself and what we know of it.
+//! The settings that a peer publishes, and its status as this agent sees it.
 
 use super::text::{json_words, settings};
 use serde::{Deserialize, Serialize};
@@ -13,14 +13,14 @@ json_words! {
     }
 }
 
-/// Ports of the data planes, published in the signed peer record (operations.md §1).
+/// The ports of the data plane, which are published in the signed peer record (operations.md §1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPorts {
-    /// TLS over TCP.
+    /// The TCP port of the `tcp` transport, which uses TLS.
     pub tproxy: u16,
-    /// KCP over UDP.
+    /// The UDP port of the `kcp` transport.
     pub kcp: u16,
-    /// IP tunnel over UDP.
+    /// The UDP port of the IP tunnel.
     pub iptun: u16,
 }
 
@@ -31,7 +31,7 @@ impl Default for DataPorts {
 }
 
 json_words! {
-    /// cluster.md §4.
+    /// The state of this agent's relationship with a peer (cluster.md §4).
     pub enum PeerStatus {
         Discovered, "discovered";
         Handshaking, "handshaking";
@@ -42,7 +42,7 @@ json_words! {
 }
 
 settings! {
-    /// What one agent may change in its view of a peer.
+    /// The settings that an agent may change in its own view of a peer.
     pub struct PeerSettings {
         name: String,
         qos_enabled: bool,

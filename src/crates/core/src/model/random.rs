@@ -15,22 +15,23 @@ enum Source {
 }
 
 impl Rng {
-    /// The same seed gives the same stream.
+    /// Creates a deterministic stream: the same seed always gives the same bytes.
     pub fn from_seed(seed: [u8; 32]) -> Self {
         Self(Source::Seeded(ChaCha20Rng::from_seed(seed)))
     }
-    /// A stream that gets every byte from `fill`. It has no state from which its output could be derived again.
+    /// Creates a stream that gets every byte from `fill`. It keeps no state from which its output could be
+    /// reconstructed.
     pub fn from_source(fill: fn(&mut [u8])) -> Self {
         Self(Source::External(fill))
     }
-    /// A new stream, independent of what this one gives later.
+    /// Returns a new stream that is independent of this stream's later output.
     pub fn fork(&mut self) -> Self {
         match self.0 {
             Source::Seeded(_) => Self::from_seed(self.bytes()),
             Source::External(fill) => Self::from_source(fill),
         }
     }
-    /// For a key: who gets hold of this stream later cannot make it again.
+    /// Returns 32 bytes for a key, and reseeds the stream so that the key cannot be reconstructed from its later state.
     pub fn secret(&mut self) -> [u8; 32] {
         let secret = self.bytes();
         *self = self.fork();
@@ -53,7 +54,8 @@ impl Rng {
         }
         out
     }
-    /// Uniform in `0..bound`; 0 when `bound` is 0. The bias is below 2^-64.
+    /// Returns a uniform value in `0..bound`, or 0 if `bound` is 0. The probability of each value is off by less than
+    /// 2^-64.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.u64()) * u128::from(bound)) >> 64) as u64
     }

@@ -1,4 +1,4 @@
-//! A service and its routes: one atomic record (cluster.md §5, api.md §5-6).
+//! A service and its routes, which together form one atomic record (cluster.md §5, api.md §5-6).
 
 use super::{
     PeerId, ServiceId, UnixTime,
@@ -10,23 +10,23 @@ use std::str::FromStr;
 
 pub const ROUTES_PER_SERVICE_MAX: usize = 1000;
 pub const TARGETS_PER_SERVICE_MAX: usize = 8;
-/// The highest limit of a service.
+/// The highest bandwidth limit that a service may have, in Mbit/s.
 pub const BANDWIDTH_MAX_MBPS: u32 = 400_000;
 
 json_words! {
-    /// What carries the TCP flows of a service.
+    /// The transport that carries the TCP flows of a service.
     #[derive(Default)]
     pub enum Transport {
         #[default]
         Tcp, "tcp";
         Kcp, "kcp";
-        /// Whichever serves the path best; the agent of the source chooses for each flow.
+        /// The source peer chooses, for each flow, the transport that suits the path best.
         Auto, "auto";
     }
 }
 
 json_words! {
-    /// Whether a service carries what its routes take.
+    /// Whether a service currently carries the traffic that its routes match.
     pub enum ServiceState {
         Active, "active";
         Inactive, "inactive";
@@ -44,14 +44,15 @@ impl FromStr for Transport {
     }
 }
 
-/// Unique within its service, allocated by the owner, never reused.
+/// The ID of a route. The service's owner allocates it; it is unique within the service and never reused.
 pub type RouteId = u32;
 
 pub fn default_priority() -> u16 {
     100
 }
 
-/// A CIDR rule. At least one CIDR is set; both are of one family; each is a network address.
+/// A rule that selects traffic by CIDR. At least one CIDR is set, both have the same address family, and neither has
+/// host bits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     pub id: RouteId,
@@ -68,7 +69,7 @@ pub struct ServiceBody {
     pub name: String,
     pub source_peer_id: PeerId,
     pub target_peer_id: PeerId,
-    /// Peers that take its place while it does not answer, the first one that does.
+    /// The peers that replace the target peer while it does not respond. The first one that responds is used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_peer_ids: Vec<PeerId>,
     #[serde(flatten, with = "super::compat::recorded_transport")]
@@ -78,18 +79,19 @@ pub struct ServiceBody {
     pub desired_ipv6_cidr: Option<IpNet>,
     pub bandwidth_limit_mbps: u32,
     pub fully_transparent: bool,
-    /// Its traffic is dropped, instead of using plain routing, while the service is inactive or the agent is gone.
+    /// Whether the service's traffic is dropped, instead of using plain routing, while the service is inactive or the
+    /// agent is down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
     pub routes: Vec<Route>,
-    /// The id the next route gets.
+    /// The ID that the next new route gets.
     pub next_route_id: RouteId,
     pub created_at: UnixTime,
     pub updated_at: UnixTime,
 }
 
 impl ServiceBody {
-    /// A `tcp` service with every default and no routes.
+    /// Returns a `tcp` service with default settings and no routes.
     pub fn plain(name: &str, source: PeerId, target: PeerId, now: UnixTime) -> Self {
         Self {
             name: name.to_owned(),
@@ -110,23 +112,23 @@ impl ServiceBody {
         }
     }
 
-    /// Most preferred first.
+    /// Returns the target peer and its fallbacks, most preferred first.
     pub fn targets(&self) -> impl Iterator<Item = PeerId> + Clone + '_ {
         std::iter::once(self.target_peer_id).chain(self.fallback_peer_ids.iter().copied())
     }
 
-    /// Whether it begins or may end at this peer.
+    /// Returns whether `peer` is the service's source peer or one of its target peers.
     pub fn has_end(&self, peer: PeerId) -> bool {
         self.source_peer_id == peer || self.targets().any(|target| target == peer)
     }
 
-    /// Puts one of its targets before the others.
+    /// Makes `target` the service's primary target peer, and the others its fallbacks.
     pub fn lead_to(&mut self, target: PeerId) {
         let others = self.targets().filter(|peer| *peer != target).collect();
         (self.target_peer_id, self.fallback_peer_ids) = (target, others);
     }
 
-    /// The same service without this target. None if it has no other.
+    /// Returns the service without the target peer `target`, or `None` if it has no other target peer.
     pub fn without_target(mut self, target: PeerId) -> Option<Self> {
         let mut left = self.targets().filter(|peer| *peer != target).collect::<Vec<_>>().into_iter();
         self.target_peer_id = left.next()?;
@@ -134,20 +136,22 @@ impl ServiceBody {
         Some(self)
     }
 
-    /// The limit that acts while traffic to the target is shaped, or not; 0 is none.
+    /// Returns the effective bandwidth limit in Mbit/s, which is 0 (unlimited) unless traffic to the target peer is
+    /// shaped.
     pub fn limit_towards(&self, is_shaped: bool) -> u32 {
         if is_shaped { self.bandwidth_limit_mbps } else { 0 }
     }
 }
 
 settings! {
-    /// What may be set of a service beside its ends and routes. What is absent has its default, or stays.
+    /// The settings of a service other than its source peer, target peer and routes. An absent field gets its default
+    /// in a new service, and stays unchanged in an update.
     pub struct ServiceSettings {
         name: String,
         fallback_peer_ids: Vec<PeerId>,
         transport_type: Transport,
         requires_interface: bool,
-        /// `Some(None)` clears it.
+        /// The IPv4 address of the service's interface. `Some(None)` clears the address.
         desired_ipv4_cidr: Option<IpNet>,
         desired_ipv6_cidr: Option<IpNet>,
         bandwidth_limit_mbps: u32,
@@ -179,7 +183,7 @@ impl ServiceSettings {
         }
     }
 
-    /// The service as it is to be.
+    /// Returns the service `old` with these settings applied.
     pub fn change(&self, old: &ServiceBody) -> ServiceBody {
         let Self {
             name,
@@ -206,7 +210,7 @@ impl ServiceSettings {
         }
     }
 
-    /// What does not go together in a new service.
+    /// Returns the conflicts between these settings, if they were used for a new service.
     pub fn contradictions(&self) -> impl Iterator<Item = Contradiction> + use<> {
         let has_interface = self.requires_interface.unwrap_or_default();
         let is_transparent = self.fully_transparent.unwrap_or_default();
@@ -230,7 +234,7 @@ pub enum Contradiction {
     AddressWithoutInterface,
 }
 
-/// Between which peers a service may be; by id or by name.
+/// Validates the source peer and the target peers of a service, given either as IDs or as names.
 pub fn check_ends<T: PartialEq>(source: Option<&T>, targets: &[T]) -> Result<(), EndsError> {
     if source.is_some_and(|source| targets.contains(source)) {
         return Err(EndsError::SourceIsTarget);
@@ -251,7 +255,7 @@ pub enum EndsError {
     TooMany,
 }
 
-/// Which packets a route may name.
+/// Validates that a route has at least one CIDR, and that its CIDRs have the same address family.
 pub fn check_route(source: Option<IpNet>, dest: Option<IpNet>) -> Result<(), RouteError> {
     match (source, dest) {
         (None, None) => Err(RouteError::Everything),
@@ -270,15 +274,15 @@ pub enum RouteError {
     Families(IpNet, IpNet),
 }
 
-/// Characters of a service id that name its interface.
+/// The number of leading characters of a service's ID that form the name of its interface.
 const INTERFACE_NAME_CHARS: usize = 15;
 
-/// The name of the interface of a service (dataplane.md §5).
+/// Returns the name of a service's interface (dataplane.md §5).
 pub fn interface_name(service: ServiceId) -> String {
     service.to_string().chars().take(INTERFACE_NAME_CHARS).collect()
 }
 
-/// A live service as the store gives it: its id, the version of its record, its body.
+/// A service that has not been deleted, with its ID and the version of its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     pub id: ServiceId,
@@ -292,7 +296,7 @@ mod tests {
     use crate::model::Rng;
 
     #[test]
-    fn a_service_with_one_target_is_written_as_it_always_was() {
+    fn a_service_with_one_target_serializes_as_in_earlier_releases() {
         let (now, mut rng) = (UnixTime::from_secs(1), Rng::from_seed([1; 32]));
         let [source, one, two] = [0; 3].map(|_| PeerId::mint(now, &mut rng));
         let plain = ServiceBody::plain("s", source, one, now);
@@ -301,7 +305,7 @@ mod tests {
         assert_eq!(serde_json::from_value::<ServiceBody>(written).unwrap(), plain);
         let auto = ServiceBody { transport_type: Transport::Auto, ..plain.clone() };
         let written = serde_json::to_value(&auto).unwrap();
-        assert_eq!(written["transport_type"], "tcp", "what an earlier release reads");
+        assert_eq!(written["transport_type"], "tcp", "an earlier release reads this field");
         assert_eq!(serde_json::from_value::<ServiceBody>(written).unwrap(), auto);
         let both = ServiceBody { fallback_peer_ids: vec![two], ..plain.clone() };
         let mut turned = both.clone();

@@ -1,6 +1,6 @@
 use std::{collections::BTreeSet, fmt::Write};
 
-/// JSON and `Debug` of a type are its text: what `Display` writes and `FromStr` reads.
+/// Implements JSON serialization and `Debug` for a type through its `Display` and `FromStr`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! as_text {
@@ -15,7 +15,7 @@ macro_rules! as_text {
     };
 }
 
-/// The same for JSON alone.
+/// Implements JSON serialization for a type through its `Display` and `FromStr`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! json_as_text {
@@ -35,7 +35,7 @@ macro_rules! json_as_text {
     };
 }
 
-/// An enum of words, with one line for each: in `ALL` in order, with a text and, if it has one, a label.
+/// Defines an enum whose variants each have a text and optionally a label. `ALL` lists the variants in order.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! words {
@@ -45,7 +45,7 @@ macro_rules! words {
         $crate::model::words! { $(#[$enum])* $vis enum $name { $($(#[$of])* $variant $(= $code)?, $text;)* } }
 
         impl $name {
-            /// The word for programs: metrics, and codes in answers.
+            /// Returns the machine-readable label, which is used in metrics and as a code in API responses.
             pub fn label(self) -> &'static str {
                 match self { $(Self::$variant => $label,)* }
             }
@@ -74,7 +74,7 @@ macro_rules! words {
     };
 }
 
-/// The same for words that are JSON too.
+/// Defines an enum like `words!`, whose texts are also its JSON values.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! json_words {
@@ -93,7 +93,8 @@ macro_rules! json_words {
     };
 }
 
-/// Fields that an operator may set: each is given or absent, in JSON too.
+/// Defines a struct of settings that an operator may change. Each field is optional, and is omitted from JSON if it is
+/// absent.
 macro_rules! settings {
     ($(#[$meta:meta])* pub struct $name:ident { $($(#[$of:meta])* $field:ident: $type:ty,)* }) => {
         $(#[$meta])*
@@ -107,12 +108,12 @@ macro_rules! settings {
 pub(crate) use settings;
 pub use {as_text, json_as_text, json_words, words};
 
-/// Input as an error quotes it.
+/// Truncates user input to 64 characters for quoting in an error message.
 pub fn clip(input: &str) -> String {
     input.chars().take(64).collect()
 }
 
-/// The bytes in lower-case hexadecimal.
+/// Formats bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut hex, byte| {
         let _infallible = write!(hex, "{byte:02x}");
@@ -120,7 +121,7 @@ pub fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A text as one word of a command line that is to be copied into a shell.
+/// Quotes text, if necessary, so that a shell reads it as one word.
 pub fn shell_word(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-/:@%+,".contains(&b);
     if !text.is_empty() && text.bytes().all(plain) {
@@ -129,22 +130,22 @@ pub fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// A value as files of `NAME=VALUE` lines hold it: one pair of quotes around it is taken off.
+/// Removes one pair of surrounding quotes from a value in a file of `NAME=VALUE` lines.
 pub fn without_quotes(value: &str) -> &str {
     ['"', '\''].iter().find_map(|q| value.strip_prefix(*q)?.strip_suffix(*q)).unwrap_or(value)
 }
 
-/// A number without sign, point or unit, up to `max`.
+/// Parses a number of at most `max` that has no sign, decimal point or unit.
 pub fn parse_whole(text: &str, max: u32) -> Option<u32> {
     text.parse().ok().filter(|n| *n <= max && text.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// What a number is to be, in the words of every refusal.
+/// Describes the valid range of a number, so that all error messages use the same wording.
 pub fn whole_number(max: u64) -> String {
     format!("a whole number from 0 to {max}")
 }
 
-/// The candidate nearest to what was typed, if it is near enough to be meant.
+/// Returns the candidate that is closest to `typed`, if it is close enough for `typed` to be a typo.
 pub fn nearest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let typed = typed.to_lowercase();
     let limit = (typed.chars().count() / 3).max(1);
@@ -157,7 +158,7 @@ pub fn nearest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -
         .map(|(_, c)| c)
 }
 
-/// Insertions, deletions, substitutions and swaps of neighbours (optimal string alignment).
+/// Counts the insertions, deletions, substitutions and adjacent swaps between two strings (optimal string alignment).
 fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().take(64).collect(), b.chars().take(64).collect());
     let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_for_a_shell_stays_one_word_and_runs_nothing() {
+    fn a_quoted_shell_word_stays_one_word_and_executes_nothing() {
         for (text, word) in [
             ("tokyo-1", "tokyo-1"),
             ("10.0.0.2:8080", "10.0.0.2:8080"),
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn suggestions_are_near_or_absent() {
+    fn only_a_close_candidate_is_suggested() {
         assert_eq!(nearest("tokoy", ["tokyo", "london"]), Some("tokyo"));
         assert_eq!(nearest("TOKYO1", ["tokyo", "london"]), Some("tokyo"));
         assert_eq!(nearest("paris", ["tokyo", "london"]), None);

@@ -1,4 +1,4 @@
-//! Time as values. Neither type can read a clock: drivers pass `now` in.
+//! Monotonic and wall-clock timestamps. Neither type can read a clock, so drivers pass `now` in.
 
 use super::text::{as_text, clip};
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// Monotonic time since an arbitrary start of this process.
+/// Monotonic time since an arbitrary instant at the start of this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Mono(Duration);
 
@@ -41,7 +41,7 @@ impl Sub<Mono> for Mono {
     }
 }
 
-/// Wall-clock time in milliseconds since 1970, UTC. JSON form: RFC 3339 with milliseconds where they are not zero.
+/// Wall-clock time in milliseconds since 1970, UTC. In JSON it is RFC 3339, with milliseconds if they are not zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct UnixTime(u64);
 
@@ -50,7 +50,7 @@ pub struct UnixTime(u64);
 pub struct TimeError(pub String);
 
 impl UnixTime {
-    /// 9999-12-31T23:59:59.999Z, the last time RFC 3339 can write.
+    /// 9999-12-31T23:59:59.999Z, the latest time that RFC 3339 can represent.
     pub const MAX: UnixTime = UnixTime(253_402_300_799_999);
 
     pub const fn from_ms(ms: u64) -> Self {
@@ -74,7 +74,7 @@ impl UnixTime {
     pub fn saturating_since(self, earlier: UnixTime) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
-    /// Parses RFC 3339 with any offset; times before 1970 or after 9999 are refused.
+    /// Parses RFC 3339 with any offset. Times before 1970 or after 9999 are rejected.
     pub fn parse_rfc3339(s: &str) -> Result<Self, TimeError> {
         let bad = || TimeError(clip(s));
         let t = OffsetDateTime::parse(s, &Rfc3339).map_err(|_| bad())?;
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_are_folded_into_utc() {
+    fn offsets_are_converted_to_utc() {
         let t = UnixTime::parse_rfc3339("1970-01-01T01:00:01+01:00").unwrap();
         assert_eq!(t, UnixTime::from_secs(1));
         assert_eq!(t.to_string(), "1970-01-01T00:00:01Z");

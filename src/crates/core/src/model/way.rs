@@ -1,10 +1,11 @@
 use std::net::{IpAddr, SocketAddr};
 
-/// The way a datagram came, and the way its answer goes.
+/// The remote and local address of a received datagram, which are also used for its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Way {
     pub remote: SocketAddr,
-    /// The address of this host that was contacted; the kernel chooses where there is none.
+    /// The local address to which the datagram was sent. If this is `None`, the kernel chooses the source address of
+    /// the reply.
     pub local: Option<IpAddr>,
 }
 

@@ -1,4 +1,4 @@
-//! Why a route takes a packet, or does not: the total order, told criterion by criterion.
+//! Explains why a route does or does not match a packet, and why one route takes precedence over another.
 
 use super::CompiledRoute;
 use crate::model::words;
@@ -9,7 +9,7 @@ words! {
     pub enum Mismatch {
         SourceOutside, "SOURCE_OUTSIDE", "the source address is outside the route's source_cidr";
         DestOutside, "DEST_OUTSIDE", "the destination address is outside the route's dest_cidr";
-        /// The route covers that network without naming it.
+        /// The destination is in a local network of this host, which the route covers only as part of a wider prefix.
         OwnNetwork, "OWN_NETWORK", "the destination is in a local network of this host, which a wider route does not capture";
         OtherFamily, "OTHER_FAMILY", "the route is for the other address family";
         OtherInterface, "OTHER_INTERFACE", "the packet does not arrive on the service's interface";
@@ -17,8 +17,7 @@ words! {
 }
 
 words! {
-    /// What decides between two routes that match the same packet, by the rules of dataplane.md §6: what the preferred
-    /// route has before the other one.
+    /// The criterion by which one route takes precedence over another that matches the same packet (dataplane.md §6).
     pub enum Criterion {
         Interface, "it belongs to the interface on which the packet arrives (rule 1)";
         Cidrs, "a route with both CIDRs beats one with only a source, which beats one with only a destination (rule 2)";
@@ -30,7 +29,7 @@ words! {
 }
 
 impl CompiledRoute {
-    /// Why this route does not match, if it does not.
+    /// Returns why this route does not match a packet, or `None` if it matches.
     pub fn mismatch(&self, source: IpAddr, dest: IpAddr, interface: Option<&str>) -> Option<Mismatch> {
         let family = self.source.or(self.dest).is_none_or(|n| n.addr().is_ipv4() == dest.is_ipv4());
         if !family {
@@ -46,7 +45,7 @@ impl CompiledRoute {
         }
     }
 
-    /// By what this route comes before `other`, which it does.
+    /// Returns the criterion by which this route takes precedence over `other`. This route must be the preferred one.
     pub fn preferred_by(&self, other: &CompiledRoute) -> Criterion {
         let ranks = self.rank().into_iter().zip(other.rank());
         let differing = Criterion::ALL.into_iter().zip(ranks).find(|(_, (ours, theirs))| ours != theirs);

@@ -1,4 +1,4 @@
-//! The immutable snapshot that the `tproxy` reconciler publishes and the engines read.
+//! The forwarding table, an immutable snapshot that the `tproxy` reconciler publishes and the engines read.
 
 use super::{
     CompiledRoute, Onward,
@@ -17,33 +17,34 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// A trusted peer and where its data ports are.
+/// The keys, endpoints and data ports of a trusted peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerPath {
     pub public_key: PublicKey,
     pub x25519_key: X25519Public,
-    /// In order; the ports of the data planes are in `data_ports`.
+    /// The peer's endpoints in order of preference. The ports of its data plane are in `data_ports`.
     pub endpoints: Vec<Endpoint>,
     pub data_ports: DataPorts,
 }
 
-/// An active service of which the local peer is source or target.
+/// An active service for which this agent is the source peer or a target peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForwardedService {
     pub source: PeerId,
-    /// The one in use.
+    /// The target peer that is currently in use.
     pub target: PeerId,
-    /// Running flows to them go on.
+    /// The service's other target peers. Flows that are already open to them continue.
     pub other_targets: Vec<PeerId>,
     pub transport: Transport,
     pub transparent: bool,
-    /// Mbit/s each direction; 0 = unlimited.
+    /// The bandwidth limit in Mbit/s for each direction, or 0 for unlimited.
     pub limit_mbps: u32,
-    /// Index of the fwmark inside the mask, 1…max−2; only set on the source peer.
+    /// The service's fwmark number within the mask, from 1 to max − 2. It is set only on the source peer.
     pub mark: Option<u32>,
-    /// Source and destination of each route.
+    /// The source and destination CIDR of each route.
     pub routes: Vec<(Option<IpNet>, Option<IpNet>)>,
-    /// Whether traffic entering an interface without routes belongs to the service.
+    /// Whether the service has an interface but no routes, so that it carries all traffic that arrives on the
+    /// interface.
     pub whole_interface: bool,
 }
 
@@ -53,28 +54,29 @@ impl ForwardedService {
     }
 }
 
-/// Everything the engines need to know, as of one revision of the store.
+/// Everything that the engines need to forward traffic, as of one revision of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Forwarding {
     pub revision: u64,
-    /// Trusted, not revoked peers; a stream or datagram of anyone else is refused.
+    /// The trusted peers that are not revoked. Streams and datagrams from anyone else are rejected.
     pub peers: BTreeMap<PeerId, PeerPath>,
     pub services: BTreeMap<ServiceId, ForwardedService>,
-    /// Whether what is not TCP is carried too, by the IP tunnel.
+    /// Whether the IP tunnel is enabled to carry non-TCP traffic.
     pub ip_tunnel: bool,
-    /// Of the host, covered by a route among others: only a route that names one takes what is for it.
+    /// The host's local networks that a wider route covers. Only a route for such a network, or for a part of it,
+    /// captures its traffic.
     pub own_networks: BTreeSet<IpNet>,
-    /// Targets of outgoing services whose path is down.
+    /// The target peers of outgoing services whose path is down.
     pub unreachable: BTreeSet<PeerId>,
-    /// The routes of this peer into which it passes on what other peers send to it.
+    /// This peer's routes into which it forwards traffic that it receives from other peers.
     pub onward: Onward,
-    /// Routes of services whose source is the local peer, most preferred first.
+    /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
 }
 
 impl Forwarding {
-    /// `outgoing` are the active services of which the local peer is the source.
+    /// Builds a forwarding table. `outgoing` are the active services whose source peer is this agent.
     pub fn new<'a>(
         revision: u64,
         peers: BTreeMap<PeerId, PeerPath>,
@@ -98,24 +100,24 @@ impl Forwarding {
         }
     }
 
-    /// Routes of outgoing services, most preferred first.
+    /// Returns the routes of outgoing services, most preferred first.
     pub fn routes(&self) -> &[CompiledRoute] {
         &self.routes
     }
 
-    /// Trusted peers to which outgoing services of `local` lead.
+    /// Returns the trusted target peers of the services whose source peer is `local`.
     pub fn targets_of(&self, local: PeerId) -> BTreeSet<PeerId> {
         let outgoing = self.services.values().filter(|s| s.source == local);
         outgoing.flat_map(ForwardedService::targets).filter(|target| self.peers.contains_key(target)).collect()
     }
 
-    /// Whether it matters by which interface a packet enters.
+    /// Returns whether any route depends on the interface on which a packet arrives.
     pub fn has_interfaces(&self) -> bool {
-        // Routes of interfaces come first.
+        // Routes that are bound to an interface sort first.
         self.routes.first().is_some_and(|route| route.interface.is_some())
     }
 
-    /// The route that takes a packet, by the total order of dataplane.md §6.
+    /// Returns the most preferred route that matches a packet (dataplane.md §6).
     pub fn select(&self, source: IpAddr, dest: IpAddr, interface: Option<&str>) -> Option<&CompiledRoute> {
         let (source, dest) = (source.to_canonical(), dest.to_canonical());
         let dest_min = network_of(&self.own_networks, dest).map_or(0, |own| own.prefix_len());
@@ -123,13 +125,14 @@ impl Forwarding {
         self.routes.get(at)
     }
 
-    /// The first route of any interface that takes a packet which has entered by one of them, unknown which.
+    /// Returns the most preferred interface-bound route for a packet that arrived on an unknown service interface.
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
         let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
         self.routes.get(at)
     }
 
-    /// Whether what `from` sends to this exit for `dest` goes on by a route of this peer, instead of being delivered.
+    /// Returns whether this target peer forwards traffic from peer `from` to `dest` into one of its own routes, instead
+    /// of delivering it.
     pub fn passes_on(&self, from: PeerId, dest: IpAddr) -> bool {
         let dest = dest.to_canonical();
         if !self.onward.covers(dest.into()) {
@@ -141,7 +144,8 @@ impl Forwarding {
         self.onward.passes(dest.into(), arrived_by.unwrap_or(0))
     }
 
-    /// Whether a stream of `service` sent by `from` may be dialled to `dest` (dataplane.md §1).
+    /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from`
+    /// (dataplane.md §1).
     pub fn check_exit(&self, from: PeerId, service: ServiceId, dest: SocketAddr) -> Result<(), StreamRefusal> {
         let dest = dest.ip().to_canonical();
         let known = self.services.get(&service).ok_or(StreamRefusal::UnknownService)?;
@@ -159,8 +163,8 @@ impl Forwarding {
         }
     }
 
-    /// Whether the destination may be dialled with the client's address `source` (dataplane.md §4); anything goes for a
-    /// service that does not keep it.
+    /// Checks whether this target peer may connect to `dest` from the client's address `source` (dataplane.md §4). Any
+    /// client address is accepted for a service that is not transparent.
     pub fn check_source(
         &self,
         service: ServiceId,
@@ -178,8 +182,8 @@ impl Forwarding {
         let fit = source.is_ipv4() == dest.is_ipv4() && dialable(source) && routed;
         if !known.transparent || fit { Ok(()) } else { Err(StreamRefusal::ForbiddenSource) }
     }
-    /// The service of which a packet is that `from` sent through the tunnel to `local` as its exit: one with a route that
-    /// covers source and destination, the most specific one (dataplane.md §3).
+    /// Returns the service of an IP tunnel packet that peer `from` sent to the target peer `local`. That is the service
+    /// with the most specific route that covers the packet's source and destination (dataplane.md §3).
     pub fn tunnel_service(
         &self,
         from: PeerId,
@@ -197,7 +201,7 @@ impl Forwarding {
         let covers = |(s, d): &&(Option<IpNet>, Option<IpNet>)| {
             s.is_none_or(|n| n.contains(&source)) && d.is_none_or(|n| n.contains(&dest))
         };
-        // A route without a CIDR is of an interface.
+        // A service with an interface and no routes is used only if no route matches.
         let best = |s: &ForwardedService| s.routes.iter().filter(covers).map(specificity).max();
         let covering = between().filter_map(|(id, s)| Some((best(s)?, Reverse(*id)))).max();
         let whole = || between().find(|(_, s)| s.whole_interface).map(|(id, _)| *id);
@@ -205,7 +209,7 @@ impl Forwarding {
     }
 }
 
-/// How much a route names, as far as routes of several services can be told apart here (dataplane.md §6, 2 to 4).
+/// Returns a key that orders routes of different services by specificity (dataplane.md §6, rules 2 to 4).
 fn specificity((source, dest): &(Option<IpNet>, Option<IpNet>)) -> impl Ord + use<> {
     let length = |net: &Option<IpNet>| net.map(|n| n.prefix_len());
     (source.is_some() && dest.is_some(), source.is_some(), length(source), length(dest))
@@ -244,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn only_clients_of_a_transparent_service_are_dialled_for_by_their_address() {
+    fn only_a_transparent_service_connects_from_the_address_of_its_clients() {
         let check = |transparent, asked, source: &str, dest: &str| {
             let (forwarding, id) = forwarding(transparent);
             forwarding.check_source(id, asked, source.parse().unwrap(), dest.parse().unwrap())
         };
         assert_eq!(check(true, true, "10.1.0.9", "10.2.0.1"), Ok(()));
         assert_eq!(check(true, true, "fd01::9", "fd02::1"), Ok(()));
-        assert_eq!(check(false, false, "127.0.0.1", "10.2.0.1"), Ok(()), "the exit's own address is used");
+        assert_eq!(check(false, false, "127.0.0.1", "10.2.0.1"), Ok(()), "the target peer's own address is used");
         assert_eq!(check(false, true, "10.1.0.9", "10.2.0.1"), Err(StreamRefusal::TransparentUnavailable));
         for (source, dest) in [
             ("10.9.0.9", "10.2.0.1"),

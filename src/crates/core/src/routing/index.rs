@@ -1,18 +1,19 @@
-//! The route of a packet among many, found by the tiers of the order (dataplane.md §6): of the routes that name the same
-//! CIDRs of the same lengths, at most one network holds a given address, so each tier is one look-up.
+//! An index that finds the route for a packet among many (dataplane.md §6). Routes with the same prefix lengths form a
+//! tier. At most one network in a tier contains a given address, so each tier takes one lookup.
 
 use super::CompiledRoute;
 use ipnet::IpNet;
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// Places in a list of routes that is sorted most preferred first.
+/// An index of positions in a list of routes that is sorted most preferred first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RouteIndex(Vec<Tier>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Tier {
     kind: Kind,
-    /// The first route of each place; in a tier of interfaces also under no interface, the first of any.
+    /// The position of the first route for each key. A tier of interface-bound routes also lists each pair of networks
+    /// without an interface, for lookups on any interface.
     places: BTreeMap<RouteKey, usize>,
 }
 
@@ -30,10 +31,10 @@ struct RouteKey {
     interface: Option<String>,
 }
 
-/// By which interfaces a packet may have entered.
+/// The interface on which a packet arrived.
 pub(super) enum Entered<'a> {
     By(Option<&'a str>),
-    /// Any of a service.
+    /// The packet arrived on some service interface, but it is unknown which.
     Unknown,
 }
 
@@ -60,7 +61,8 @@ impl RouteIndex {
         Self(tiers)
     }
 
-    /// The first route that takes a packet. Those of no interface have to name a network of at least `dest_min` bits.
+    /// Returns the position of the first route that matches a packet. A route without an interface must have a
+    /// destination prefix of at least `dest_min` bits.
     pub fn first(&self, source: IpAddr, dest: IpAddr, entered: Entered<'_>, dest_min: u8) -> Option<usize> {
         self.0.iter().find_map(|tier| {
             if !tier.kind.of_interface && tier.kind.dest.unwrap_or(0) < dest_min {
@@ -80,7 +82,7 @@ impl RouteIndex {
     }
 }
 
-/// The network of an address in which a tier looks; nothing where its family has no such length.
+/// Truncates an address to a tier's prefix length. Returns `None` if the length is invalid for the address family.
 fn net(ip: IpAddr, length: Option<u8>) -> Option<Option<IpNet>> {
     match length {
         Some(length) => IpNet::new(ip, length).ok().map(|net| Some(net.trunc())),
@@ -147,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_index_finds_the_first_that_matches(seed in any::<[u8; 32]>()) {
+        fn the_index_finds_the_first_route_that_matches(seed in any::<[u8; 32]>()) {
             let mut rng = Rng::from_seed(seed);
             let target = PeerId::mint(UnixTime::from_ms(1), &mut rng);
             let services: Vec<ServiceId> = (0..3).map(|n| ServiceId::mint(UnixTime::from_ms(n), &mut rng)).collect();

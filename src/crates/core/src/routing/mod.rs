@@ -1,4 +1,5 @@
-//! Which service takes a packet: one total order (dataplane.md §6), and the snapshot that the engines read.
+//! Selects the service for a packet by a total order of routes (dataplane.md §6), and defines the forwarding table that
+//! the engines read.
 
 mod explain;
 mod forwarding;

@@ -1,24 +1,25 @@
-//! Chained services: when an exit passes traffic on into a route of its own (dataplane.md §6).
+//! Chained services, in which a target peer forwards incoming traffic into one of its own routes (dataplane.md §6).
 //!
-//! The exit's route applies if it names no source and is at least as specific as the route that brought the traffic. A more
-//! specific incoming route states that the network is at the exit, just as an attached network does. Prefix lengths
-//! therefore never decrease along a chain, and only routes for the very same network could form a loop. Those are found
-//! in the cluster's state.
+//! The target peer's route applies if it has no source CIDR and is at least as specific as the route that brought the
+//! traffic. A more specific incoming route means that the network is at the target peer's site, just as an attached
+//! network does. Prefix lengths therefore never decrease along a chain, and only routes for exactly the same network
+//! could form a loop. Such loops are detected from the cluster's state.
 
 use crate::model::{PeerId, Route, Service, ServiceBody};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The routes of one peer that can pass traffic on.
+/// The routes of one peer into which it can forward traffic from other peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Onward {
-    /// Each destination, and whether routes for the same destination lead from its target back to this peer.
+    /// Each destination, and whether routes for the same destination lead from its target peer back to this peer.
     destinations: BTreeMap<IpNet, bool>,
     prefix_lengths: BTreeSet<u8>,
 }
 
 impl Onward {
-    /// `own` are the outgoing services of `peer` that count, and `cluster` are all services.
+    /// Collects the onward routes of `peer`. `own` are its outgoing services that may be used, and `cluster` are all
+    /// services.
     pub fn new<'a>(peer: PeerId, own: impl IntoIterator<Item = &'a Service>, cluster: &[Service]) -> Self {
         let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> =
             own.into_iter().flat_map(|service| open_destinations(&service.body)).map(|net| (net, vec![])).collect();
@@ -33,12 +34,13 @@ impl Onward {
         }
     }
 
-    /// Whether some route covers all of `dest`. This is cheap enough to ask for each packet.
+    /// Returns whether some route covers all of `dest`. This is cheap enough to call for each packet.
     pub fn covers(&self, dest: IpNet) -> bool {
         self.longest_match(dest).is_some()
     }
 
-    /// Whether traffic for `dest` is passed on, after it arrived by a route with this prefix length.
+    /// Returns whether traffic for `dest` is forwarded onward, given that it arrived via a route with the prefix length
+    /// `arrived_by`.
     pub fn passes(&self, dest: IpNet, arrived_by: u8) -> bool {
         self.longest_match(dest).is_some_and(|(length, loops)| length > arrived_by || length == arrived_by && !loops)
     }
@@ -51,7 +53,7 @@ impl Onward {
     }
 }
 
-/// The destinations of the routes that take traffic from any source.
+/// Returns the destinations of the routes that match traffic from any source.
 fn open_destinations(body: &ServiceBody) -> impl Iterator<Item = IpNet> {
     body.routes.iter().filter(|route| is_for_any_source(route)).filter_map(destination)
 }
@@ -60,7 +62,7 @@ fn is_for_any_source(route: &Route) -> bool {
     route.source_cidr.is_none_or(|source| source.prefix_len() == 0)
 }
 
-/// A route without a destination covers the whole address family of its source.
+/// Returns a route's destination. A route without a destination covers the whole address family of its source.
 fn destination(route: &Route) -> Option<IpNet> {
     route.dest_cidr.or_else(|| Some(IpNet::new(route.source_cidr?.addr(), 0).ok()?.trunc()))
 }
@@ -74,11 +76,12 @@ fn leads_back(start: PeerId, hops: &[&ServiceBody]) -> bool {
     reached.contains(&start)
 }
 
-/// Traffic that reaches an exit which has a route for its destination, and is not passed on into that route.
+/// Traffic that a target peer does not forward into its own route, although that route covers the traffic's
+/// destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bypass {
     pub exit: PeerId,
-    /// The destinations that both routes cover.
+    /// The destinations that both the incoming and the outgoing route cover.
     pub network: IpNet,
     incoming: String,
     outgoing: String,
@@ -94,7 +97,7 @@ enum BypassCause {
 }
 
 impl Bypass {
-    /// What happens to the traffic, and why.
+    /// Describes what happens to the bypassing traffic, and why.
     pub fn effect(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let why = match cause {
@@ -115,7 +118,7 @@ impl Bypass {
         )
     }
 
-    /// What the operator can do, if the network is not at the exit's own site.
+    /// Describes what the operator can do if the network is not at the target peer's own site.
     pub fn advice(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let action = match cause {
@@ -131,10 +134,10 @@ impl Bypass {
     }
 }
 
-/// Where the traffic of `service` passes by routes of `exit`, which is one of its targets.
+/// Returns the cases in which the traffic of `service` bypasses the routes of `exit`, which is one of its target peers.
 ///
-/// A route that leads back to the service's source is left out. Two sites that cover each other's networks with one wide
-/// route each do not expect their own networks to be sent back.
+/// A route that leads back to the service's source peer is ignored. Two sites that cover each other's networks with one
+/// wide route each do not expect their own networks to be sent back.
 pub fn bypasses(service: &ServiceBody, exit: PeerId, cluster: &[Service]) -> BTreeSet<Bypass> {
     let of_exit = || cluster.iter().filter(|other| other.body.source_peer_id == exit);
     let onward = Onward::new(exit, of_exit(), cluster);
@@ -154,7 +157,7 @@ fn judge(incoming: &Route, outgoing: &Route, onward: &Onward, is_transparent: bo
     let network = overlap(arrives_for, leaves_for)?;
     let shares_sources = match (incoming.source_cidr, outgoing.source_cidr) {
         (Some(one), Some(other)) => overlap(one, other).is_some(),
-        // A route that names only a source is meant for the exit's own clients.
+        // A route with only a source CIDR is meant for the target peer's own clients.
         _ => outgoing.dest_cidr.is_some(),
     };
     let cause = if onward.passes(network, arrives_for.prefix_len()) {
@@ -202,14 +205,14 @@ mod tests {
         Onward::new(at, cluster.iter().filter(|service| service.body.source_peer_id == at), cluster)
     }
 
-    /// Why traffic of the first service passes by routes of its target.
+    /// Returns why the traffic of the first service bypasses the routes of its target peer.
     fn causes(cluster: &[Service]) -> Vec<BypassCause> {
         let first = &cluster[0].body;
         bypasses(first, first.target_peer_id, cluster).into_iter().map(|bypass| bypass.cause).collect()
     }
 
     #[test]
-    fn a_hub_passes_traffic_on_and_a_spoke_with_a_summary_route_does_not_send_it_back() {
+    fn a_hub_forwards_traffic_and_a_spoke_with_a_summary_route_does_not_send_it_back() {
         let cluster =
             [service(1, 0, None, "10.0.0.0/8"), service(0, 2, None, "10.2.0.0/24"), service(2, 0, None, "10.0.0.0/8")];
         let server = net("10.2.0.9/32");
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_that_passes_by_a_route_of_its_exit_is_reported_with_the_cause() {
+    fn traffic_that_bypasses_a_route_of_its_target_peer_is_reported_with_the_cause() {
         let spoke = service(1, 0, None, "10.2.0.0/24");
         let beside = |others: &[Service]| causes(&[std::slice::from_ref(&spoke), others].concat());
         assert_eq!(beside(&[service(0, 2, None, "10.2.0.0/24")]), []);
@@ -239,7 +242,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(82), ..ProptestConfig::default() })]
         #[test]
-        fn no_set_of_routes_sends_traffic_round_for_ever(routes in prop::collection::vec((0u8..4, 1u8..4, 0usize..3), 1..10)) {
+        fn no_set_of_routes_makes_traffic_loop(routes in prop::collection::vec((0u8..4, 1u8..4, 0usize..3), 1..10)) {
             let nets = ["0.0.0.0/0", "10.0.0.0/8", "10.2.0.0/24"];
             let cluster: Vec<Service> = routes.iter().map(|(from, by, n)| service(*from, (from + by) % 4, None, nets[*n])).collect();
             let length = |service: &Service| service.body.routes[0].dest_cidr.unwrap().prefix_len();

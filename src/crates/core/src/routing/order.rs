@@ -1,4 +1,4 @@
-//! The total order of routes, used by firewall, engines and `routes explain`; first match wins.
+//! The total order of routes, which the firewall, the engines and `routes explain` share. The first match wins.
 
 use crate::model::{PeerId, Route, RouteId, Service, ServiceId, interface_name};
 use ipnet::IpNet;
@@ -8,9 +8,9 @@ use ipnet::IpNet;
 pub struct CompiledRoute {
     pub service: ServiceId,
     pub target: PeerId,
-    /// Absent for a service that takes everything entering its interface.
+    /// The route's ID, or `None` for a service that captures everything that arrives on its interface.
     pub route: Option<RouteId>,
-    /// Only traffic that enters by this interface matches.
+    /// If this is set, only traffic that arrives on this interface matches.
     pub interface: Option<String>,
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
@@ -30,8 +30,8 @@ impl CompiledRoute {
         }
     }
 
-    /// What takes packets for a service, in no order: each route, once more for what enters by the interface of the
-    /// service, and all that enters by it if there is no route.
+    /// Returns a service's compiled routes, unsorted. If the service has an interface, each route appears a second time
+    /// bound to that interface, and a service without routes gets one entry for all traffic on the interface.
     pub fn of(service: &Service) -> Vec<Self> {
         let routes = &service.body.routes;
         let mut found: Vec<_> = routes.iter().map(|route| Self::new(service, route)).collect();
@@ -54,7 +54,8 @@ impl CompiledRoute {
         found
     }
 
-    /// What decides before the ids do, in the order of [`Criterion`]. Smaller is more preferred.
+    /// Returns the route's sort key, with one element for each [`Criterion`] except the IDs. A smaller key is
+    /// preferred.
     pub(super) fn rank(&self) -> [u32; 5] {
         let longer = |net: Option<IpNet>| u32::MAX - net.map_or(0, |net| net.prefix_len().into());
         let cidrs = match (self.source, self.dest) {
@@ -68,7 +69,7 @@ impl CompiledRoute {
     }
 }
 
-/// Sorts most preferred first.
+/// Sorts routes so that the most preferred comes first.
 pub fn sort_routes(routes: &mut [CompiledRoute]) {
     routes.sort_by_cached_key(|route| (route.rank(), route.service, route.route));
 }
@@ -110,13 +111,17 @@ mod tests {
         assert_eq!(order(vec![route(Some("10.0.0.0/8"), Some("10.9.0.0/16"), 9, 2), specific]), [1, 2]);
         let by_source = route(Some("10.1.0.0/16"), Some("192.168.0.0/16"), 1, 1);
         let by_dest = route(Some("10.0.0.0/8"), Some("192.168.100.0/24"), 9, 2);
-        assert_eq!(order(vec![by_dest, by_source]), [1, 2], "the longer source counts before the longer destination");
+        assert_eq!(
+            order(vec![by_dest, by_source]),
+            [1, 2],
+            "the source prefix is compared before the destination prefix"
+        );
         let d = Some("10.0.0.0/8");
         assert_eq!(order(vec![route(None, d, 100, 1), route(None, d, 200, 2)]), [2, 1]);
     }
 
     #[test]
-    fn both_cidrs_then_source_then_destination() {
+    fn both_cidrs_beat_only_a_source_which_beats_only_a_destination() {
         let given = vec![
             route(None, Some("10.0.0.0/32"), 9, 3),
             route(Some("0.0.0.0/0"), None, 1, 2),

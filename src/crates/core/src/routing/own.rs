@@ -1,9 +1,11 @@
-//! Networks in which the host itself is: a route that covers one among others leaves it alone (dataplane.md §8).
+//! The host's local networks. A route that covers such a network only as part of a wider prefix does not capture its
+//! traffic (dataplane.md §8).
 
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
 
-/// Whether a route with these CIDRs covers a network without naming it, or a part of it.
+/// Returns whether a route with these CIDRs covers `network` only implicitly, instead of naming the network or a part
+/// of it.
 pub fn covers_among_others(source: Option<IpNet>, dest: Option<IpNet>, network: IpNet) -> bool {
     match dest {
         Some(dest) => dest.prefix_len() < network.prefix_len() && dest.contains(&network),
@@ -11,7 +13,7 @@ pub fn covers_among_others(source: Option<IpNet>, dest: Option<IpNet>, network: 
     }
 }
 
-/// The smallest of these networks that holds an address.
+/// Returns the smallest of `networks` that contains `ip`.
 pub fn network_of(networks: &BTreeSet<IpNet>, ip: IpAddr) -> Option<IpNet> {
     networks.iter().filter(|network| network.contains(&ip)).max_by_key(|network| network.prefix_len()).copied()
 }

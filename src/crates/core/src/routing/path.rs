@@ -1,22 +1,24 @@
-//! Whether a target answers: what its answers, and their absence, say of the path to it.
+//! Tracks whether the path to a target peer is up, based on the responses to periodic probes.
 
 use crate::model::{Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Silence for so long, and for some round trips beyond it, means that the path is down. TCP repeats what gets lost.
+/// A path is down after this long without a response, plus `SILENCE_ROUND_TRIPS` RTTs. The probes use TCP, which
+/// retransmits lost packets.
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
 const SILENCE_ROUND_TRIPS: u32 = 4;
-/// In any case, and where no round trip is known.
+/// The longest timeout for a path, which also applies while its RTT is unknown.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// A path that was down is relied on again after it has worked for so long.
+/// How long a path that was down must work before it is preferred again.
 const RECOVERY: Duration = Duration::from_secs(30);
-/// A longer round trip counts for one part in so many, a shorter one at once: a busy host is no long path.
+/// The divisor of the RTT average. A higher sample gets a weight of one over this value, and a lower sample replaces
+/// the average, so that a busy host is not mistaken for a long path.
 const AVERAGED: u32 = 8;
 
-/// The paths to targets of outgoing services.
+/// The state of the path to each target peer of an outgoing service.
 pub type Paths = BTreeMap<PeerId, PathState>;
 
-/// Which of these targets, most preferred first, is to be used.
+/// Selects the target peer to use: the most preferred among those whose path is in the best state.
 pub fn choose(targets: impl Iterator<Item = PeerId> + Clone, paths: &Paths) -> Option<PeerId> {
     let state = |peer| paths.get(&peer).copied().unwrap_or(PathState::Up);
     let best = [PathState::Up, PathState::Recovering, PathState::Down];
@@ -25,20 +27,20 @@ pub fn choose(targets: impl Iterator<Item = PeerId> + Clone, paths: &Paths) -> O
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathState {
-    /// Also while nothing is known of it.
+    /// The path works, or nothing is known about it yet.
     Up,
-    /// It works, and was down a while ago.
+    /// The path works, but was down recently.
     Recovering,
     Down,
 }
 
-/// One path, as long as its peer is asked again and again.
+/// Derives the state of one path from the responses to periodic probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathMonitor {
     state: PathState,
-    /// Of the last answer, or the start.
+    /// When the last response arrived, or when monitoring began.
     heard_at: Mono,
-    /// Since when it works.
+    /// When the path last started to work.
     since: Mono,
     round_trip: Option<Duration>,
 }
@@ -52,7 +54,7 @@ impl PathMonitor {
         self.state
     }
 
-    /// An answer that takes longer does not come.
+    /// Returns the time without a response after which the path counts as down.
     pub fn patience(&self) -> Duration {
         self.round_trip.map_or(SILENCE_MAX, |rtt| (SILENCE_MIN + SILENCE_ROUND_TRIPS * rtt).min(SILENCE_MAX))
     }
@@ -66,12 +68,13 @@ impl PathMonitor {
         }
     }
 
-    /// This agent did not run for a while and sent no probes, so the silence says nothing about the path.
+    /// Restarts the timeout after this agent was paused. It sent no probes during the pause, so the missing responses
+    /// say nothing about the path.
     pub fn handle_pause(&mut self, now: Mono) {
         self.heard_at = now;
     }
 
-    /// When silence, or none, changes the state.
+    /// Returns when the state changes next, either because the path times out or because it has recovered.
     pub fn poll_timeout(&self) -> Option<Mono> {
         let silent = self.heard_at + self.patience();
         match self.state {
@@ -81,8 +84,8 @@ impl PathMonitor {
         }
     }
 
-    /// `is_heard`: there are signs of life that come by another way. They count where this one never worked, as behind a
-    /// firewall that lets services through and nothing else.
+    /// Updates the state when a timeout is due. `is_heard` says that the peer's heartbeats arrive over another path.
+    /// They count only if no probe has ever succeeded, as behind a firewall that allows only service traffic.
     pub fn handle_timeout(&mut self, is_heard: bool, now: Mono) {
         if self.state != PathState::Down && now >= self.heard_at + self.patience() {
             if self.round_trip.is_none() && is_heard {
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_means_that_the_path_is_down_and_an_answer_that_it_works() {
+    fn a_timeout_marks_the_path_down_and_a_response_starts_its_recovery() {
         let mut path = answering(Duration::from_millis(1));
         assert_eq!(path.poll_timeout(), Some(at(1504)));
         path.handle_timeout(true, at(1503));
@@ -142,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_was_down_is_relied_on_after_30_s_without_a_break() {
+    fn a_path_that_was_down_is_up_after_30_s_without_a_failure() {
         let mut path = answering(Duration::ZERO);
         path.handle_timeout(false, at(1500));
         for s in 10..40 {
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_target_that_can_be_relied_on_is_used() {
+    fn the_first_target_peer_with_the_best_path_state_is_used() {
         use PathState::{Down, Recovering, Up};
         let mut rng = crate::model::Rng::from_seed([1; 32]);
         let targets = [1, 2, 3].map(|n| PeerId::mint(crate::model::UnixTime::from_secs(n), &mut rng));
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_never_worked_is_down_when_nothing_else_is_heard_of_the_peer() {
+    fn a_path_that_never_worked_is_down_only_if_the_peer_sends_no_heartbeats() {
         let mut path = PathMonitor::new(at(0));
         path.handle_timeout(true, at(4000));
         assert_eq!((path.state(), path.poll_timeout()), (PathState::Up, Some(at(8000))));

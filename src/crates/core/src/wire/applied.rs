@@ -1,38 +1,39 @@
-//! `POST /v1/gossip/applied` (api.md §2): one peer asks another whether its reconcilers have applied a service.
+//! The messages of `POST /v1/gossip/applied`, with which one peer asks another whether its reconcilers have applied a
+//! service (api.md §2).
 
 use crate::model::ServiceId;
 use serde::{Deserialize, Serialize};
 
 pub const PATH: &str = "/v1/gossip/applied";
-/// How long an answer may be waited for.
+/// The longest time, in seconds, that a request may wait for a service to be applied.
 pub const WAIT_MAX_S: u64 = 120;
 
-/// Which state of which service.
+/// A request to wait until a version of a service has been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppliedRequest {
     pub service: ServiceId,
-    /// This version or a later one; absent: the service is gone.
+    /// The minimum version to wait for, or `None` to wait for the removal of the service.
     pub version: Option<u64>,
-    /// The answer comes once it is so, or after this time.
+    /// The longest wait in milliseconds. The response is sent earlier if the service has been applied.
     pub wait_ms: u64,
 }
 
-/// What is not applied, by reconciler; nothing: all is.
+/// What each reconciler has not applied yet. An empty list means that everything is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedReply {
     pub waiting_for: Vec<Unapplied>,
-    /// The settings for IP forwarding that a service would change on this host, as `sysctl` takes them.
+    /// The IP forwarding settings that a service would change on this host, in `sysctl` syntax.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwarding_to_turn_on: Vec<String>,
 }
 
-/// A condition that does not hold yet.
+/// A condition of a service that is not applied yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unapplied {
-    /// Absent where the peer gave no answer.
+    /// The reconciler that reports the condition, or `None` if the peer did not respond.
     pub reconciler: Option<String>,
-    /// `pending` or `failed`.
+    /// The state of the condition: `pending` or `failed`.
     pub status: String,
     pub reason: String,
     pub message: String,

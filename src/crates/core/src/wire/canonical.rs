@@ -1,12 +1,12 @@
-//! Canonical JSON (RFC 8785), the form that is hashed and signed. Numbers are integers within ±(2^53 − 1); anything
-//! else is refused, so that no two parsers can disagree about a signed value.
+//! Canonical JSON (RFC 8785), the form that is hashed and signed. Numbers must be integers within ±(2^53 − 1), so that
+//! no two parsers can disagree about a signed value.
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-/// Largest integer that every JSON implementation reads exactly (RFC 7493 §2.2).
+/// The largest integer that every JSON implementation reads exactly (RFC 7493 §2.2).
 pub(super) const MAX_SAFE_INTEGER: u64 = (1 << 53) - 1;
-/// Deepest nesting of a signed value.
+/// The maximum nesting depth of a signed JSON value.
 const MAX_DEPTH_LEVELS: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -17,14 +17,14 @@ pub enum CanonicalError {
     Depth,
 }
 
-/// RFC 8785 bytes of `value`.
+/// Serializes `value` as canonical JSON (RFC 8785).
 pub fn to_canonical(value: &Value) -> Result<Vec<u8>, CanonicalError> {
     let mut out = Vec::new();
     write(value, 0, &mut out)?;
     Ok(out)
 }
 
-/// SHA-256 of the canonical bytes.
+/// Returns the SHA-256 of the canonical JSON of `value`.
 pub fn digest(value: &Value) -> Result<[u8; 32], CanonicalError> {
     Ok(Sha256::digest(to_canonical(value)?).into())
 }
@@ -75,7 +75,7 @@ fn write(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Canonical
 }
 
 fn write_string(s: &str, out: &mut Vec<u8>) {
-    // serde_json escapes exactly what RFC 8785 §3.2.2.2 asks for: the two-letter forms and \u00xx in lower case.
+    // serde_json escapes exactly as RFC 8785 §3.2.2.2 requires: the two-character forms, and \u00xx in lower case.
     serde_json::to_writer(out, s).expect("writing a string into memory cannot fail");
 }
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_without_one_reading_are_refused() {
+    fn fractions_large_integers_and_deep_nesting_are_rejected() {
         assert_eq!(text(json!([0, -1, 9007199254740991u64])), "[0,-1,9007199254740991]");
         assert!(to_canonical(&json!(1.5)).is_err());
         assert!(to_canonical(&json!(9007199254740992u64)).is_err());

@@ -3,7 +3,7 @@
 use super::record::FloorBody;
 use serde_json::Value;
 
-/// Release 963e031 sends some lists of records inside an object, under the key `list`.
+/// Unwraps a list of records. Release 963e031 sends some lists inside an object, under the key `list`.
 pub(super) fn unwrap_record_list(value: Value) -> Value {
     match value {
         Value::Object(mut wrapper) => wrapper.remove("list").unwrap_or_default(),
@@ -12,8 +12,8 @@ pub(super) fn unwrap_record_list(value: Value) -> Value {
 }
 
 impl FloorBody {
-    /// Whether this floor was written by release 963e031. Agents of that release also refuse live records up to such a
-    /// floor, so its owner replaces it with one in the current format.
+    /// Returns whether release 963e031 wrote this floor. Agents of that release also reject live records up to such a
+    /// floor, so its owner replaces it with a floor in the current format.
     pub fn has_old_format(&self) -> bool {
         *self != Self::at(self.version())
     }

@@ -1,22 +1,23 @@
-//! Calls after which the connection itself serves another purpose (cluster.md §12), and their messages.
+//! The requests that upgrade an HTTP connection to a reverse connection, a relayed connection or a datagram stream
+//! (cluster.md §12).
 
 use super::handshake::{Message, SessionId};
 use crate::model::PeerId;
 use serde::{Deserialize, Serialize};
 
-/// The called agent makes its calls to the caller by this connection.
+/// Opens a reverse connection, over which the receiving agent sends its own requests to the caller.
 pub const REVERSE_PATH: &str = "/v1/gossip/reverse";
-/// The same before the two trust each other: for the call back of a handshake.
+/// Opens a reverse connection for the callback of a handshake, before the two agents trust each other.
 pub const HANDSHAKE_REVERSE_PATH: &str = "/v1/handshake/reverse";
-/// The connection leads on to another member.
+/// Asks the receiving agent to relay the connection to another peer.
 pub const RELAY_PATH: &str = "/v1/gossip/relay";
-/// The connection carries datagrams for a data plane of the called agent, and its answers.
+/// Upgrades the connection to carry datagrams to and from the receiving agent's data plane.
 pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
-/// In answers to a peer whose endpoints do not answer: it is to open connections to this agent.
+/// A response header that asks a peer whose endpoints are unreachable to open reverse connections to this agent.
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
-/// In a request to a relay: the connection is for a call between agents, and not for a client's flow.
+/// A header in a relay request that marks the connection as a request between agents instead of a client's flow.
 pub const HEADER_FOR_CALL: &str = "x-arctic-for-call";
-/// Behind the switch the other end begins, after this byte.
+/// The byte that follows the HTTP upgrade. After it, the other end is the first to send.
 pub const READY: u8 = b'\n';
 
 const MESSAGE_MAX_BYTES: usize = 1024;

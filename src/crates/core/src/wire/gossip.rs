@@ -1,5 +1,5 @@
-//! Messages of gossip (cluster.md §6): JSON over peer-signed HTTP, each with a bound on everything it lists. Fields that
-//! this build does not know are ignored.
+//! Gossip messages, which are JSON over peer-signed HTTP (cluster.md §6). Every list has a maximum length, and unknown
+//! fields are ignored.
 
 pub mod life;
 pub mod range;
@@ -19,29 +19,30 @@ use serde::{
 use serde_json::Value;
 use std::{fmt, sync::Arc};
 
-/// Largest request or answer (api.md, limits).
+/// The maximum size of a gossip request or response (api.md, limits).
 pub const MESSAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// Ranges in one request of a comparison.
+/// The maximum number of ranges in one reconcile request.
 pub const ASKED_MAX_PARTS: usize = 1024;
-/// Those of them that are told as digests; each may be answered with sixteen ranges.
+/// The maximum number of ranges in a reconcile request that are sent as digests. Each may produce sixteen ranges in the
+/// response.
 pub const ASKED_MAX_BRANCHES: usize = 64;
-/// Ranges in one answer. The largest takes 0.4 KiB of JSON.
+/// The maximum number of ranges in one reconcile response. The largest range takes 0.4 KiB of JSON.
 pub const ANSWER_MAX_PARTS: usize = 4096;
-/// Records are added to a message until they reach this size; the last one may go over it by one record.
+/// Records are added to a gossip message until they reach this size, so the last record may exceed it.
 pub const RECORDS_MAX_BYTES: usize = 1024 * 1024;
-/// Records in one message.
+/// The maximum number of records in one gossip message.
 pub const RECORDS_MAX_COUNT: usize = 4096;
-/// Envelope of one record in JSON, at most: key, version, signature and punctuation.
+/// The maximum JSON overhead of one record: its key, version, signature and punctuation.
 pub const ENVELOPE_MAX_BYTES: usize = 1024;
-/// Highest version of a record.
+/// The highest version that a record may have.
 pub const VERSION_MAX: u64 = MAX_SAFE_INTEGER;
-/// Relays that a pushed record may still go through.
+/// The maximum number of times that a pushed record is forwarded.
 pub const PUSH_HOPS_MAX: u8 = 12;
 const TEXT_MAX_BYTES: usize = 64;
 
 const _: () = assert!(
     RECORDS_MAX_BYTES + RECORD_MAX_BYTES + ENVELOPE_MAX_BYTES + ANSWER_MAX_PARTS * 400 < MESSAGE_MAX_BYTES,
-    "the largest answer fits the limit of the API"
+    "the largest response must fit within the API's size limit"
 );
 
 #[derive(Debug, thiserror::Error)]
@@ -54,13 +55,13 @@ pub enum GossipError {
     Malformed(#[from] Malformed),
 }
 
-/// A message that breaks a bound or an order; the text names it.
+/// A gossip message violates a limit or an ordering rule, which the text names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(pub &'static str);
 
 words! {
-    /// The three exchanges.
+    /// The three kinds of gossip exchange.
     pub enum Op {
         Heartbeat, "heartbeat";
         Reconcile, "reconcile";
@@ -69,7 +70,7 @@ words! {
 }
 
 impl Op {
-    /// Where the request is posted.
+    /// Returns the HTTP path to which this kind of request is posted.
     pub fn path(self) -> &'static str {
         match self {
             Op::Heartbeat => "/v1/gossip/heartbeat",
@@ -79,7 +80,7 @@ impl Op {
     }
 }
 
-/// SHA-256; base64 in JSON, hex as text.
+/// A SHA-256 digest, which is base64 in JSON and hexadecimal in text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Digest(pub [u8; 32]);
 
@@ -110,7 +111,8 @@ impl<'de> Deserialize<'de> for Digest {
 }
 
 json_words! {
-    /// The parts of the cluster state that are compared on their own. Each kind of record belongs to exactly one.
+    /// A part of the cluster state that gossip compares separately. Each kind of record belongs to exactly one
+    /// registry.
     pub enum Registry {
         Peers, "peers";
         Services, "services";
@@ -121,8 +123,8 @@ json_words! {
 }
 
 impl Registry {
-    /// Kinds unknown to this build are in `cluster`; a later build has to leave them there, or digests of mixed
-    /// versions would never agree.
+    /// Returns the registry of a kind of record. Unknown kinds belong to `cluster`, and later versions must leave them
+    /// there, or the digests of mixed versions would never agree.
     pub fn of(kind: &str) -> Registry {
         match kind {
             kind::PEER | kind::VOUCHER => Registry::Peers,
@@ -133,7 +135,7 @@ impl Registry {
         }
     }
 
-    /// The kind whose live records the registry counts.
+    /// Returns the kind of record whose live records this registry counts.
     pub fn main_kind(self) -> &'static str {
         match self {
             Registry::Peers => kind::PEER,
@@ -145,7 +147,7 @@ impl Registry {
     }
 }
 
-/// One digest a registry: of the root of its Merkle trie (cluster.md §6). Equal digests mean equal registries.
+/// The root digest of each registry's Merkle trie (cluster.md §6). Equal digests mean equal registries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     pub peers: Digest,
@@ -181,32 +183,33 @@ impl Digests {
     }
 }
 
-/// What an agent says of itself.
+/// The information that an agent reports about itself in a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// Random at each start; with `starts` it tells two live copies of one identity apart (cluster.md §7).
+    /// A random ID that is chosen at each start. Together with `starts`, it distinguishes two running agents with the
+    /// same identity (cluster.md §7).
     pub instance: String,
     pub starts: u64,
-    /// The sender's wall clock. Nothing is ordered by it.
+    /// The sender's wall-clock time. It is never used for ordering.
     pub time: UnixTime,
-    /// Version of the software.
+    /// The sender's software version.
     pub version: String,
     pub endpoints: Vec<Endpoint>,
-    /// Not sent while it is the usual one.
+    /// The state of the sender's license, which is omitted while it is `valid`.
     #[serde(default = "usual_license_state", skip_serializing_if = "is_usual_license_state")]
     pub license_state: String,
 }
 
-/// Sent every 10 s to each trusted peer; the answer is the responder's own.
+/// A heartbeat, which is sent to each trusted peer every 10 s. The response is the receiver's own heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     #[serde(flatten)]
     pub facts: Facts,
     pub digests: Digests,
-    /// Peers that the sender has news of; only in clusters too large for heartbeats to everyone.
+    /// Liveness updates about other peers. They are sent only in clusters that are too large for all-to-all heartbeats.
     #[serde(default, skip_serializing_if = "Lives::is_empty")]
     pub lives: Lives,
-    /// The last one of this instance.
+    /// Whether this is the sender's last heartbeat before it shuts down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
 }
@@ -236,12 +239,13 @@ impl Content for Heartbeat {
     }
 }
 
-/// One step of a comparison: ranges that differ as far as the sender knows, and records that the receiver lacks.
+/// One step of comparing a registry: the ranges that the sender believes to differ, and records that the receiver
+/// lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileRequest {
     pub registry: Registry,
     pub salt: Salt,
-    /// In order, disjoint, none of them `Open`.
+    /// The ranges to compare, which are sorted and disjoint. None of them is `Open`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
     #[serde(default, skip_serializing_if = "Records::is_empty")]
@@ -262,13 +266,14 @@ impl Content for ReconcileRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileReply {
-    /// Of the ranges that were asked about: what differs one digit further, what the sender lacks, what is left open.
+    /// The result for the requested ranges: the sub-ranges that differ, the records that the responder lacks, and the
+    /// ranges that remain open.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
-    /// Records of those ranges that are newer at the responder or unknown to the asking peer.
+    /// The records in the requested ranges that the requesting peer lacks or has in an older version.
     #[serde(default, skip_serializing_if = "Records::is_empty")]
     pub records: Records,
-    /// Of the registry, when nothing is left open.
+    /// The responder's digest of the registry, if no range remains open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<Digest>,
 }
@@ -284,14 +289,15 @@ impl Content for ReconcileReply {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushRequest {
-    /// Of the sender, as its heartbeats say it.
+    /// The sender's instance ID, as in its heartbeats.
     #[serde(default)]
     pub instance: String,
     pub records: Records,
-    /// The receiver passes on what was new to it while this is not 0, with one less; above [`PUSH_HOPS_MAX`] counts as that.
+    /// The remaining hop count. Unless it is 0, the receiver forwards the records that were new to it with one hop
+    /// less. Values above [`PUSH_HOPS_MAX`] are clamped.
     #[serde(default)]
     pub hops: u8,
-    /// The sender's, these records included.
+    /// The sender's registry digests, which include the pushed records.
     pub digests: Digests,
 }
 
@@ -308,15 +314,15 @@ impl Content for PushRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushReply {
-    /// Records that were refused.
+    /// The number of pushed records that were rejected.
     pub dropped: u32,
-    /// The responder's, after this push.
+    /// The responder's registry digests after this push.
     pub digests: Digests,
 }
 
 impl Content for PushReply {}
 
-/// Records of one message. One that cannot be read is left out and counted; the others stay.
+/// The records in one gossip message. A record that cannot be parsed is skipped and counted, and the others are kept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records {
     pub list: Vec<Arc<Record>>,
@@ -324,7 +330,7 @@ pub struct Records {
 }
 
 impl Records {
-    /// Those of the index, which need no copy.
+    /// Wraps records that are shared with the index, without copying them.
     pub fn shared(list: Vec<Arc<Record>>) -> Self {
         Self { list, ..Self::default() }
     }
@@ -365,23 +371,26 @@ impl<'de> Deserialize<'de> for Records {
     }
 }
 
-/// What one of the messages carries.
+/// The body of a gossip request or response.
 pub trait Content: Serialize + DeserializeOwned {
-    /// The bounds that types do not express.
+    /// Checks the limits that the types do not enforce.
     fn check(&self) -> Result<(), Malformed> {
         Ok(())
     }
 
-    /// The start of the sender's agent, where it is told.
+    /// Returns the sender's instance ID, if the message has one.
     fn instance(&self) -> Option<&str> {
         None
     }
 }
 
-/// One side of the three exchanges.
+/// A request or a response of one of the three gossip exchanges.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
-#[expect(clippy::large_enum_variant, reason = "the other two are large as well, which is not seen of a parameter")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the other two variants are large too, but clippy cannot see the size of a type parameter"
+)]
 pub enum Exchange<Reconcile, Push> {
     Heartbeat(Heartbeat),
     Reconcile(Reconcile),
@@ -399,7 +408,7 @@ impl<Reconcile: Content, Push: Content> Exchange<Reconcile, Push> {
             Self::Push(_) => Op::Push,
         }
     }
-    /// The body of the HTTP request or answer.
+    /// Encodes the message as the body of an HTTP request or response.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("messages have string keys and no fallible parts")
     }

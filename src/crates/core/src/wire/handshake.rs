@@ -1,4 +1,5 @@
-//! Messages of the handshake (cluster.md §4). Unknown fields are ignored; every list and byte string is bounded.
+//! The messages of the handshake (cluster.md §4). Unknown fields are ignored, and every list and byte string has a
+//! maximum length.
 
 pub use crate::model::ENDPOINTS_MAX;
 
@@ -14,17 +15,19 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::{fmt, num::NonZeroU16, str::FromStr};
 
-/// The only protocol there is: nothing is negotiated, so nothing can be downgraded.
+/// The only handshake protocol version. Nothing is negotiated, so nothing can be downgraded.
 pub const PROTOCOL: u32 = 1;
-/// Largest handshake body, either way (api.md §2).
+/// The maximum size of a handshake request or response body (api.md §2).
 pub const BODY_MAX_BYTES: usize = 64 * 1024;
-/// Largest step 1: what a stranger can make the responder keep is of this order (simulation.md H6).
+/// The maximum size of step 1 of the handshake, which also roughly bounds the memory that an unauthenticated caller can
+/// make the responder use (simulation.md H6).
 pub const INIT_MAX_BYTES: usize = 4 * 1024;
-/// Largest sealed part; its base64 form and the other fields fit into [`BODY_MAX_BYTES`].
+/// The maximum size of an encrypted handshake part. Its base64 form and the other fields fit into [`BODY_MAX_BYTES`].
 pub const SEALED_MAX_BYTES: usize = 47 * 1024;
-/// All endpoints of one list, as text.
+/// The maximum total text length of one list of endpoints.
 pub const ENDPOINTS_TEXT_MAX_BYTES: usize = 768;
-/// Members named in a sealed part; their ids fill about three quarters of it.
+/// The maximum number of peers listed in an encrypted handshake part. Their IDs fill about three quarters of its size
+/// limit.
 pub const MEMBERS_MAX: usize = 1024;
 const VERSION_MAX_BYTES: usize = 32;
 
@@ -44,12 +47,12 @@ pub enum MessageError {
     Protocol(u32),
 }
 
-/// A message with limits of its own.
+/// A JSON message between agents, with its own limits.
 pub trait Message: DeserializeOwned {
-    /// Largest encoded form, in bytes.
+    /// The maximum size of the encoded message, in bytes.
     const MAX_BYTES: usize = BODY_MAX_BYTES;
 
-    /// Checks the limits beside the size that its types do not enforce.
+    /// Checks the limits, other than the total size, that the types do not enforce.
     fn check(&self) -> Result<(), MessageError> {
         Ok(())
     }
@@ -59,7 +62,7 @@ pub(super) fn bound(holds: bool, field: &'static str) -> Result<(), MessageError
     if holds { Ok(()) } else { Err(MessageError::FieldTooLarge(field)) }
 }
 
-/// Reads a message from JSON; the size is checked before anything is parsed.
+/// Parses a message from JSON. The size is checked before anything is parsed.
 pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, MessageError> {
     if bytes.len() > M::MAX_BYTES {
         return Err(MessageError::TooLarge { bytes: bytes.len(), limit: M::MAX_BYTES });
@@ -73,13 +76,13 @@ base64_bytes!(
     /// 32 random bytes that a signature must cover.
     Challenge, 32);
 base64_bytes!(
-    /// Names one open session of a responder.
+    /// The ID of an open handshake session at the responder.
     SessionId, 16);
 base64_bytes!(
-    /// Names an invitation to whoever knows its secret.
+    /// An ID that identifies an invitation to anyone who knows its secret.
     InvitationId, 32);
 
-/// Nonce and ciphertext of a sealed part. JSON: base64.
+/// The nonce and the ciphertext of an encrypted message part. In JSON it is base64.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Sealed(pub Vec<u8>);
 
@@ -102,7 +105,8 @@ impl<'de> Deserialize<'de> for Sealed {
     }
 }
 
-/// Step 0 and the reverse call: `GET /v1/cluster/identity`. Ids that do not exist yet are `""`.
+/// The response to `GET /v1/cluster/identity`, which is step 0 of the handshake and also its callback. IDs that do not
+/// exist yet are `""`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     #[serde(with = "empty_is_none")]
@@ -113,11 +117,11 @@ pub struct Identity {
     pub license_id: Option<LicenseId>,
     #[serde(with = "empty_is_none")]
     pub cluster_id: Option<ClusterId>,
-    /// `vMAJOR.MINOR.PATCH`; information only, nothing depends on it.
+    /// The software version as `vMAJOR.MINOR.PATCH`. It is informational, and no behaviour depends on it.
     pub version: String,
 }
 
-/// `None` as the empty string.
+/// Serializes `None` as the empty string.
 mod empty_is_none {
     use super::*;
 
@@ -139,7 +143,7 @@ mod empty_is_none {
     }
 }
 
-/// Step 1: `POST /v1/handshake/init`.
+/// Step 1 of the handshake, which is the body of `POST /v1/handshake/init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Init {
     pub protocol: u32,
@@ -149,22 +153,23 @@ pub struct Init {
     pub ephemeral: X25519Public,
     pub license_id: LicenseId,
     pub cluster_id: ClusterId,
-    /// Where the initiator can be reached, in order. Empty: it does not know.
+    /// The initiator's endpoints in order of preference. The list is empty if the initiator does not know them.
     pub endpoints: Vec<Endpoint>,
-    /// Where the initiator believes the responder to be reachable, in order.
+    /// The endpoints at which the initiator believes the responder to be reachable, in order.
     #[serde(default)]
     pub target_endpoints: Vec<Endpoint>,
-    /// Port of the initiator's API, for the call back to the address it is seen at when it knows no endpoint.
+    /// The initiator's API port. If the initiator lists no endpoint, the callback goes to this port at its source
+    /// address.
     #[serde(default = "default_api_port")]
     pub api_port: NonZeroU16,
 }
 
-/// 8080.
+/// Returns the default API port, 8080.
 pub fn default_api_port() -> NonZeroU16 {
     const { NonZeroU16::new(DEFAULT_API_PORT).expect("8080 is not 0") }
 }
 
-/// Step 1r.
+/// Step 1r of the handshake, which is the response to [`Init`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
     pub session: SessionId,
@@ -177,7 +182,8 @@ pub struct InitResponse {
     pub signature: Signature,
 }
 
-/// Step 2: `POST /v1/handshake/finish`. Seals an [`InitiatorPart`].
+/// Step 2 of the handshake, which is the body of `POST /v1/handshake/finish`. It contains an encrypted
+/// [`InitiatorPart`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finish {
     pub session: SessionId,
@@ -185,33 +191,34 @@ pub struct Finish {
     pub sealed: Sealed,
 }
 
-/// Step 2r. Seals a [`ResponderPart`].
+/// Step 2r of the handshake, which is the response to [`Finish`]. It contains an encrypted [`ResponderPart`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishResponse {
     pub sealed: Sealed,
 }
 
-/// What the initiator says under seal.
+/// The encrypted part of the initiator's handshake message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InitiatorPart {
-    /// The license document. For a responder that has not proved its right to it, a proof replaces the signature.
+    /// The license document. If the responder has not proved that it may see the license, a proof replaces the
+    /// signature.
     pub license: Value,
-    /// Everyone the sender trusts, itself included.
+    /// The peers that the sender trusts, including itself.
     pub members: Vec<PeerId>,
     /// The sender's own `peer` record.
     pub record: Record,
 }
 
-/// What the responder says under seal.
+/// The encrypted part of the responder's handshake message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ResponderPart {
     #[serde(flatten)]
     pub common: InitiatorPart,
-    /// The responder's word about the initiator.
+    /// The responder's voucher for the initiator.
     pub voucher: Voucher,
 }
 
-/// The first of `endpoints` that fit into a message, each once.
+/// Returns the leading `endpoints` that fit into a handshake message, without duplicates.
 pub fn bounded_endpoints(endpoints: &[Endpoint]) -> Vec<Endpoint> {
     let mut kept: Vec<Endpoint> = Vec::new();
     for endpoint in endpoints {
@@ -290,12 +297,12 @@ impl Message for ResponderPart {
     }
 }
 
-/// What the responder signs. `response.signature` is not part of it.
+/// Returns the transcript that the responder signs, which excludes `response.signature`.
 pub fn responder_transcript(init: &Init, response: &InitResponse) -> Transcript {
     transcript(Domain::HandshakeResponder, response.license_id, init, response)
 }
 
-/// What the initiator signs.
+/// Returns the transcript that the initiator signs.
 pub fn initiator_transcript(init: &Init, response: &InitResponse) -> Transcript {
     transcript(Domain::HandshakeInitiator, init.license_id, init, response)
 }
@@ -313,24 +320,26 @@ fn transcript(domain: Domain, license_id: LicenseId, init: &Init, response: &Ini
         .field(response.ephemeral.as_bytes())
 }
 
-/// What a responder signs when it refuses the handshake that `init` began. It covers all of step 1, so the refusal
-/// fits no other handshake.
+/// Returns the transcript that a responder signs to reject the handshake that `init` began. It covers all of step 1, so
+/// the rejection is valid for no other handshake.
 pub fn refusal_transcript(init: &Init, error: &str) -> Transcript {
     Transcript::new(Domain::HandshakeRefusal).field(canonical_bytes(init)).field(error)
 }
 
-/// What an agent signs when it refuses the gossip `request` of `refused` as that of a second copy (cluster.md §7).
+/// Returns the transcript that an agent signs to reject a gossip `request` because another agent also uses the identity
+/// of `refused` (cluster.md §7).
 pub fn conflict_transcript(refused: PeerId, request: &[u8]) -> Transcript {
     Transcript::new(Domain::IdentityConflict).field(refused.to_string()).field(Sha256::digest(request))
 }
 
-/// What an agent signs when it answers the heartbeat `request` of `caller` (cluster.md §7).
+/// Returns the transcript that an agent signs for its response to the heartbeat `request` of `caller` (cluster.md §7).
 pub fn heartbeat_answer_transcript(caller: PeerId, request: &[u8], answer: &[u8]) -> Transcript {
     let transcript = Transcript::new(Domain::HeartbeatAnswer).field(caller.to_string());
     transcript.field(Sha256::digest(request)).field(Sha256::digest(answer))
 }
 
-/// SHA-256 of steps 1 and 1r: the canonical JSON of the one, then of the other, in the fields named here.
+/// Returns the SHA-256 of the canonical JSON of step 1 followed by that of step 1r. Only the fields that these types
+/// define are included.
 pub fn exchange_digest(init: &Init, response: &InitResponse) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(canonical_bytes(init));
@@ -343,7 +352,7 @@ fn canonical_bytes(message: &impl Serialize) -> Vec<u8> {
     canonical::to_canonical(&value).expect("messages of strings and small integers have a canonical form")
 }
 
-/// The error form of the API (api.md §1), in which refusals travel.
+/// The API's error body (api.md §1), in which handshake rejections are sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
     pub error: String,
@@ -352,11 +361,11 @@ pub struct ErrorBody {
     pub details: Option<Value>,
 }
 
-/// The key in the details of a refusal that holds the signature of the refusing agent.
+/// The key in an error's details that holds the signature of the rejecting agent.
 pub const REFUSAL_SIGNATURE: &str = "signature";
 
 impl ErrorBody {
-    /// Whether the holder of `key` made this refusal, and signed `transcript` for it.
+    /// Returns whether this error carries a valid signature of `transcript` by `key`.
     pub fn is_signed(&self, transcript: &Transcript, key: &PublicKey) -> bool {
         let signature =
             self.details.as_ref().and_then(|details| details.get(REFUSAL_SIGNATURE)?.as_str()?.parse().ok());
@@ -457,7 +466,7 @@ mod tests {
         assert!(!responder_transcript(&init, &response).verify(&key.public(), &by_initiator));
 
         let other = Rng::from_seed([7; 32]);
-        // Which of the two signatures covers the field: (responder's, initiator's).
+        // Each edit is paired with whether the responder's and the initiator's signature cover the field.
         type Edit = fn(&mut Init, &mut InitResponse, &mut Rng);
         let edits: [(Edit, (bool, bool)); 10] = [
             (|i, _, r| i.challenge = Challenge(r.bytes()), (true, true)),

@@ -1,4 +1,4 @@
-//! Messages by which an invitation is redeemed for the license of the cluster (cluster.md §11).
+//! The messages with which a new host redeems an invitation for the cluster's license (cluster.md §11).
 
 use super::handshake::{INIT_MAX_BYTES, InvitationId, Message, MessageError, Sealed};
 use super::sign::{Domain, Transcript};
@@ -8,20 +8,21 @@ use serde_json::Value;
 
 pub const REDEEM_PATH: &str = "/v1/handshake/invitation";
 
-/// What the new host asks.
+/// A new host's request to redeem an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeem {
-    /// In a signed request, a MAC over the two keys under the secret. Otherwise, the fixed id of the invitation.
+    /// In a signed request, a MAC over the two public keys, keyed with the invitation's secret. Otherwise, the fixed ID
+    /// of the invitation.
     pub invitation: InvitationId,
-    /// Of the new host: an invitation is good for one.
+    /// The new host's public key. An invitation is valid for only one key.
     pub public_key: PublicKey,
     pub ephemeral: X25519Public,
-    /// By `public_key`, over [`request_transcript`]. Older releases neither send nor read it.
+    /// The signature by `public_key` over [`request_transcript`]. Older releases neither send nor read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
 }
 
-/// What the member answers. Seals a [`LicensePart`].
+/// The inviting peer's response, which contains an encrypted [`LicensePart`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeemed {
     pub ephemeral: X25519Public,
@@ -47,7 +48,7 @@ impl Message for Redeemed {
 
 impl Message for LicensePart {}
 
-/// What the new host signs.
+/// Returns the transcript that the new host signs.
 pub fn request_transcript(ask: &Redeem) -> Transcript {
     Transcript::new(Domain::InvitationRequest)
         .field(ask.invitation.0)
@@ -55,7 +56,7 @@ pub fn request_transcript(ask: &Redeem) -> Transcript {
         .field(ask.ephemeral.as_bytes())
 }
 
-/// What the member signs.
+/// Returns the transcript that the inviting peer signs.
 pub fn transcript(ask: &Redeem, cluster_id: ClusterId, ephemeral: &X25519Public, sealed: &Sealed) -> Transcript {
     Transcript::new(Domain::Invitation)
         .field(ask.invitation.0)

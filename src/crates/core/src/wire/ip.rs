@@ -1,4 +1,4 @@
-//! What IP packets hold: protocols by their numbers (IANA), addresses, checksums.
+//! IANA protocol numbers, addresses and checksums in IP packets.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 pub const ICMP_V6: u8 = 58;
 
-/// Of either family, by its length.
+/// Reads an IPv4 or IPv6 address, depending on the number of bytes.
 pub fn address(bytes: &[u8]) -> Option<IpAddr> {
     match *bytes {
         [a, b, c, d] => Some([a, b, c, d].into()),
@@ -22,14 +22,14 @@ pub fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The internet checksum (RFC 1071).
+/// Computes the Internet checksum (RFC 1071).
 pub fn checksum(bytes: &[u8]) -> u16 {
     !fold(sum_of(bytes, 0))
 }
 
-/// Adds 16-bit words, the last one padded with 0.
+/// Adds the 16-bit words of `bytes` to `start`, padding an odd last byte with 0.
 pub fn sum_of(bytes: &[u8], start: u32) -> u32 {
-    // The sum is the same in either order of bytes and in wider words (RFC 1071 §2), which processors add many at once.
+    // The sum does not depend on byte order or word size (RFC 1071 §2), so use wide words that the CPU can vectorize.
     let (words, rest) = bytes.as_chunks::<4>();
     let mut last = [0; 4];
     last[..rest.len()].copy_from_slice(rest);
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checksum_is_that_of_16_bit_words_at_any_length() {
+    fn the_checksum_matches_a_16_bit_sum_at_any_length() {
         assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2, "RFC 1071 §3");
         for length in (0..70).chain([1199, 65_535]) {
             for bytes in [vec![0; length], vec![0xff; length], (0..length).map(|n| (n * 151) as u8).collect()] {

@@ -1,37 +1,38 @@
-//! The cluster lock on the wire (cluster.md §9): bodies of `lock` records, and the question that a claimant asks its peers.
+//! The wire format of the cluster lock (cluster.md §9): the bodies of `lock` records, and the request that a claimant
+//! sends to its peers.
 
 use super::gossip::Digest;
 use crate::model::{ClientId, PeerId, UnixTime};
 use serde::{Deserialize, Serialize};
 
-/// Where the question is posted.
+/// The HTTP path to which lock requests are posted.
 pub const PATH: &str = "/v1/gossip/lock";
-/// Longest purpose, in characters.
+/// The maximum length of a lock's purpose, in characters.
 pub const PURPOSE_MAX_CHARS: usize = 200;
-/// Life of a lease without a renewal, in seconds: shortest, default, longest.
+/// The minimum, default and maximum lifetime of a lease without renewal, in seconds.
 pub const TTL_MIN_S: u32 = 5;
 pub const TTL_DEFAULT_S: u32 = 60;
 pub const TTL_MAX_S: u32 = 600;
-/// Ids of the two `lock` records that a peer may own.
+/// The IDs of the two `lock` records that a peer may own.
 pub const LEASE_ID: &str = "lease";
 pub const CLEARING_ID: &str = "clearing";
 
-/// What the holder may tell everyone: the token itself is known to it alone.
+/// The public description of a lease on the cluster lock. Only the holder knows the token itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     pub holder_peer: PeerId,
-    /// None: an operator with the recovery token of that peer.
+    /// The client that holds the lock, or `None` for an operator who used the holding peer's recovery token.
     pub client_id: Option<ClientId>,
     pub purpose: String,
-    /// SHA-256 of the token.
+    /// The SHA-256 of the lock token.
     pub token: Digest,
-    /// By the holder's clock; orders competing leases and nothing else.
+    /// When the lease was acquired, by the holder's clock. It is used only to order competing leases.
     pub acquired_at: UnixTime,
     pub ttl_s: u32,
 }
 
 impl Lease {
-    /// Of competing leases the one with the smaller rank stands.
+    /// Returns the lease's rank. Of two competing leases, the one with the smaller rank wins.
     pub fn rank(&self) -> (UnixTime, Digest) {
         (self.acquired_at, self.token)
     }
@@ -41,22 +42,22 @@ impl Lease {
     }
 }
 
-/// Whether a text may say what a lock is for.
+/// Returns whether `text` is valid as the purpose of a lock.
 pub fn is_purpose(text: &str) -> bool {
     !text.trim().is_empty() && text.chars().count() <= PURPOSE_MAX_CHARS && !text.chars().any(char::is_control)
 }
 
-/// Body of a `lock` record.
+/// The body of a `lock` record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum LockBody {
-    /// Under [`LEASE_ID`].
+    /// An active lease, which is stored under [`LEASE_ID`].
     Lease(Lease),
-    /// Under [`CLEARING_ID`]: an operator ended the lease whose token has this digest.
+    /// An operator cleared the lease whose token has this digest. This is stored under [`CLEARING_ID`].
     Clearing { cleared: Digest },
 }
 
-/// What a claimant asks each peer, and tells it when the claim has failed.
+/// A request that a claimant sends to each peer, either to claim the cluster lock or to withdraw its claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LockRequest {
@@ -67,8 +68,9 @@ pub enum LockRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LockReply {
-    /// For `Withdraw` too.
+    /// The peer grants the claim, or acknowledges a `Withdraw`.
     Granted,
-    /// This peer has granted or knows another lease. `held`: it stands; otherwise it is a claim as well.
+    /// The peer has granted or knows of another lease. That lease is active if `held` is set, and is otherwise also
+    /// only a claim.
     Refused { lease: Lease, held: bool },
 }

@@ -1,4 +1,5 @@
-//! Bytes and messages: signing, canonical JSON, signed records, and the messages between peers. Versioned and bounded.
+//! Wire formats: signing, canonical JSON, signed records, and the messages between peers. All are versioned and limited
+//! in size.
 
 pub mod applied;
 pub mod canonical;

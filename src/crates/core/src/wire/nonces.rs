@@ -1,34 +1,34 @@
-//! Nonces of peer-signed requests (api.md §2): made by the sender, remembered by the receiver, so that a request serves
-//! once.
+//! The nonces of peer-signed requests (api.md §2). The sender creates them and the receiver remembers them, so that a
+//! request cannot be replayed.
 //!
 //! The memory is bounded, but it does not limit the rate of requests. When it is full, it forgets the oldest nonce and
-//! from then on refuses every request that was signed no later than that one. A replay is still never accepted, and an
-//! honest request is refused only if thousands of later ones have overtaken it.
+//! from then on rejects every request that was signed no later than the forgotten one. A replay is still never
+//! accepted, and a legitimate request is rejected only if thousands of later requests have overtaken it.
 
 use super::request::NONCE_MEMORY;
 use crate::model::{Mono, PeerId, Rng, UnixTime};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const NONCE_BYTES: usize = 16;
-/// The most requests of one peer that are remembered at once.
+/// The maximum number of nonces that are remembered for one peer.
 pub const NONCES_PER_PEER_MAX: usize = 8192;
 
-/// The nonce of one request.
+/// Creates the nonce for one request.
 pub fn mint_nonce(rng: &mut Rng) -> [u8; NONCE_BYTES] {
     rng.bytes()
 }
 
-/// Why a request is not taken.
+/// Why a request was rejected as a possible replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NonceRefusal {
     #[error("this signed request was seen before")]
     Seen,
-    /// So many requests have arrived since this one was signed that it can no longer be told from a replay.
+    /// So many requests have arrived since this one was signed that it can no longer be distinguished from a replay.
     #[error("too many signed requests")]
     TooMany,
 }
 
-/// Nonces of authentic requests. Bounded per peer, so that no peer can spend the memory of others.
+/// The nonces of authenticated requests. The limit is per peer, so that no peer can evict the nonces of others.
 #[derive(Debug, Default)]
 pub struct NonceMemory {
     seen: BTreeMap<PeerId, Seen>,
@@ -39,17 +39,19 @@ struct Seen {
     nonces: BTreeSet<[u8; NONCE_BYTES]>,
     /// When each request arrived, when it was signed, and its nonce.
     by_age: VecDeque<(Mono, UnixTime, [u8; NONCE_BYTES])>,
-    /// The latest arrival and the latest signing time among the requests that were forgotten early.
+    /// The latest arrival time and the latest signing time among the requests whose nonces were evicted early.
     forgotten: Option<(Mono, UnixTime)>,
 }
 
 impl NonceMemory {
-    /// As [`Self::take_signed`], without the signing time. A full memory then refuses every request until it has room.
+    /// Works like [`Self::take_signed`], but without the signing time. A full memory then rejects every request until
+    /// its entries expire.
     pub fn take(&mut self, sender: PeerId, nonce: [u8; NONCE_BYTES], now: Mono) -> Result<(), NonceRefusal> {
         self.take_signed(sender, nonce, UnixTime::MAX, now)
     }
 
-    /// Checks and remembers in one step. The caller has verified the signature, which covers `signed_at`.
+    /// Checks a nonce and remembers it in one step. The caller must have verified the signature, which covers
+    /// `signed_at`.
     pub fn take_signed(
         &mut self,
         sender: PeerId,
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nonce_is_taken_once_while_it_is_remembered() {
+    fn a_nonce_is_accepted_only_once_while_it_is_remembered() {
         let mut rng = Rng::from_seed([1; 32]);
         let (peer, nonce) = (PeerId::mint(UnixTime::from_secs(1), &mut rng), mint_nonce(&mut rng));
         let mut memory = NonceMemory::default();
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn nonces_of_one_peer_are_bounded_and_leave_others_alone() {
+    fn the_nonce_limit_of_one_peer_does_not_affect_other_peers() {
         let mut rng = Rng::from_seed([1; 32]);
         let peers = [1, 2].map(|s| PeerId::mint(UnixTime::from_secs(s), &mut rng));
         let mut memory = NonceMemory::default();
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_fresh_requests_is_served_and_none_of_them_twice() {
+    fn a_flood_of_fresh_requests_is_accepted_and_none_can_be_replayed() {
         let mut rng = Rng::from_seed([1; 32]);
         let peer = PeerId::mint(UnixTime::from_secs(1), &mut rng);
         let mut memory = NonceMemory::default();

@@ -1,30 +1,32 @@
-//! Measuring a path: what the called agent is to do with the connection, and what it sends (cluster.md §12).
+//! The messages of a throughput measurement: what the receiving agent should do with the connection, and what it
+//! reports (cluster.md §12).
 
 use super::handshake::{Message, MessageError, bound};
 use serde::{Deserialize, Serialize};
 
 pub const PERF_PATH: &str = "/v1/gossip/perf";
-/// What is sent comes in blocks of this length, each with a [`Sent`] at its front.
+/// The size of a block of test data. Each block starts with a [`Sent`] header.
 pub const BLOCK_BYTES: usize = 64 << 10;
 pub const SECONDS_MAX: u32 = 8;
 pub const MBPS_MAX: u32 = 100_000;
 const CONGESTION_BYTES: usize = 16;
 const MESSAGE_MAX_BYTES: usize = 1024;
 
-/// The connection is used for this once both ends have switched.
+/// The parameters of the measurement that runs on the connection after the HTTP upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Perf {
-    /// The called agent sends; else it counts what arrives.
+    /// Whether the agent that receives this request sends the test data. Otherwise it counts the bytes that arrive.
     pub sends: bool,
-    /// It sends with BBR, whatever the congestion control of its host is; of a plain connection.
+    /// Whether the sender uses BBR instead of its host's default congestion control. This applies only to a plain
+    /// connection.
     pub bbr: bool,
-    /// So long is counted, behind a start of [`Perf::START_MS`].
+    /// The duration of the measurement in seconds, after a warm-up of [`Perf::START_MS`].
     pub seconds: u32,
     pub max_mbps: u32,
 }
 
 impl Perf {
-    /// Until a connection has found the rate of its path.
+    /// The warm-up in milliseconds, during which a connection finds the rate of its path.
     pub const START_MS: u64 = 2000;
 }
 
@@ -37,7 +39,7 @@ impl Message for Perf {
     }
 }
 
-/// What arrived within a time, as the called agent tells.
+/// The number of bytes that the receiver counted, and the time in microseconds that they took.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Arrived {
     pub bytes: u64,
@@ -48,7 +50,7 @@ impl Message for Arrived {
     const MAX_BYTES: usize = MESSAGE_MAX_BYTES;
 }
 
-/// What the kernel of the sender says of its connection; nothing where it does not carry it.
+/// The sender's kernel statistics for the connection. They are empty if the connection is not kernel TCP.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sent {
     pub segments: u32,
@@ -69,7 +71,7 @@ impl Sent {
         out
     }
 
-    /// Anything is read: it is only shown.
+    /// Decodes the statistics. Any bytes are accepted, because the values are only displayed.
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Self {
         let number = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let name = bytes[8..].iter().take_while(|b| b.is_ascii_alphanumeric() || **b == b'_' || **b == b'-');
@@ -83,15 +85,15 @@ mod tests {
     use crate::wire::handshake::decode;
 
     #[test]
-    fn what_the_kernel_says_survives_the_wire() {
+    fn kernel_statistics_round_trip() {
         let sent = Sent { segments: 70_000, repeated: 3, congestion: "cubic".to_owned() };
         assert_eq!(Sent::decode(&sent.encode()), sent);
         assert_eq!(Sent::decode(&Sent::default().encode()), Sent::default());
-        assert_eq!(Sent::decode(&[0xff; Sent::BYTES]).congestion, "", "no text of a stranger's choice");
+        assert_eq!(Sent::decode(&[0xff; Sent::BYTES]).congestion, "", "a remote host cannot inject arbitrary text");
     }
 
     #[test]
-    fn nobody_is_asked_for_more_than_a_few_seconds() {
+    fn the_duration_of_a_measurement_is_limited() {
         let read = |seconds: u32| {
             decode::<Perf>(format!(r#"{{"sends":true,"bbr":false,"seconds":{seconds},"max_mbps":9}}"#).as_bytes())
         };

@@ -1,4 +1,4 @@
-//! Signed records: the pieces of cluster state that gossip carries (cluster.md §5).
+//! Signed records, which are the units of cluster state that gossip replicates (cluster.md §5).
 
 use super::canonical::{self, CanonicalError};
 use super::sign::{Domain, Transcript};
@@ -9,15 +9,15 @@ use crate::model::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-/// Largest record on the wire and in the store, in bytes of canonical body (cluster.md §6).
+/// The maximum size of a record's canonical body, on the wire and in the store (cluster.md §6).
 pub const RECORD_MAX_BYTES: usize = 256 * 1024;
 pub const KIND_MAX_BYTES: usize = 32;
 pub const ID_MAX_BYTES: usize = 64;
 
-/// The one field in the body of a tombstone that another than the owner signed.
+/// The only field in the body of a tombstone that was signed by a peer other than the record's owner.
 const DELETED_BY: &str = "deleted_by";
 
-/// Kinds this build understands; records of other kinds are kept and relayed.
+/// The kinds of record that this build understands. Records of other kinds are stored and forwarded.
 pub mod kind {
     pub const PEER: &str = "peer";
     pub const SERVICE: &str = "service";
@@ -49,7 +49,7 @@ pub enum RecordError {
     DeletedWithBody,
 }
 
-/// What identifies a record across its versions.
+/// The key that identifies a record across its versions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RecordKey {
     pub kind: String,
@@ -57,7 +57,7 @@ pub struct RecordKey {
     pub owner: PeerId,
 }
 
-/// What orders the versions of one record: the higher version, then the larger content hash.
+/// The sort key for the versions of one record. The higher version wins, and then the larger content hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordHead {
     pub version: u64,
@@ -65,13 +65,13 @@ pub struct RecordHead {
 }
 
 impl RecordHead {
-    /// Whether a record of this head takes the place of what is held.
+    /// Returns whether a record with this head supersedes the stored record, whose head is `held`.
     pub fn is_news(self, held: Option<RecordHead>) -> bool {
         held.is_none_or(|held| self > held)
     }
 }
 
-/// A record whose form has been checked. Its signature has been checked only where a function says so.
+/// A record whose format has been checked. Its signature has been checked only if a function says so.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     #[serde(flatten)]
@@ -100,8 +100,9 @@ impl Record {
         Self::sign_either(signer, key, version, true, Value::Null)
     }
 
-    /// Signs, as the peer `by`, the tombstone of a record whose owner has left the cluster (cluster.md §5). It names its
-    /// signer, and counts only beside the owner's announcement that it left, and up to the version of that.
+    /// Signs, as the peer `by`, a tombstone for a record whose owner has left the cluster (cluster.md §5). The
+    /// tombstone names its signer. It is valid only together with the owner's departure announcement, and only up to
+    /// the version of that announcement.
     pub fn sign_tombstone_of_another(
         signer: &SigningKey,
         by: PeerId,
@@ -111,7 +112,7 @@ impl Record {
         Self::sign_either(signer, key, version, true, serde_json::json!({ DELETED_BY: by }))
     }
 
-    /// The signer of a tombstone that is not its owner's.
+    /// Returns the signer of a tombstone that was not signed by the record's owner.
     pub fn deleted_by(&self) -> Option<PeerId> {
         let only = self.body.as_object().filter(|body| self.deleted && body.len() == 1)?;
         only.get(DELETED_BY)?.as_str()?.parse().ok()
@@ -153,7 +154,7 @@ impl Record {
             .field(canonical::digest(&self.body)?))
     }
 
-    /// Checks form, size and the owner's signature.
+    /// Checks the record's format, its size and its owner's signature.
     pub fn verify(&self, owner_key: &PublicKey) -> Result<(), RecordError> {
         if self.transcript()?.verify(owner_key, &self.signature) { Ok(()) } else { Err(RecordError::BadSignature) }
     }
@@ -167,17 +168,17 @@ impl Record {
     }
 }
 
-/// Body of a `peer` record; its id is the peer id.
+/// The body of a `peer` record, whose ID is the peer ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerBody {
     pub name: String,
     pub public_key: PublicKey,
     pub x25519_key: X25519Public,
-    /// All, in order; the first is primary.
+    /// All of the peer's endpoints in order. The first is the primary endpoint.
     pub endpoints: Vec<Endpoint>,
     pub data_ports: DataPorts,
     pub api_access: ApiAccess,
-    /// Version of the software, `vMAJOR.MINOR.PATCH`.
+    /// The peer's software version as `vMAJOR.MINOR.PATCH`.
     pub version: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
@@ -186,15 +187,15 @@ pub struct PeerBody {
     pub enforces_admission: bool,
 }
 
-/// A secret digest with the end of its validity.
+/// The digest of a client secret, and the time at which the secret expires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretDigest {
-    /// SHA-256 of the secret's text, hex.
+    /// The SHA-256 of the secret's text, in hexadecimal.
     pub sha256: String,
     pub not_after: Option<UnixTime>,
 }
 
-/// Body of a `credential` record; its id is the client id.
+/// The body of a `credential` record, whose ID is the client ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialBody {
     pub client_id: ClientId,
@@ -203,14 +204,14 @@ pub struct CredentialBody {
     pub description: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
-    /// The client that asked for the last rotation; absent also for the recovery token.
+    /// The client that requested the last rotation. It is also absent if the recovery token was used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotated_by: Option<ClientId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotated_at: Option<UnixTime>,
 }
 
-/// Body of a `revocation` record; its id is the subject id.
+/// The body of a `revocation` record, whose ID is that of the revoked peer or client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationBody {
     pub peer_id: Option<PeerId>,
@@ -228,12 +229,12 @@ pub enum RevocationReason {
     Revoked,
 }
 
-/// Body of a `readmission` record; its id is the subject peer id.
+/// The body of a `readmission` record, whose ID is that of the readmitted peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadmissionBody {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// The revocations this answers: owner and version of each.
+    /// The owner and the version of each revocation that this readmission cancels.
     pub answers: Vec<AnsweredRevocation>,
     pub readmitted_at: UnixTime,
 }
@@ -244,36 +245,36 @@ pub struct AnsweredRevocation {
     pub version: u64,
 }
 
-/// Body of a `cluster` record; its id is the cluster id.
+/// The body of a `cluster` record, whose ID is the cluster ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterBody {
     pub cluster_id: ClusterId,
     pub created_at: UnixTime,
-    /// The credential shared by the members (cluster.md §3).
+    /// The credential that all peers of the cluster share (cluster.md §3).
     pub client_id: ClientId,
-    /// The ids that its creator's cluster went by later, in order.
+    /// The IDs that the creator's cluster used later, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<ClusterId>,
 }
 
 json_words! {
-    /// What a host that calls in needs to become a member (cluster.md §13).
+    /// What a host that asks to join needs in order to become a member of the cluster (cluster.md §13).
     pub enum AdmissionMode {
         /// A license of the cluster's customer is enough.
         License, "license";
-        /// It also needs an invitation, a voucher or an operator's approval.
+        /// The host also needs an invitation, a voucher or an operator's approval.
         Approval, "approval";
     }
 }
 
-/// Body of an `admission` record: the last change of the mode that its owner made.
+/// The body of an `admission` record, which is its owner's latest change to the admission mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionBody {
     pub mode: AdmissionMode,
     /// The name of the peer whose deletion caused the change.
     pub removed_peer: Option<String>,
     pub changed_at: UnixTime,
-    /// The `admission` records of other members that no longer count.
+    /// The `admission` records of other peers that this record overrides.
     pub lifts: Vec<LiftedRecord>,
 }
 
@@ -283,16 +284,18 @@ pub struct LiftedRecord {
     pub version: u64,
 }
 
-/// Body of an `approval` record, whose id is the key: its owner lets the holder of that key in.
+/// The body of an `approval` record, with which its owner admits the holder of a public key. The record's ID is that
+/// key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApprovalBody {
     pub public_key: PublicKey,
-    /// The host redeemed an invitation. Otherwise an operator approved it.
+    /// Whether the host redeemed an invitation. Otherwise an operator approved it.
     pub is_invited: bool,
     pub expires_at: UnixTime,
 }
 
-/// Body of a `floor` record; its id is the owner's peer id. The owner's tombstones up to a version are gone (cluster.md §7).
+/// The body of a `floor` record, which says that its owner's tombstones up to a version have been discarded
+/// (cluster.md §7). The record's ID is the owner's peer ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FloorBody {
     #[serde(default)]
@@ -314,7 +317,7 @@ impl FloorBody {
     }
 }
 
-/// A trusted peer's signed word about a third one (cluster.md §4).
+/// A trusted peer's signed statement of a third peer's key and endpoints (cluster.md §4).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voucher {
     pub subject_peer_id: PeerId,
@@ -328,7 +331,8 @@ pub struct Voucher {
 }
 
 impl Voucher {
-    /// The bytes that the issuer signs: every field but the signature, in order; endpoints joined by commas.
+    /// Returns the bytes that the issuer signs: every field except the signature, in order, with the endpoints joined
+    /// by commas.
     pub fn transcript(&self) -> Transcript {
         let endpoints: Vec<String> = self.subject_endpoints.iter().map(Endpoint::to_string).collect();
         Transcript::new(Domain::Voucher)
@@ -342,15 +346,16 @@ impl Voucher {
     }
 }
 
-/// A peer's signed word that it leaves the cluster for good (cluster.md §8). It travels in the peer's own revocation.
+/// A peer's signed announcement that it leaves the cluster permanently (cluster.md §8). It is carried in the peer's own
+/// revocation record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deactivation {
-    /// Always `deactivated`.
+    /// The action, which is always `deactivated`.
     pub action: String,
     pub peer_id: PeerId,
     pub public_key: PublicKey,
     pub cluster_id: ClusterId,
-    /// Of the revocation; nothing that the peer wrote before has a higher one.
+    /// The version of the revocation record. No earlier record of the peer has a higher version.
     pub version: u64,
     pub deactivated_at: UnixTime,
     pub signature: Signature,
@@ -371,7 +376,8 @@ impl Deactivation {
         announcement
     }
 
-    /// Whether it is signed with the key that it names, which the caller compares with the one held.
+    /// Returns whether the announcement is signed with the key that it contains. The caller must compare that key with
+    /// the stored one.
     pub fn verify(&self) -> bool {
         self.transcript().verify(&self.public_key, &self.signature)
     }
@@ -387,7 +393,7 @@ impl Deactivation {
     }
 }
 
-/// Body of the `revocation` by which a peer leaves.
+/// The body of the `revocation` record with which a peer leaves the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DepartureBody {
     #[serde(flatten)]
@@ -430,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn oversize_records_are_refused_at_their_source() {
+    fn an_oversize_record_cannot_be_signed() {
         let mut rng = Rng::from_seed([1; 32]);
         let owner = PeerId::mint(UnixTime::from_ms(1), &mut rng);
         let key = SigningKey::from_seed([2; 32]);
@@ -439,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_is_signed_field_by_field() {
+    fn the_signature_of_a_departure_announcement_covers_every_field() {
         let (now, mut rng) = (UnixTime::from_ms(1_767_225_600_123), Rng::from_seed([1; 32]));
         let key = SigningKey::from_seed([2; 32]);
         let said = Deactivation::sign(&key, PeerId::mint(now, &mut rng), ClusterId::mint(now, &mut rng), 7, now);
@@ -464,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_of_another_names_its_signer_and_nothing_else() {
+    fn a_tombstone_by_another_peer_contains_only_its_signer() {
         let mut rng = Rng::from_seed([1; 32]);
         let [owner, by] = [1, 2].map(|ms| PeerId::mint(UnixTime::from_ms(ms), &mut rng));
         let signer = SigningKey::from_seed([2; 32]);

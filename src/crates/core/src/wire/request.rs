@@ -1,5 +1,5 @@
-//! Peer-signed HTTP requests (api.md §2): four headers over method, path, body, time, nonce, both peer ids and, for
-//! forwarded calls, whom they are for and why they are forwarded.
+//! Peer-signed HTTP requests (api.md §2). Four headers carry a signature over the method, path, body, time, nonce and
+//! both peer IDs. For a forwarded request, it also covers the client and the reason for forwarding.
 
 use super::nonces::NONCE_BYTES;
 use super::sign::{Domain, Transcript};
@@ -9,21 +9,22 @@ use sha2::{Digest, Sha256};
 use std::time::Duration;
 
 pub const HEADER_PEER: &str = "x-arctic-peer";
-/// In the details of a 401: the records by which the sender was removed, so that it learns of it.
+/// The key in the details of a 401 response that lists the records which removed the sender, so that the sender learns
+/// of its removal.
 pub const REVOCATIONS: &str = "revocations";
 pub const HEADER_TIMESTAMP: &str = "x-arctic-timestamp";
 pub const HEADER_NONCE: &str = "x-arctic-nonce";
 pub const HEADER_SIGNATURE: &str = "x-arctic-signature";
 pub const HEADER_ON_BEHALF: &str = "x-arctic-on-behalf";
 
-/// How far the clocks of two peers may differ.
+/// The maximum clock skew between two peers.
 pub const CLOCK_WINDOW: Duration = Duration::from_secs(60);
-/// How long a nonce is remembered: twice the window.
+/// How long a nonce is remembered, which is twice the allowed clock skew.
 pub const NONCE_MEMORY: Duration = Duration::from_secs(120);
-/// Marks a call that the operator sent to this very peer.
+/// Marks a forwarded request that the operator explicitly addressed to the receiving peer.
 const PROXIED: &str = "proxied";
 
-/// Two clocks are too far apart for a request to be taken; both are named.
+/// A request was rejected because the sender's and the receiver's clocks are too far apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the clocks are too far apart: {sender} signed the request at {signed_at}, but this agent's clock reads \
@@ -36,23 +37,24 @@ pub struct ClocksApart {
     pub now: UnixTime,
 }
 
-/// Whether a request signed at `signed_at` may be taken at `now`.
+/// Checks that a request that was signed at `signed_at` is within the allowed clock skew at `now`.
 pub fn check_clock(sender: PeerId, signed_at: UnixTime, now: UnixTime) -> Result<(), ClocksApart> {
     let apart = now.saturating_since(signed_at).max(signed_at.saturating_since(now));
     if apart <= CLOCK_WINDOW { Ok(()) } else { Err(ClocksApart { sender, signed_at, now }) }
 }
 
-/// The operator for whom a peer forwards a call.
+/// The API client on whose behalf a peer forwards a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OnBehalf {
     pub client_id: ClientId,
     pub scopes: ScopeSet,
-    /// The operator chose the receiver (`X-Arctic-Target-Peer`); otherwise it is asked because it owns the object.
+    /// Whether the operator chose the receiving peer with `X-Arctic-Target-Peer`. Otherwise the request was forwarded
+    /// because the receiver owns the object.
     pub proxied: bool,
 }
 
 impl OnBehalf {
-    /// `cli_…;scope,scope`, with `;proxied` behind it for a proxied call.
+    /// Formats the header value as `cli_…;scope,scope`, followed by `;proxied` for a proxied request.
     pub fn header(&self) -> String {
         let scopes = self.scopes.to_string().replace(' ', ",");
         if self.proxied {
@@ -73,10 +75,10 @@ impl OnBehalf {
     }
 }
 
-/// Names, in the answer to a forwarded write, the record that it left at its owner.
+/// The response header of a forwarded write, which names the record that the owner wrote.
 pub const HEADER_WRITTEN: &str = "x-arctic-written";
 
-/// What a forwarded write left at its owner: version `version` of the record `kind`/`id`.
+/// The record that a forwarded write produced at its owner: version `version` of the record `kind`/`id`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     pub kind: String,
@@ -85,7 +87,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// `kind/id;version`.
+    /// Formats the header value as `kind/id;version`.
     pub fn header(&self) -> String {
         format!("{}/{};{}", self.kind, self.id, self.version)
     }
@@ -96,7 +98,7 @@ impl Written {
     }
 }
 
-/// The signed facts of one request. `path` includes the query.
+/// The signed fields of one request. `path` includes the query string.
 #[derive(Debug, Clone)]
 pub struct SignedRequest<'a> {
     pub method: &'a str,
@@ -124,7 +126,7 @@ impl SignedRequest<'_> {
         if who.proxied { transcript.field(PROXIED) } else { transcript }
     }
 
-    /// The headers to send with the request.
+    /// Signs the request, and returns the headers to send with it.
     pub fn headers(&self, key: &SigningKey) -> Vec<(&'static str, String)> {
         let mut headers = vec![
             (HEADER_PEER, self.sender.to_string()),
@@ -151,7 +153,7 @@ mod tests {
     use crate::model::Rng;
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn the_written_header_round_trips() {
         let written = Written { kind: "service".into(), id: "svc_1".into(), version: 42 };
         assert_eq!(written.header(), "service/svc_1;42");
         assert_eq!(Written::parse(&written.header()), Some(written));
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn every_signed_fact_counts() {
+    fn the_signature_covers_every_field() {
         let mut rng = Rng::from_seed([1; 32]);
         let now = UnixTime::from_ms(1_000_000);
         let (a, b) = (PeerId::mint(now, &mut rng), PeerId::mint(now, &mut rng));

@@ -1,9 +1,9 @@
-//! The one signing form: Ed25519 over `domain || 0x00 || lp(f1) || lp(f2) …` (cluster.md §1).
+//! The format of all signed messages, which is Ed25519 over `domain || 0x00 || lp(f1) || lp(f2) …` (cluster.md §1).
 
 use crate::model::{PublicKey, Signature, SigningKey, words};
 
 words! {
-    /// What a signature is for. A signature made in one domain never verifies in another.
+    /// The purpose of a signature. A signature that was made in one domain never verifies in another.
     pub enum Domain {
         License, "arctic/license/v1";
         HandshakeResponder, "arctic/handshake/resp/v1";
@@ -21,7 +21,8 @@ words! {
     }
 }
 
-/// A message being put together field by field: `lp` is a 4-byte big-endian length and the bytes, integers are 8 bytes big-endian.
+/// Builds a message for signing, field by field. Each field is a 4-byte big-endian length followed by its bytes (`lp`),
+/// and integers are 8 bytes big-endian.
 #[derive(Clone)]
 pub struct Transcript(Vec<u8>);
 
@@ -42,7 +43,8 @@ impl Transcript {
         self.field(n.to_be_bytes())
     }
 
-    /// Bytes without a length: only the license, whose one field is the rest of the message (licensing.md §1).
+    /// Appends bytes without a length. Only the license uses this, because its single field is the rest of the message
+    /// (licensing.md §1).
     pub fn rest(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_domain_passes_for_another() {
+    fn a_signature_verifies_only_in_its_own_domain() {
         let key = SigningKey::from_seed([9; 32]);
         for made in Domain::ALL {
             let signature = Transcript::new(made).field("x").sign(&key);
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn field_borders_are_part_of_the_message() {
+    fn field_boundaries_are_part_of_the_message() {
         let key = SigningKey::from_seed([9; 32]);
         let signature = Transcript::new(Domain::Record).field("ab").field("c").sign(&key);
         assert!(!Transcript::new(Domain::Record).field("a").field("bc").verify(&key.public(), &signature));

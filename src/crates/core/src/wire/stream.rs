@@ -1,26 +1,29 @@
-//! The head of a stream between two engines and the exit's answer (dataplane.md §1.3). All numbers big-endian.
+//! The header of a stream between two peers, and the target peer's reply (dataplane.md §1.3). All numbers are
+//! big-endian.
 //!
-//! Header: `length:u16 version:u8 flags:u8 service:16 source:addr dest:addr [ticket:u64]`, where `length` counts what
-//! follows it and `addr` is `family:u8 (4|6) address:(4|16) port:u16`. Reply: `version:u8 code:u8`, code 0 = ok.
+//! The header is `length:u16 version:u8 flags:u8 service:16 source:addr dest:addr [ticket:u64]`. `length` counts the
+//! bytes that follow it, and `addr` is `family:u8 (4|6) address:(4|16) port:u16`. The reply is `version:u8 code:u8`,
+//! and code 0 means success.
 
 use crate::model::{ServiceId, words};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub const STREAM_VERSION: u8 = 1;
-/// The longest header, its length field included.
+/// The maximum size of a stream header, including its length field.
 pub const HEADER_MAX_BYTES: usize = LENGTH_BYTES + 2 + 16 + 2 * (1 + 16 + 2) + 8;
 pub const REPLY_BYTES: usize = 2;
 const LENGTH_BYTES: usize = 2;
 const FLAG_TRANSPARENT: u8 = 1;
 const FLAG_LIMITED: u8 = 2;
 const FLAG_TICKET: u8 = 4;
-/// No server is there: it stands for the API, whichever port that has.
+/// The placeholder port in a stream header that stands for the target peer's API, whichever port the API really uses.
 const CALL_PORT: u16 = 1;
-/// What an exit that knows tickets says in the TLS handshake (ALPN); others refuse the flag.
+/// The ALPN protocol of a target peer that supports stream tickets. Other peers reject the ticket flag.
 pub const TICKETS_PROTOCOL: &[u8] = b"tickets";
-/// What an exit says that takes one stream after the other on a connection, and knows tickets too.
+/// The ALPN protocol of a target peer that supports tickets, and also accepts consecutive streams on one connection.
 pub const STREAMS_PROTOCOL: &[u8] = b"streams";
-/// The same of one that says a last word of each stream, and takes the next one also after one that was cut.
+/// The ALPN protocol of a target peer that also ends each stream with a close frame, and can reuse a connection after
+/// an aborted stream.
 pub const LAST_WORDS_PROTOCOL: &[u8] = b"streams-2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -35,22 +38,26 @@ pub enum StreamError {
     UnknownCode(u8),
 }
 
-/// What the source tells the exit of a flow. Addresses are canonical: never 4-in-6, no scope.
+/// The description of a flow that the source peer sends to the target peer. Addresses are canonical: never IPv4-mapped,
+/// and without a scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamHeader {
     pub service: ServiceId,
     pub source: SocketAddr,
     pub dest: SocketAddr,
-    /// The exit is to dial with the client's address (dataplane.md §4).
+    /// Whether the target peer must connect from the client's address (dataplane.md §4).
     pub transparent: bool,
-    /// The source keeps the service to its limit, and the exit is to send no faster (dataplane.md §9).
+    /// Whether the source peer enforces the service's bandwidth limit, so that the target peer must not send faster
+    /// either (dataplane.md §9).
     pub limited: bool,
-    /// The same on another connection is the same stream, to be carried once.
+    /// An ID for deduplication. A stream that arrives on another connection with the same ticket is the same stream,
+    /// and is carried only once.
     pub ticket: Option<u64>,
 }
 
 impl StreamHeader {
-    /// Asks only for an answer: the exit says that this is not dialled, and no release ever dials it.
+    /// Returns a header that only elicits a reply. The target peer rejects its destination, and no release ever
+    /// connects to it.
     pub fn echo(service: ServiceId) -> Self {
         let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Self { service, source: nowhere, dest: nowhere, transparent: false, limited: false, ticket: None }
@@ -60,7 +67,8 @@ impl StreamHeader {
         *self == Self::echo(self.service)
     }
 
-    /// Leads to the API of the exit's agent. Earlier releases refuse it as they would a route that they do not know.
+    /// Returns a header that connects the stream to the target peer's API. Earlier releases reject it like an unknown
+    /// route.
     pub fn call() -> Self {
         let api = SocketAddr::from((Ipv4Addr::LOCALHOST, CALL_PORT));
         Self { source: api, dest: api, ..Self::echo(ServiceId::from_bytes([0; 16])) }
@@ -84,7 +92,8 @@ impl StreamHeader {
         out
     }
 
-    /// Reads a header from the front of `input`: it and its length in bytes, or `None` while `input` is too short.
+    /// Parses a header at the start of `input`. Returns the header and its length in bytes, or `None` if `input` is
+    /// still too short.
     pub fn decode(input: &[u8]) -> Result<Option<(Self, usize)>, StreamError> {
         let Some((length, rest)) = input.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         let length = usize::from(u16::from_be_bytes(*length));
@@ -142,7 +151,7 @@ fn take_addr(body: &mut &[u8]) -> Result<SocketAddr, StreamError> {
         [6] => IpAddr::V6(Ipv6Addr::from(take::<16>(body)?)),
         _ => return Err(StreamError::Malformed("address family is neither 4 nor 6")),
     };
-    // One spelling for each address, so that every list is compared with the same one.
+    // Allow only one encoding of each address, so that every address list is checked against the same form.
     if ip.to_canonical() != ip {
         return Err(StreamError::Malformed("IPv4 address written as IPv6"));
     }
@@ -150,7 +159,7 @@ fn take_addr(body: &mut &[u8]) -> Result<SocketAddr, StreamError> {
 }
 
 words! {
-    /// Why an exit did not open a stream. The discriminant is its code on the wire.
+    /// Why a target peer did not open a stream. The discriminant is the code on the wire.
     #[repr(u8)]
     pub enum StreamRefusal {
         UnknownService = 1, "exit_unknown_service", "the service is unknown or inactive at the target peer";
@@ -171,7 +180,7 @@ words! {
     }
 }
 
-/// The exit's answer; the bytes of the server follow an ok.
+/// The target peer's reply to a stream header. After a success, the server's bytes follow.
 pub type StreamReply = Result<(), StreamRefusal>;
 
 pub fn encode_reply(reply: StreamReply) -> [u8; REPLY_BYTES] {
@@ -213,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_header_survives_the_wire_with_anything_behind_it(h in header(), tail in any::<Vec<u8>>()) {
+        fn a_header_round_trips_whatever_follows_it(h in header(), tail in any::<Vec<u8>>()) {
             let mut bytes = h.encode();
             let length = bytes.len();
             prop_assert!(length <= HEADER_MAX_BYTES);
@@ -222,13 +231,13 @@ mod tests {
         }
 
         #[test]
-        fn a_part_of_a_header_asks_for_more(h in header(), cut in any::<prop::sample::Index>()) {
+        fn a_partial_header_needs_more_input(h in header(), cut in any::<prop::sample::Index>()) {
             let bytes = h.encode();
             prop_assert_eq!(StreamHeader::decode(&bytes[..cut.index(bytes.len())]), Ok(None));
         }
 
         #[test]
-        fn any_bytes_are_refused_or_read_as_what_encodes_to_them(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             if let Ok(Some((h, length))) = StreamHeader::decode(&bytes) {
                 prop_assert_eq!(h.encode(), bytes[..length].to_vec());
             }
@@ -243,7 +252,7 @@ mod tests {
         }
 
         #[test]
-        fn any_reply_is_read_or_refused(bytes in any::<[u8; 2]>()) {
+        fn an_arbitrary_reply_is_rejected_or_round_trips(bytes in any::<[u8; 2]>()) {
             if let Ok(reply) = decode_reply(bytes) {
                 prop_assert_eq!(encode_reply(reply), bytes);
             }
@@ -251,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_survives_the_wire() {
+    fn every_rejection_code_round_trips() {
         for refusal in StreamRefusal::ALL {
             assert_eq!(decode_reply(encode_reply(Err(refusal))), Ok(Err(refusal)));
         }
@@ -261,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn long_foreign_and_mapped_headers_are_refused() {
+    fn a_header_with_a_bad_length_version_flag_or_address_is_rejected() {
         let header = StreamHeader {
             service: ServiceId::from_bytes([1; 16]),
             source: "10.0.0.1:1".parse().unwrap(),

@@ -1,7 +1,8 @@
 use arctic_core::model::{Mono, UnixTime};
 use std::time::{Instant, SystemTime};
 
-/// The two clocks of a node. Only drivers and the API read them; machines take times as arguments.
+/// The monotonic clock and the wall clock of an agent. Only drivers and the API read them; state machines take times as
+/// arguments.
 pub trait Clock: Send + Sync + 'static {
     fn mono(&self) -> Mono;
     fn unix(&self) -> UnixTime;

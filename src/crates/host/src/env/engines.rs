@@ -8,81 +8,82 @@ use arctic_core::{
 use std::{borrow::Cow, collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Other ways to peers than their endpoints.
+/// Indirect paths to peers, which are reverse connections and relays.
 pub trait Detours: Send + Sync + 'static {
-    /// Whether the peer answers at none of its endpoints, and is called by another way.
+    /// Returns whether the peer responds at none of its endpoints and is reached over an indirect path.
     fn serves(&self, _peer: PeerId) -> bool {
         false
     }
-    /// Whether the peer cannot begin, and this host keeps the way to it open.
+    /// Returns whether the peer cannot connect to this host, so that this host keeps the path to it open.
     fn keeps_open(&self, _peer: PeerId) -> bool {
         false
     }
-    /// A port of this host that takes datagrams for the peer, where no other way leads to it.
+    /// Returns a local UDP address that relays datagrams to the peer, if no other path reaches the peer.
     fn datagrams_to(&self, _peer: PeerId, _port: DatagramPort) -> Option<SocketAddr> {
         None
     }
     fn connect(&self, _peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async { Err(io::ErrorKind::HostUnreachable.into()) })
     }
-    /// A peer calls the API of this host by a data plane.
+    /// Passes a connection to this agent's API that a peer opened through the data plane.
     fn take_call(&self, _stream: BoxStream) {}
 }
 
-/// There are none.
+/// The unit type offers no indirect paths.
 impl Detours for () {}
 
-/// What the data planes need once, when they start.
+/// The configuration that the data plane needs when it starts.
 #[derive(Clone)]
 pub struct EngineSetup {
     pub local: PeerId,
     pub key: SigningKey,
-    /// Port 0 = any (tests).
+    /// The ports to listen on. Tests use port 0 to get any free port.
     pub ports: DataPorts,
-    /// The fwmark of the agent's own sockets; 0 = none, for tests without CAP_NET_ADMIN.
+    /// The fwmark of the agent's own sockets. Tests without CAP_NET_ADMIN use 0 for no mark.
     pub own_mark: u32,
-    /// The agent's own ports: never dialled at any address of this host. The engines add those they listen on.
+    /// The agent's own ports, to which flows must never connect at any address of this host. The engines add the ports
+    /// that they listen on.
     pub forbidden_ports: Vec<u16>,
-    /// Where they tell what stands in their way.
+    /// The set in which the engines report problems.
     pub findings: Findings,
     pub detours: Arc<dyn Detours>,
-    /// Where they keep what paths carried, for their next start.
+    /// The file in which the engines save the measured capacity of paths for their next start.
     pub known_paths: Option<PathBuf>,
-    /// Streams to the engines of this host that have retired and go on with what they carry, one to each process.
+    /// Opens one stream to the engines of each process on this host that is still draining after a reload.
     pub retired: ReachRetired,
 }
 
 pub type ReachRetired = Arc<dyn Fn() -> Vec<BoxStream> + Send + Sync>;
 
-/// Where captured connections are to be sent: loopback ports of the intercept listeners.
+/// The loopback ports of the listeners to which captured connections are redirected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InterceptPorts {
     pub v4: u16,
-    /// Absent where the host has no IPv6.
+    /// The IPv6 port, or `None` if the host has no IPv6.
     pub v6: Option<u16>,
 }
 
-/// How the IP tunnel does.
+/// The state of the IP tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum TunnelState {
-    /// There is none.
+    /// The IP tunnel is disabled.
     #[default]
     Off,
-    /// It does not run, and why.
+    /// The IP tunnel is not running, for the given reason.
     Failed(String),
-    /// It runs; packets go in and out by this device.
+    /// The IP tunnel is running, and its packets pass through this device.
     Ready {
         device: String,
         index: u32,
-        /// Peers that were asked and do not answer, with where.
+        /// The peers that do not respond over the IP tunnel, with the address that was tried.
         silent: BTreeMap<PeerId, SocketAddr>,
     },
 }
 
-/// Starts the data planes of one host.
+/// Starts the data plane of one host.
 pub trait Engines: Send + Sync + 'static {
-    /// Keeps the port of the IP tunnel open until the engines start, so that a path probe finds it open from the start
-    /// of the agent (dataplane.md §3). What it gives is dropped just before `start`.
+    /// Keeps the IP tunnel's port open until the engines start, so that a path probe finds the port open from the start
+    /// of the agent (dataplane.md §3). The returned guard is dropped just before `start`.
     fn reserve(&self, _ports: DataPorts, _own_mark: u32) -> io::Result<Box<dyn Send>> {
         Ok(Box::new(()))
     }
@@ -91,7 +92,7 @@ pub trait Engines: Send + Sync + 'static {
         setup: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>>;
-    /// Whether the kernel offers the BBR congestion controller.
+    /// Returns whether the kernel offers BBR congestion control.
     fn offers_bbr(&self) -> bool {
         false
     }
@@ -109,101 +110,102 @@ pub struct MeasuredStream {
     pub counters: Box<dyn Fn() -> Sent + Send + Sync>,
 }
 
-/// Payload both ways.
+/// The payload bytes and rates in both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Carried {
     pub bytes_to_target: u64,
     pub bytes_to_source: u64,
-    /// Bits a second, over the last seconds.
+    /// The rate in bits per second, averaged over the last few seconds.
     pub bps_to_target: u64,
     pub bps_to_source: u64,
 }
 
-/// What was carried of one service, as seen by this peer as its source or its target, since the engines started.
+/// The traffic of one service that this agent has carried, as its source peer or target peer, since the engines
+/// started.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceTraffic {
     pub carried: Carried,
-    /// Streams opened, and those open now.
+    /// The total number of streams that were opened, and the number that are open now.
     pub opened: u64,
     pub active: u64,
-    /// Packets that the IP tunnel carried, and those that it dropped, by reason.
+    /// The number of packets that the IP tunnel carried. `tunnel_drops` counts the dropped packets by reason.
     pub tunnel_packets: u64,
-    /// Lost packets that parity brought back here, and the bytes of parity that were sent from here.
+    /// The lost packets that this agent recovered from parity, and the parity bytes that it sent.
     pub tunnel_repaired: u64,
     pub tunnel_parity_bytes: u64,
     pub tunnel_drops: BTreeMap<&'static str, u64>,
-    /// Flows that were refused, by reason.
+    /// The number of rejected flows, by reason.
     pub refused: BTreeMap<&'static str, u64>,
 }
 
 pub type Traffic = BTreeMap<ServiceId, ServiceTraffic>;
 
-/// Who speaks with whom, and through what.
+/// The client and the destination of a flow, and the service, target peer and transport that carry it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowEnds {
     pub service: ServiceId,
     pub target: PeerId,
     pub carrier: FlowCarrier,
-    /// Its number in IP packets.
+    /// The IP protocol number.
     pub protocol: u8,
     pub client: SocketAddr,
-    /// Port 0 where the protocol has none, as for later fragments.
+    /// The flow's destination. The port is 0 if the packets have none, as with non-initial fragments.
     pub destination: SocketAddr,
 }
 
-/// One connection or exchange of datagrams.
+/// One TCP connection or one exchange of datagrams.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow {
-    /// Tells it from others since the engines started.
+    /// A number that is unique among the flows since the engines started.
     pub number: u64,
     pub ends: FlowEnds,
     pub state: FlowState,
     pub carried: Carried,
-    /// Between the two peers, while it is open and where its carrier measures it.
+    /// The RTT between the two peers, if the flow is open and its transport measures RTT.
     pub round_trip: Option<Duration>,
     pub started_at: UnixTime,
     pub ended_at: Option<UnixTime>,
-    /// How it ended, or why it was refused.
+    /// How the flow ended, or why it was rejected.
     pub reason: Option<Cow<'static, str>>,
 }
 
-/// Which flows are asked for.
+/// Selects which flows to list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowFilter {
     pub service: Option<ServiceId>,
     pub state: Option<FlowState>,
-    /// Only open ones, the one that carries most at present first.
+    /// Whether to list only open flows, sorted by their current throughput, highest first.
     pub busiest: bool,
-    /// How many at most.
+    /// The maximum number of flows to return.
     pub limit: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Flows {
-    /// The one that began or ended last comes first.
+    /// The selected flows, starting with the one that began or ended most recently.
     pub flows: Vec<Flow>,
-    /// How many are open, of the service if one is asked for.
+    /// The number of open flows, counting only the selected service if the filter names one.
     pub open: usize,
 }
 
-/// What carries flows to a peer where that is left to the agent.
+/// The transport that `auto` has selected for flows to a peer, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
     pub transport: Transport,
     pub reason: String,
-    /// How long the peer has owed an answer by UDP.
+    /// How long the peer has left UDP packets unanswered.
     pub unanswered: Duration,
 }
 
-/// An answer to a question by a way that services take.
+/// The result of probing a peer over a transport or the IP tunnel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Echo {
     pub round_trip: Duration,
-    /// Where the peer was reached.
+    /// The address at which the peer was reached.
     pub at: Option<SocketAddr>,
-    /// The largest packet on the way there.
+    /// The size in bytes of the largest packet that fits the path to the peer.
     pub mtu: Option<u32>,
-    /// Packets of the question, and those of them that had to be sent again.
+    /// The number of packets that the probe sent, and how many of them had to be retransmitted.
     pub sent: u32,
     pub lost: u32,
 }
@@ -214,70 +216,72 @@ pub enum EchoError {
     Silent(String),
     #[error("the peer's agent is too old to respond unless a service leads to it: upgrade that agent")]
     TooOld,
-    /// There is no such way, and why.
+    /// The transport or tunnel is not available, for the given reason.
     #[error("{0}")]
     Off(&'static str),
 }
 
-/// What became of a connection that was opened as for a client.
+/// The result of a test connection that was opened as if for a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dialled {
     pub took: Duration,
-    /// Absent where the server has answered.
+    /// Why the connection was not opened, or `None` if the server accepted it.
     pub refused: Option<NotOpened>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotOpened {
-    /// `agent` (the called one), `path`, `target` (its agent) or `server`.
+    /// Where the connection failed: `agent` (this agent), `path`, `target` (the target peer) or `server`.
     pub by: &'static str,
-    /// As metrics count it.
+    /// The reason as it is labelled in the metrics.
     pub reason: &'static str,
     pub message: String,
 }
 
-/// What can be asked of engines, also once they are gone. Questions to peers go by the very sockets and sessions that
-/// services use.
+/// Queries to the engines, which remain valid after the engines have stopped. Probes to peers use the same sockets and
+/// sessions as services.
 pub trait Questions: Send + Sync + 'static {
     fn traffic(&self) -> Traffic;
     fn flows(&self, filter: &FlowFilter) -> Flows;
-    /// Where a peer has taken what services carry to it.
+    /// Returns the address at which each transport has reached the peer.
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)>;
     fn choice(&self, peer: PeerId) -> Option<Choice>;
-    /// How many connections would end if they retired.
+    /// Returns the number of connections that would not survive a reload.
     fn ending(&self) -> u64;
-    /// Gives retired engines the stream by which the next ones reach them.
+    /// Gives draining engines the stream over which the new process's engines reach them.
     fn take_next(&self, stream: BoxStream);
-    /// `by`: none is the IP tunnel.
+    /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
-    /// A connection to the API of the peer's agent.
+    /// Opens a connection to the peer's API over the transport `by`.
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>>;
-    /// Opens a connection by the service whose route takes it, and ends it; absent where there is none.
+    /// Opens and closes a test connection through the service whose route matches. Returns `None` if no route matches.
     fn dial(&self, client: SocketAddr, dest: SocketAddr) -> BoxFuture<'_, Option<Dialled>>;
 }
 
-/// Data planes that run; dropping them ends every flow.
+/// A running data plane. Dropping it ends every flow.
 pub trait RunningEngines: Send + Sync + 'static {
     fn intercept_ports(&self) -> InterceptPorts;
-    /// Whether they take answers to captured openings from the kernel, to pass them on when the destination is known to
-    /// answer.
+    /// Returns whether the engines hold back the kernel's SYN-ACKs for captured connections until the destination is
+    /// known to accept.
     fn answers_clients(&self) -> bool {
         false
     }
-    /// The IP tunnel, from now on.
+    /// Returns a watch on the state of the IP tunnel.
     fn tunnel(&self) -> watch::Receiver<TunnelState> {
         watch::Sender::default().subscribe()
     }
-    /// Leaves all ports to the next engines and takes nothing new; what can go on goes on.
+    /// Starts draining for a reload: releases all ports to the new engines and accepts no new flows. Open flows
+    /// continue if they can.
     fn retire(&self) -> BoxFuture<'_, ()>;
-    /// The next engines serve; ready once these, which are retired, carry nothing any more. `reached`: the next ones hand on
-    /// what arrives for these, by a stream.
+    /// Waits until these draining engines carry no more flows. Call this once the new engines are serving. `reached`
+    /// says whether the new engines forward the datagrams that arrive for these engines over a stream.
     fn finished(&self, reached: bool) -> BoxFuture<'_, ()>;
-    /// Absent where there is no real network.
+    /// Returns the query interface, or `None` if there is no real network.
     fn questions(&self) -> Option<Arc<dyn Questions>> {
         None
     }
-    /// Delivers what senders have finished, before an orderly stop. It needs the kernel rules, and ends within its own timeout.
+    /// Delivers the data that senders have already finished writing, before a clean shutdown. This needs the kernel
+    /// rules, and has its own timeout.
     fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }

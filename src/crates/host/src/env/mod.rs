@@ -1,5 +1,6 @@
-//! What is outside the process, as values that `node::run` is given: the network, the kernel, the clock, randomness.
-//! Production passes the operating system, the simulator passes its own; nothing else differs.
+//! The agent's interfaces to everything outside its process: the network, the kernel, the clock and randomness.
+//! Production passes in the operating system's implementations and the simulator passes in its own; nothing else
+//! differs.
 
 mod clock;
 mod engines;
@@ -20,7 +21,7 @@ use sha2::Sha256;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// The outside world of one node.
+/// One agent's access to the outside world.
 #[derive(Clone)]
 pub struct Env {
     pub net: Arc<dyn Net>,
@@ -30,7 +31,7 @@ pub struct Env {
     randomness: Randomness,
 }
 
-/// Where the random streams of a node come from.
+/// The source of an agent's random streams.
 #[derive(Clone)]
 pub enum Randomness {
     /// The operating system supplies every byte, so the memory of the process holds nothing from which an earlier key,
@@ -41,7 +42,8 @@ pub enum Randomness {
 }
 
 impl Randomness {
-    /// Fails at the start of the agent, and not in a request, if the system has no randomness for this process.
+    /// Returns the operating system's randomness. It is tested once here, so that a lack of randomness fails the start
+    /// of the agent instead of a request.
     pub fn system() -> Result<Self, getrandom::Error> {
         getrandom::fill(&mut [0]).map(|()| Self::System)
     }
@@ -77,13 +79,14 @@ impl Env {
         Self { net, kernel, clock, engines, randomness: randomness.into() }
     }
 
-    /// A random stream for one state machine of this node. The label tells the streams of a seeded node apart.
+    /// Returns a random stream for one of the agent's state machines. With a seeded source, each label gives a
+    /// different stream.
     pub fn rng(&self, label: &str) -> Rng {
         self.randomness.rng(label)
     }
 }
 
-/// 32 bytes from the operating system, for a license key or the seed of a data plane.
+/// Returns 32 random bytes from the operating system, for a license key or the seed of the data plane.
 pub fn system_seed() -> Result<[u8; 32], getrandom::Error> {
     let mut seed = [0; 32];
     getrandom::fill(&mut seed)?;
@@ -105,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seeded_node_replays_each_of_its_streams() {
+    fn a_seeded_agent_replays_each_of_its_streams() {
         let bytes = |seed: u8, label: &str| Randomness::from([seed; 32]).rng(label).fork().bytes::<32>();
         assert_eq!(bytes(1, "ids"), bytes(1, "ids"));
         assert_ne!(bytes(1, "ids"), bytes(1, "gossip"));

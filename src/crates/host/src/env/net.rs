@@ -10,7 +10,7 @@ pub use crate::kernel::BoxFuture;
 
 /// A connected control-plane stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
-    /// For who knows what it is made of.
+    /// Converts the stream to `Any`, so that a caller that knows the concrete type can downcast it.
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send>;
 }
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {
@@ -20,34 +20,36 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {
 }
 pub type BoxStream = Box<dyn Stream>;
 
-/// A bound TCP port of the control plane.
+/// A listening TCP socket of the control plane.
 pub trait Listener: Send + 'static {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>>;
 }
 pub type BoxListener = Box<dyn Listener>;
 
-/// TCP of the control plane: API, handshake, gossip. The data planes own their sockets (`dataplane`).
+/// TCP for the control plane, which is the API, handshakes and gossip. The data plane owns its sockets (`dataplane`).
 pub trait Net: Send + Sync + 'static {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>>;
-    /// Every address of a host name.
+    /// Resolves a host name to all of its addresses.
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>>;
-    /// Asks the name servers, and fails if they do not answer even though an earlier answer is known.
+    /// Resolves a host name without the cache, so it fails if the DNS servers do not respond even though an earlier
+    /// result is known.
     fn resolve_uncached<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         self.resolve(host)
     }
-    /// Under which address this host calls another one; no packet leaves.
+    /// Returns the source address that this host would use to reach `to`. No packet is sent.
     fn own_address_towards<'a>(&'a self, _to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
         Box::pin(async { None })
     }
-    /// Resolves once and connects to the first address that answers. Addresses of this host, and those of no host, are
-    /// not called; if there are no others the error is `InvalidInput`. The caller bounds the time.
+    /// Resolves the endpoint once, and connects to the first address that responds. Addresses of this host and
+    /// addresses that belong to no single host are skipped; if none remain, the error is `InvalidInput`. The caller
+    /// sets the timeout.
     fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>>;
-    /// The same by a socket as applications of this host have it, to compare with.
+    /// Works like [`Self::connect`], but uses a socket with default options, as a baseline for measurements.
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         self.connect(to)
     }
-    /// Waits until the other end of a connection that this host has begun speaks first. From then on it is as one that was
-    /// accepted.
+    /// Waits until the remote end of an outgoing connection sends its first bytes, and then returns the connection as
+    /// if it had been accepted.
     fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
         Box::pin(async {
             let mut stream = BufReader::new(stream);

@@ -1,10 +1,10 @@
-//! The rules of captures: one each, in their order, while they are few; when they are many, maps, so that a packet meets
-//! a handful of lookups whatever their number (dataplane.md §7).
+//! Compiles captures into nftables rules. A few captures become one rule each, in order. Many captures become maps, so
+//! that a packet needs only a few lookups however many there are (dataplane.md §7).
 //!
-//! The order of routes compares the lengths of prefixes before anything but the interface and which CIDRs there are. So
-//! the order falls into tiers, in each of which no two different networks of a family overlap: a tier is one map from
-//! networks to the chain of a service, and first come the tiers of longer prefixes. Of routes with the same networks the
-//! first one has the place in the map; the others never take a packet.
+//! After the interface and the presence of each CIDR, the order of routes compares prefix lengths. The order therefore
+//! splits into tiers, and within a tier no two different networks of a family overlap. Each tier is one map from
+//! networks to the chain of a service, and tiers with longer prefixes come first. If several routes have the same
+//! networks, the first one gets the map entry and the others never match.
 
 use super::{
     Capture, Family,
@@ -12,12 +12,12 @@ use super::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// From how many on captures are maps instead of rules.
+/// The thresholds above which captures are compiled into maps instead of rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
-    /// Up to so many in a chain are rules only.
+    /// A chain with at most this many captures uses only rules.
     pub list_max_rules: usize,
-    /// Beyond that, those of a tier are still rules up to so many.
+    /// In a larger chain, a tier with at most this many captures still uses rules.
     pub tier_max_rules: usize,
 }
 
@@ -27,27 +27,27 @@ impl Default for Shape {
     }
 }
 
-/// What is done with a packet that a capture takes, after its networks were found to match.
+/// The extra matches and the action for a packet whose addresses match a capture.
 pub(super) struct Take {
     pub matches: Vec<Match>,
     pub action: Action,
 }
 
-/// Captures as parts of a table.
+/// The rules, chains and maps that implement a list of captures.
 #[derive(Debug, Default)]
 pub(super) struct Captured {
-    /// What enters by the interfaces of services; comes first.
+    /// The rules for packets that arrive on service interfaces. They come before the other rules.
     pub by_interface: Vec<Rule>,
     pub rules: Vec<Rule>,
-    /// Chains to which the maps lead.
+    /// The chains to which the maps jump.
     pub chains: Vec<Chain>,
     pub maps: Vec<Set>,
 }
 
 type TakeOf<'a> = &'a dyn Fn(&Capture, Family) -> Option<Take>;
 
-/// `captures`: most preferred first. `prefix` begins the names of chains and maps. `take_of` tells nothing where a
-/// capture takes no packets of a family.
+/// Compiles `captures`, which are sorted most preferred first. `prefix` starts the names of chains and maps. `take_of`
+/// returns `None` if a capture does not apply to an address family.
 pub(super) fn compile<'a>(
     prefix: &str,
     captures: impl IntoIterator<Item = &'a Capture>,
@@ -71,7 +71,7 @@ pub(super) fn compile<'a>(
     compiler.captured
 }
 
-/// A capture in one family.
+/// A capture, restricted to one address family.
 struct Part<'a> {
     capture: &'a Capture,
     family: Family,
@@ -92,12 +92,12 @@ impl Part<'_> {
         Rule { matches, action: self.take.action.clone(), comment: self.capture.to_string() }
     }
 
-    /// Those of one tier have the same.
+    /// Returns the source and destination prefix lengths, which all captures in one tier share.
     fn lengths(&self) -> (Option<u8>, Option<u8>) {
         (self.capture.source.map(|n| n.prefix_len()), self.capture.dest.map(|n| n.prefix_len()))
     }
 
-    /// Its place in the map of its tier; nothing where it covers all packets of its family.
+    /// Returns the capture's entry in the map of its tier, or `None` if it covers all packets of its family.
     fn place(&self) -> Option<(Key, Covers)> {
         Some(match (self.capture.source, self.capture.dest) {
             (Some(source), Some(dest)) => (Key::SourceAndDest(self.family), Covers::Nets(source, dest)),
@@ -112,13 +112,13 @@ struct Compiler<'a> {
     prefix: &'a str,
     take_of: TakeOf<'a>,
     shape: Shape,
-    /// Services that have their chain.
+    /// The names of the service chains that have already been created.
     services: BTreeSet<String>,
     captured: Captured,
 }
 
 impl Compiler<'_> {
-    /// A map from interfaces to chains, which hold the captures of one interface each.
+    /// Builds a map from interfaces to chains, each of which holds the captures of one interface.
     fn by_interface(&mut self, parts: Vec<Part<'_>>) -> Vec<Rule> {
         let mut interfaces = BTreeMap::<&str, Vec<Part<'_>>>::new();
         for part in parts {
@@ -138,7 +138,8 @@ impl Compiler<'_> {
         vec![self.map("interfaces", Key::Interface, jumps)]
     }
 
-    /// A map or a few rules for each tier, in order. `infix` tells maps from those of other chains.
+    /// Builds a map or a few rules for each tier, in order. `infix` distinguishes the names of the maps from those of
+    /// other chains.
     fn tiers(&mut self, infix: &str, parts: &[Part<'_>]) -> Vec<Rule> {
         let mut rules = Vec::new();
         for tier in parts.chunk_by(|a, b| a.lengths() == b.lengths()) {
@@ -177,7 +178,7 @@ impl Compiler<'_> {
         vec![self.map(&format!("{infix}{what}{lengths}"), key, jumps.into_values().collect())]
     }
 
-    /// Adds a map; the rule that asks it.
+    /// Adds a map, and returns the rule that looks packets up in it.
     fn map(&mut self, name: &str, key: Key, jumps: Vec<Jump>) -> Rule {
         let base = format!("{}{name}", self.prefix);
         let is_taken = |name: &String| self.captured.maps.iter().any(|map| map.name == *name);
@@ -191,7 +192,7 @@ impl Compiler<'_> {
         Rule { matches, action: Action::JumpBy { map, key }, comment: "routes".to_owned() }
     }
 
-    /// The chain that takes packets for the service of a capture.
+    /// Returns the name of the chain that handles packets for a capture's service, and creates the chain if necessary.
     fn chain_of(&mut self, capture: &Capture) -> String {
         let name = format!("{}{}", self.prefix, capture.service);
         if self.services.insert(name.clone()) {
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn few_are_rules_in_their_order_and_many_a_map_for_each_tier() {
+    fn few_captures_become_rules_and_many_become_one_map_per_tier() {
         let rulesets = sample_rulesets();
         let accept = |_: &Capture, _| Some(Take { matches: vec![], action: Action::Accept });
         let few = compile("x_", &rulesets[2].captures, &accept, Shape::default());
@@ -237,6 +238,10 @@ mod tests {
             "x_dest6_24",
         ];
         assert_eq!(maps(&many), expected);
-        assert_eq!((many.by_interface.len(), many.rules.len()), (1, 10), "nine maps, and the route that is alone");
+        assert_eq!(
+            (many.by_interface.len(), many.rules.len()),
+            (1, 10),
+            "nine maps, and one rule for the route that is alone in its tier"
+        );
     }
 }

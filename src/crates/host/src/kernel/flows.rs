@@ -1,8 +1,8 @@
-//! Flows as connection tracking knows them.
+//! Flows in the kernel's connection tracking table.
 
 use std::net::IpAddr;
 
-/// An entry of the connection tracking table. It fixes the NAT of its flow for as long as packets keep it alive.
+/// An entry of the connection tracking table. It pins the NAT binding of its flow for as long as packets keep it alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackedFlow {
     pub protocol: u8,
@@ -15,5 +15,5 @@ pub struct TrackedFlow {
     pub mark: u32,
 }
 
-/// Selects flows. It runs on another thread, once for each entry of the table.
+/// A predicate that selects conntrack entries. It runs on another thread, once for each entry of the table.
 pub type FlowFilter = Box<dyn Fn(&TrackedFlow) -> bool + Send>;

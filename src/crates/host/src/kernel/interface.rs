@@ -1,13 +1,13 @@
-//! The MACVLAN of a service (dataplane.md §5), as one value that the kernel is made to hold.
+//! The desired and the actual state of a service's MACVLAN interface (dataplane.md §5).
 
 use arctic_core::model::{ServiceId, interface_name};
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
-/// What begins the alias of every link of ours.
+/// The prefix of the alias of every link that Arctic creates.
 const ALIAS_PREFIX: &str = "arctic:";
-/// `IFLA_INFO_KIND` of our links.
+/// The `IFLA_INFO_KIND` of the links that Arctic creates.
 pub const MACVLAN: &str = "macvlan";
 
 /// A MAC address.
@@ -15,7 +15,8 @@ pub const MACVLAN: &str = "macvlan";
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// Locally administered, unicast, the same at every creation.
+    /// Derives a service's MAC from its ID. The MAC is locally administered, unicast, and the same each time that the
+    /// interface is created.
     pub fn of_service(service: ServiceId) -> Self {
         let digest = Sha256::new().chain_update(b"arctic/mac/v1").chain_update(service.to_bytes()).finalize();
         let mut bytes = [0; 6];
@@ -38,18 +39,19 @@ impl fmt::Debug for Mac {
     }
 }
 
-/// What the interface of a service shall be: a MACVLAN in bridge mode on `parent`.
+/// The desired state of a service's interface, which is a MACVLAN in bridge mode on `parent`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
     pub service: ServiceId,
-    /// Index of the link that carries it.
+    /// The index of the link on which the MACVLAN is created.
     pub parent: u32,
-    /// What the kernel will call its parent: see `Link::carrier`.
+    /// The index that the kernel will report as the MACVLAN's parent; see `Link::carrier`.
     pub carrier: Option<u32>,
-    /// That of the parent.
+    /// The MTU, which is that of the parent link.
     pub mtu: u32,
     pub up: bool,
-    /// Of the host in its networks; link-local IPv6 addresses are the kernel's own. Of no meaning while it is down.
+    /// The interface's addresses with their prefix lengths, excluding the kernel's own link-local IPv6 addresses. They
+    /// are ignored while the interface is down.
     pub addresses: BTreeSet<IpNet>,
 }
 
@@ -65,40 +67,40 @@ impl Interface {
     }
 }
 
-/// What `set_interface` did.
+/// The change that `set_interface` made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum InterfaceChange {
     #[default]
     None,
     Changed,
-    /// It was not there, or on another parent.
+    /// The interface was created, because it was missing or was on another parent.
     Created,
 }
 
-/// Where packets go that no other route of the main table takes.
+/// The default route of the main routing table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefaultRoute {
-    /// Index of the link.
+    /// The index of the outgoing link.
     pub link: u32,
     pub gateway: Option<IpAddr>,
 }
 
-/// One link of the host.
+/// A network interface of the host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Link {
     pub name: String,
-    /// `arctic:<service id>` on links of ours.
+    /// The link's alias, which is `arctic:<service id>` on links that Arctic created.
     pub alias: Option<String>,
-    /// `macvlan`, `veth`, …; none for hardware and loopback.
+    /// The link type, such as `macvlan` or `veth`. Hardware and loopback links have none.
     pub kind: Option<String>,
-    /// Index of the link below, in this network namespace.
+    /// The index of the underlying link, if it is in this network namespace.
     pub parent: Option<u32>,
-    /// Of Ethernet links only.
+    /// The MAC address, which only Ethernet links have.
     pub mac: Option<Mac>,
-    /// A station of a Wi-Fi network, which delivers to one MAC only.
+    /// Whether the link is a Wi-Fi station, to which the network delivers frames for only one MAC.
     pub wireless: bool,
     pub up: bool,
-    /// Its cable, or the link below, is there.
+    /// Whether the link has a carrier from its cable or its underlying link.
     pub connected: bool,
     pub mtu: u32,
     pub addresses: BTreeSet<IpNet>,
@@ -109,12 +111,13 @@ impl Link {
         self.kind.as_deref() == Some("bridge")
     }
 
-    /// Whether we made it, for whatever service.
+    /// Returns whether Arctic created this link for any service.
     pub fn is_ours(&self) -> bool {
         self.kind.as_deref() == Some(MACVLAN) && self.alias.as_deref().is_some_and(|a| a.starts_with(ALIAS_PREFIX))
     }
 
-    /// Whether we made it for this service. One whose alias is not written yet, or was taken away, is known by its MAC.
+    /// Returns whether Arctic created this link for `service`. If the alias has not been written yet or was removed,
+    /// the link is recognized by its MAC.
     pub fn is_of(&self, service: ServiceId) -> bool {
         let alias = self.alias.as_deref();
         let named = alias == Some(&*format!("{ALIAS_PREFIX}{service}"));
@@ -122,19 +125,20 @@ impl Link {
         self.kind.as_deref() == Some(MACVLAN) && self.name == interface_name(service) && (named || unnamed)
     }
 
-    /// The parent that the kernel names for a MACVLAN on this link, whose index is `index`: one that is itself a MACVLAN
-    /// only passes it on. None where that is in another network namespace.
+    /// Returns the parent index that the kernel reports for a MACVLAN created on this link, whose own index is `index`.
+    /// If this link is itself a MACVLAN, that is its underlying link, or `None` if the underlying link is in another
+    /// network namespace.
     pub fn carrier(&self, index: u32) -> Option<u32> {
         if self.kind.as_deref() == Some(MACVLAN) { self.parent } else { Some(index) }
     }
 
-    /// Without the link-local IPv6 addresses that the kernel gives by itself.
+    /// Returns the link's addresses, except the link-local IPv6 addresses that the kernel assigns automatically.
     pub fn set_addresses(&self) -> impl Iterator<Item = IpNet> + '_ {
         let automatic = |net: &IpNet| matches!(net, IpNet::V6(v6) if v6.addr().is_unicast_link_local());
         self.addresses.iter().copied().filter(move |net| !automatic(net))
     }
 
-    /// Whether nothing is left to do for `wanted`.
+    /// Returns whether this link already matches `wanted`.
     pub fn holds(&self, wanted: &Interface) -> bool {
         self.is_of(wanted.service)
             && self.alias.is_some()
@@ -149,7 +153,7 @@ mod tests {
     use arctic_core::model::{Rng, UnixTime};
 
     #[test]
-    fn a_mac_is_local_unicast_and_stays() {
+    fn a_service_mac_is_local_unicast_and_stable() {
         let mut rng = Rng::from_seed([1; 32]);
         let mut seen = BTreeSet::new();
         for n in 0..200 {

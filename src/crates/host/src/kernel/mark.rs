@@ -1,4 +1,4 @@
-//! The bits of the packet mark that are ours (dataplane.md §7).
+//! The bits of the fwmark that Arctic uses (dataplane.md §7).
 
 use std::{
     fmt,
@@ -7,18 +7,18 @@ use std::{
 
 const MIN_BITS: u32 = 8;
 
-/// `FWMARK_MASK`: one run of at least 8 bits. Values inside it:
+/// `FWMARK_MASK`, which is one contiguous run of at least 8 bits. The values within the mask are:
 ///
 /// | value | meaning |
 /// |---|---|
-/// | 0 | none |
+/// | 0 | not marked |
 /// | n, top bit clear | captured TCP of service n |
 /// | n, top bit set | captured non-TCP of service n without the top bit |
 /// | max − 1 | packet of an established transparent socket |
 /// | max (all ones) | sent by a socket of the agent |
 ///
 /// The range 1…max−2 is halved because policy rules must send captured TCP to the loopback table and captured non-TCP
-/// to the tunnel, and when a packet that starts on the host is routed again, they see the mark but not the protocol.
+/// to the tunnel. When a packet that starts on the host is rerouted, those rules see the mark but not the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MarkMask(u32);
 
@@ -27,31 +27,31 @@ impl MarkMask {
         let run = mask.checked_shr(mask.trailing_zeros()).unwrap_or(0);
         (run.trailing_ones() >= MIN_BITS && run.count_ones() == run.trailing_ones()).then_some(Self(mask))
     }
-    /// Our bits.
+    /// Returns the fwmark bits that Arctic uses.
     pub const fn bits(self) -> u32 {
         self.0
     }
     const fn max(self) -> u32 {
         self.0 >> self.0.trailing_zeros()
     }
-    /// What a service may be given as its mark.
+    /// Returns the range of mark numbers that can be assigned to services.
     pub const fn services(self) -> RangeInclusive<u32> {
-        // The tunnel twins of the two largest halves are max − 1 and max, which are taken.
+        // With the tunnel bit set, the two largest numbers would become max − 1 and max, which are reserved.
         1..=(self.max() >> 1) - 2
     }
-    /// The packet mark, already shifted into the mask, of captured TCP of the service with mark `n`.
+    /// Returns the fwmark, shifted into the mask, for captured TCP of the service with mark number `n`.
     pub const fn service(self, n: u32) -> u32 {
         (n << self.0.trailing_zeros()) & self.0
     }
-    /// The packet mark of captured non-TCP of the service with mark `n`.
+    /// Returns the fwmark for captured non-TCP traffic of the service with mark number `n`.
     pub const fn tunnel(self, n: u32) -> u32 {
         self.service(n) | self.tunnel_bit()
     }
-    /// The number of the service that has this packet mark, for TCP or the rest; 0 where our bits are none.
+    /// Returns the service's mark number in an fwmark for TCP or non-TCP traffic, or 0 if none of Arctic's bits is set.
     pub const fn number(self, mark: u32) -> u32 {
         (mark & self.0 & !self.tunnel_bit()) >> self.0.trailing_zeros()
     }
-    /// Values and masks that together match the packet marks of captured TCP of these services, and no others.
+    /// Returns value and mask pairs that together match exactly the fwmarks for captured TCP of these services.
     pub fn blocks(self, services: Range<u32>) -> Vec<(u32, u32)> {
         let mut blocks = vec![];
         let mut from = services.start;
@@ -63,20 +63,21 @@ impl MarkMask {
         }
         blocks
     }
-    /// Set in marks of the tunnel; also in the two reserved values.
+    /// Returns the bit that is set in the fwmarks of IP tunnel traffic, and also in the two reserved values.
     pub const fn tunnel_bit(self) -> u32 {
         ((self.max() >> 1) + 1) << self.0.trailing_zeros()
     }
-    /// The mark of packets that belong to an established transparent socket.
+    /// Returns the fwmark of packets that belong to an established transparent socket.
     pub const fn established(self) -> u32 {
         self.service(self.max() - 1)
     }
-    /// The mark of a connection that Arctic carries, in whichever direction conntrack has picked it up. It is no packet
-    /// mark, and no policy rule looks for it, because some firewalls copy connection marks to packets.
+    /// Returns the connection mark of a flow that Arctic carries, in whichever direction conntrack picked the flow up.
+    /// It is never used as an fwmark and no policy rule matches it, because some firewalls copy connection marks to
+    /// packets.
     pub const fn carried(self) -> u32 {
         self.service((self.max() >> 1) - 1)
     }
-    /// `SO_MARK` of every socket of the agent.
+    /// Returns the `SO_MARK` of every socket of the agent.
     pub const fn own(self) -> u32 {
         self.0
     }

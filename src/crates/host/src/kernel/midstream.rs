@@ -1,11 +1,11 @@
 //! The rules for TCP segments that do not open a connection (dataplane.md §7).
 //!
-//! Connection tracking remembers whether a connection was captured. That memory is missing after `conntrack -F`, after a
-//! gateway failover, and for connections that are older than the tracking. Such a connection is "first seen" in its middle:
+//! Connection tracking remembers whether a connection was captured. That state is missing after `conntrack -F`, after a
+//! gateway failover, and for connections that are older than the tracking. Such a connection is "first seen" midstream:
 //!
-//! - If the engine has a socket for it, it is marked as captured again and goes on.
+//! - If the engine has a socket for it, it is marked as captured again and continues.
 //! - If the segment appears to come from a server, it is a reply, and replies are never captured.
-//! - Otherwise the routes apply. They hand the segment to the engine's listener, which answers with a reset.
+//! - Otherwise the routes apply. They pass the segment to the engine's listener, which responds with a reset.
 
 use super::{
     MarkMask,
@@ -13,14 +13,15 @@ use super::{
 };
 use arctic_core::wire::ip::TCP;
 
-/// Ports below this one are reserved for servers (RFC 6335 §6).
+/// Ports below this number are reserved for servers (RFC 6335 §6).
 const FIRST_USER_PORT: u16 = 1024;
-/// Linux, Windows and macOS give their clients ports from this one up.
+/// The lowest ephemeral port that Linux, Windows and macOS assign to clients.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// NFS clients connect to this port from a port below `FIRST_USER_PORT`.
 const NFS_PORT: u16 = 2049;
 
-/// Marks a first-seen connection of one of the engine's sockets, in whichever direction conntrack has picked it up.
+/// Returns the rule that marks a connection of one of the engine's sockets that conntrack first sees midstream, in
+/// either direction.
 pub(super) fn adopt(mask: MarkMask) -> Rule {
     let own = Match::SocketMark { value: mask.own(), mask: mask.bits() };
     let matches = [Match::FirstSeen, Match::NotOpening, Match::TransparentSocket, own];
@@ -28,19 +29,20 @@ pub(super) fn adopt(mask: MarkMask) -> Rule {
     Rule::new(matches, action, "connection of the engine that conntrack has lost")
 }
 
-/// Delivers the segments of a connection that `adopt` has marked to this host.
+/// Returns the rule that delivers the segments of a connection that `adopt` has marked to this host.
 pub(super) fn deliver_adopted(mask: MarkMask) -> Rule {
     let matches = [Match::ConnectionMark { value: mask.carried(), mask: mask.bits() }, Match::NotOpening];
     Rule::new(matches, deliver_here(mask), "captured connection that conntrack had lost")
 }
 
-/// Delivers the segments that this host sends on a captured connection whose route has been deleted.
+/// Returns the rule that delivers this host's segments on a captured connection whose route has been deleted.
 pub(super) fn deliver_without_route(mask: MarkMask) -> Rule {
     let matches = [Match::NotOpening, Match::Captured { mask: mask.bits() }];
     Rule::new(matches, deliver_here(mask), "captured connection without its route")
 }
 
-/// Keeps an invalid segment from the listener. It may be a late retransmission on a plain connection, which a reset would end.
+/// Returns the rule that keeps invalid segments away from the listener. Such a segment may be a late retransmit on an
+/// uncaptured connection, which a reset would end.
 pub(super) fn drop_invalid(mask: MarkMask) -> Rule {
     let matches = [Match::Invalid, Match::MarkOfService { mask: mask.bits() }, Match::Protocol(TCP), Match::NotOpening];
     Rule::new(matches, Action::Drop, "routed segment that fits no connection")
@@ -50,7 +52,7 @@ fn deliver_here(mask: MarkMask) -> Action {
     Action::SetMark { value: mask.established(), mask: mask.bits() }
 }
 
-/// Leaves alone what the routes must not take, although it does not belong to a captured connection.
+/// Returns the rules that exempt the segments of uncaptured connections, and replies, from the routes.
 pub(super) fn uncaptured(mask: MarkMask) -> [Rule; 6] {
     let accept = |matches: &[Match], comment: &str| Rule {
         matches: [&[Match::Protocol(TCP)], matches].concat(),
@@ -68,8 +70,8 @@ pub(super) fn uncaptured(mask: MarkMask) -> [Rule; 6] {
             &[Match::NotOpening, Match::Established, Match::NotCaptured { mask: mask.bits() }],
             "connection that was not captured",
         ),
-        // With asymmetric routing, only the replies of a connection pass this host. Conntrack does not follow the
-        // connection from its SYN-ACK, so only the ports tell that the later segments are replies.
+        // With asymmetric routing, only the replies of a connection pass this host. Conntrack does not track the
+        // connection from its SYN-ACK, so only the ports show that the later segments are replies.
         accept(&[Match::Answering], "SYN-ACK of a connection that took another path"),
         accept(&from_below(FIRST_EPHEMERAL_PORT), from_server),
         accept(&[&from_below(FIRST_USER_PORT)[..], &[Match::DestPortIsNot(NFS_PORT)]].concat(), from_server),

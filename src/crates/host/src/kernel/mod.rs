@@ -1,9 +1,10 @@
-//! What Arctic owns in the kernel, in our own words: two packet-filter tables, policy rules and their routes, and the
-//! interfaces of services.
+//! A model of the kernel state that Arctic owns: two nftables tables, policy rules and their routes, and the interfaces
+//! of services.
 //!
-//! `Kernel` is the seam: `os::LinuxKernel` speaks netlink, `FakeKernel` keeps the same state in memory. Both pass the
-//! suite in `testing/contract.rs`. What the tables *mean* is decided once, in `Ruleset::tables`; the real kernel encodes that
-//! program, the fake and the tests interpret it (`testing/classify.rs`).
+//! The `Kernel` trait has two implementations: `os::LinuxKernel` uses netlink, and `FakeKernel` keeps the same state in
+//! memory. Both pass the suite in `testing/contract.rs`. The contents of the tables are defined once, in
+//! `Ruleset::tables`. The real kernel encodes that program, and the fake and the tests interpret it
+//! (`testing/classify.rs`).
 
 mod captures;
 mod flows;
@@ -60,73 +61,78 @@ use tokio::sync::watch;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The liveness element expires this long after it was last fed (dataplane.md §7).
+/// How long the nftables liveness element lasts after its last refresh (dataplane.md §7).
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(9);
-/// How often the reconciler feeds it.
+/// How often the reconciler refreshes the nftables liveness element.
 pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 
-/// The kernel of one host, as far as Arctic owns it. Every verb is idempotent and touches nothing foreign; on an error
-/// the state is as before the call (tables: always; policy: each item on its own, see `set_policy`).
+/// Access to the kernel state that Arctic owns on one host. Every method is idempotent and leaves the objects of other
+/// programs alone. After an error the tables are unchanged, but policy items are applied one by one; see `set_policy`.
 pub trait Kernel: Send + Sync + 'static {
-    /// Replaces both tables whole, in one transaction: a packet meets the old rules or the new ones, never neither.
-    /// The liveness element is fed in the same transaction.
+    /// Replaces both nftables tables in one transaction, so that every packet sees either the old or the new rules. The
+    /// same transaction refreshes the liveness element.
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>>;
 
-    /// Sets the liveness element to `LIVENESS_TIMEOUT` again. Fails with `KernelError::is_missing` without the tables.
+    /// Resets the liveness element's timeout to `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies
+    /// `KernelError::is_missing`.
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
-    /// Removes both tables; succeeds when there are none.
+    /// Removes both nftables tables. This also succeeds if they do not exist.
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
-    /// Makes our policy rules and routes equal `policy`: adds what is missing (routes first), then deletes what is
-    /// surplus (rules first). The empty policy removes all. After an error some items may be applied; call it again.
+    /// Makes Arctic's policy rules and routes equal `policy`. It adds missing items, routes first, and then deletes
+    /// surplus items, rules first. An empty policy removes everything. After an error some items may have been applied,
+    /// so call it again.
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>>;
 
-    /// Holds the host to forwarding packets of both families, or no longer does; it goes on, since others may rely on it by
-    /// now (dataplane.md §3). Answers whether something changed.
+    /// Starts or stops enforcing IP forwarding for both address families. Stopping leaves forwarding enabled, because
+    /// other programs may rely on it by now (dataplane.md §3). Returns whether anything changed.
     fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>>;
 
-    /// Makes a link of ours be `interface`, exactly: creates it, or changes what differs. Neighbours are told where it is
-    /// when it was created or got an address. Refused with `EEXIST` when a foreign link has its name. After an error some
-    /// of it may be done; call it again.
+    /// Creates or updates a service's link so that it matches `interface` exactly. A new link or address is announced
+    /// to the neighbours. Fails with `EEXIST` if another program's link has the same name. After an error some changes
+    /// may have been applied, so call it again.
     fn set_interface<'a>(&'a self, interface: &'a Interface) -> BoxFuture<'a, Result<InterfaceChange, KernelError>>;
 
-    /// Removes a link of ours by its name; succeeds when there is none, and leaves a foreign one of that name.
+    /// Removes the link `name` if Arctic created it. This also succeeds if the link is missing or belongs to another
+    /// program.
     fn remove_interface<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), KernelError>>;
 
-    /// A port to a link for DHCP, by its name.
+    /// Opens a raw socket for DHCP on the named link.
     fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>>;
 
-    /// By which way packets leave for destinations that no other route names: of IPv4, else of IPv6.
+    /// Returns the IPv4 default route, or else the IPv6 default route.
     fn default_route(&self) -> BoxFuture<'_, Result<Option<DefaultRoute>, KernelError>>;
 
-    /// Asks the network of a link, by its name, who has an address; takes up to a second. The question comes from the MAC
-    /// of the link and claims nothing (RFC 5227 §2.1.1, RFC 4862 §5.4). Answers nothing where nobody else answers.
+    /// Probes the network of the named link for the owner of an address, which takes up to a second. The probe comes
+    /// from the link's MAC and does not claim the address (RFC 5227 §2.1.1, RFC 4862 §5.4). Returns `None` if no other
+    /// host responds.
     fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>>;
 
-    /// Makes exactly these settings hold, as far as we have to do with them: sets those that do not serve, and gives those
-    /// that we set before and are not among them their former values, but for forwarding, on which others may rely by now.
-    /// What is of a link that is not there is passed over.
+    /// Applies the `wanted` sysctls unless their values are already adequate, and restores those that Arctic changed
+    /// earlier and no longer wants. IP forwarding is never restored, because other programs may rely on it by now.
+    /// Settings of missing links are skipped.
     fn set_host_settings<'a>(
         &'a self,
         wanted: &'a BTreeSet<HostSetting>,
     ) -> BoxFuture<'a, Result<SettingsChange, KernelError>>;
 
-    /// Sets those settings again that others have changed since.
+    /// Reapplies the wanted sysctls that other programs have changed since they were set.
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>>;
 
-    /// What exists now of ours, but for interfaces, which `read_host` tells.
+    /// Reads Arctic's current tables and policy routing. `read_host` reports the interfaces.
     fn read_owned(&self) -> BoxFuture<'_, Result<Owned, KernelError>>;
 
-    /// What others on the host, and its kernel, leave to our rules.
+    /// Reads the policy rules of other programs and the kernel limitations that affect Arctic's rules.
     fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>>;
 
-    /// Whether the host forwards IP packets. Without a real kernel there is nothing to turn on.
+    /// Reads whether the host forwards IP packets. Without a real kernel there is nothing to enable.
     fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
         Box::pin(async { Ok(IpForwarding::default()) })
     }
 
-    /// The chains of the host's firewall that are certain to drop these packets. There are none without a real kernel.
+    /// Returns the chains of the host's firewall that are certain to drop these packets. There are none without a real
+    /// kernel.
     fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
     }
@@ -136,24 +142,27 @@ pub trait Kernel: Send + Sync + 'static {
         Box::pin(async { Ok(0) })
     }
 
-    /// Addresses and links of the host.
+    /// Reads the host's links and their addresses.
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>>;
 
-    /// What `read_owned` reports as `tables` while exactly `ruleset` is applied.
+    /// Returns the fingerprint that `read_owned` reports as `tables` while exactly `ruleset` is applied.
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint;
 
-    /// Says when to look again. Our own writes do not count; lost notifications count as all kinds.
+    /// Returns a watch that changes when the kernel state should be read again. Arctic's own writes are not counted,
+    /// and a lost notification counts as every kind of change.
     fn changes(&self) -> watch::Receiver<Hints>;
 }
 
-/// Whole Ethernet frames on one link: out any, in those that may be answers of a DHCP server.
+/// A raw Ethernet socket on one link. It sends any frame, and receives the frames that may be replies from a DHCP
+/// server.
 pub trait FramePort: Send + Sync {
     fn send(&self, frame: &[u8]) -> std::io::Result<()>;
-    /// Cancel-safe. An error says that the link has gone or is down.
+    /// Receives the next frame, and is cancel-safe. An error means that the link was removed or is down.
     fn receive(&mut self) -> BoxFuture<'_, std::io::Result<Vec<u8>>>;
 }
 
-/// Digest of the content of both tables: chains, sets, rules in order; not of counters, handles, the liveness element.
+/// A digest of the chains, sets and ordered rules of both nftables tables. It excludes counters, handles and the
+/// liveness element.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(pub [u8; 32]);
 
@@ -163,22 +172,22 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Our own state as it is in the kernel now.
+/// Arctic's current state in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Owned {
-    /// Absent when none of the two tables exists.
+    /// The fingerprint of the nftables tables, or `None` if neither table exists.
     pub tables: Option<Fingerprint>,
     pub policy: BTreeSet<PolicyItem>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostFacts {
-    /// By interface index.
+    /// The host's links, by interface index.
     pub links: BTreeMap<u32, Link>,
 }
 
 impl HostFacts {
-    /// In which the host is by a link that is up.
+    /// Returns the networks to which the host is attached through a link that is up.
     pub fn networks(&self) -> BTreeSet<IpNet> {
         let up = self.links.values().filter(|link| link.up && link.name != "lo");
         let networks = up.flat_map(Link::set_addresses).map(|net| net.trunc());
@@ -190,40 +199,41 @@ impl HostFacts {
     }
 }
 
-/// What the rules ask the host.
+/// The state of the host on which the nftables rules depend.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostView {
-    /// Local and broadcast addresses; multicast needs no listing.
+    /// The host's local and broadcast addresses. Multicast addresses need not be listed.
     pub not_forwarded: BTreeSet<IpAddr>,
-    /// Names of links.
+    /// The names of the host's bridges.
     pub bridges: BTreeSet<String>,
     pub listener_v4: bool,
     pub listener_v6: bool,
-    /// The liveness element has not expired.
+    /// Whether the liveness element has not expired.
     pub alive: bool,
 }
 
-/// How often each part of the kernel was changed by someone else, as far as we were told.
+/// Counts the kernel's notifications about changes that other programs made to each part of the kernel state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Hints {
-    /// Our two tables.
+    /// The number of changes to Arctic's two nftables tables.
     pub tables: u64,
-    /// Both were written again at once, after one of them was deleted; that counts for `tables` too.
+    /// How often both tables were rewritten immediately after one of them was deleted. Each such case also counts in
+    /// `tables`.
     pub put_back: u64,
-    /// Policy rules, and routes in our tables.
+    /// The number of changes to policy rules and to the routes in Arctic's routing tables.
     pub policy: u64,
-    /// Links, addresses.
+    /// The number of changes to links and addresses.
     pub links: u64,
 }
 
-/// A request that the kernel refused.
+/// A request that the kernel rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{attempted}: {reason}")]
 pub struct KernelError {
-    /// What was attempted, with the object.
+    /// The operation that was attempted, and its object.
     pub attempted: String,
     pub reason: String,
-    /// Linux error number, where there is one.
+    /// The Linux error number, if there is one.
     pub errno: Option<i32>,
 }
 
@@ -240,11 +250,11 @@ impl KernelError {
         let reason = std::io::Error::from_raw_os_error(errno).to_string();
         Self { attempted: attempted.into(), reason, errno: Some(errno) }
     }
-    /// The object that should have been changed does not exist.
+    /// Returns whether the object that should have been changed does not exist.
     pub fn is_missing(&self) -> bool {
         self.errno == Some(ENOENT)
     }
-    /// Whoever runs this host, or container, does not let us.
+    /// Returns whether the host or container does not permit the operation.
     pub fn is_forbidden(&self) -> bool {
         self.errno.is_some_and(|errno| [EPERM, EACCES, EROFS].contains(&errno))
     }

@@ -1,4 +1,4 @@
-//! What others on the host, and its kernel, leave to our rules.
+//! The rules of other programs, and the kernel limitations, that affect Arctic's rules.
 
 use super::{Family, MarkMask};
 use arctic_core::model::words;
@@ -9,50 +9,52 @@ const TABLE_LOCAL: u32 = 255;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Neighbours {
-    /// Policy rules of others, but for those of VRFs.
+    /// The policy rules of other programs, except those of VRFs.
     pub rules: Vec<ForeignRule>,
-    /// Families of which br_netfilter shows to rules what enters by a bridge. A packet for this host is shown while it is
-    /// still a frame, and not again; a socket that it is given then is lost.
+    /// The address families for which br_netfilter passes bridged frames to the IP hooks. The rules then see a packet
+    /// for this host only once, while it is still a frame, and a socket that they assign to it at that point is lost.
     pub bridged: BTreeSet<Family>,
-    /// What the kernel cannot do, though its module was asked for.
+    /// The nftables expressions that the kernel lacks, even after their modules were requested.
     pub lacks: BTreeSet<Expression>,
-    /// IPv6 was switched off, perhaps while the agent runs, as VPN clients do.
+    /// Whether IPv6 is disabled. VPN clients may disable it while the agent runs.
     pub is_v6_off: bool,
 }
 
 impl Neighbours {
-    /// Marks of services that rules of others look for. None of ours should have them.
+    /// Returns the service mark numbers that other programs' policy rules match. Arctic should not assign them to
+    /// services.
     pub fn marks(&self, mask: MarkMask) -> BTreeSet<u32> {
         self.rules.iter().map(|rule| mask.number(rule.mark.0)).filter(|mark| *mark > 0).collect()
     }
 }
 
-/// A policy rule of others, as far as it matters here.
+/// The relevant parts of another program's policy rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForeignRule {
     pub family: Family,
     pub priority: u32,
-    /// Value and mask of the packet mark that it looks for; 0 and 0 for any.
+    /// The value and mask of the fwmark that the rule matches. Both are 0 if it matches any mark.
     pub mark: (u32, u32),
-    /// It takes the packets that do not match.
+    /// Whether the rule is inverted, so that it applies to the packets that do not match.
     pub inverted: bool,
-    /// Absent where it does not look into a table.
+    /// The routing table that the rule looks up, or `None` if it has another action.
     pub table: Option<u32>,
-    /// Who made it, by `RTPROT_*`.
+    /// The `RTPROT_*` number of the program that created the rule.
     pub protocol: u8,
-    /// What `ip rule` shows behind the priority.
+    /// The rule as `ip rule` shows it after the priority.
     pub text: String,
 }
 
 impl ForeignRule {
-    /// Whether a packet with a mark of ours may match, whatever the bits of others say. Every mark of ours has some bit.
+    /// Returns whether this rule could match a packet with one of Arctic's marks, whatever the other fwmark bits are.
+    /// Every Arctic mark has at least one bit set.
     pub fn may_take(&self, mask: MarkMask) -> bool {
         let (value, compared) = self.mark;
         let wants_none = !self.inverted && compared & mask.bits() == mask.bits() && value & mask.bits() == 0;
         self.table != Some(TABLE_LOCAL) && !wants_none
     }
 
-    /// Whose it is, as far as its numbers tell.
+    /// Guesses from the rule's table, mark and protocol which program created it.
     pub fn owner(&self) -> &'static str {
         match (self.table, self.mark, self.protocol) {
             (Some(52), ..) => "Tailscale",
@@ -72,7 +74,8 @@ impl fmt::Display for ForeignRule {
     }
 }
 
-/// A packet to check the host's firewall with. It is never sent. Only the prefixes of its addresses are known.
+/// A sample packet for evaluating the host's firewall. It is never sent, and only the prefixes of its addresses are
+/// known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SamplePacket {
     /// `Input` for a packet that is delivered to the agent, `Forward` for one that is routed.
@@ -82,16 +85,16 @@ pub struct SamplePacket {
     pub dest: IpNet,
     pub source_port: u16,
     pub dest_port: u16,
-    /// It answers an earlier packet. Otherwise it opens a connection.
+    /// Whether the packet is a reply to an earlier packet. Otherwise it opens a connection.
     pub is_reply: bool,
     pub mark: u32,
-    /// Index and name of each interface on which it may arrive. Empty if that is not known.
+    /// The index and name of each interface on which the packet may arrive. The list is empty if that is unknown.
     pub enters_by: Vec<(u32, String)>,
-    /// The same for the interfaces on which it may leave.
+    /// The index and name of each interface on which the packet may leave. The list is empty if that is unknown.
     pub leaves_by: Vec<(u32, String)>,
 }
 
-/// The packets to check the host's firewall with.
+/// The sample packets for evaluating the host's firewall.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Taken {
     pub packets: Vec<SamplePacket>,
@@ -116,7 +119,8 @@ pub enum BarrierHook {
 }
 
 words! {
-    /// Expressions of nf_tables that small kernels lack, each a module of its own: as the kernel names them.
+    /// The nf_tables expressions that minimal kernels may lack, under the kernel's names. Each is a separate kernel
+    /// module.
     pub enum Expression {
         Socket, "socket";
         Tproxy, "tproxy";

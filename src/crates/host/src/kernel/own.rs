@@ -1,5 +1,6 @@
-//! Networks of the host itself, which a capture leaves alone that covers them among others (dataplane.md §8): what is for
-//! one meets, in a chain apart, only the captures that name it or a part of it, and then goes its own way.
+//! Exempts the host's local networks from captures that cover them only as part of a wider prefix (dataplane.md §8). A
+//! packet for a local network jumps to a separate chain, which holds only the captures for that network or a part of
+//! it. If none matches, the packet uses plain routing.
 
 use super::{
     Capture, Family,
@@ -14,12 +15,12 @@ use std::{
 
 pub(super) struct OwnNetworks<'a> {
     pub networks: &'a BTreeSet<IpNet>,
-    /// What else may end a packet that no capture takes.
+    /// The final rules for a packet that no capture matches.
     pub last: Vec<Rule>,
 }
 
 impl OwnNetworks<'_> {
-    /// As `captures::compile`.
+    /// Works like `captures::compile`, and adds the chains for the host's local networks.
     pub fn compile<'a>(
         &self,
         prefix: &str,
@@ -32,7 +33,7 @@ impl OwnNetworks<'_> {
         if captures.is_empty() {
             return all;
         }
-        // The smaller network decides where one is in another.
+        // If one local network contains another, the smaller one decides.
         let mut by_length = BTreeMap::<_, Vec<IpNet>>::new();
         for network in self.networks {
             let family = Family::of(network.addr());

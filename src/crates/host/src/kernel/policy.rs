@@ -1,46 +1,48 @@
-//! Policy routing: where marked packets go.
+//! Policy routing, which decides where marked packets go.
 
 use super::{Family, ForeignRule, MarkMask, Ruleset, alias_network};
 use ipnet::IpNet;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-/// Where our policy rules may stand: before those of others that would take our packets (dataplane.md §7). A rule that is
-/// added without a priority goes before all others; below 8 there would be no room for such rules to keep their order.
+/// The priorities that Arctic's policy rules may use. They must come before the rules of other programs that would
+/// divert Arctic's packets (dataplane.md §7). A rule that is added without a priority goes before all others, and below
+/// 8 there would be too few priorities for such rules to keep their order.
 pub const POLICY_PLACES: RangeInclusive<u32> = 8..=10_000;
-/// Our routing tables.
+/// The numbers of Arctic's routing tables.
 pub const POLICY_TABLES: RangeInclusive<u32> = 610..=619;
-/// The protocol number that our rules and routes carry; without it an object is foreign.
+/// The protocol number of Arctic's rules and routes. An object without it belongs to another program.
 pub const POLICY_PROTOCOL: u8 = 97;
-/// Delivers every packet to the local host.
+/// The routing table that delivers every packet to the local host.
 pub const TABLE_CAPTURE: u32 = 610;
-/// Sends every packet into the device of the IP tunnel. Empty without that device, so that lookups fall through.
+/// The routing table that sends every packet into the IP tunnel's device. It is empty without that device, so that
+/// lookups fall through.
 pub const TABLE_TUNNEL_DEVICE: u32 = 611;
 
-/// What a policy rule does with a packet that it matches. No packet matches two of ours, so they share a priority.
+/// The match and the action of a policy rule. No packet matches two of Arctic's rules, so they all share one priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyRule {
-    /// `fwmark value/mask lookup table`
+    /// The rule `fwmark <value>/<mask> lookup <table>`.
     Lookup { value: u32, mask: u32, table: u32 },
-    /// `to net lookup table`
+    /// The rule `to <net> lookup <table>`.
     LookupDest { net: IpNet, table: u32 },
-    /// A rule with our protocol number that none of the above describes; only ever read, then deleted.
+    /// A rule with Arctic's protocol number that fits no other variant. Such a rule is only read and then deleted.
     Unknown,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyItem {
-    /// `local default dev lo table <table>`
+    /// The route `local default dev lo table <table>`.
     LocalDefault {
         family: Family,
         table: u32,
     },
-    /// `default dev <device> table <table>`, the device by its index
+    /// The route `default dev <device> table <table>`, with the device given by its index.
     DeviceDefault {
         family: Family,
         table: u32,
         device: u32,
     },
-    /// A route with our protocol number that is none of the above; only ever read, then deleted.
+    /// A route with Arctic's protocol number that fits no other variant. Such a route is only read and then deleted.
     UnknownRoute {
         family: Family,
         table: u32,
@@ -70,10 +72,11 @@ pub struct PolicyRouting {
 }
 
 impl PolicyRouting {
-    /// What the rules of `ruleset` need: nothing for a family that has no listener, as on a host where IPv6 is off and the
-    /// kernel refuses its rules and routes.
+    /// Returns the policy routing that `ruleset` needs. An address family without a listener gets nothing, as on a host
+    /// where IPv6 is disabled and the kernel rejects IPv6 rules and routes.
     ///
-    /// Only marks that are given to packets now have a way: any other value of these bits is somebody else's.
+    /// Only the marks that are currently in use get a policy rule. Any other value of these bits belongs to another
+    /// program.
     pub fn needed_by(ruleset: &Ruleset) -> Self {
         let heard = |family: &Family| ruleset.intercept.of(*family).is_some();
         Self { items: Family::BOTH.into_iter().filter(heard).flat_map(|family| items(ruleset, family)).collect() }
@@ -90,7 +93,7 @@ fn items(ruleset: &Ruleset, family: Family) -> Vec<PolicyItem> {
     if let Some(tunnel) = &ruleset.tunnel {
         let (twin, table) = (mask.tunnel_bit(), TABLE_TUNNEL_DEVICE);
         rules.extend(blocks.iter().map(|(value, mask)| by_mark(value | twin, *mask, table)));
-        // Replies to the addresses of the exit.
+        // Route replies to the target peer's alias addresses back into the tunnel.
         rules.push(PolicyRule::LookupDest { net: alias_network(family), table });
         items.push(PolicyItem::DeviceDefault { family, table, device: tunnel.index });
     }
@@ -99,8 +102,8 @@ fn items(ruleset: &Ruleset, family: Family) -> Vec<PolicyItem> {
     items
 }
 
-/// The place of our rules, before all of others that might take our packets; and one that is still before them, as it has
-/// left no room.
+/// Returns a priority for Arctic's policy rules that precedes every foreign rule which might divert Arctic's packets.
+/// If no such priority is available, also returns the foreign rule that still comes first.
 pub fn place_before(rules: &[ForeignRule], mask: MarkMask) -> (u32, Option<&ForeignRule>) {
     let first = rules.iter().filter(|rule| rule.may_take(mask)).min_by_key(|rule| rule.priority);
     let before = first.map_or(u32::MAX, |rule| rule.priority.saturating_sub(1));
@@ -108,7 +111,7 @@ pub fn place_before(rules: &[ForeignRule], mask: MarkMask) -> (u32, Option<&Fore
     (place, first.filter(|rule| rule.priority <= place))
 }
 
-/// What `set_policy` did.
+/// The changes that `set_policy` made.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PolicyChange {
     pub added: Vec<PolicyItem>,
@@ -116,8 +119,8 @@ pub struct PolicyChange {
 }
 
 impl PolicyChange {
-    /// In the order in which it is safe to apply them: a route exists before the rule that leads to it; deletion is the
-    /// reverse. `PolicyItem` sorts routes before rules.
+    /// Returns the changes from `have` to `want` in a safe order: a route is added before the rule that uses it, and
+    /// deleted after that rule. This works because `PolicyItem` sorts routes before rules.
     pub fn between(have: &BTreeSet<PolicyItem>, want: &BTreeSet<PolicyItem>) -> Self {
         let added = want.difference(have).copied().collect();
         let mut deleted: Vec<_> = have.difference(want).copied().collect();
@@ -142,7 +145,7 @@ mod tests {
         ruleset
     }
 
-    /// The table in which a packet with `mark` is looked up first, before the main one.
+    /// Returns the table in which a packet with `mark` is looked up before the main table.
     fn table_for(policy: &PolicyRouting, family: Family, mark: u32) -> Option<u32> {
         policy.items.iter().filter(|item| item.family() == family).find_map(|item| match *item {
             PolicyItem::Rule { rule: PolicyRule::Lookup { value, mask, table }, .. } if mark & mask == value => {
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn only_marks_in_use_have_a_way_of_their_own() {
+    fn only_marks_in_use_have_a_policy_rule() {
         let mask = MarkMask::default();
         for last in [0, 1, 2, 5, 7, 100, 2045] {
             let policy = PolicyRouting::needed_by(&ruleset(&[last, last / 2]));
@@ -167,12 +170,16 @@ mod tests {
                 assert_eq!(table(mask.established()), Some(TABLE_CAPTURE));
                 assert_eq!([table(0), table(0x000f_ffff), table(mask.own()), table(mask.own() | 7)], [None; 4]);
             }
-            assert!(policy.items.len() <= 100, "a few for any number: {}", policy.items.len());
+            assert!(
+                policy.items.len() <= 100,
+                "few policy items suffice for any number of services: {}",
+                policy.items.len()
+            );
         }
     }
 
     #[test]
-    fn a_mark_that_others_look_for_has_no_way_unless_a_service_has_it() {
+    fn a_mark_that_a_foreign_rule_matches_has_no_policy_rule_unless_a_service_uses_it() {
         let ruleset = Ruleset { foreign_marks: [0, 1, 3, 4, 7, 9].into(), ..ruleset(&[2, 4, 7]) };
         let policy = PolicyRouting::needed_by(&ruleset);
         let is_ours = |n: &u32| table_for(&policy, Family::V4, ruleset.mask.service(*n)).is_some();
@@ -182,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn our_place_is_before_whatever_may_take_our_packets_while_there_is_room() {
+    fn our_priority_precedes_every_foreign_rule_that_may_divert_our_packets() {
         let rule = |priority, mark, inverted, table| ForeignRule {
             family: Family::V4,
             priority,
@@ -201,15 +208,23 @@ mod tests {
             before.is_none().then_some(place)
         };
         assert_eq!(place(&[]), Some(10_000));
-        assert_eq!(place(&[rule(100, (0, 0xfff0_0000), false, 7)]), Some(10_000), "it wants none of our bits");
+        assert_eq!(
+            place(&[rule(100, (0, 0xfff0_0000), false, 7)]),
+            Some(10_000),
+            "the rule matches only packets without Arctic's bits"
+        );
         assert_eq!(place(&[rule(9999, (51820, u32::MAX), true, 51820), rule(9998, (0, 0), false, 254)]), Some(9997));
-        assert_eq!(place(&[rule(2001, (0x100, 0x3f00), false, 1)]), Some(2000), "others mark our packets too");
+        assert_eq!(
+            place(&[rule(2001, (0x100, 0x3f00), false, 1)]),
+            Some(2000),
+            "other programs may mark Arctic's packets too"
+        );
         assert_eq!(place(&[rule(9, (0x200, 0xf00), false, 2004)]), Some(8));
         assert_eq!(place(&[rule(8, (0, 0), false, 99)]), None);
     }
 
     #[test]
-    fn routes_come_before_rules_and_go_after_them() {
+    fn routes_are_added_before_rules_and_deleted_after_them() {
         let want = PolicyRouting::needed_by(&ruleset(&[1])).items;
         let up = PolicyChange::between(&BTreeSet::new(), &want);
         let down = PolicyChange::between(&want, &BTreeSet::new());

@@ -1,4 +1,4 @@
-//! Tables, chains and rules as values: what `os::nft` encodes and `classify` interprets.
+//! nftables tables, chains and rules as plain data, which `os::nft` encodes and `classify` interprets.
 
 use super::{Family, PeerSocket};
 use ipnet::IpNet;
@@ -25,31 +25,31 @@ impl Set {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Elements {
-    /// Both address families, each expiring `LIVENESS_TIMEOUT` after it was fed.
+    /// One element for each address family, which expires `LIVENESS_TIMEOUT` after its last refresh.
     Liveness,
-    /// Kinds of destination that are never forwarded: local, broadcast, multicast.
+    /// The destination types that are never forwarded: local, broadcast and multicast.
     NotForwarded,
     PeersV4(Vec<PeerSocket>),
     PeersV6(Vec<PeerSocket>),
     Ports(Vec<u16>),
-    /// Marks of captured connections.
+    /// The connection marks of captured connections.
     Marks(Vec<u32>),
-    /// Destinations for which the kernel answers by itself: address, port and the mark of the connection. Packets put them in,
-    /// each for `VOUCHED_FOR`.
+    /// The destinations whose SYN-ACKs the kernel sends without waiting for the engine, keyed by address, port and
+    /// connection mark. Packets add the elements, and each lasts for `VOUCHED_FOR`.
     Vouched(Family),
-    /// A map to chains of the same table. No two jumps cover one packet.
+    /// A verdict map that jumps to chains of the same table. No two entries match the same packet.
     Jumps {
         key: Key,
         jumps: Vec<Jump>,
     },
 }
 
-/// What of a packet a map is asked for.
+/// The part of a packet that is looked up in a map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Key {
-    /// The link by which it entered.
+    /// The interface on which the packet arrived.
     Interface,
-    /// So many leading bits of the address; the networks of the map have that length.
+    /// The source address, truncated to this prefix length, which all networks in the map share.
     Source(Family, u8),
     Dest(Family, u8),
     SourceAndDest(Family),
@@ -59,11 +59,11 @@ pub enum Key {
 pub struct Jump {
     pub covers: Covers,
     pub chain: String,
-    /// Of the route that the jump stands for, if it is one.
+    /// The comment of the route that this map entry represents, if it represents one.
     pub comment: Option<String>,
 }
 
-/// The packets of a jump, in terms of its map's key.
+/// The packets that a map entry matches, expressed in terms of the map's key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Covers {
     Interface(String),
@@ -74,7 +74,7 @@ pub enum Covers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
     Filter,
-    /// A changed mark routes the packet again.
+    /// A chain that reroutes a packet if its fwmark changes.
     Route,
     Nat,
 }
@@ -90,12 +90,12 @@ pub enum Hook {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
     pub name: String,
-    /// None: packets come by jumps only.
+    /// The chain's hook, or `None` if packets reach the chain only by jumps.
     pub base: Option<Base>,
     pub rules: Vec<Rule>,
 }
 
-/// Where a chain sees packets by itself; its policy is to accept.
+/// The type, hook and priority of a base chain. Its policy is to accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Base {
     pub kind: ChainKind,
@@ -109,7 +109,7 @@ impl Chain {
     }
 }
 
-/// Applies its action when all matches hold, tried in order.
+/// An nftables rule, which applies its action if all matches succeed. The matches are evaluated in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     pub matches: Vec<Match>,
@@ -128,17 +128,18 @@ pub enum Match {
     Family(Family),
     Protocol(u8),
     ProtocolIsNot(u8),
-    /// `mark & mask == value`
+    /// The packet's fwmark satisfies `mark & mask == value`.
     Mark {
         value: u32,
         mask: u32,
     },
-    /// The same for the mark of the packet's socket, which rules of other software cannot overwrite.
+    /// The mark of the packet's socket satisfies `mark & mask == value`. The rules of other software cannot overwrite
+    /// this mark.
     SocketMark {
         value: u32,
         mask: u32,
     },
-    /// The same for the mark of the packet's connection.
+    /// The mark of the packet's connection satisfies `mark & mask == value`.
     ConnectionMark {
         value: u32,
         mask: u32,
@@ -148,103 +149,106 @@ pub enum Match {
         mask: u32,
     },
     Source(IpNet),
-    /// The source is of the network's family, but not in the network.
+    /// The source address has the network's family, but is outside the network.
     SourceOutside(IpNet),
     Dest(IpNet),
     SourcePortBelow(u16),
     DestPort(u16),
     DestPortIsNot(u16),
-    /// The destination port is this one or higher.
+    /// The destination port is at least this number.
     DestPortFrom(u16),
-    /// The destination port is in a set of this table.
+    /// The destination port is in the named set of this table.
     DestPortIn(&'static str),
     /// The destination is local to the host, broadcast or multicast.
     DestNotForwarded,
-    /// Destination, protocol and port are in the peer set of this family.
+    /// The destination address, protocol and port are in the set of peer sockets for this address family.
     PeerSocket(Family),
     EnteredBy(String),
     EnteredByBridge,
-    /// Not by loopback.
+    /// The packet arrived on an interface other than loopback.
     EnteredFromOutside,
     LeavesBy(String),
-    /// ICMPv6 by which neighbours on a link find each other and their routers (RFC 4861).
+    /// The packet is ICMPv6 neighbour or router discovery (RFC 4861).
     NeighbourDiscovery,
-    /// In reply direction of its connection.
+    /// The packet travels in the reply direction of its connection.
     Reply,
-    /// Not the packet that opens a TCP connection: SYN without ACK, RST, FIN.
+    /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
     NotOpening,
-    /// Answers the packet that opens a TCP connection: SYN and ACK without RST, FIN.
+    /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
     Answering,
-    /// Of an answer: its sender is not in `Elements::Vouched`.
+    /// The sender of a SYN-ACK is not in `Elements::Vouched`.
     NotVouched(Family),
-    /// That of the socket which sent it.
+    /// The socket that sent the packet has this priority.
     Priority(u32),
-    /// Of a connection whose mark, as far as it is ours, is of no service: it was not captured when it was opened.
+    /// Arctic's bits of the connection mark belong to no service, so the connection was not captured when it was
+    /// opened.
     NotCaptured {
         mask: u32,
     },
-    /// Of a connection that was captured when it was opened.
+    /// The packet's connection was captured when it was opened.
     Captured {
         mask: u32,
     },
-    /// The host's rules exempt the packet from connection tracking. Matches that ask about its connection fail then, and
-    /// so do their negations.
+    /// The host's rules exempt the packet from connection tracking. Matches on its connection then fail, and so do
+    /// their negations.
     Untracked,
-    /// Conntrack cannot fit the packet into any connection.
+    /// Conntrack cannot assign the packet to any connection.
     Invalid,
-    /// The packet has the mark of some service.
+    /// The packet has the fwmark of some service.
     MarkOfService {
         mask: u32,
     },
     /// Conntrack has seen both directions of the packet's connection.
     Established,
-    /// Conntrack has seen no reply on the packet's connection, or cannot fit the packet into any connection.
+    /// Conntrack has seen no reply on the packet's connection, or cannot assign the packet to any connection.
     FirstSeen,
-    /// Belongs to an established transparent socket.
+    /// The packet belongs to an established transparent socket.
     TransparentSocket,
-    /// The liveness element exists.
+    /// The liveness element exists, which means that the agent is running.
     Alive,
-    /// It has expired.
+    /// The liveness element has expired.
     NotAlive,
 }
 
-/// Each action ends the chain, except `MarkConnection` and `JumpBy`.
+/// The action of an nftables rule. Every action ends the chain, except `MarkConnection` and `JumpBy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
     Drop,
-    /// `mark = mark & !mask | value`
+    /// Sets the packet's fwmark to `mark & !mask | value`.
     SetMark {
         value: u32,
         mask: u32,
     },
-    /// The same for packet and connection, so that later packets of the connection are told from uncaptured ones.
+    /// Sets the masked bits of both the fwmark and the connection mark, so that the connection's later packets can be
+    /// distinguished from uncaptured packets.
     Capture {
         value: u32,
         mask: u32,
     },
-    /// The same for the connection alone. The next rule is tried.
+    /// Sets the masked bits of only the connection mark, and continues with the next rule.
     MarkConnection {
         value: u32,
         mask: u32,
     },
-    /// Gives the packet to the transparent listener, then does as `Capture`. Without a listener the rule ends before the
-    /// mark and the next rule is tried.
+    /// Redirects the packet to the transparent listener, and then marks it like `Capture`. Without a listener, the
+    /// packet is not marked and continues with the next rule.
     Intercept {
         to: SocketAddr,
         value: u32,
         mask: u32,
     },
     Masquerade,
-    /// Leaves the source as it is, and takes that decision from later chains.
+    /// Keeps the source address unchanged, and prevents later NAT chains from changing it.
     KeepSource(Family),
-    /// Gives the packet, with the mark of its connection, to who listens to the log group, and to nobody else.
+    /// Sends the packet and its connection mark to the listener of this nflog group, and drops the original.
     HandOver {
         group: u16,
     },
-    /// Puts the sender of an answer into `Elements::Vouched`.
+    /// Adds the sender of a SYN-ACK to `Elements::Vouched`.
     Vouch(Family),
-    /// Runs the chain that the map has for the packet. Where there is none, or it comes to its end, the next rule is tried.
+    /// Jumps to the chain that the map lists for the packet. If there is none, or that chain ends without a verdict,
+    /// the packet continues with the next rule.
     JumpBy {
         map: String,
         key: Key,

@@ -1,4 +1,5 @@
-//! What the two tables shall do, and the program of chains and rules that does it (dataplane.md §7, §8).
+//! The desired behaviour of Arctic's two nftables tables, and the chains and rules that implement it (dataplane.md §7,
+//! §8).
 
 use super::{
     Expression, Family, MarkMask, POLICY_PLACES, alias_network,
@@ -20,23 +21,24 @@ use std::{
     time::Duration,
 };
 
-/// TCP classification.
+/// The nftables table that classifies TCP.
 pub const TABLE_TCP: &str = "arctic";
-/// Marking for the IP tunnel.
+/// The nftables table that marks traffic for the IP tunnel.
 pub const TABLE_TUNNEL: &str = "arctic_iptun";
 
-/// ICMPv6 types: solicitations, advertisements, redirect.
+/// The ICMPv6 types of router and neighbour solicitations, advertisements and redirects.
 pub const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u16> = 133..=137;
-/// The log group of answers to captured openings.
+/// The nflog group that receives the SYN-ACKs of captured connections.
 pub const ANSWERS_GROUP: u16 = 61_000;
-/// Of the socket by which the engine passes an answer on and vouches for its destination. The upper half names no queueing
-/// discipline that anybody has.
+/// The socket priority with which the engine releases a SYN-ACK and enables the SYN-ACK fast path for its destination.
+/// The upper 16 bits match no queueing discipline in common use.
 pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
-/// So long the kernel then answers for that destination by itself. A whole number of ticks in every kernel, or it would not read
-/// back as it was written.
+/// How long the SYN-ACK fast path stays enabled for a destination. It is a whole number of ticks in every kernel, so
+/// that it reads back exactly as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
-/// Our chains run after the standard priorities. They must see a destination after NAT has changed it (at -100), and they
-/// must set the mark after the rules of other software, which often overwrite all of it.
+/// The hook priority of Arctic's chains, which run after the standard priorities. They must see the destination after
+/// NAT has changed it (at -100), and they must set the fwmark after the rules of other software, which often overwrite
+/// the whole mark.
 const PRIORITY_TCP: i32 = 200;
 const PRIORITY_TUNNEL: i32 = 201;
 const PRIORITY_DSTNAT: i32 = -100;
@@ -44,7 +46,7 @@ const PRIORITY_SRCNAT: i32 = 100;
 pub const LOOPBACK: &str = "lo";
 pub const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
 
-/// Names of the sets in the tables.
+/// The names of the sets in Arctic's nftables tables.
 pub mod sets {
     pub const LIVENESS: &str = "liveness";
     pub const NOT_FORWARDED: &str = "not_forwarded";
@@ -63,7 +65,8 @@ pub mod sets {
     }
 }
 
-/// Where the engine listens with transparent sockets, on loopback. A family without a listener is not captured.
+/// The loopback addresses on which the engine listens with transparent sockets. An address family without a listener is
+/// not captured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Intercept {
     pub v4: Option<SocketAddrV4>,
@@ -90,32 +93,32 @@ impl fmt::Display for Intercept {
     }
 }
 
-/// A data or API port of a known peer; never captured.
+/// A data port or the API port of a known peer. Traffic to it is never captured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerSocket {
     pub ip: IpAddr,
-    /// 6 or 17.
+    /// The IP protocol number, which is 6 for TCP or 17 for UDP.
     pub protocol: u8,
     pub port: u16,
 }
 
-/// One route of a service for which the local peer is the source.
+/// One route of a service whose source peer is this agent, as the kernel applies it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capture {
     pub service: ServiceId,
-    /// Absent for a service that takes everything that enters its interface.
+    /// The route's ID, or `None` for a service that captures everything that arrives on its interface.
     pub route: Option<RouteId>,
-    /// Of one family, where both are set.
+    /// The source network. If the destination is set too, both have the same address family.
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
-    /// Only traffic that enters by this interface.
+    /// If this is set, only traffic that arrives on this interface is captured.
     pub interface: Option<String>,
-    /// Mark of the service, inside `MarkMask::services`.
+    /// The service's mark number, which is within `MarkMask::services`.
     pub mark: u32,
 }
 
 impl Capture {
-    /// Those whose packets it takes.
+    /// Returns the address families to which this capture applies.
     pub(super) fn families(&self) -> impl Iterator<Item = Family> + use<> {
         let nets = [self.source, self.dest];
         Family::BOTH
@@ -125,7 +128,8 @@ impl Capture {
 }
 
 impl fmt::Display for Capture {
-    /// The comment of its rules: `<service id>/<route id>`, or `<service id>` without a route.
+    /// Formats the comment of the capture's rules as `<service id>/<route id>`, or as `<service id>` if it has no
+    /// route.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.route {
             Some(route) => write!(f, "{}/{route}", self.service),
@@ -134,40 +138,43 @@ impl fmt::Display for Capture {
     }
 }
 
-/// The IP tunnel takes captured traffic that is not TCP.
+/// The device of the IP tunnel, which carries captured non-TCP traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Decapsulated traffic enters by it and is masqueraded.
+    /// The name of the TUN device. Decapsulated traffic arrives on it and is masqueraded.
     pub device: String,
-    /// Of the interface; another one when the device was made again.
+    /// The device's interface index, which changes when the device is recreated.
     pub index: u32,
 }
 
-/// What the two tables shall do. `Ruleset::default()` is the base state: chains and exclusions only.
+/// The desired behaviour of Arctic's two nftables tables. `Ruleset::default()` is the base state, with only chains and
+/// exclusions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ruleset {
     pub mask: MarkMask,
     pub intercept: Intercept,
     pub peers: BTreeSet<PeerSocket>,
-    /// Most preferred first (dataplane.md §6).
+    /// The captures, most preferred first (dataplane.md §6).
     pub captures: Vec<Capture>,
-    /// The routes of fail-closed services, active or not, in the same order. What they match is dropped if it is about to
-    /// leave by plain routing. Their marks are not used.
+    /// The routes of all fail-closed services, active or not, most preferred first. Traffic that they match is dropped
+    /// if it is about to leave by plain routing. Their marks are not used.
     pub guards: Vec<Capture>,
-    /// Of the host: captures take what is for them only by a destination in them, or by an interface of a service.
+    /// The host's local networks. Their traffic is captured only by a route whose destination lies within them, or on a
+    /// service's interface.
     pub own_networks: BTreeSet<IpNet>,
     pub tunnel: Option<Tunnel>,
-    /// The priority of our policy rules.
+    /// The priority of Arctic's policy rules.
     pub place: u32,
-    /// `Neighbours::marks`; packets with one of these that no service has are left to them.
+    /// The mark numbers that other programs' policy rules match (`Neighbours::marks`). Packets with such a mark are
+    /// left to those rules unless a service uses the mark.
     pub foreign_marks: BTreeSet<u32>,
-    /// `Neighbours::bridged`
+    /// The address families that br_netfilter affects (`Neighbours::bridged`).
     pub bridged: BTreeSet<Family>,
-    /// `Neighbours::lacks`; what needs it is left out.
+    /// The expressions that the kernel lacks (`Neighbours::lacks`). Rules that need them are omitted.
     pub lacks: BTreeSet<Expression>,
-    /// `Neighbours::is_v6_off`
+    /// Whether IPv6 is disabled on the host (`Neighbours::is_v6_off`).
     pub is_v6_off: bool,
-    /// The engine decides when a client hears that its captured connection is open (dataplane.md §1).
+    /// Whether the engine decides when a client receives the SYN-ACK of its captured connection (dataplane.md §1).
     pub engine_answers: bool,
 }
 
@@ -192,17 +199,17 @@ impl Default for Ruleset {
 }
 
 impl Ruleset {
-    /// The program of both tables.
+    /// Compiles the ruleset into both nftables tables.
     pub fn tables(&self) -> [Table; 2] {
         self.tables_in(Shape::default())
     }
 
-    /// The same in any shape: what packets meet is the same.
+    /// Compiles the ruleset with the given thresholds for maps. The thresholds do not change what happens to packets.
     pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
         [self.tcp_table(shape), self.tunnel_table(shape)]
     }
 
-    /// What must stay in the kernel after the agent has stopped, if anything.
+    /// Returns the fail-closed rules that must stay in the kernel after the agent has stopped, if there are any.
     pub fn guards_alone(&self) -> Option<Self> {
         (!self.guards.is_empty()).then(|| Self {
             intercept: Intercept::default(),
@@ -213,12 +220,13 @@ impl Ruleset {
         })
     }
 
-    /// Services with marks from 1 to this one may have captures.
+    /// Returns the highest mark number that any capture uses.
     fn last_mark(&self) -> u32 {
         self.captures.iter().map(|capture| capture.mark).max().unwrap_or(0)
     }
 
-    /// Values and masks that together match the packet marks of captured TCP, and none that others look for.
+    /// Returns value and mask pairs that together match the fwmarks of captured TCP, excluding the unused marks that
+    /// other programs match.
     pub fn mark_blocks(&self) -> Vec<(u32, u32)> {
         let is_in_use = |mark| self.captures.iter().any(|capture| capture.mark == mark);
         let mut runs: Vec<Range<u32>> = vec![];
@@ -231,7 +239,7 @@ impl Ruleset {
         runs.into_iter().flat_map(|run| self.mask.blocks(run)).collect()
     }
 
-    /// What captured TCP needs and the kernel lacks.
+    /// Returns an nftables expression that capturing TCP needs and the kernel lacks, if there is one.
     pub fn tcp_lacks(&self) -> Option<Expression> {
         [Expression::Socket, Expression::Tproxy].into_iter().find(|needed| self.lacks.contains(needed))
     }
@@ -257,7 +265,8 @@ impl Ruleset {
         prerouting.extend(self.bridged.iter().map(|family| {
             Rule::new([Match::Family(*family), Match::EnteredByBridge], Action::Accept, "frame of a bridge")
         }));
-        // After the divert: replies to a transparent dial are in reply direction too, and belong to our socket.
+        // These rules follow the divert rule, because replies to a transparent connection are also in the reply
+        // direction, and belong to the engine's socket.
         for chain in [&mut prerouting, &mut output] {
             if !captures.is_empty() {
                 chain.extend([not_alive(), midstream::deliver_adopted(self.mask)]);
@@ -284,7 +293,8 @@ impl Ruleset {
             Chain::base("input", ChainKind::Filter, Hook::Input, 0, input),
         ];
         if !captures.is_empty() && !self.lacks.contains(&Expression::SourceNat) {
-            // If other rules masqueraded a connection of this host on its way to the engine, its route might not match.
+            // If other rules masqueraded a local connection before it reached the engine, its route might no longer
+            // match.
             let keeping = Family::BOTH.map(|family| {
                 let captured = Match::Captured { mask: self.mask.bits() };
                 let matches = [Match::Family(family), Match::LeavesBy(LOOPBACK.to_owned()), captured];
@@ -311,7 +321,7 @@ impl Ruleset {
         exempt.extend(self.exclusions());
         exempt.push(Rule::new([Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)], Action::Accept, "DHCP"));
         if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
-            // A route that covers a link of this host must not cut it.
+            // A route that covers one of this host's links must not break neighbour discovery on it.
             exempt.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
         }
         exempt.push(self.plain_reply());
@@ -324,19 +334,20 @@ impl Ruleset {
             output.push(not_alive());
             let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
             marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
-            // Both chains do the same, except that a packet of this host has entered by no interface.
+            // Both chains have the same rules, except that a locally generated packet has no input interface.
             output.extend(marks.rules.clone());
             marking.append(&mut marks.by_interface);
             marking.append(&mut marks.rules);
             let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
-            // NAT chains see only the first packet of a flow, so marking the flow there costs later packets nothing.
+            // NAT chains see only the first packet of a flow, so marking the flow there adds no cost to later packets.
             let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
             keeping.push(Rule::new([leaves.clone()], carried.clone(), "flow of the tunnel"));
             for family in Family::BOTH {
-                // Only what leaves under an address of the exit: replies that come out of the tunnel keep theirs.
+                // Masquerade only packets from an alias address. Replies that come out of the tunnel keep their source.
                 let matches = [entered.clone(), Match::Source(alias_network(family))];
                 postrouting.push(Rule::new(matches, Action::Masquerade, "tunnel exit"));
-                // Rules of others that masquerade whatever leaves their network would hide the client from its route.
+                // Another program's rule that masquerades all outgoing traffic would hide the client's address from its
+                // route.
                 let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
                 keeping.push(Rule::new(matches, Action::KeepSource(family), "into the tunnel"));
                 let matches = [entered.clone(), Match::SourceOutside(alias_network(family))];
@@ -361,8 +372,9 @@ impl Ruleset {
         self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
     }
 
-    /// Adds the chain that drops the traffic of fail-closed services, unless it is `exempt`. The chain runs after routing, so
-    /// it needs neither marks nor a living agent: whatever does not go to an engine is about to leave in clear.
+    /// Adds the chain that drops the traffic of fail-closed services, unless it is `exempt`. The chain runs after
+    /// routing, so it needs neither marks nor a running agent: any packet that is not going to an engine is about to
+    /// leave unencrypted.
     fn guarded(&self, mut table: Table, exempt: Vec<Rule>, shape: Shape) -> Table {
         if self.guards.is_empty() {
             return table;
@@ -393,7 +405,8 @@ impl Ruleset {
         sets
     }
 
-    /// Never captured, whatever the routes say (dataplane.md §8). Each rule costs every packet time: what no route covers has none.
+    /// Returns the rules for traffic that is never captured, whatever the routes say (dataplane.md §8). Every rule
+    /// costs time for every packet, so destinations that no route covers get no rule.
     fn exclusions(&self) -> Vec<Rule> {
         let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
         let mut rules = vec![
@@ -425,33 +438,37 @@ impl Ruleset {
         self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
     }
 
-    /// Recognises the agent's packets after a rule of other software has overwritten their mark.
+    /// Returns the rule that recognizes the agent's own packets even after other software has overwritten their fwmark.
     fn own_socket(&self) -> Option<Rule> {
         let own = Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() };
         (!self.lacks.contains(&Expression::Socket)).then(|| Rule::new([own], Action::Accept, "socket of the agent"))
     }
 
-    /// If conntrack has picked up a carried flow at a packet of the server, it takes the client's packets for replies.
+    /// Returns the rule that exempts replies, except those of carried flows. If conntrack picks up a carried flow from
+    /// a server's packet, it treats the client's packets as replies.
     fn plain_reply(&self) -> Rule {
         let plain = Match::ConnectionMarkIsNot { value: self.mask.carried(), mask: self.mask.bits() };
         Rule::new([Match::Reply, plain], Action::Accept, "reply of an uncaptured connection")
     }
 
-    /// While our rules were missing, as after `nft flush ruleset`, a packet of a captured connection may have reached its
-    /// destination, which knows of none: its reset is not for the client.
+    /// Returns the rule that drops outside replies to a captured connection. While Arctic's rules were missing, as
+    /// after `nft flush ruleset`, a packet may have reached the destination directly, and the destination's reset must
+    /// not reach the client.
     fn answered_by_another(&self) -> Rule {
         let captured = Match::Captured { mask: self.mask.bits() };
         let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
         Rule::new(matches, Action::Drop, "answer to a captured connection, not by the engine")
     }
 
-    /// The engine that carried it is gone, without the client knowing yet: its bytes do not travel in clear instead.
+    /// Returns the rule that drops the segments of a captured connection whose engine is gone, so that they do not
+    /// leave unencrypted before the client notices.
     fn ended(&self) -> Rule {
         let matches = [Match::Protocol(TCP), Match::NotOpening, Match::Captured { mask: self.mask.bits() }];
         Rule::new(matches, Action::Drop, "captured connection without its engine")
     }
 
-    /// What the listeners say to clients. The engine passes it on by a socket that is not transparent.
+    /// Returns the rules that divert the listeners' SYN-ACKs to the engine. The engine releases them through a socket
+    /// that is not transparent.
     fn answers(&self) -> Vec<Rule> {
         let captured = Match::Captured { mask: self.mask.bits() };
         let of = |family| {
@@ -467,18 +484,21 @@ impl Ruleset {
 
     fn divert(&self) -> Rule {
         let action = Action::SetMark { value: self.mask.established(), mask: self.mask.bits() };
-        // Not a packet that opens a connection where an old one rests: tproxy gives that to the listener.
+        // Exclude a SYN that reuses the addresses and ports of an old socket, because tproxy must pass that SYN to the
+        // listener.
         Rule::new([Match::NotOpening, Match::TransparentSocket], action, "established")
     }
 
-    /// The same ahead of the exclusions, which a captured connection has passed when it was opened.
+    /// Returns the divert rule for captured connections. It runs before the exclusions, which such a connection already
+    /// passed when it was opened.
     fn divert_captured(&self) -> Rule {
         let mut rule = self.divert();
         rule.matches.insert(1, Match::Captured { mask: self.mask.bits() });
         rule
     }
 
-    /// Nothing in a family without a listener.
+    /// Returns the action that redirects a capture's TCP to the listener, or `None` if the address family has no
+    /// listener.
     fn intercept(&self, capture: &Capture, family: Family) -> Option<Take> {
         let to = self.intercept.of(family)?;
         let action = Action::Intercept { to, value: self.mask.service(capture.mark), mask: self.mask.bits() };
@@ -496,7 +516,8 @@ impl Ruleset {
         Some(Take { matches: vec![], action })
     }
 
-    /// A dial of the listener itself would be proxied to itself; captured packets keep their own destination.
+    /// Returns the rules that drop direct connections to the listeners, which would otherwise be proxied to themselves.
+    /// Captured packets are unaffected, because they keep their original destination.
     fn direct_dials(&self) -> Vec<Rule> {
         let listeners = Family::BOTH.into_iter().filter_map(|family| Some((family, self.intercept.of(family)?)));
         listeners
@@ -510,7 +531,8 @@ impl Ruleset {
     }
 }
 
-/// What comes out of the tunnel is delivered, unless the engine has given it an address that passes it on.
+/// Returns the rules that exempt packets from the IP tunnel from capture, unless the engine gave them an onward source
+/// address for chaining.
 fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
     Family::BOTH.map(|family| {
         let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
@@ -526,7 +548,7 @@ fn not_alive() -> Rule {
 mod tests {
     use super::{super::sample_rulesets, *};
 
-    /// A line for each set and rule.
+    /// Formats a table with one line for each set and rule.
     fn written(table: &Table) -> String {
         let sets = table.sets.iter().map(|set| format!("  set {} {:?}\n", set.name, set.elements));
         let chains = table.chains.iter().map(|chain| {

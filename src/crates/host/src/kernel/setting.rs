@@ -1,30 +1,32 @@
-//! Settings of the network namespace that are changed while something needs them, and put back after.
+//! The sysctls that Arctic changes in its network namespace while it needs them, and restores afterwards.
 
 use super::Family;
 use std::collections::BTreeSet;
 
-/// What is needed of the host; a setting that serves already is left as it is.
+/// A sysctl that Arctic needs. A setting whose value is already adequate is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostSetting {
-    /// A link answers ARP only for addresses that it has itself: the parent of a MACVLAN would answer for the MACVLAN.
+    /// The link answers ARP only for its own addresses. Otherwise the parent of a MACVLAN would answer for the MACVLAN.
     OwnArpOnly { link: String },
-    /// IPv4 packets may be forwarded.
+    /// IPv4 forwarding is enabled.
     Forwarding,
-    /// A link heeds router advertisements also on a host that forwards, if it did before: its routes would expire.
+    /// A link that accepted router advertisements keeps accepting them after forwarding is enabled. Otherwise its
+    /// routes would expire.
     RouterAdvertisements { link: String },
-    /// IPv6 packets may be forwarded. Comes after the advertisements.
+    /// IPv6 forwarding is enabled. This is applied after `RouterAdvertisements`.
     ForwardingV6,
-    /// Where a link takes packets only from where it would send the answer, it takes them from any known network.
+    /// A link with strict reverse path filtering is switched to loose filtering.
     LooseReversePath { link: String },
-    /// The check of where a packet comes from does not heed its mark, which leads captured ones to this host. Who made it
-    /// heed marks wants that where it is strict: every link gets the looser one first.
+    /// Reverse path filtering ignores the fwmark, which routes captured packets to this host. A program that enabled
+    /// `src_valid_mark` needs it for strict filtering, so every link is switched to loose filtering first.
     UnmarkedReversePath,
-    /// A link names only its own addresses when it asks by ARP: neighbours would learn others there.
+    /// The link uses only its own addresses as the source of ARP requests. Otherwise neighbours would learn other
+    /// addresses at its MAC.
     OwnSourceOnly { link: String },
 }
 
 impl HostSetting {
-    /// The setting that turns on IP forwarding for a family.
+    /// Returns the setting that enables IP forwarding for an address family.
     pub fn forwarding(family: Family) -> Self {
         match family {
             Family::V4 => Self::Forwarding,
@@ -32,7 +34,8 @@ impl HostSetting {
         }
     }
 
-    /// Its folder below `/proc/sys`, its name there, the value that it is given, and whether the value that counts serves.
+    /// Returns the setting's directory under `/proc/sys`, its file name, the value to write, and a test of whether an
+    /// effective value is adequate.
     fn facts(&self) -> (String, &'static str, u32, fn(u32) -> bool) {
         let ipv4 = |link: &str| format!("net/ipv4/conf/{link}");
         let ipv6 = |link: &str| format!("net/ipv6/conf/{link}");
@@ -47,36 +50,36 @@ impl HostSetting {
         }
     }
 
-    /// Its path below `/proc/sys`.
+    /// Returns the setting's path under `/proc/sys`.
     pub fn key(&self) -> String {
         let (folder, name, ..) = self.facts();
         format!("{folder}/{name}")
     }
 
-    /// The path of the same setting for all links, where the larger of both counts.
+    /// Returns the path of the corresponding setting for all links, if the kernel uses the larger of the two values.
     pub fn key_of_all(&self) -> Option<String> {
         use HostSetting::{LooseReversePath, OwnArpOnly, OwnSourceOnly};
         let of_a_link = matches!(self, OwnArpOnly { .. } | LooseReversePath { .. } | OwnSourceOnly { .. });
         of_a_link.then(|| format!("net/ipv4/conf/all/{}", self.facts().1))
     }
 
-    /// The value that it is given.
+    /// Returns the value that Arctic writes for this setting.
     pub fn value(&self) -> u32 {
         self.facts().2
     }
 
-    /// Whether the value that counts serves.
+    /// Returns whether the effective value `value` is already adequate.
     pub fn is_served_by(&self, value: u32) -> bool {
         (self.facts().3)(value)
     }
 
-    /// Whether it lets the host forward, or keeps its routes while it does. Others find it so and are content, as Docker
-    /// and libvirt, which look once: so it is never put back.
+    /// Returns whether the sysctl `key` enables forwarding or preserves routes while the host forwards. Such a setting
+    /// is never restored, because programs such as Docker and libvirt check it only once and then rely on it.
     pub fn is_of_forwarding(key: &str) -> bool {
         key == Self::Forwarding.key() || key == Self::ForwardingV6.key() || key.ends_with("/accept_ra")
     }
 
-    /// As `sysctl` takes it: for all links, where that serves.
+    /// Formats the setting as a `sysctl` assignment, for all links if that is sufficient.
     pub fn assignment(&self) -> String {
         let swapped = |c| match c {
             '/' => '.',
@@ -91,7 +94,7 @@ impl HostSetting {
 /// Whether the host forwards IP packets, and whether that is because of Arctic.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IpForwarding {
-    /// The families that the host does not forward now. IPv6 is not listed if it is disabled.
+    /// The address families that the host does not forward now. IPv6 is not listed if it is disabled.
     pub off: BTreeSet<Family>,
     /// The families that the host forwards because an agent turned forwarding on since the last boot.
     pub turned_on: BTreeSet<Family>,
@@ -99,12 +102,12 @@ pub struct IpForwarding {
     pub changes: u64,
 }
 
-/// What was done about settings.
+/// The sysctl changes that were made or could not be made.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SettingsChange {
-    /// As `key = value`.
+    /// The settings that were changed, each as `key = value`.
     pub set: Vec<String>,
     pub restored: Vec<String>,
-    /// Needed, and not ours to set: `/proc/sys` is read-only in most containers.
+    /// The settings that are needed but cannot be written, because `/proc/sys` is read-only in most containers.
     pub refused: BTreeSet<HostSetting>,
 }

@@ -1,4 +1,4 @@
-//! Waiting until the reconcilers have applied a change: here, and at other peers (api.md §2, `?wait=applied`).
+//! Waits until the reconcilers of this agent or of a peer have applied a change (api.md §2, `?wait=applied`).
 
 use crate::{
     node::{
@@ -18,15 +18,15 @@ use serde_json::json;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::timeout};
 
-/// Reasons of failed conditions that no retry cures.
+/// The reasons for a failed service condition that a retry cannot fix.
 const LASTING_REASONS: [&str; 4] =
     ["LICENSE_FEATURE_DISABLED", "MARKS_EXHAUSTED", "SAME_PEER", "TRANSPORT_UNAVAILABLE"];
-/// Beyond the time that a peer was asked to wait.
+/// How much longer than the wait it requested from a peer this agent waits for the peer's response.
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
-/// How long the creation of a service waits for a target to say whether it forwards.
+/// How long the creation of a service waits for a target peer to report whether IP forwarding is enabled on its host.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reports which changes have not been applied yet, here or at a peer.
+/// Reports which changes this agent or a peer has not applied yet.
 pub struct ApplyProgress {
     kernel: Arc<dyn Kernel>,
     store: Store,
@@ -48,7 +48,8 @@ impl ApplyProgress {
         })
     }
 
-    /// What the reconcilers of this host have not applied of a service when it is so, or when `within` is over.
+    /// Waits until this agent's reconcilers have applied a version of a service, or until the requested time is up.
+    /// Returns what is still unapplied.
     pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
         let within = Duration::from_millis(wish.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
         let is_source = self.is_source_of(wish);
@@ -56,8 +57,8 @@ impl ApplyProgress {
         AppliedReply { forwarding_to_turn_on: self.forwarding_to_turn_on().await, ..reply }
     }
 
-    /// Tells the operator on which hosts a new service from here to `targets` turns on IP forwarding. Call it before
-    /// the service is written, because afterwards forwarding is on.
+    /// Returns a notice for each host on which a new service from this agent to `targets` will enable IP forwarding.
+    /// Call this before the service is written, because forwarding is enabled afterwards.
     pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
         let Some(own) = self.local.identity().map(|identity| identity.peer_id) else { return vec![] };
         let read = self.store.read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
@@ -96,7 +97,7 @@ impl ApplyProgress {
         off.into_iter().map(|family| HostSetting::forwarding(family).assignment()).collect()
     }
 
-    /// The same for everything that the store holds now.
+    /// Waits at most `within` until this agent's reconcilers have applied the current revision of the store.
     pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
         let Revision(wanted) = *self.store.revision().borrow();
         let late = |status: &Status| {
@@ -108,7 +109,7 @@ impl ApplyProgress {
         self.wait_for_status(within, |status| late(status).into_iter().collect()).await
     }
 
-    /// The same at another peer.
+    /// Asks `peer` to wait until it has applied a version of a service, and returns what the peer has not applied.
     pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
         let answer_timeout = Duration::from_millis(wish.wait_ms) + ANSWER_MARGIN;
         let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(wish).to_string()) };
@@ -130,10 +131,10 @@ impl ApplyProgress {
         service.ok().flatten().is_some_and(|s| Some(s.body.source_peer_id) == own)
     }
 
-    /// Waits until nothing is unapplied, until what is has failed for good, or for the whole time.
+    /// Waits until `judge` reports nothing unapplied or a permanent failure, or until `within` has passed.
     async fn wait_for_status(&self, within: Duration, judge: impl Fn(&Status) -> Vec<Unapplied>) -> AppliedReply {
         let mut status = self.status.subscribe();
-        // On time-out the last state is judged.
+        // After a timeout, the latest status is evaluated.
         let is_settled = |now: &Status| {
             let left = judge(now);
             left.is_empty() || left.iter().any(failed_for_good)
@@ -144,12 +145,14 @@ impl ApplyProgress {
     }
 }
 
-/// Trying again does not help, only another change of service, license or host.
+/// Returns whether a retry cannot help, so that only a change to the service, the license or the host fixes the
+/// failure.
 fn failed_for_good(unapplied: &Unapplied) -> bool {
     unapplied.status == "failed" && LASTING_REASONS.contains(&unapplied.reason.as_str())
 }
 
-/// What stands in the way. A source has rules of the firewall, both ends have an engine.
+/// Returns what keeps a service from counting as applied. Both peers need the TCP proxy, and the source peer also needs
+/// its firewall rules.
 fn unapplied(status: &Status, wish: &AppliedRequest, is_source: bool) -> Vec<Unapplied> {
     let conditions = status.conditions.get(&wish.service).map_or(&[][..], Vec::as_slice);
     let Some(version) = wish.version else {
@@ -208,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_applied_when_every_reconciler_of_this_end_has_its_version() {
+    fn a_service_is_applied_when_every_local_reconciler_has_applied_its_version() {
         let service = ServiceId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
         let status = |conditions: Vec<Condition>| Status {
             conditions: BTreeMap::from([(service, conditions)]),
@@ -235,14 +238,17 @@ mod tests {
         let unheard = condition(Iptun, Failed, "PEER_UNREACHABLE", 7);
         let all =
             status(vec![condition(Firewall, Applied, "APPLIED", 7), condition(Tproxy, Applied, "APPLIED", 7), unheard]);
-        assert!(reasons(&all, &wish, true).is_empty(), "what a peer does not answer is applied here");
+        assert!(
+            reasons(&all, &wish, true).is_empty(),
+            "an unreachable peer does not prevent the service from being applied locally"
+        );
         let lasting = |reason, version| {
             let failed = status(vec![condition(Firewall, Failed, reason, version)]);
             unapplied(&failed, &wish, true).iter().any(failed_for_good)
         };
-        assert!(lasting("TRANSPORT_UNAVAILABLE", 7), "waiting does not help");
-        assert!(!lasting("TRANSPORT_UNAVAILABLE", 6), "an earlier version had it");
-        assert!(!lasting("KERNEL_REFUSED", 7), "the next try may do");
+        assert!(lasting("TRANSPORT_UNAVAILABLE", 7), "a retry cannot fix this failure");
+        assert!(!lasting("TRANSPORT_UNAVAILABLE", 6), "the failure belongs to an earlier version");
+        assert!(!lasting("KERNEL_REFUSED", 7), "a retry may succeed");
         let gone = AppliedRequest { version: None, ..wish };
         assert_eq!(reasons(&all, &gone, true), ["STILL_APPLIED"; 3]);
         assert!(reasons(&Status::default(), &gone, true).is_empty());

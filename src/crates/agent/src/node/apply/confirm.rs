@@ -1,4 +1,4 @@
-//! Undoes what was not confirmed in time (compose.md §5), also after a restart.
+//! Rolls back a change that was not confirmed before its deadline, even across a restart (compose.md §5).
 
 use crate::{
     node::state::{LocalPeer, STORE_RETRY, Shared},
@@ -10,7 +10,7 @@ use arctic_host::env::Clock;
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// Shortest and longest time to a deadline.
+/// The shortest and the longest time that a client may request for confirming a change.
 pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
 pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
@@ -27,8 +27,8 @@ impl ConfirmTimer {
         Arc::new(Self { clock: shared.env.clock.clone(), store: shared.store.clone(), local: shared.local.clone() })
     }
 
-    /// Runs while the node is a member of a cluster. A deadline is counted on the monotonic clock from the moment it is
-    /// seen: a wall clock that is set moves none.
+    /// Rolls back unconfirmed changes while this agent is a member of a cluster. A deadline is converted to monotonic
+    /// time when it is first seen, so setting the wall clock does not move it.
     pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut counted: Option<(PendingConfirm, Mono)> = None;
@@ -49,7 +49,7 @@ impl ConfirmTimer {
         }
     }
 
-    /// Undoes what is due; how long until something may be.
+    /// Rolls back the pending change if its deadline has passed. Returns how long to wait before checking again.
     async fn tend_confirm(&self, counted: &mut Option<(PendingConfirm, Mono)>) -> Result<Duration, StoreError> {
         let pending = self.store.read(|v| v.pending_confirm())?;
         let clock = &self.clock;
@@ -66,7 +66,7 @@ impl ConfirmTimer {
         if !wait.is_zero() {
             return Ok(wait);
         }
-        // Whether it is undone or was confirmed meanwhile, the store has changed.
+        // Both a rollback and a last-moment confirmation change the store, which wakes the driver.
         self.undo(pending.clone()).await.map(|()| IDLE_WAIT)
     }
 
@@ -75,7 +75,7 @@ impl ConfirmTimer {
         let now = self.clock.unix();
         let id = due.id.clone();
         let write = self.store.write_as_member(move |tx| {
-            // Whoever confirmed meanwhile was in time.
+            // A confirmation that was committed before this transaction counts as on time.
             let Some(pending) = tx.pending_confirm()?.filter(|p| (&p.id, p.deadline) == (&due.id, due.deadline)) else {
                 return Ok::<_, StoreError>(None);
             };

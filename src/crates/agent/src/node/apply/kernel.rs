@@ -1,4 +1,4 @@
-//! Drives engines and reconcilers: what the store says becomes kernel state and forwarding.
+//! Runs the engines and the reconcilers, which turn the contents of the store into kernel state and a forwarding table.
 
 use crate::{
     node::{
@@ -32,16 +32,16 @@ use std::{
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Host names in endpoints are resolved again so often.
+/// How often the host names in the endpoints of peers are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
-/// Pauses between tries to start the engines (operations.md §2).
+/// The first and the longest backoff between attempts to start the engines (operations.md §2).
 const ENGINE_RETRY_FIRST: Duration = Duration::from_secs(1);
 const ENGINE_RETRY_LONGEST: Duration = Duration::from_secs(60);
 
-/// Addresses of the host names in endpoints of peers.
+/// The IP addresses of each host name that appears in a peer's endpoint.
 type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
-/// Removes all that is ours; what can be removed is, whatever fails.
+/// Removes all of Arctic's kernel state. If one step fails, the remaining steps still run.
 pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelError> {
     let tables = kernel.remove_tables().await;
     let policy = kernel.set_policy(&PolicyRouting::default()).await;
@@ -95,13 +95,14 @@ impl Applier {
         })
     }
 
-    /// Resolves the names of endpoints again, and wakes all reconcilers.
+    /// Resolves the host names in endpoints again, and wakes all reconcilers.
     pub fn reconcile_now(&self) {
         self.wake.notify_waiters();
     }
 
-    /// From the start of the agent: the tables exist before the first service, and before there is a cluster.
-    /// `delivering` is dropped once the engines have finished their deliveries in [`Phase::Delivering`], or when this returns.
+    /// Runs the reconcilers and the engines from the start of the agent, so the nftables tables exist before there is a
+    /// service or a cluster. `delivering` is dropped once the engines have delivered their remaining data in
+    /// [`Phase::Delivering`], or when this function returns.
     pub async fn drive_kernel(
         self: Arc<Self>,
         reserved: io::Result<Box<dyn Send>>,
@@ -166,7 +167,7 @@ impl Applier {
             () = engines => {}
         }
         if self.lifecycle.phase().exit() == Some(Exit::Leave) {
-            // Nothing of a cluster that this host has left stays behind.
+            // A host that has left its cluster must keep none of the cluster's kernel state.
             if let Err(e) = clear_kernel_state(&*env.kernel, config.fwmark_mask).await {
                 tracing::error!(error = %with_causes(&e), "cannot remove Arctic's kernel state after leaving the cluster");
             }
@@ -181,7 +182,8 @@ impl Applier {
         }
     }
 
-    /// Starts the engines once the node is a member, and again after a failure; services count from the first try on.
+    /// Starts the engines once this agent is a member of a cluster, and retries with backoff. The reconcilers begin to
+    /// process services after the first attempt, even if it failed.
     async fn start_engines(
         &self,
         reserved: io::Result<Box<dyn Send>>,
@@ -221,8 +223,8 @@ impl Applier {
         }
     }
 
-    /// Publishes the addresses behind endpoint names at each change of the store, every 20 seconds, and when a sync asks for
-    /// it; each publication wakes the reconcilers.
+    /// Resolves the host names in endpoints and publishes their addresses, which wakes the reconcilers. This happens
+    /// after each change to the store, every 20 seconds, and on a forced sync.
     async fn resolve_endpoints(&self, addresses: watch::Sender<Addresses>) {
         let mut revision = self.store.revision();
         loop {
@@ -282,7 +284,7 @@ mod tests {
     use arctic_core::model::{DataPorts, Rng, SigningKey, UnixTime};
 
     #[test]
-    fn every_port_of_the_agent_is_closed_to_streams() {
+    fn flows_may_not_connect_to_any_port_of_the_agent() {
         let identity = Identity {
             peer_id: PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32])),
             key: SigningKey::from_seed([1; 32]),

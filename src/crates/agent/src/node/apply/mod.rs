@@ -1,4 +1,4 @@
-//! Applies what the store says to the kernel and the engines, reports how far that has got, and rolls back changes that
+//! Applies the contents of the store to the kernel and the engines, reports the progress, and rolls back changes that
 //! were not confirmed.
 
 pub mod applied;

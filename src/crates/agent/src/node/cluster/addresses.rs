@@ -1,5 +1,5 @@
-//! A host whose address or port changes tells its peers the new one at once, or with its next start (cluster.md §2): those
-//! who look for it find it again.
+//! Announces a new address or API port of this host to its peers, either immediately or at the next start, so that they
+//! can still reach it (cluster.md §2).
 
 use super::decisions::Decisions;
 use crate::{
@@ -15,10 +15,10 @@ use arctic_host::{
 use std::{net::IpAddr, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// One change of an address is several to the kernel.
+/// How long to wait for further kernel notifications, because one address change causes several.
 const COALESCE: Duration = Duration::from_millis(200);
 
-/// Until it is tried again to tell the peers, as where no way led to them.
+/// The delay before another attempt to announce a new address, for example when there was no route to any peer.
 const RETRY: Duration = Duration::from_secs(20);
 
 /// Keeps the endpoints in this peer's record in line with the addresses of its host.
@@ -58,8 +58,9 @@ impl AddressTracker {
         }
     }
 
-    /// Brings the own record to where the host is now, also as seen from `others`, who are no peers yet. Whether that is
-    /// done; it is not while no way leads to any of them.
+    /// Updates this peer's record with the host's current addresses. `others` are endpoints of agents that are not
+    /// peers yet but must also be able to reach this host. Returns false if the update must be retried, for example
+    /// because there is no route to any peer.
     pub async fn follow_host(&self, others: &[Endpoint]) -> bool {
         let host = match self.kernel.read_host().await {
             Ok(host) => host,
@@ -90,12 +91,13 @@ impl AddressTracker {
         let mut is_told = true;
         if places.has_moved(&listed, &host) {
             let peers = self.store.read(|v| v.trusted_peers())?;
-            // Both hosts may have a bridge with the same address, by which neither reaches the other.
+            // Skip addresses that this host also has. Two hosts may each have a bridge with the same address, and
+            // neither reaches the other through it.
             let elsewhere = |e: &Endpoint| e.ip().is_none_or(|ip| !host.addresses.contains(&ip));
             let peers = peers.iter().filter(|peer| peer.peer_id != own_id).map(PeerRow::all_endpoints);
             let peers: Vec<Vec<Endpoint>> = peers.chain([others.to_vec()]).filter(|known| !known.is_empty()).collect();
             for known in &peers {
-                // The first one may be of a family that this host does not have.
+                // A peer's first endpoint may use an address family that this host lacks.
                 for endpoint in known.iter().filter(|endpoint| elsewhere(endpoint)) {
                     if let Some(ip) = self.net.own_address_towards(endpoint).await {
                         host.towards_peers.push(ip);
@@ -142,7 +144,7 @@ mod tests {
     };
     use std::{io, net::SocketAddr, path::Path};
 
-    /// The network of a host with one address; without any, no way leads anywhere.
+    /// The network of a host with at most one address. Without an address, the host has no route to anywhere.
     struct From(Option<IpAddr>);
 
     impl Net for From {
@@ -176,7 +178,7 @@ mod tests {
         kernel
     }
 
-    /// What the record of the agent lists once it has looked at its host.
+    /// Makes the agent check its host's addresses, and returns the endpoints in its peer record.
     async fn listed(node: Node) -> Vec<String> {
         let own = node.identity().unwrap().peer_id;
         assert!(node.inner.cluster.addresses.follow_host(&[]).await);
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_start_elsewhere_the_record_says_where_the_host_is_now() {
+    async fn a_restart_at_a_new_address_updates_the_peer_record() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
         bootstrap(&node, vec![]).await;
@@ -208,7 +210,7 @@ mod tests {
         assert_eq!(listed(node.clone()).await, [""; 0]);
         meet_a_peer(&node, &["10.0.0.1:8080", others[0], others[1]]).await;
         drop(node);
-        // Never the host's own: the outer address of a router, and a name.
+        // A router's public address and a host name never belonged to an interface of the host, so they stay listed.
         for (address, port, own) in [
             ("10.0.0.1", 8080, "10.0.0.1:8080"),
             ("10.0.0.2", 8080, "10.0.0.2:8080"),
@@ -217,12 +219,12 @@ mod tests {
             ("10.0.0.1", 9091, "10.0.0.1:9091"),
         ] {
             let listed = listed(boot(dir.path(), address, port).await).await;
-            assert_eq!(listed[..3], [own, others[0], others[1]], "and behind them where it was: {listed:?}");
+            assert_eq!(listed[..3], [own, others[0], others[1]], "earlier addresses come after these: {listed:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_endpoint_that_an_operator_gave_stays_behind_the_new_one() {
+    async fn an_endpoint_set_by_an_operator_stays_listed_after_the_new_address() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
         bootstrap(&node, vec!["10.0.0.1".parse().unwrap()]).await;
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_new_address_stands_where_the_old_one_did_and_few_old_ones_are_kept() {
+    async fn a_new_address_takes_the_place_of_the_old_one_and_two_old_ones_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
         bootstrap(&node, vec!["203.0.113.5".parse().unwrap(), "10.0.0.1".parse().unwrap()]).await;
@@ -250,29 +252,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn while_no_way_leads_to_a_peer_it_is_not_told() {
+    async fn a_new_address_is_not_announced_while_there_is_no_route_to_a_peer() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
         bootstrap(&node, vec!["10.0.0.1".parse().unwrap()]).await;
         meet_a_peer(&node, &[]).await;
         assert_eq!(listed(node).await, ["10.0.0.1:8080"]);
         let node = boot_with(From(None), dir.path(), "10.0.0.2", 8080).await;
-        assert!(!node.inner.cluster.addresses.follow_host(&[]).await, "is to be tried again");
+        assert!(!node.inner.cluster.addresses.follow_host(&[]).await, "the announcement must be retried");
         drop(node);
         assert_eq!(listed(boot(dir.path(), "10.0.0.2", 8080).await).await, ["10.0.0.2:8080", "10.0.0.1:8080"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_without_peers_presents_its_new_address_to_the_first_one() {
+    async fn a_host_without_peers_presents_its_new_address_to_its_first_peer() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
         bootstrap(&node, vec!["10.0.0.1".parse().unwrap()]).await;
         assert_eq!(listed(node).await, ["10.0.0.1:8080"]);
         let node = boot(dir.path(), "10.0.0.2", 8080).await;
-        assert_eq!(listed(node.clone()).await, ["10.0.0.1:8080"], "nobody is there to be told");
+        assert_eq!(listed(node.clone()).await, ["10.0.0.1:8080"], "there is no peer to announce the address to");
         let wish =
             |endpoint: &str| AddPeer { endpoints: vec![endpoint.parse().unwrap()], name: None, public_key: None };
-        // Nobody answers here, not even where this host was: that is another's now.
+        // Nothing responds in this test. The host's old address is dialled too, because it may belong to another host
+        // now.
         for other in ["10.0.0.9", "10.0.0.1"] {
             let refused = node.add_peer(wish(other)).await.unwrap_err();
             assert_eq!(refused.code, Code::HandshakeFailed, "{refused:?}");
@@ -281,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_configured_address_stays_alone_when_it_moves_to_another_host() {
+    async fn a_configured_endpoint_stays_the_only_one_when_the_host_address_changes() {
         let dir = tempfile::tempdir().unwrap();
         for address in ["10.0.0.1", "10.0.0.2"] {
             let advertise_endpoints = vec!["10.0.0.1:8080".parse().unwrap()];
@@ -296,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_that_others_know_by_a_name_tells_its_new_port_too() {
+    async fn a_host_that_is_known_by_name_also_announces_a_new_port() {
         let dir = tempfile::tempdir().unwrap();
         let node = boot(dir.path(), "10.0.0.1", 8080).await;
         bootstrap(&node, vec!["london.example".parse().unwrap()]).await;

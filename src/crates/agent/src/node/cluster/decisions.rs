@@ -1,4 +1,4 @@
-//! Commits the decisions of this member, and tells the gossip state machine what follows from them.
+//! Commits this peer's membership decisions to the store, and passes their consequences to the gossip state machine.
 
 use crate::{
     node::state::{LocalPeer, Shared, SharedMember},
@@ -31,7 +31,7 @@ impl Decisions {
         })
     }
 
-    /// Runs a decision of this member as one transaction, and does what follows from it.
+    /// Runs a membership decision as one transaction, and then performs the follow-up steps that the decision returns.
     pub async fn decide<E, F>(self: &Arc<Self>, decision: F) -> Result<(), E>
     where
         E: From<StoreError> + Send + 'static,
@@ -42,18 +42,20 @@ impl Decisions {
         Ok(self.follow(steps)?)
     }
 
-    /// Does what follows from a decision that is committed.
+    /// Performs the follow-up steps of a membership decision that has been committed.
     pub fn follow(&self, steps: Vec<Then>) -> Result<(), StoreError> {
         if steps.is_empty() {
             return Ok(());
         }
-        // The lock comes first: of two changes at once, the one told last has read the later state.
+        // Take the lock before reading the store. Then, of two concurrent changes, the one that reaches the state
+        // machine last has read the newer state.
         let followed = self.member.with(|member, now| self.store.read(|v| member.follow(v, steps, now)));
         self.member.wake_driver();
         followed.map_or(Ok(()), |is_due| is_due.map(drop))
     }
 
-    /// `peers delete` of a remote peer: a gossiped revocation, and no trust here from this moment.
+    /// Removes another peer for `peers delete`. This agent stops trusting the peer immediately, and gossips a
+    /// revocation.
     pub async fn remove_peer(self: &Arc<Self>, peer: PeerId) -> Result<(), Refused> {
         let not_found = move || Refused::new(Code::NotFound, format!("peer {peer} not found"));
         let identity = self.local.identity().ok_or_else(not_found)?;
@@ -67,18 +69,19 @@ impl Decisions {
         Ok(())
     }
 
-    /// Why a peer that calls is not trusted here.
+    /// Returns the records that explain why this agent does not trust `peer`.
     pub fn grounds_against(&self, peer: PeerId) -> Result<Vec<Record>, StoreError> {
         self.store.read(|v| membership::grounds(v, peer))
     }
 
-    /// Tells the others of the tombstone of a service whose owner has left; see
-    /// [`membership::delete_service_of_departed`], which wrote it.
+    /// Gossips the tombstone of a service whose owner has left the cluster. [`membership::delete_service_of_departed`]
+    /// writes such tombstones.
     pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
         Ok(self.follow(vec![Then::Trust(vec![tombstone.clone()])])?)
     }
 
-    /// Keeps what this agent says of its peers valid, and what others say of strangers (cluster.md §4).
+    /// Periodically maintains this agent's vouchers for its peers, and the stored vouchers for agents that it does not
+    /// trust yet (cluster.md §4).
     pub async fn drive_vouchers(self: Arc<Self>, stop: CancellationToken) {
         loop {
             match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {

@@ -1,4 +1,5 @@
-//! Drives the gossip machine: requests out and in, merges into the store before anything is answered.
+//! Drives the gossip state machine. It sends and receives requests, and commits merged records to the store before it
+//! responds.
 
 use super::{decisions::Decisions, join::Handshakes, upkeep::StoreUpkeep};
 use crate::{
@@ -33,16 +34,17 @@ use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// How long the loop sleeps when the machine has no deadline.
+/// How long the gossip driver sleeps when the state machine has no deadline.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
-/// How long a forced round may take, and how often it is looked at.
+/// How long a forced gossip round may take, and how often its progress is polled.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL: Duration = Duration::from_millis(20);
-/// For telling the peers of a stop, whoever of them is dead, and how many are told at once.
+/// The total time allowed for sending shutdown notices, even if some peers are down, and the maximum number of notices
+/// in flight.
 const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_WORDS_AT_ONCE_MAX: usize = 64;
 
-/// How far a forced round came.
+/// How many peers a forced gossip round addressed, and how many of them it reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncOutcome {
     pub peers: usize,
@@ -83,7 +85,7 @@ impl GossipDriver {
         })
     }
 
-    /// `POST /v1/gossip/…`; `from` is proven by the signature of the request.
+    /// Handles `POST /v1/gossip/…`. The request's signature has already proved that `from` sent it.
     pub async fn gossip_message(&self, from: PeerId, op: Op, body: &[u8]) -> Result<Vec<u8>, Refused> {
         let arrival = self.member.with(|member, now| member.gossip.handle_arrival(from, body.len(), now));
         arrival.ok_or_else(not_bootstrapped)?.map_err(Refused::from)?;
@@ -95,12 +97,13 @@ impl GossipDriver {
         let reply = match reply.ok_or_else(not_bootstrapped)?? {
             Ok(reply) => reply,
             Err(reject) => {
-                // The refused copy may be the reason for a call to the other one.
+                // Rejecting one copy of an identity may make the state machine send a request to the other copy.
                 self.member.wake_driver();
                 if !matches!(reject, Reject::IdentityConflict) {
                     return Err(reject.into());
                 }
-                // This refusal can make the caller deactivate its services, so the caller believes only a signed one.
+                // This rejection can make the caller deactivate its services, so the caller accepts it only with a
+                // signature.
                 let signature =
                     conflict_transcript(from, body).sign(&self.local.identity().ok_or_else(not_bootstrapped)?.key);
                 return Err(Refused::from(reject).with_details(json!({ REFUSAL_SIGNATURE: signature })));
@@ -111,7 +114,7 @@ impl GossipDriver {
         Ok(reply.encode())
     }
 
-    /// Runs while the node is a member of a cluster.
+    /// Runs gossip while this agent is a member of a cluster.
     pub async fn drive_gossip(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut entitlement = self.local.entitlement_watch();
@@ -120,7 +123,7 @@ impl GossipDriver {
         let mut joins: JoinSet<()> = JoinSet::new();
         let mut was_silent = self.is_silent();
         let clock = self.env.clock.clone();
-        // Not begun yet, or behind the store.
+        // Whether the state machine has been started, and whether the store has changes that it has not seen.
         let (mut has_begun, mut is_behind) = (false, false);
         loop {
             if let Err(e) = self.settle_gossip(&mut has_begun, &mut is_behind).await {
@@ -162,7 +165,7 @@ impl GossipDriver {
                     is_behind = true;
                 }
                 _ = entitlement.changed() => {
-                    // What could not be read is read, or reported, before the next round.
+                    // If the store cannot be read now, the next iteration reads it again or logs the error.
                     is_behind |= self.refresh_facts().is_err();
                     let now = entitlement.borrow_and_update().as_deref().map(terms);
                     if std::mem::replace(&mut licensed, now) != now {
@@ -179,7 +182,8 @@ impl GossipDriver {
         }
     }
 
-    /// Brings what was written meanwhile to the machine, and what the machine decided into the store.
+    /// Passes recent changes in the store to the gossip state machine, and commits the state machine's decisions to the
+    /// store.
     async fn settle_gossip(&self, has_begun: &mut bool, is_behind: &mut bool) -> Result<(), StoreError> {
         if !*has_begun {
             self.start_member()?;
@@ -193,10 +197,10 @@ impl GossipDriver {
         self.commit_events().await
     }
 
-    /// From what the store holds.
+    /// Starts the gossip state machine from the contents of the store.
     pub fn start_member(&self) -> Result<(), StoreError> {
         let participant = self.local.participant()?;
-        // Held from before the store is read, so that no change of trust falls between the two.
+        // Take the lock before reading the store, so that no change of trust is lost between the read and the start.
         let mut member = self.member.lock();
         let (facts, rng, now) = (self.facts(&participant)?, self.env.rng("gossip"), self.env.clock.mono());
         *member = Some(self.store.read(|v| Member::start(v, &participant.identity, facts, rng, now))?);
@@ -211,7 +215,8 @@ impl GossipDriver {
         self.store.read(|v| member.tell_own_changes(v, now))
     }
 
-    /// Gives `peer` an own record at once, for a client of it waits until it is there.
+    /// Sends one of this agent's records to `peer` immediately, because an API client of that peer is waiting for the
+    /// record.
     pub fn tell_who_waits(&self, peer: PeerId, key: &RecordKey) -> Result<(), StoreError> {
         let told = self.member.with(|member, now| {
             self.tell_own_changes(member, now)?;
@@ -229,7 +234,7 @@ impl GossipDriver {
     }
 
     fn refresh_facts(&self) -> Result<(), StoreError> {
-        // One that leaves says nothing more.
+        // An agent that is leaving its cluster no longer gossips.
         let Ok(participant) = self.local.participant() else { return Ok(()) };
         let facts = self.facts(&participant)?;
         self.member.with(|member, now| member.gossip.handle_facts(facts, now));
@@ -244,7 +249,8 @@ impl GossipDriver {
         polled.unwrap_or_default()
     }
 
-    /// The outcome of a call, also where it ends by a defect of ours: the machine waits for one.
+    /// Sends a gossip request and always returns an outcome, even if the task panics, because the state machine waits
+    /// for one.
     async fn transmit_to_end(self: &Arc<Self>, transmit: Transmit) -> (PeerId, Result<Reply, CallFailed>) {
         let (this, to, op) = (self.clone(), transmit.to, transmit.request.op());
         let call = AbortOnDropHandle::new(tokio::spawn(async move { this.transmit(transmit).await }));
@@ -277,7 +283,7 @@ impl GossipDriver {
             }
             Err(refused) => Err(refused.text),
         };
-        // What a removed peer was sent is the last; where it answered is of no more use.
+        // This was the last request to a removed peer, so its endpoint is no longer needed.
         if self.store.read(|v| v.peer(to)).is_ok_and(|known| known.is_none()) {
             self.reachability.reached().forget(to);
         }
@@ -288,8 +294,9 @@ impl GossipDriver {
         (to, reply)
     }
 
-    /// Whether the answer to a heartbeat counts. It decides which copy of `peer` is believed, so a forged one could get the
-    /// real copy refused. A peer that was downgraded no longer signs, so an unsigned answer may confirm what is known.
+    /// Returns whether a heartbeat response can be trusted. The response decides which copy of `peer` counts as the
+    /// real one, so a forgery could get the real copy rejected. A downgraded peer no longer signs, so an unsigned
+    /// response may still confirm the copy that is already known.
     pub fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
         let (Ok(Some(row)), Some(own)) = (self.store.read(|v| v.peer(peer)), self.local.identity()) else {
             return true;
@@ -301,7 +308,8 @@ impl GossipDriver {
             || self.member.with(|member, _| member.gossip.is_only_copy(peer, instance)) == Some(true)
     }
 
-    /// Whether `peer` itself has refused `request` because it hears another copy of this identity (cluster.md §7).
+    /// Returns whether `answer` is a rejection of `request`, signed by `peer`, which says that another agent uses this
+    /// agent's identity (cluster.md §7).
     pub fn is_signed_conflict(&self, peer: PeerId, request: &[u8], answer: &[u8]) -> bool {
         let refusal = decode::<ErrorBody>(answer).ok().filter(|body| body.code == Code::IdentityConflict.text());
         let (Some(refusal), Some(own)) = (refusal, self.local.identity()) else { return false };
@@ -309,16 +317,16 @@ impl GossipDriver {
         known.is_some_and(|row| refusal.is_signed(&conflict_transcript(own.peer_id, request), &row.public_key))
     }
 
-    /// A suspended agent neither gossips nor is gossiped with (licensing.md §3).
+    /// Returns whether the license is suspended. A suspended agent neither sends nor accepts gossip (licensing.md §3).
     fn is_silent(&self) -> bool {
         self.local.entitlement().is_some_and(|e| e.state == State::Suspended)
     }
 
-    /// A trusted peer does not trust this one: it has removed it, or lost its database.
+    /// Handles a 401 response from a trusted peer, which has either removed this agent or lost its database.
     async fn take_unauthorized(&self, peer: PeerId, body: &[u8]) {
         let details = decode::<ErrorBody>(body).ok().and_then(|body| body.details);
         let records = details.and_then(|d| serde_json::from_value::<Vec<Record>>(d.get(REVOCATIONS)?.clone()).ok());
-        // Without them it is the request that is refused, for its clock or its signature, and not the peer.
+        // Without a list of revocations, the peer rejected only this request, because of its timestamp or signature.
         let Some(records) = records else { return };
         let taken = self.decisions.decide(move |tx, own, _| Member::take_refusal(tx, own, peer, &records));
         match taken.await {
@@ -340,9 +348,9 @@ impl GossipDriver {
         });
     }
 
-    /// Brings what the machine decided into the store.
+    /// Commits the decisions of the gossip state machine to the store.
     async fn commit_events(&self) -> Result<(), StoreError> {
-        // An answer must not leave while another task still commits what it rests on.
+        // A response must not be sent while another task is still committing the records that it depends on.
         let _turn = self.member.commit_turn().await;
         while let Some(event) = self.member.with(|member, _| member.next_event()).flatten() {
             self.commit_event(event).await?;
@@ -361,14 +369,15 @@ impl GossipDriver {
         if let (Event::Revoked { peer, .. }, Some(identity)) = (&*event, self.local.identity()) {
             let own = RecordKey { kind: kind::REVOCATION.into(), id: peer.to_string(), owner: identity.peer_id };
             if self.store.read(|v| v.record(&own))?.is_none() {
-                // Whom this agent itself removes, it still tells so.
+                // Keep the endpoint only if this agent removed the peer itself, because it must then still notify the
+                // peer.
                 self.reachability.reached().forget(*peer);
             }
         }
         Ok(())
     }
 
-    /// Runs a round of gossip with every trusted peer now.
+    /// Runs a gossip round with every trusted peer immediately.
     pub async fn sync(&self) -> SyncOutcome {
         let local = self.local.identity().map(|i| i.peer_id);
         let peers = self.store.read(|v| v.trusted_peers()).unwrap_or_default();
@@ -377,10 +386,11 @@ impl GossipDriver {
         SyncOutcome { peers: peers.len(), reached }
     }
 
-    /// A round with every peer now; returns how many of these were heard, once all of them were or the time is up.
+    /// Runs a gossip round immediately, and waits until all of `peers` have been heard from or `within` has passed.
+    /// Returns how many were heard from.
     pub async fn gossip_round(&self, peers: &[PeerId], within: Duration) -> usize {
         let started = self.env.clock.mono();
-        // What was written just now is part of it.
+        // Include the changes that were just written.
         if let Err(e) = self.push_local_changes() {
             tracing::warn!(error = %e, "cannot read local changes from the database for a gossip round");
         }
@@ -398,7 +408,8 @@ impl GossipDriver {
         reached()
     }
 
-    /// Tells the peers that this agent stops, as many as hear it in time: the others notice the silence.
+    /// Notifies the peers that this agent is shutting down. Peers that are not reached in time notice the missing
+    /// heartbeats instead.
     pub async fn say_last_words(self: &Arc<Self>) {
         if self.is_silent() {
             return;
@@ -421,7 +432,7 @@ impl GossipDriver {
     }
 }
 
-/// What a refused handshake may have been refused for.
+/// Returns the license ID and state. A rejected handshake is worth retrying when either of them changes.
 fn terms(entitlement: &Entitlement) -> (LicenseId, State) {
     (entitlement.document.license_id(), entitlement.state)
 }
@@ -432,7 +443,7 @@ mod tests {
     use arctic_core::model::{Code, Refused};
 
     #[test]
-    fn a_peer_learns_why_its_gossip_is_refused() {
+    fn a_gossip_rejection_maps_to_its_http_status_and_error_code() {
         let code = |reject| (Refused::from(reject).code.http_status(), Refused::from(reject).code);
         assert_eq!(code(Reject::NotTrusted), (401, Code::Unauthorized));
         assert_eq!(code(Reject::Busy), (429, Code::RateLimited));

@@ -1,4 +1,4 @@
-//! Invitations (cluster.md §11): a member creates them, and gives the license to a new host that redeems one.
+//! Creates invitations, and gives the license to a new host that redeems one (cluster.md §11).
 
 use super::{decisions::Decisions, join::malformed};
 use crate::{
@@ -26,7 +26,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Each one that leads nowhere costs the new host 3 s, and a bootstrap has 30 s.
+/// The maximum number of endpoints in an invitation. Each unreachable endpoint delays the new host by 3 s, and a
+/// bootstrap times out after 30 s.
 const ENDPOINTS_MAX: usize = 6;
 
 pub struct Invited {
@@ -34,7 +35,7 @@ pub struct Invited {
     pub expires_at: UnixTime,
 }
 
-/// The invitations that this member has created since it started.
+/// The invitations that this agent has created since it started.
 pub struct Invites {
     clock: Arc<dyn Clock>,
     kernel: Arc<dyn Kernel>,
@@ -60,7 +61,8 @@ impl Invites {
         })
     }
 
-    /// Lets one more host in. It will look for this one where the operator called it, and where this one is known to be.
+    /// Creates an invitation for one new host. It lists the endpoint at which the operator called this agent, and this
+    /// agent's other known endpoints.
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
         let identity = self.local.participant()?.identity;
         let cluster = self.store.read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
@@ -101,7 +103,7 @@ impl Invites {
         Ok(endpoints)
     }
 
-    /// `POST /v1/handshake/invitation`.
+    /// Handles `POST /v1/handshake/invitation`.
     pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
         let ask: Redeem = decode(body).map_err(malformed)?;
         let participant = self.local.participant()?;
@@ -142,7 +144,7 @@ pub fn invitation_refused(reason: Reason) -> Refused {
     Refused::new(reason.code(), reason.text()).with_hint(hint)
 }
 
-/// Where others may reach this host: first by the way that its own packets take to them.
+/// Returns the addresses at which other hosts may reach this host, starting with the interface of the default route.
 fn addresses(host: &HostFacts, way_out: Option<DefaultRoute>) -> Vec<IpAddr> {
     let is_way_out = |index: u32| way_out.is_some_and(|route| route.link == index);
     let is_outward = |link: &Link| link.up && link.name != "lo" && !link.is_ours() && !link.name.starts_with("arctic");
@@ -160,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_looked_for_where_its_own_packets_leave_it_first() {
+    fn addresses_on_the_interface_of_the_default_route_come_first() {
         let link = |name: &str, up: bool, addresses: &[&str]| Link {
             name: name.to_owned(),
             up,

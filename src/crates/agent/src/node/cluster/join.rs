@@ -1,4 +1,5 @@
-//! Drives the handshake machines: as initiator for `peers add` and for discovered peers, as responder for others.
+//! Drives the handshake state machines. This agent is the initiator for `peers add` and for discovered peers, and the
+//! responder when another agent begins a handshake.
 
 mod approval;
 pub mod examine;
@@ -44,16 +45,16 @@ use std::{
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Of [`REVERSE_BUDGET`], for the address of one name.
+/// The part of [`REVERSE_BUDGET`] that resolving one host name may take.
 const NAME_WITHIN: Duration = Duration::from_secs(1);
 
-/// An operator's wish to join another agent to the cluster.
+/// An operator's request to add another agent to the cluster.
 #[derive(Debug, Clone)]
 pub struct AddPeer {
-    /// In order; each is tried.
+    /// The endpoints of the other agent, which are tried in order.
     pub endpoints: Vec<Endpoint>,
     pub name: Option<String>,
-    /// Pins the key at first contact.
+    /// The public key that the other agent must present at first contact.
     pub public_key: Option<PublicKey>,
 }
 
@@ -61,11 +62,11 @@ pub struct AddPeer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Added {
     pub peer: PeerId,
-    /// What the operator should know of it.
+    /// Warnings about the new peer for the operator.
     pub warnings: Vec<String>,
 }
 
-/// This side of a handshake as of one state of the store and one of the license.
+/// This agent's handshake context, cached for one revision of the store and one entitlement.
 #[derive(Clone)]
 struct CachedContext {
     revision: Revision,
@@ -96,7 +97,7 @@ pub struct Handshakes {
     addresses: Arc<AddressTracker>,
     /// The handshakes that other hosts have begun.
     responder: Mutex<Responder>,
-    /// What the last handshake was judged against.
+    /// The context that the most recent handshake was checked against.
     context: Mutex<Option<CachedContext>>,
 }
 
@@ -126,20 +127,20 @@ impl Handshakes {
         })
     }
 
-    /// Wipes the keys of handshakes that are over; when the next ones have to go.
+    /// Erases the keys of expired handshakes. Returns when the next handshake expires.
     pub fn expire_handshakes(&self, now: Mono) -> Option<Mono> {
         let mut responder = self.responder();
         responder.handle_timeout(now);
         responder.poll_timeout().map(|(due, _)| due)
     }
 
-    /// `POST /v1/handshake/reverse`: holds a connection for the callback of a handshake that is in progress.
+    /// Handles `POST /v1/handshake/reverse` by keeping the connection for the callback of a handshake in progress.
     pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
         let responder = self.responder();
         self.reachability.hold_call_back(session, switched, |session| responder.knows(session))
     }
 
-    /// The number of handshakes that other hosts have begun and not finished.
+    /// Returns the number of handshakes that other hosts have begun and not finished.
     #[cfg(test)]
     pub fn open_handshakes(&self) -> usize {
         self.responder().open_sessions()
@@ -154,21 +155,21 @@ impl Handshakes {
         lock(&self.responder)
     }
 
-    /// `peers add`: returns when the handshake succeeded or finally failed.
+    /// Adds a peer for `peers add`. Returns when the handshake has succeeded or its last attempt has failed.
     pub async fn add_peer(self: &Arc<Self>, wish: AddPeer) -> Result<Added, Refused> {
         self.add_peer_with(wish, false).await
     }
 
-    /// As [`Self::add_peer`]. `may_reveal_license`: the caller may read the license, so this agent may also send it to an
-    /// agent of an older release (cluster.md §4).
+    /// Works like [`Self::add_peer`]. Set `may_reveal_license` if the API client may read the license; this agent may
+    /// then also send the license to an agent of an older release (cluster.md §4).
     pub async fn add_peer_with(self: &Arc<Self>, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         let target = self.wished(&wish, Purpose::Add).await?;
-        // Who had no peers yet told nobody that it has moved.
+        // An agent without peers has not published an address change yet, so do that first.
         self.addresses.follow_host(&wish.endpoints).await;
         self.handshake(target, wish.name, may_reveal_license).await
     }
 
-    /// Whom an operator named; this agent itself is refused.
+    /// Converts an operator's request into a handshake target. Fails if an endpoint belongs to this agent.
     pub async fn wished(&self, wish: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
         let context = self.handshake_context(&self.local.participant()?)?;
         let places = self.store.read(|v| v.places())?;
@@ -177,7 +178,7 @@ impl Handshakes {
         let api_port = self.config.api_bind.port();
         let is_own = |e: &&Endpoint| {
             let is_loopback = e.host() == "localhost" || e.ip().is_some_and(|ip| ip.is_loopback());
-            // An address that this host had may be another's now.
+            // An address that this host used to have may belong to another host now.
             let is_lost = places.knows(e) && e.ip().is_some_and(|ip| !here.contains(&ip));
             (is_loopback && e.port() == api_port) || (context.local.endpoints.contains(e) && !is_lost)
         };
@@ -200,14 +201,15 @@ impl Handshakes {
         Ok(Initiator::new(target, self.clock.mono()).with_moved(moved))
     }
 
-    /// A handshake of the agent's own accord with a peer whose key is held from a voucher.
+    /// Runs one automatic handshake with a discovered peer, whose key is known from a voucher.
     pub async fn join_once(self: &Arc<Self>, peer: PeerId, endpoints: Vec<Endpoint>) {
         let target = Target { endpoints, pinned_key: None, expected_peer: Some(peer), purpose: Purpose::Join };
         let this = self.clone();
-        // Its end is noted also where it ends by a defect of ours: otherwise it would run for ever.
+        // Run the handshake in its own task, so that even a panic is recorded as its end. Otherwise the attempt would
+        // count as running forever.
         let handshake = AbortOnDropHandle::new(tokio::spawn(async move { this.handshake(target, None, false).await }));
         let outcome = handshake.await.map_err(Refused::internal).and_then(|ended| ended);
-        // The peer may have begun one as well, which succeeded.
+        // The peer may have begun its own handshake at the same time, and that one may have succeeded.
         let failed = outcome.is_err() && !peers::is_trusted(&self.store, peer);
         self.member.with(|member, now| member.attempts.handle_end(peer, failed, now));
         self.events.wake_observer();
@@ -260,7 +262,8 @@ impl Handshakes {
             }
             if let Some(call) = machine.poll_transmit() {
                 let reply = match &call.request {
-                    // Who is meant is known: then it is enough that this host reaches it.
+                    // If the responder's identity is known, it need not be able to dial this host, so offer it a
+                    // reverse connection for its callback.
                     Request::Finish(finish) if machine.knows_responder() => {
                         let (this, endpoint, session) = (self.clone(), call.endpoint.clone(), finish.session);
                         let _call_back = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -311,7 +314,7 @@ impl Handshakes {
         own.map(text).into_iter().collect()
     }
 
-    /// To the endpoint; a peer that is meant by its id may be reached otherwise.
+    /// Connects to `endpoint`. If `meant` names the peer, a reverse connection or a relay may be used instead.
     async fn connect_for_handshake(&self, endpoint: &Endpoint, meant: Option<PeerId>) -> Result<Connection, CallError> {
         let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
         let clock = &self.clock;
@@ -339,7 +342,7 @@ impl Handshakes {
         Ok(Reply::decode(&call.request, answer.status, &answer.body))
     }
 
-    /// `POST /v1/handshake/init`; `source` is the address of the caller.
+    /// Handles `POST /v1/handshake/init`. `source` is the caller's address.
     pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let init: Init = decode(body).map_err(malformed)?;
         let participant = self.local.participant()?;
@@ -352,13 +355,13 @@ impl Handshakes {
             tracing::info!(initiator = %init.peer_id, responder = %context.local.peer_id, %source,
                 cause = refusal.cause, "{refusal}");
         })?;
-        // Its keys have to go with it.
+        // The gossip driver must erase the session's keys when the session expires.
         self.member.wake_driver();
         self.decisions.follow(vec![Then::Contacted(init.peer_id)])?;
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
-    /// `POST /v1/handshake/finish`: proves the initiator, calls it back, and stores it.
+    /// Handles `POST /v1/handshake/finish`: verifies the initiator, calls it back, and stores it as a peer.
     pub async fn handshake_finish(self: &Arc<Self>, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let finish: Finish = decode(body).map_err(malformed)?;
         let participant = self.local.participant()?;
@@ -370,7 +373,7 @@ impl Handshakes {
         let here = context.here(self.local.own(&participant));
         let pending = self.responder().handle_finish(here, &finish, clock.mono()).inspect_err(log)?;
         let (answer, is_reverse) = self.call_back(&pending).await;
-        // The store may have moved on during the call back.
+        // The store may have changed during the callback.
         let context = self.handshake_context(&participant)?;
         let mut rng = self.ids.fork_rng();
         let (response, accepted) = self
@@ -387,18 +390,19 @@ impl Handshakes {
         let peer = accepted.peer_id;
         self.accept(accepted, By::Peer, source.to_string()).await?;
         if is_reverse {
-            // From the next answer on it opens connections to this host.
+            // Mark the peer as not directly reachable. This agent's next response then asks it to open reverse
+            // connections.
             self.reachability.reached().handle_silence(peer, clock.mono());
         }
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
-    /// Calls a proven initiator where it can be reached; where that leads nowhere, by a connection that it opens for this.
-    /// Whether that was what served.
+    /// Calls a verified initiator back at its endpoints, and falls back to a reverse connection that the initiator
+    /// opens. Returns the result, and whether the reverse connection was used.
     pub async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
         let (mut answers, mut by_reverse) = (Vec::new(), None);
         let have_failed = CancellationToken::new();
-        // The first that is answered by the right peer ends both: an error to them.
+        // The first conclusive response ends both futures. They return `Err` to make `try_join!` stop early.
         let at_endpoints = async {
             call_back_at(&*self.net, self.reachability.client(), pending, &mut answers).await;
             if answers.last().is_some_and(|last| pending.is_decided_by(last)) {
@@ -421,7 +425,7 @@ impl Handshakes {
                 }
             }
         };
-        // On time-out there is what was learned so far.
+        // After a timeout, the results collected so far decide.
         drop(timeout(REVERSE_BUDGET, async { tokio::try_join!(at_endpoints, late) }).await);
         match by_reverse {
             Some(identity) => (ReverseAnswer { endpoint: pending.endpoints[0].clone(), result: Ok(identity) }, true),
@@ -434,9 +438,10 @@ impl Handshakes {
         Some(identity_in(self.reachability.client().call_over(connection, &PeerCall::get(IDENTITY_PATH)).await))
     }
 
-    /// Read anew only where something has changed: strangers make an agent ask for it.
+    /// Returns the handshake context. It is cached until the store or the license changes, because unauthenticated
+    /// callers can trigger this function.
     fn handshake_context(&self, participant: &Participant) -> Result<Arc<HandshakeContext>, StoreError> {
-        // Before the store is read: what is committed meanwhile makes it out of date.
+        // Read the revision before the store, so that a commit in between invalidates the cache.
         let revision = *self.store.revision().borrow();
         let known = self.cached_context().clone();
         if let Some(known) = known.filter(|known| known.is_of(revision, &participant.entitlement)) {
@@ -453,7 +458,7 @@ impl Handshakes {
         lock(&self.context)
     }
 
-    /// Takes a proven peer in. `address` is the other end of the handshake.
+    /// Stores a verified agent as a trusted peer. `address` is the remote address of the handshake.
     async fn accept(self: &Arc<Self>, accepted: Accepted, begun: By, address: String) -> Result<(), Refused> {
         let (own_id, peer) = (self.local.participant()?.identity.peer_id, accepted.peer_id);
         let (initiator, responder) = if begun == By::Peer { (peer, own_id) } else { (own_id, peer) };
@@ -493,7 +498,8 @@ async fn call_back_at(net: &dyn Net, client: &PeerClient, pending: &PendingRever
     }
 }
 
-/// A name server that does not answer leaves time for the next endpoint.
+/// Returns whether the endpoint resolves to an address. The short timeout leaves time for the next endpoint if a DNS
+/// server does not respond.
 async fn has_address(net: &dyn Net, endpoint: &Endpoint) -> bool {
     if endpoint.ip().is_some() {
         return true;

@@ -1,4 +1,4 @@
-//! Keeps the license and its effective time, takes renewals, and publishes what the agent is entitled to
+//! Holds the license and its effective time, accepts renewals, and publishes what the license allows
 //! (licensing.md §3-5).
 
 use crate::{
@@ -22,20 +22,21 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How often the log repeats the warnings of a license that should be renewed (licensing.md §3).
+/// How often the warnings about a license that needs renewal are logged again (licensing.md §3).
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Shortest pause between two ticks: the wall clock may stand before a border that it never passes.
+/// The shortest pause between two license checks. It prevents a busy loop if the wall clock stops just before a state
+/// change.
 const TICK_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// The license of this node and the clock that it goes by.
+/// This agent's license, and the clock that determines the state of the license.
 pub struct Licensed {
     document: Arc<LicenseDocument>,
     clock: EffectiveClock,
-    /// The effective time at which the log had the warnings last.
+    /// The effective time at which the license warnings were last logged.
     warned_at: Option<UnixTime>,
 }
 
-/// What a restart continues from.
+/// The licensing state that is persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptLicensing {
     #[serde(flatten)]
@@ -45,7 +46,7 @@ pub struct KeptLicensing {
 }
 
 impl Licensed {
-    /// At bootstrap: the wall clock is taken as it is.
+    /// Creates the licensing state at bootstrap, when the wall clock is trusted as it is.
     pub fn new(document: Arc<LicenseDocument>, clock: EffectiveClock) -> Self {
         Self { document, clock, warned_at: None }
     }
@@ -62,10 +63,10 @@ impl Licensed {
         KeptLicensing { clock: self.clock.snapshot(), warned_at: self.warned_at }
     }
 
-    /// Gives the log what it has to say once a day.
+    /// Logs the license warnings once a day, and whenever the state of the license changes.
     fn warn(&mut self, entitlement: &Entitlement, state_changed: bool) {
         let (now, warnings) = (entitlement.effective_time, entitlement.warnings());
-        // A clock that was in doubt may have come back from far ahead.
+        // A suspect clock may have been set back from far in the future.
         let due = self.warned_at.is_none_or(|at| now < at || now.saturating_since(at) >= WARNING_INTERVAL);
         if warnings.is_empty() || !(state_changed || due) {
             return;
@@ -83,7 +84,7 @@ pub struct Licensing {
     store: Store,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
-    /// Absent while this peer belongs to no cluster.
+    /// The license, or `None` while this agent belongs to no cluster.
     licensed: Mutex<Option<Licensed>>,
 }
 
@@ -98,7 +99,7 @@ impl Licensing {
         })
     }
 
-    /// The license of a restarted node, in the state that was reached.
+    /// Restores the licensing state that the agent had reached before its restart.
     pub fn resumed(&self, document: Arc<LicenseDocument>, kept: Option<KeptLicensing>) -> Licensed {
         let (now, mono) = (self.clock.unix(), self.clock.mono());
         match kept {
@@ -127,8 +128,8 @@ impl Licensing {
         lock(&self.licensed)
     }
 
-    /// Takes another license of the same customer, at once (licensing.md §5). A dry run only judges it, and gives what
-    /// the agent would be entitled to.
+    /// Replaces the license immediately with another license of the same customer (licensing.md §5). A dry run only
+    /// validates the new license, and returns what it would allow.
     pub async fn update_license(
         self: &Arc<Self>,
         document: &Value,
@@ -166,7 +167,7 @@ impl Licensing {
         Ok(entitlement)
     }
 
-    /// The stored license becomes the one that counts.
+    /// Puts a newly stored license into effect.
     fn adopt(&self, document: Arc<LicenseDocument>) -> Result<Arc<Entitlement>, Refused> {
         let mut licensed = self.licensed();
         let licensed = licensed.as_mut().ok_or_else(|| {
@@ -178,15 +179,15 @@ impl Licensing {
         Ok(entitlement)
     }
 
-    /// Brings the effective time and the entitlement up to date. What a restart must not forget is persisted at once:
-    /// a new state, a clock that fell into doubt or came out of it, and the day of the last warning.
+    /// Updates the effective time and the entitlement. Changes that must survive a restart are persisted immediately: a
+    /// new license state, a clock that became or stopped being suspect, and the time of the last warning.
     pub async fn tick_license(self: &Arc<Self>) {
         if self.tick_clock() {
             self.persist_license_clock().await;
         }
     }
 
-    /// Says whether anything has to be persisted.
+    /// Advances the license clock, and returns whether anything must be persisted.
     fn tick_clock(&self) -> bool {
         let (now, mono) = (self.clock.unix(), self.clock.mono());
         let median = self.member.lock().as_ref().and_then(|member| member.median_peer_time(mono));
@@ -213,7 +214,8 @@ impl Licensing {
         }
     }
 
-    /// Read inside the transaction, so that the last one to commit has the latest.
+    /// Persists the licensing state. The state is read inside the transaction, so that the last commit always writes
+    /// the newest state.
     fn write_kept(&self, tx: &crate::store::Tx<'_>) -> Result<(), StoreError> {
         let kept = self.licensed().as_ref().map(Licensed::kept);
         kept.map_or(Ok(()), |kept| tx.set_license_clock(&kept))
@@ -233,7 +235,7 @@ impl Licensing {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                // A renewal: its next state may come sooner.
+                // After a renewal, the next change of the license state may come sooner.
                 changed = entitlement.changed() => if changed.is_err() { break },
                 () = tokio::time::sleep(wait) => {}
             }

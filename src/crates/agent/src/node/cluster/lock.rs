@@ -1,4 +1,5 @@
-//! Takes and gives back the cluster lock (cluster.md §9): asks the peers, publishes the lease, follows what the store holds.
+//! Acquires and releases the cluster lock (cluster.md §9). It requests a grant from each peer, publishes the lease, and
+//! follows the lock records in the store.
 
 use super::gossip::GossipDriver;
 use crate::{
@@ -34,35 +35,36 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the peers may take to grant the lock.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two questions to those that did not.
+/// The delay before a lock request is repeated to the peers that have not granted the lock.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a question that was sent waits for its answer.
+/// How long this agent waits for the response to one lock request.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Healthy peers that have not heard by then of a lock that was cleared hear of it by gossip.
+/// How long clearing the lock waits for the healthy peers to learn of it. Slower peers learn of it through normal
+/// gossip.
 const CLEARED_TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// How long the driver sleeps when nothing ends by time.
+/// How long the lock driver sleeps when no lease or grant is due to expire.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
-/// What a client wants the lock for.
+/// A client's request for the cluster lock.
 #[derive(Debug, Clone)]
 pub struct LockOptions {
-    /// None: an operator with the recovery token.
+    /// The client that requests the lock, or `None` for an operator who uses the recovery token.
     pub client_id: Option<ClientId>,
     pub purpose: String,
     pub ttl_s: u32,
 }
 
-/// The lock as it is shown.
+/// The cluster lock as the API shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockView {
     pub lease: Lease,
     pub holder_name: String,
-    /// If nothing renews it; by the clock of this agent.
+    /// When the lease expires unless it is renewed, according to this agent's clock.
     pub expires_at: UnixTime,
 }
 
 impl LockView {
-    /// Who holds it, what for and since when, as answers and events tell it.
+    /// Returns who holds the lock, for what purpose and since when, as JSON for API responses and events.
     pub fn holding(&self) -> Value {
         json!({
             "holder_peer": self.lease.holder_peer,
@@ -74,7 +76,7 @@ impl LockView {
     }
 }
 
-/// This agent's part in the cluster lock.
+/// This agent's side of the cluster lock protocol.
 pub struct ClusterLock {
     clock: Arc<dyn Clock>,
     store: Store,
@@ -84,7 +86,7 @@ pub struct ClusterLock {
     events: Arc<Events>,
     reachability: Arc<Reachability>,
     gossip: Arc<GossipDriver>,
-    /// Absent while this peer belongs to no cluster.
+    /// The lock's state machine, or `None` while this agent belongs to no cluster.
     machine: Mutex<Option<Lock>>,
 }
 
@@ -103,7 +105,7 @@ impl ClusterLock {
         })
     }
 
-    /// The lease that stands now.
+    /// Returns the lease that is currently active, if there is one.
     pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
         let standing = self.with_lock(|lock, now| lock.standing(now).cloned()).ok().flatten();
         standing.map(|standing| self.shown(standing)).transpose()
@@ -116,7 +118,7 @@ impl ClusterLock {
         Ok(LockView { holder_name, expires_at: clock.unix().plus(until - clock.mono()), lease })
     }
 
-    /// CLUSTER_LOCKED while somebody else has the lock.
+    /// Fails with CLUSTER_LOCKED if the cluster is locked and `token` is not the token of the active lease.
     pub fn check_lock(&self, token: Option<&Secret>) -> Result<(), Refused> {
         let token = token.map(|t| Digest(t.digest()));
         let checked = self.with_lock(|lock, now| lock.check_write(token, now)).unwrap_or(Ok(()));
@@ -127,8 +129,8 @@ impl ClusterLock {
         self.shown(standing).map_or_else(|refused| refused, |view| cluster_locked(&view))
     }
 
-    /// Takes the lock; gives its token, which nobody else ever learns. Goes on if the caller hangs up, and gives back
-    /// then what it has taken.
+    /// Acquires the cluster lock and returns its token, which only the caller ever learns. If the caller disconnects,
+    /// the attempt continues and then releases the lock.
     pub async fn take_lock(self: &Arc<Self>, options: LockOptions) -> Result<(LockView, Secret), Refused> {
         let (this, (done, outcome)) = (self.clone(), oneshot::channel());
         tokio::spawn(async move {
@@ -158,14 +160,14 @@ impl ClusterLock {
         if won.is_err() {
             self.with_lock(|lock, _| lock.end(identity.peer_id, lease.token))?;
             let (this, peers) = (self.clone(), self.healthy_peers()?);
-            // What was granted ends by itself too; telling the peers is faster.
+            // The grants would expire by themselves, but withdrawing them is faster.
             tokio::spawn(async move { this.ask_all(peers, LockRequest::Withdraw(lease.token), CLAIM_TIMEOUT).await });
         }
         Ok((won?, token))
     }
 
-    /// Publishes a lease once every healthy peer has granted it, those included that come back meanwhile: they may know
-    /// of another one.
+    /// Publishes a lease once every healthy peer has granted it. Peers that become healthy during the attempt are asked
+    /// too, because they may know of another lease.
     async fn win(self: &Arc<Self>, author: Arc<Identity>, lease: &Lease) -> Result<LockView, Refused> {
         let clock = &self.clock;
         let deadline = clock.mono() + CLAIM_TIMEOUT;
@@ -184,7 +186,7 @@ impl ClusterLock {
                     }
                     Some(LockReply::Refused { lease: other, held }) => {
                         let until = clock.mono() + Duration::from_secs(other.ttl_s.into());
-                        // A claim of larger rank gives way once its agent has met ours.
+                        // A competing claim with a higher rank is withdrawn once its agent sees this claim.
                         let is_lost = held || other.rank() < lease.rank();
                         let locked = self.locked(ActiveLease { lease: other, until, is_held: held });
                         if is_lost {
@@ -212,7 +214,8 @@ impl ClusterLock {
         self.lock_view()?.filter(|view| view.lease.token == lease.token).ok_or_else(|| self.lost(None))
     }
 
-    /// Each peer's answer, if it gave one in this time.
+    /// Sends a lock request to each peer. Returns each peer's response, or `None` if no valid response arrived before
+    /// the timeout.
     async fn ask_all(
         self: &Arc<Self>,
         peers: BTreeSet<PeerId>,
@@ -245,12 +248,13 @@ impl ClusterLock {
             .with_hint("try again shortly; the lock ignores a peer that is down 30 s after its last heartbeat")
     }
 
-    /// Why a lease of this agent is over: another one stands, or it has expired or was cleared.
+    /// Returns the error for a lease that this agent has lost, either to another active lease or because it expired or
+    /// was cleared.
     fn lost(&self, other: Option<Box<ActiveLease>>) -> Refused {
         other.map_or_else(lease_gone, |standing| self.locked(*standing))
     }
 
-    /// Renews the lease of this agent under `token`.
+    /// Renews this agent's lease that `token` identifies.
     pub async fn renew_lock(self: &Arc<Self>, token: &Secret, ttl_s: Option<u32>) -> Result<LockView, Refused> {
         let author = self.local.identity().ok_or_else(not_bootstrapped)?;
         let (local, digest) = (author.peer_id, Digest(token.digest()));
@@ -258,7 +262,7 @@ impl ClusterLock {
         lease.ttl_s = ttl_s.unwrap_or(lease.ttl_s);
         let this = self.clone();
         let write = self.store.write_as_member(move |tx| {
-            // A slow disk may have kept this waiting for longer than the lease lasted.
+            // A slow disk may have delayed this transaction until after the lease expired.
             let stands = this.with_lock(|lock, now| lock.renewable(digest, now)).is_ok_and(|lease| lease.is_ok());
             if !stands || !is_published(tx, &author, LEASE_ID, digest)? {
                 return Ok::<_, StoreError>(false);
@@ -266,15 +270,16 @@ impl ClusterLock {
             tx.put_own(&author, kind::LOCK, LEASE_ID, &LockBody::Lease(lease)).map(|_| true)
         });
         if !write.await? {
-            // It was withdrawn meanwhile.
+            // The lease was withdrawn in the meantime.
             self.with_lock(|lock, _| lock.end(local, digest))?;
         }
         self.refresh_lock()?;
         self.lock_view()?.filter(|view| view.lease.token == digest).ok_or_else(lease_gone)
     }
 
-    /// Ends the lease that stands: the record of an own one goes, a clearing ends any other. The healthy peers have heard
-    /// of it then, so that a write which follows elsewhere does not meet the lock.
+    /// Ends the active lease. This agent deletes the record of its own lease, or publishes a clearing record for
+    /// another peer's lease. It then waits for the healthy peers to learn of the change, so that a following write on
+    /// another peer does not find the cluster locked.
     pub async fn clear_lock(self: &Arc<Self>, view: &LockView) -> Result<(), Refused> {
         let author = self.local.identity().ok_or_else(not_bootstrapped)?;
         let (token, peers) = (view.lease.token, self.healthy_peers()?);
@@ -285,7 +290,8 @@ impl ClusterLock {
             self.publish(author, CLEARING_ID, LockBody::Clearing { cleared: token }).await?;
         }
         let others = Vec::from_iter(peers.iter().copied());
-        // For those that have not heard of the lease yet, the news that its record is gone says nothing.
+        // Deleting the record has no effect on peers that granted the lease but never received its record, so withdraw
+        // the grants too.
         let withdrawn = async {
             if is_own {
                 self.ask_all(peers, LockRequest::Withdraw(token), CLEARED_TOLD_WITHIN).await;
@@ -301,7 +307,7 @@ impl ClusterLock {
         Ok(self.refresh_lock()?)
     }
 
-    /// The own lease ends, if it is still the one with this token.
+    /// Ends this agent's lease if the lease still has this token.
     async fn withdraw_lease(&self, token: Digest) -> Result<(), Refused> {
         let Some(author) = self.local.identity() else { return Ok(()) };
         let local = author.peer_id;
@@ -310,7 +316,7 @@ impl ClusterLock {
         Ok(self.refresh_lock()?)
     }
 
-    /// `POST /v1/gossip/lock`; `from` is proven by the signature of the request.
+    /// Handles `POST /v1/gossip/lock`. The request's signature has already proved that `from` sent it.
     pub fn lock_message(&self, from: PeerId, body: &[u8]) -> Result<LockReply, Refused> {
         let invalid = |text: String| Refused::new(Code::InvalidRequest, text);
         let request: LockRequest =
@@ -341,8 +347,8 @@ impl ClusterLock {
         }
     }
 
-    /// Brings the lock to what the store holds, and withdraws own records that no longer say anything; a contested copy
-    /// leaves them until it is heard again.
+    /// Refreshes the lock from the store, and deletes this agent's obsolete lock records. While peers reject this agent
+    /// as a duplicate identity, the records are left in place.
     async fn retire_lock_records(&self) -> Result<(), StoreError> {
         self.refresh_lock()?;
         let Some(author) = self.local.identity() else { return Ok(()) };
@@ -354,14 +360,16 @@ impl ClusterLock {
         }
         let (local, over) = (author.peer_id, stale.clone());
         self.store.write(move |tx| stale.iter().try_for_each(|(id, token)| withdraw(tx, &author, id, *token))).await?;
-        // Or an own lease that lost would stand again once the other one ends.
+        // Otherwise a lease of this agent that lost to another lease would become active again when the other lease
+        // ends.
         let _ = self.with_lock(|lock, _| over.iter().for_each(|(_, token)| lock.end(local, *token)));
         self.refresh_lock()
     }
 
-    /// Brings the lock to what the store holds.
+    /// Updates the lock's state machine from the records in the store.
     pub fn refresh_lock(&self) -> Result<(), StoreError> {
-        // The lock comes first: of two refreshes at once, the one told last has read the later state.
+        // Take the mutex before reading the store. Then, of two concurrent refreshes, the one that is applied last has
+        // read the newer state.
         let mut lock = arctic_core::model::lock(&self.machine);
         let records = self.store.read(|v| v.records_of(kind::LOCK))?;
         if let Some(lock) = lock.as_mut() {
@@ -386,7 +394,7 @@ impl ClusterLock {
         arctic_core::model::lock(&self.machine).as_mut().map(|lock| f(lock, now)).ok_or_else(not_bootstrapped)
     }
 
-    /// Other peers that are healthy.
+    /// Returns the healthy trusted peers, excluding this agent.
     fn healthy_peers(&self) -> Result<BTreeSet<PeerId>, StoreError> {
         let (peers, own) = (self.store.read(|v| v.trusted_peers())?, self.local.identity().map(|own| own.peer_id));
         let healthy = |peer: &PeerId| self.member.is_healthy(*peer);
@@ -394,7 +402,8 @@ impl ClusterLock {
     }
 }
 
-/// Deletes the own record under `id` if it is still about this lease: another one may have come since that was read.
+/// Deletes this agent's lock record `id` if it still refers to the lease with `token`. Another lease may have replaced
+/// it since the caller read the record.
 fn withdraw(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result<(), StoreError> {
     if is_published(tx, author, id, token)? { tx.delete_own(author, kind::LOCK, id).map(drop) } else { Ok(()) }
 }
@@ -404,7 +413,7 @@ fn is_published(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result
     Ok(tx.record(&key)?.as_ref().and_then(token_of) == Some(token))
 }
 
-/// The lease that a record publishes or clears.
+/// Returns the token of the lease that a lock record publishes or clears.
 fn token_of(record: &Record) -> Option<Digest> {
     match record.body_as().ok().filter(|_| !record.deleted)? {
         LockBody::Lease(lease) => Some(lease.token),

@@ -72,7 +72,7 @@ impl Membership {
         })
     }
 
-    /// A peer that was stopped while it left has left.
+    /// Completes a departure from the cluster that was interrupted when the agent stopped.
     async fn finish_leaving(&self) -> Result<(), StoreError> {
         if self.store.read(|v| v.is_leaving())? {
             tracing::warn!("this agent was stopped while it was leaving its cluster; completing the departure now");
@@ -81,7 +81,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Continues the membership that the store holds, if it holds one.
+    /// Resumes the cluster membership that is recorded in the store, if there is one.
     pub async fn resume(&self, identity: Option<Identity>) -> Result<(), StartError> {
         self.finish_leaving().await?;
         let (cluster, license, kept) =
@@ -110,7 +110,8 @@ impl Membership {
         Ok(())
     }
 
-    /// The identity is published last, because the drivers of a member start as soon as they see it.
+    /// Activates the membership. The identity is published last, because the cluster's drivers start as soon as they
+    /// see it.
     fn begin_membership(&self, identity: Arc<Identity>, licensed: Licensed) {
         self.licensing.begin_license(licensed);
         self.cluster_lock.begin_lock(identity.peer_id);

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use upkeep::StoreUpkeep;
 use view::HealthView;
 
-/// Each part uses only parts that are listed before it.
+/// The components that run the cluster protocols. Each depends only on components that are listed before it.
 pub struct Cluster {
     pub health: Arc<HealthView>,
     pub licensing: Arc<Licensing>,

@@ -1,4 +1,4 @@
-//! What a node does for its database beside the writes of others: the word of its start, and order after a while.
+//! Routine maintenance of the database: recording each start of the agent, and checkpointing when the database is idle.
 
 mod restored;
 
@@ -17,9 +17,9 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// So long nothing is written before the database is settled.
+/// How long the database must go without writes before it is checkpointed.
 const QUIET: Duration = Duration::from_secs(2);
-/// How often a database that takes no writes is tried.
+/// How often the agent retries a database that rejects writes.
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
 /// Records each start, checkpoints an idle database, and ends the restrictions after a restore.
@@ -28,7 +28,7 @@ pub struct StoreUpkeep {
     findings: Findings,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
-    /// The disk refused the write that records this start, so it must be repeated.
+    /// Whether the write that records this start of the agent failed and must be repeated.
     is_start_owed: AtomicBool,
 }
 
@@ -43,8 +43,8 @@ impl StoreUpkeep {
         })
     }
 
-    /// Counts the start, and publishes what this one was configured with. A disk that refuses does not keep the agent
-    /// from carrying what the database holds: it is written later.
+    /// Increments the start counter and publishes the agent's current settings. After a transient disk error the write
+    /// is retried later, so that the agent can still run the stored services.
     pub async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
         let (author, settings) = (author.clone(), self.local.own_settings());
         let write = self.store.write(move |tx| -> Result<(), StoreError> {
@@ -62,7 +62,7 @@ impl StoreUpkeep {
         if is_owed { Ok(()) } else { written }
     }
 
-    /// Starts of this peer, this one included.
+    /// Returns how often this agent has started, including the current start even if it has not been written yet.
     pub fn count_of_starts(&self, written: u64) -> u64 {
         written + u64::from(self.is_start_owed.load(Ordering::SeqCst))
     }

@@ -1,4 +1,4 @@
-//! The cluster as this node sees it, for `peers list` and `cluster status`.
+//! This agent's view of the cluster, for `peers list` and `cluster status`.
 
 use crate::node::{
     reachability::Reachability,
@@ -18,42 +18,43 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// What is known of the health of one peer.
+/// This agent's view of the health of one peer.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PeerHealth {
     pub status: PeerStatus,
-    /// Why it is not healthy, where that is known.
+    /// Why the peer is not healthy, if the reason is known.
     pub reason: Option<String>,
     pub last_seen: Option<UnixTime>,
     pub rtt_ms: Option<f64>,
-    /// The endpoint that answered last.
+    /// The endpoint at which the peer last responded.
     pub endpoint: Option<Endpoint>,
-    /// What serves where no endpoint answers.
+    /// The reverse connection or relay that is used if none of the peer's endpoints responds.
     pub detour: Option<Detour>,
-    /// Version of its software and state of its license, as it said last.
+    /// The software version and the license state that the peer last reported.
     pub version: Option<String>,
     pub license_state: Option<String>,
-    /// Registry digests it reported last, hex.
+    /// The digest of each registry that the peer last reported, in hexadecimal.
     pub registries: BTreeMap<String, String>,
-    /// Two live copies of its identity are heard (cluster.md §7).
+    /// Whether two running agents use this peer's identity (cluster.md §7).
     pub has_two_copies: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClusterView {
-    /// Every healthy peer reported the digests that this one has.
+    /// Whether every healthy peer has reported the same registry digests as this agent has.
     pub converged: bool,
-    /// Count and digest (hex) of each registry.
+    /// The record count and the hexadecimal digest of each registry.
     pub registries: BTreeMap<String, (usize, String)>,
 }
 
-/// Combines what gossip and the last calls have shown about each peer.
+/// Combines gossip and the results of recent requests into a view of each peer's health.
 pub struct HealthView {
     clock: Arc<dyn Clock>,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
     reachability: Arc<Reachability>,
-    /// When each peer signed its last request by its own clock, and when the request arrived by both of ours.
+    /// For each peer, the timestamp in its last signed request, and this host's wall-clock and monotonic time when the
+    /// request arrived.
     clocks: Mutex<BTreeMap<PeerId, (UnixTime, UnixTime, Mono)>>,
 }
 
@@ -122,13 +123,14 @@ impl HealthView {
         }
     }
 
-    /// A trusted peer has proven a request, also one that is refused for its clock.
+    /// Records the timestamp of a correctly signed request from a trusted peer, even if the request is rejected for
+    /// clock skew.
     pub fn note_clock(&self, peer: PeerId, signed_at: UnixTime, now: UnixTime) {
         let mut known = lock(&self.clocks);
         known.insert(peer, (signed_at, now, self.clock.mono()));
     }
 
-    /// What a peer's clock and this one said when it was heard last, a moment ago.
+    /// Returns the peer's time and this host's time at the peer's last request, if that request was recent.
     pub fn clocks(&self, peer: PeerId) -> Option<(UnixTime, UnixTime)> {
         let known = lock(&self.clocks);
         let (signed_at, now, at) = *known.get(&peer)?;

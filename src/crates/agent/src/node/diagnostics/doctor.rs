@@ -1,4 +1,5 @@
-//! `arctic doctor` at the agent: what it knows to be wrong with its host, its peers and its services (operations.md §4).
+//! The agent's side of `arctic doctor`, which reports known problems with the host, the peers and the services
+//! (operations.md §4).
 
 mod bypass;
 mod firewall;
@@ -42,25 +43,25 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Two clocks that are further apart are worth a word; further than that, requests are soon refused.
+/// The clock skew that causes a warning, and the skew that fails the check because peers will soon reject requests.
 const CLOCKS_APART: Duration = Duration::from_secs(5);
 const CLOCKS_FAR_APART: Duration = Duration::from_secs(30);
-/// The log of the database alone may take half of it.
+/// The free disk space below which `doctor` warns. The database's write-ahead log alone can use half of this amount.
 const FREE_MIN_BYTES: u64 = 128 << 20;
-/// Headers and pauses take the rest.
+/// The fraction of its bandwidth limit at which a service counts as saturated. Headers and pauses account for the rest.
 const LIMIT_REACHED: f64 = 0.9;
-/// Answers by UDP that are lost now and then are no fault.
+/// How long a peer must leave UDP unanswered before `doctor` reports it. Occasional packet loss is not a fault.
 const UDP_SILENT: Duration = Duration::from_secs(10);
 const NAMED_WITHIN: Duration = Duration::from_secs(2);
-/// A change reaches all members within this time, also those that are far away.
+/// The time within which a change reaches all peers, including distant ones.
 const SPREAD_WITHIN: Duration = Duration::from_secs(3);
-/// How long the check waits for a change that a peer has and that is still on its way here.
+/// How long the convergence check waits for a peer's change that is still in transit to this agent.
 const NEWS_UNDER_WAY: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const DUPLICATE_ADVICE: &str =
     "Check which hosts use this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
 
-/// Examines this host, its peers and its services. It changes nothing.
+/// Examines this host, its peers and its services, without changing anything.
 pub struct Doctor {
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -94,8 +95,8 @@ impl Doctor {
         })
     }
 
-    /// A line for each check, worst first, with what the API has `seen`. It tells what is known, and asks no other host but
-    /// name servers.
+    /// Returns the result of every check, worst first, including the API's own findings in `seen`. It uses only what
+    /// the agent already knows, and contacts no other host except DNS servers.
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
@@ -126,14 +127,15 @@ impl Doctor {
         Ok(examined(found))
     }
 
-    /// What is wrong with this host as a member, and with the others; the causes are warnings of `cluster status` too.
+    /// Returns the problems with this agent's membership and with its peers. `cluster status` shows their causes as
+    /// warnings.
     pub fn member_findings(&self, peers: &[PeerRow]) -> Result<Vec<Finding>, Refused> {
         let mut found = vec![];
         let Some(own) = self.local.identity() else { return Ok(found) };
         if self.store.read(|v| v.revoked_identities())?.contains(&(own.peer_id, own.key.public())) {
             let cause =
                 "another peer has removed this host from the cluster; run `arctic peers add` on a peer to add it again";
-            // Of the others nothing is known any more.
+            // A removed agent no longer knows its former peers, so the fix cannot name one.
             let here = peers.iter().find(|peer| peer.peer_id == own.peer_id).map(PeerRow::all_endpoints);
             let here = here.into_iter().flatten().next().map_or_else(|| "HOST:8080".to_owned(), |at| at.to_string());
             let fix = format!("arctic peers add {here} --url http://PEER:8080");
@@ -146,7 +148,7 @@ impl Doctor {
             );
             found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
         }
-        // Who has just started has heard nobody yet.
+        // An agent that has just started has not had time to hear from its peers.
         let has_listened = self.clock.mono().since_start() >= SILENCE_LIMIT;
         for peer in peers {
             let (health, name) = (self.health.peer_health(peer.peer_id), peer.display_name());
@@ -209,8 +211,8 @@ impl Doctor {
         found
     }
 
-    /// Healthy peers that still hold other records. A peer reports its records with each heartbeat, so a report from
-    /// before the last event here, or from just after it, counts only once the next one is overdue.
+    /// Reports healthy peers whose records differ from this agent's. A peer sends its digests with each heartbeat, so a
+    /// heartbeat from before or just after this agent's last event counts only once the next heartbeat is overdue.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.health.cluster_view().registries;
@@ -239,7 +241,8 @@ impl Doctor {
         Some(Finding::new("gossip.convergence", format!("{names} and this host are not in sync"), fix).into())
     }
 
-    /// Routes whose destination is a network of this host: two sites with the same addresses, mostly.
+    /// Reports routes whose destination is a local network of this host. The usual cause is two sites that use the same
+    /// addresses.
     async fn overlap_checks(&self, ours: &[&Service]) -> Vec<Check> {
         let networks = match self.kernel.read_host().await {
             Ok(host) => host.networks(),
@@ -260,7 +263,7 @@ impl Doctor {
         taken.map(finding).collect()
     }
 
-    /// Services by kcp to peers that answer, but not by UDP.
+    /// Reports `kcp` and `auto` services whose target peer is healthy but does not respond over UDP.
     fn kcp_checks(&self, status: &Status, ours: &[&Service], peers: &[PeerRow]) -> Vec<Check> {
         let mut found = vec![];
         for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
@@ -270,7 +273,7 @@ impl Doctor {
             if !self.member.is_healthy(target) {
                 continue;
             }
-            // kcp also uses the port of the IP tunnel, so that one is enough.
+            // kcp can also use the IP tunnel's port, so opening that port is enough.
             let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
             let goes_on = service.body.transport_type == Transport::Auto;
             let so = if goes_on { "falls back to TCP" } else { "cannot carry TCP connections" };
@@ -299,7 +302,7 @@ impl Doctor {
     }
 }
 
-/// Secrets that other users of the host can read.
+/// Reports secret files that other users of the host can read.
 fn loose_files(files: [&Path; 2]) -> Vec<Check> {
     let is_loose = |file: &&Path| file.exists() && !is_private(file);
     let finding = |file: &Path| {
@@ -309,7 +312,8 @@ fn loose_files(files: [&Path; 2]) -> Vec<Check> {
     files.into_iter().filter(is_loose).map(finding).collect()
 }
 
-/// Peers with endpoints whose names have no address. What was known of one serves until the agent starts anew.
+/// Reports peer endpoints whose host name does not resolve. The agent keeps using a previously resolved address until
+/// it restarts.
 async fn nameless(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) -> Vec<Check> {
     let others = peers.iter().filter(|peer| peer.trusted && Some(peer.peer_id) != own);
     let endpoints = others.flat_map(|peer| peer.all_endpoints().into_iter().map(move |at| (peer, at)));
@@ -333,14 +337,14 @@ async fn nameless(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) ->
     found.into_iter().map(Check::from).collect()
 }
 
-/// Of two versions like `v1.10.2`.
+/// Compares two versions of the form `v1.10.2`.
 fn is_older(version: &str, than: &str) -> bool {
     let numbers =
         |text: &str| -> Vec<u64> { text.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>).collect() };
     numbers(version) < numbers(than)
 }
 
-/// What to do about a peer that does not answer. Only a peer that announced its stop is known to be stopped.
+/// Returns advice for a peer that does not respond. A peer is known to be stopped only if it announced its shutdown.
 fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
     let name = peer.display_name();
     if health.reason.as_deref() == Some("stopped") {
@@ -356,17 +360,18 @@ fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
     )
 }
 
-/// This host cannot tell which of the two clocks is wrong.
+/// Returns advice for clock skew. It names both hosts, because this host cannot tell which clock is wrong.
 fn clock_advice(peer: &str) -> String {
     format!("Check the time and its synchronisation on this host and on {peer}, for example with `timedatectl`.")
 }
 
-/// This host cannot tell where on the path the packets are dropped.
+/// Returns advice for blocked UDP. It names every firewall, because this host cannot tell where the packets are
+/// dropped.
 fn udp_advice(peer: &str, port: u16) -> String {
     format!("Check that the firewalls on this host, on {peer} and between them allow UDP port {port}.")
 }
 
-/// Services that stay inactive because their source, or every target, is not a member.
+/// Reports services that are inactive because their source peer, or every target peer, is not in the cluster.
 fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<PeerId>) -> Vec<Check> {
     let members: BTreeSet<PeerId> = peers.iter().filter(|peer| peer.trusted).map(|peer| peer.peer_id).collect();
     let orphaned = |service: &Service| {
@@ -391,7 +396,8 @@ fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<Pe
     services.iter().filter_map(orphaned).collect()
 }
 
-/// `ours`: services from here.
+/// Reports services without routes, and routes that another route shadows. `ours` are the services whose source peer is
+/// this agent.
 fn route_checks(ours: &[&Service]) -> Vec<Check> {
     let name = |route: &CompiledRoute| ours.iter().find(|s| s.id == route.service).map_or("", |s| s.body.name.as_str());
     let empty = ours.iter().filter(|s| s.body.routes.is_empty() && !s.body.requires_interface);
@@ -424,7 +430,7 @@ fn route_checks(ours: &[&Service]) -> Vec<Check> {
     found
 }
 
-/// Whose clients have to wait for each other.
+/// Reports services that are at their bandwidth limit, so that their clients compete for bandwidth.
 fn limit_checks(ours: &[&Service], traffic: &Traffic) -> Vec<Check> {
     let full = ours.iter().filter_map(|service| {
         let limit = service.body.bandwidth_limit_mbps;
@@ -459,7 +465,7 @@ fn is_told(found: &[Check], message: &str) -> bool {
     found.iter().any(|check| check.cause.as_ref().is_some_and(|cause| cause.ends_with(message)))
 }
 
-/// What the reconcilers say of services.
+/// Turns the failed conditions that the reconcilers report for services into checks.
 struct Conditions<'a> {
     health: &'a HealthView,
     status: &'a Status,

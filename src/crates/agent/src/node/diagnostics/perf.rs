@@ -1,5 +1,6 @@
-//! How fast the path to a peer is (`arctic perf`): one transfer after the other, over a connection as applications have
-//! it, and by the ways that services take. One at a time at each agent, whoever asked for it.
+//! Measures the throughput to a peer for `arctic perf`. The transfers run one after another, over a plain TCP
+//! connection and over the transports that services use. Each agent takes part in one measurement at a time, whichever
+//! peer requested it.
 
 use super::ping::{Pinger, Way};
 use crate::{
@@ -33,42 +34,44 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The end of a transfer is heard a moment after the next one is asked for.
+/// How long a measurement waits for the previous one to end. The request for the next transfer can arrive just before
+/// the end of the last transfer is noticed.
 const TURN_WITHIN: Duration = Duration::from_secs(2);
-/// From the switch to the first byte, and from the last one to the count of them.
+/// The timeout from the HTTP upgrade to the first byte, and from the last byte to the receiver's byte count.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// A sender that is late by no more makes up for it.
+/// How far the sender may fall behind its pacing schedule and still catch up.
 const CREDIT: Duration = Duration::from_millis(20);
 const IDLE_QUESTIONS: usize = 5;
-/// Between two questions.
+/// The pause between two RTT probes.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What an operator asks for.
+/// The operator's options for a throughput measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PerfOptions {
-    /// By every way, a plain connection included; else by the one that services would take.
+    /// Whether to measure every transport and a plain TCP connection, instead of only the transport that services would
+    /// use.
     pub compare: bool,
-    /// From here to the peer.
+    /// Whether this agent sends to the peer. By default, the peer sends.
     pub reverse: bool,
     pub seconds: u32,
     pub max_mbps: u32,
 }
 
-/// What one way gives.
+/// The result of measuring one transport or a direct connection.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Measured {
-    /// `direct`, `tcp` or `kcp`.
+    /// What was measured: `direct`, `tcp` or `kcp`.
     pub way: &'static str,
-    /// `ok` or `failed`.
+    /// The outcome of the measurement: `ok` or `failed`.
     pub status: &'static str,
-    /// Of the sender's kernel; none of kcp.
+    /// The congestion control algorithm of the sender's kernel, or `None` for `kcp`.
     pub congestion: Option<String>,
     pub mbps: Option<f64>,
-    /// That the sender's kernel has sent, and those of them that it sent again.
+    /// The number of TCP segments that the sender's kernel sent, and how many of them were retransmits.
     pub segments: Option<u32>,
     pub retransmits: Option<u32>,
     pub rtt_loaded_ms: Option<f64>,
-    /// Why there is no figure.
+    /// Why the measurement failed.
     pub reason: Option<String>,
 }
 
@@ -84,23 +87,23 @@ enum Over {
     Carrier(Transport),
 }
 
-/// Why a way has no figure.
+/// Why the measurement of one transport has no result.
 enum Failure {
-    /// None will have one.
+    /// The whole measurement is rejected, so no other transport will have a result either.
     Refused(Refused),
     Way(String),
-    /// The sender's host has no such way.
+    /// The sender's host does not support this kind of connection.
     Absent,
 }
 
-/// Sends until the other end hangs up.
+/// Sends test data at no more than `max_mbps` until the receiver closes the connection.
 async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     counters: &(dyn Fn() -> Sent + Send + Sync),
     max_mbps: u32,
     clock: &dyn Clock,
 ) -> io::Error {
-    // Nothing on the way can make it shorter.
+    // Random data cannot be compressed anywhere on the path.
     let mut noise = Rng::from_seed([1; 32]);
     let mut block: Vec<u8> = (0..BLOCK_BYTES / 8).flat_map(|_| noise.u64().to_be_bytes()).collect();
     let pause = Duration::from_secs_f64(BLOCK_BYTES as f64 * 8.0 / (f64::from(max_mbps) * 1e6));
@@ -112,14 +115,14 @@ async fn send(
         }
         let now = clock.mono();
         due = if now - due > CREDIT { now } else { due } + pause;
-        // No sleep is shorter than a millisecond, in which a quick path carries several blocks.
+        // A sleep lasts at least a millisecond, in which a fast path carries several blocks.
         if due > now {
             sleep(due - now).await;
         }
     }
 }
 
-/// What a sender says between its bytes.
+/// Extracts the sender's counters from the header of each block of test data.
 struct Heads {
     at: usize,
     head: [u8; Sent::BYTES],
@@ -143,7 +146,7 @@ impl Heads {
     }
 }
 
-/// Counts what arrives in `seconds`, behind the start.
+/// Counts the bytes that arrive during `seconds`, after a warm-up.
 async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn Clock) -> io::Result<(Arrived, Sent)> {
     let mut heads = Heads { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
     let mut buffer = vec![0; BLOCK_BYTES];
@@ -219,7 +222,8 @@ impl PerfRunner {
         })
     }
 
-    /// `POST /v1/gossip/perf`: uses the connection as the peer asks.
+    /// Handles `POST /v1/gossip/perf` by sending or receiving test data on the upgraded connection, as the peer
+    /// requests.
     pub async fn serve_perf(self: &Arc<Self>, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
         if asked.bbr && !self.data_plane.offers_bbr() {
             return Err(Refused::new(Code::InvalidRequest, "BBR congestion control is not available on this host"));
@@ -247,13 +251,13 @@ impl PerfRunner {
         told.push(b'\n');
         line.stream.write_all(&told).await?;
         line.stream.flush().await?;
-        // Unread bytes would reset the connection, and the answer with it.
+        // Closing with unread bytes would reset the connection and discard the result.
         let mut rest = vec![0; BLOCK_BYTES];
         while line.stream.read(&mut rest).await? > 0 {}
         Ok(())
     }
 
-    /// Measures the path to a peer, way by way.
+    /// Measures the throughput to a peer, one transport after another.
     pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
         let _turn = self.turn_to_measure().await?;
         let mut idle = Vec::new();
@@ -263,7 +267,7 @@ impl PerfRunner {
         let compared = [direct(false), direct(true), Over::Carrier(Transport::Tcp), Over::Carrier(Transport::Kcp)];
         let mut ways = Vec::<Measured>::new();
         for over in compared.into_iter().filter(|over| options.compare || *over == Over::Carrier(chosen)) {
-            // Nothing new where the first plain connection failed, or had BBR.
+            // Skip the direct connection with BBR if the first direct connection failed or already used BBR.
             let is_usual = |way: &Measured| way.status == "ok" && way.congestion.as_deref() != Some("bbr");
             if over == direct(true) && !ways.iter().any(is_usual) {
                 continue;
@@ -284,7 +288,7 @@ impl PerfRunner {
         Ok(PathPerf { rtt_idle_ms: median_ms(idle), ways })
     }
 
-    /// Asks the API of the peer again and again, by a connection of its own.
+    /// Measures the RTT to the peer's API `count` times, over a separate connection.
     async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
         let mut way = Way::to_api(&self.pinger, peer);
         for _ in 0..count {
@@ -309,7 +313,7 @@ impl PerfRunner {
             Over::Carrier(transport) => self.call_by(peer, transport).await?,
         };
         let identity = self.local.identity().ok_or(Failure::Absent)?;
-        // The peer need not have BBR to take what is sent to it.
+        // The peer needs BBR only if it is the sender.
         let told = Perf { bbr: bbr && asked.sends, ..asked };
         let call = PeerCall::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
         let switched = self.reachability.client().switch(Some((&identity, peer)), connection, &call).await;
@@ -390,7 +394,7 @@ mod tests {
     use tokio::io::duplex;
 
     #[test]
-    fn what_the_sender_says_is_read_however_its_bytes_arrive() {
+    fn the_counters_of_the_sender_are_read_however_the_stream_is_split() {
         let said = |n| Sent { segments: n, repeated: 1, congestion: "bbr".to_owned() };
         let blocks = [said(1), said(2)].map(|sent| {
             let mut block = vec![0xee; BLOCK_BYTES];
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_sent_faster_than_was_asked_for() {
+    async fn the_sender_does_not_exceed_the_requested_rate() {
         let clock = VirtualClock::start();
         let (mut here, mut there) = duplex(BLOCK_BYTES);
         let ((arrived, sent), _) = tokio::join!(
@@ -422,7 +426,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sender_that_is_not_ahead_does_not_pause() {
+    async fn a_sender_that_is_not_ahead_of_its_schedule_does_not_pause() {
         let room = 16 * BLOCK_BYTES;
         let (clock, (mut here, mut there)) = (VirtualClock::start(), duplex(room));
         tokio::select! {
@@ -433,6 +437,6 @@ mod tests {
         drop(there);
         let mut sent = vec![];
         here.read_to_end(&mut sent).await.unwrap();
-        assert_eq!(sent.len(), room, "until there was no more room");
+        assert_eq!(sent.len(), room, "the sender continued until the buffer was full");
     }
 }

@@ -1,4 +1,4 @@
-//! Asks a peer by every way that leads to it (`arctic ping`).
+//! Pings a peer over the API, `tcp`, `kcp` and the IP tunnel for `arctic ping`.
 
 use crate::{
     node::{
@@ -16,36 +16,38 @@ use serde::Serialize;
 use std::{io, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// Between two questions by one way.
+/// The pause between two probes over the same transport.
 const PAUSE: Duration = Duration::from_millis(100);
-/// For one question.
+/// The timeout for one probe.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// By the tunnel nothing is sent again: what takes so much longer than others is lost.
+/// The IP tunnel does not retransmit, so a tunnel probe counts as lost after this many times the longest RTT so far,
+/// plus `LATE`.
 const LATE_ROUND_TRIPS: u32 = 4;
 const LATE: Duration = Duration::from_millis(300);
-/// All questions have been asked by then, or are not.
+/// The time limit for a whole ping. Probes that have not been sent by then are skipped.
 const ASKED_WITHIN: Duration = Duration::from_secs(20);
-/// Without any answer a way is given up after so many questions.
+/// The number of probes after which a transport that has never responded is given up.
 const IN_VAIN_MAX: u32 = 2;
 
-/// What came of the questions by one way.
+/// The result of pinging a peer over the API, one transport or the IP tunnel.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Plane {
-    /// `api`, `tcp`, `kcp` or `tunnel`.
+    /// What was probed: `api`, `tcp`, `kcp` or `tunnel`.
     pub plane: &'static str,
-    /// `ok`, `silent` or `off`.
+    /// The outcome: `ok`, `silent` if no probe got a response, or `off`.
     pub status: &'static str,
     pub asked: u32,
     pub answered: u32,
-    /// Of the packets, in percent.
+    /// The packet loss in percent.
     pub loss: Option<f64>,
     pub rtt_min_ms: Option<f64>,
     pub rtt_avg_ms: Option<f64>,
     pub rtt_p99_ms: Option<f64>,
     pub endpoint: Option<String>,
-    /// The largest packet: of TCP on the wire, of kcp a datagram, of the tunnel what goes through it.
+    /// The largest packet in bytes: the packet on the wire for `tcp`, the datagram for `kcp`, and the inner packet for
+    /// the IP tunnel.
     pub mtu: Option<u32>,
-    /// Why there was no answer.
+    /// Why the peer did not respond.
     pub reason: Option<String>,
 }
 
@@ -89,7 +91,7 @@ impl Answers {
         }
     }
 
-    /// Takes what came of one question, and from where; whether there is a point in another one.
+    /// Records the result of one probe and the endpoint that responded. Returns whether another probe is worthwhile.
     fn take(&mut self, answer: Result<(Echo, Option<String>), EchoError>) -> bool {
         self.asked += 1;
         match answer {
@@ -111,12 +113,12 @@ impl Answers {
     }
 }
 
-/// One way to a peer.
+/// Probes a peer over the API, one transport or the IP tunnel.
 pub struct Way<'a> {
     pinger: &'a Pinger,
     peer: PeerId,
     by: By,
-    /// Of the API.
+    /// The open connection to the peer's API, which later probes reuse.
     line: Option<Line>,
 }
 
@@ -168,14 +170,14 @@ impl<'a> Way<'a> {
         Ok((echo, at))
     }
 
-    /// The round trip, and the endpoint that answered.
+    /// Probes the peer's API. Returns the RTT and the endpoint that responded.
     pub async fn ask_api(&mut self) -> io::Result<(Duration, String)> {
         let (Pinger { clock, store, reachability, .. }, peer) = (self.pinger, self.peer);
         let known = store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
         let endpoints = reachability.reached().in_order(peer, known.unwrap_or_default(), clock.mono());
         let mut last = io::ErrorKind::AddrNotAvailable.into();
         for endpoint in endpoints {
-            // A connection that stands is used again, whatever the endpoint.
+            // An open connection is reused, whichever endpoint it leads to.
             match paths::ask(reachability.clone(), peer, self.line.take(), Some(endpoint)).await {
                 Ok((line, round_trip)) => {
                     let host = self.line.insert(line).host.clone();
@@ -206,7 +208,7 @@ impl Pinger {
         })
     }
 
-    /// Asks `count` times by each way, as far as 20 s suffice.
+    /// Sends `count` probes each over the API, `tcp`, `kcp` and the IP tunnel, stopping after 20 s.
     pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
         let by = |by| Way { pinger: self, peer, by, line: None }.ask_often(count);
         let (api, tcp, kcp, tunnel) = tokio::join!(
@@ -224,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_answered_is_summed_up_and_silence_gives_a_way_up() {
+    fn responses_are_summarized_and_a_silent_transport_is_given_up() {
         let echo = |ms| Echo { round_trip: Duration::from_millis(ms), at: None, mtu: None, sent: 4, lost: 1 };
         let answer = |ms| Ok((echo(ms), None));
         let silent = || Err(EchoError::Silent("refused".to_owned()));

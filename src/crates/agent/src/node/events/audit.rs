@@ -1,4 +1,4 @@
-//! The audit list of this agent (api.md §8): who changed what, and which hosts joined.
+//! This agent's audit log, which records who changed what and which hosts joined (api.md §8).
 
 use super::history::History;
 use arctic_core::model::{RequestId, UnixTime};
@@ -8,21 +8,21 @@ use std::{
     sync::OnceLock,
 };
 
-/// One write that somebody asked for, or one host that became a trusted peer.
+/// An audit record of one requested write, or of one host that became a trusted peer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AuditEntry {
     pub time: UnixTime,
-    /// A client id, `recovery`, `anonymous` for the first bootstrap, or the id of the peer that joined.
+    /// Who acted: a client ID, `recovery`, `anonymous` for the first bootstrap, or the ID of the peer that joined.
     pub actor: String,
-    /// The description of the credential or the name of the peer; null if there is none.
+    /// The description of the actor's credential or the name of the peer, or null if there is none.
     pub actor_name: Option<String>,
-    /// The address of the caller. If this agent called the peer that joined, it is the host that was called.
+    /// The caller's address. If this agent called the peer that joined, this is the host that it called.
     pub source: String,
     pub verb: String,
     pub object: String,
-    /// The name that the object had at that time.
+    /// The name that the changed object had at the time of the change.
     pub object_name: Option<String>,
-    /// `ok`, or the code of the refusal.
+    /// The outcome: `ok`, or the error code with which the request was rejected.
     pub result: String,
     pub request_id: RequestId,
 }
@@ -37,13 +37,13 @@ impl AuditLog {
         Self { path: data_dir.join("audit.jsonl"), history: OnceLock::new() }
     }
 
-    /// Includes the entries of earlier starts. The file is read on first use, because an agent that this one replaces
-    /// still appends to it while this one starts.
+    /// Returns the audit entries, including those from before this start. The file is read on first use, because during
+    /// a reload the old process still appends to it while the new process starts.
     pub fn history(&self) -> &History<AuditEntry> {
         self.history.get_or_init(|| History::open(self.path.clone()))
     }
 
-    /// Adds an entry to the audit list and to the log.
+    /// Adds an entry to the audit log, and also writes it to the agent's log.
     pub fn record(&self, entry: AuditEntry) {
         tracing::info!(
             actor = entry.actor, source = %entry.source, verb = entry.verb, object = entry.object,

@@ -1,6 +1,6 @@
-//! What happened, kept over a restart (operations.md §1): the last entries in memory, and each also in a file of JSON lines.
-//! Two files take turns, so that old entries end. Nothing waits for the disk to force them, and a disk that refuses them
-//! gets them later, as long as they are in memory.
+//! A history that survives restarts (operations.md §1). The latest entries are kept in memory and appended to a file of
+//! JSON lines, which is rotated once so that old entries are dropped. Writes are not synced to disk. If a write fails,
+//! the entries are written later, provided that they are still in memory.
 
 use crate::store::allowed_to_block;
 use arctic_core::model::lock;
@@ -18,16 +18,16 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// So many are kept in memory, and at least as many on disk if they are of a usual size.
+/// The number of entries that are kept in memory. At least as many are kept on disk if they have a typical size.
 const HISTORY_MAX: usize = 10_000;
-/// A file that is larger takes no more.
+/// The size at which the history file is rotated.
 const FILE_MAX_BYTES: u64 = 8 << 20;
-/// Entries written at once.
+/// The maximum number of entries in one write.
 const BATCH_MAX: usize = 256;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Numbered<T> {
-    /// One more than that of the entry before, also over a restart.
+    /// The sequence number of the entry, which increases by one for each entry, even across restarts.
     pub number: u64,
     pub entry: T,
 }
@@ -36,23 +36,24 @@ pub struct History<T> {
     kept: Mutex<VecDeque<Arc<Numbered<T>>>>,
     newest: watch::Sender<u64>,
     files: Mutex<Files>,
-    /// Something may not be in the file yet.
+    /// Whether some entries may not have been written to the file yet.
     is_owed: AtomicBool,
 }
 
 struct Files {
     current: PathBuf,
-    /// In the current one.
+    /// The number of lines in the current file.
     lines: usize,
-    /// The last number in it.
+    /// The sequence number of the last entry that was written.
     written: u64,
-    /// It may end within a line.
+    /// Whether the current file may end in the middle of a line.
     is_torn: bool,
     is_refused: bool,
 }
 
 impl<T: Serialize + DeserializeOwned> History<T> {
-    /// Reads what an earlier start left there. What cannot be read is left out: a power cut damages the last lines.
+    /// Loads the entries from earlier runs. Unreadable lines are skipped, because a power failure can damage the last
+    /// lines.
     pub fn open(path: PathBuf) -> Self {
         let mut files = Files { current: path, lines: 0, written: 0, is_torn: false, is_refused: false };
         let mut kept = VecDeque::new();
@@ -68,7 +69,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
             for line in text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
                 files.lines += 1;
                 let read = serde_json::from_slice::<Numbered<T>>(line).ok();
-                // A batch that was written in part was written again.
+                // Skip duplicates, which occur when a partly written batch was written again.
                 if let Some(entry) = read.filter(|entry| entry.number > files.written) {
                     files.written = entry.number;
                     kept.push_back(Arc::new(entry));
@@ -98,7 +99,8 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         self.write();
     }
 
-    /// One thread at a time waits for the disk, and takes along what others record meanwhile.
+    /// Writes the pending entries. Only one thread waits for the disk, and it also writes the entries that other
+    /// threads record in the meantime.
     fn write(&self) {
         while self.is_owed.load(SeqCst) {
             let mut files = match self.files.try_lock() {
@@ -120,12 +122,12 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         }
     }
 
-    /// The number of the last entry; changes with each.
+    /// Returns a watch on the sequence number of the latest entry.
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
 
-    /// What is kept and came after the entry of this number; oldest first.
+    /// Returns the retained entries that follow entry `number`, oldest first.
     pub fn after(&self, number: u64) -> Vec<Arc<Numbered<T>>> {
         after(&self.kept(), number).cloned().collect()
     }
@@ -170,7 +172,7 @@ impl Files {
         File::options().append(true).create(true).mode(0o600).open(&self.current)
     }
 
-    /// Once for each change.
+    /// Logs when writes to the history file start to fail and when they recover.
     fn tell(&mut self, outcome: io::Result<()>) {
         let path = self.current.display();
         match &outcome {
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_and_their_numbers_go_on_after_a_restart_and_whatever_the_last_line_is() {
+    fn entries_and_their_numbers_survive_a_restart_and_a_damaged_last_line() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log.jsonl");
         open(directory.path()).record([entry(1).1, entry(2).1]);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ten_thousand_are_kept_and_files_end() {
+    fn the_last_ten_thousand_entries_are_kept_and_file_sizes_are_bounded() {
         let directory = tempfile::tempdir().unwrap();
         let history = open(directory.path());
         history.record((1..=25_000).map(|number| entry(number).1));
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_refuses_is_in_memory_and_written_once_it_takes_it() {
+    fn entries_that_cannot_be_written_stay_in_memory_and_are_written_later() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("later");
         let history = open(&missing);
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_record_at_once_leave_nothing_unwritten() {
+    fn entries_from_concurrent_threads_are_all_written() {
         let directory = tempfile::tempdir().unwrap();
         let history = open(directory.path());
         std::thread::scope(|scope| {

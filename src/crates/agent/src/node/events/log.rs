@@ -1,4 +1,4 @@
-//! What happened, as this agent sees it (api.md §8): the last events, numbered, for whoever listens.
+//! This agent's event log, which keeps the latest events with sequence numbers for subscribers (api.md §8).
 
 use super::history::{History, Numbered};
 use arctic_core::model::UnixTime;
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, value::RawValue};
 use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 
-/// Every type there is.
+/// All event types.
 pub const EVENT_TYPES: [&str; 24] = [
     "peer.added",
     "peer.removed",
@@ -35,7 +35,7 @@ pub const EVENT_TYPES: [&str; 24] = [
     "agent.stopping",
 ];
 
-/// Something that happened, not yet told: its type and what it is about.
+/// The type and the data of an event that has not been recorded yet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct News {
     pub kind: &'static str,
@@ -50,7 +50,7 @@ impl News {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// The start of the agent that saw it.
+    /// The ID of the run of the agent that recorded this event.
     start: String,
     #[serde(rename = "type")]
     pub kind: String,
@@ -63,7 +63,7 @@ impl Numbered<Event> {
         format!("{}-{}", self.entry.start, self.number)
     }
 
-    /// The fields that depend on the type of the event.
+    /// Returns the fields that depend on the type of the event.
     pub fn data(&self) -> Map<String, Value> {
         serde_json::from_str(self.entry.data.get()).unwrap_or_default()
     }
@@ -75,25 +75,25 @@ pub struct EventLog {
 }
 
 impl EventLog {
-    /// With the events of earlier starts; those to come are of `start`.
+    /// Opens the event log, including the events of earlier runs. New events get the run ID `start`.
     pub fn open(data_dir: &Path, start: &str) -> Self {
         Self { start: start.to_owned(), history: History::open(data_dir.join("events.jsonl")) }
     }
 
     pub fn record(&self, news: impl IntoIterator<Item = News>, at: UnixTime) {
         self.history.record(news.into_iter().map(|News { kind, data }| {
-            debug_assert!(EVENT_TYPES.contains(&kind), "{kind} is no type of event");
-            let data = serde_json::value::to_raw_value(&data).expect("a value is JSON");
+            debug_assert!(EVENT_TYPES.contains(&kind), "{kind} is not an event type");
+            let data = serde_json::value::to_raw_value(&data).expect("a JSON value always serializes");
             Event { start: self.start.clone(), kind: kind.to_owned(), at, data }
         }));
     }
 
-    /// The number of the last event; changes with each.
+    /// Returns a watch on the sequence number of the latest event.
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.history.newest()
     }
 
-    /// When the last event happened.
+    /// Returns the time of the latest event.
     pub fn newest_at(&self) -> Option<UnixTime> {
         self.history.kept().back().map(|event| event.entry.at)
     }
@@ -102,8 +102,8 @@ impl EventLog {
         self.history.after(number)
     }
 
-    /// After which number a listener goes on that has all up to the event `number` of `start`; none where events that it
-    /// misses are not kept any more.
+    /// Returns the sequence number after which a subscriber resumes, given that its last event was `number` of the run
+    /// `start`. Returns `None` if events that the subscriber missed are no longer kept.
     pub fn place_of(&self, start: &str, number: u64) -> Option<u64> {
         let kept = self.history.kept();
         let newest = *self.history.newest().borrow();
@@ -113,7 +113,7 @@ impl EventLog {
         }
         let mut of_start = kept.iter().filter(|event| event.entry.start == start).map(|event| event.number);
         let first = of_start.next().filter(|first| *first <= number.saturating_add(1))?;
-        // The listener may have more of that start than a power cut has left here.
+        // The subscriber may have received events of that run which this agent lost in a power failure.
         Some(of_start.take_while(|of| *of <= number).last().unwrap_or(first.min(number)))
     }
 }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_goes_on_where_it_was_in_this_start_and_in_earlier_ones() {
+    fn a_subscriber_resumes_at_its_last_event_of_this_run_or_an_earlier_one() {
         let directory = tempfile::tempdir().unwrap();
         log(directory.path(), "a", 3);
         log(directory.path(), "b", 2);
@@ -141,7 +141,8 @@ mod tests {
             ("c", 8, None),
             ("b", 5, Some(5)),
             ("b", 4, Some(4)),
-            // Four events of that start were lost with the power: what came after it is new to the listener.
+            // Four events of run "b" were lost in a power failure, so everything after that run is new to the
+            // subscriber.
             ("b", 9, Some(5)),
             ("a", 9, Some(3)),
             ("a", 1, Some(1)),
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_that_was_away_for_too_long_has_lost_events() {
+    fn a_subscriber_cannot_resume_once_the_events_it_missed_are_dropped() {
         let directory = tempfile::tempdir().unwrap();
         log(directory.path(), "a", 3);
         let log = log(directory.path(), "b", 9_999);

@@ -1,4 +1,4 @@
-//! What has happened at this agent: the event log, the audit log, and the observer that finds new events.
+//! The event log, the audit log, and the observer that detects new events.
 
 pub mod audit;
 pub mod history;
@@ -22,7 +22,7 @@ impl Events {
         Self { clock, log: EventLog::open(data_dir, start_id), wake: Notify::new() }
     }
 
-    /// The log includes the events of earlier starts.
+    /// Returns the event log, which includes the events of earlier runs.
     pub fn log(&self) -> &EventLog {
         &self.log
     }
@@ -31,7 +31,8 @@ impl Events {
         self.log.record(news, self.clock.unix());
     }
 
-    /// Call this after a change that no watch channel reports, such as a change of a peer's health or of the lock.
+    /// Wakes the observer. Call this after a change that no watch channel reports, such as a change to a peer's health
+    /// or to the cluster lock.
     pub fn wake_observer(&self) {
         self.wake.notify_one();
     }

@@ -1,5 +1,5 @@
-//! Where events come from: this agent looks at what it holds whenever that may have changed, and tells the difference.
-//! So it does not matter by which way a change came: API, gossip, a handshake, the passing of time.
+//! Generates events by comparing snapshots of the agent's state whenever the state may have changed. It therefore does
+//! not matter whether a change came from the API, gossip, a handshake or a timer.
 
 use super::{Events, log::News};
 use crate::{
@@ -34,25 +34,26 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// A peer's health is told again after this time at the earliest...
+/// The minimum time between the first reported change of a peer's health and the next.
 const HOLD_FIRST: Duration = Duration::from_secs(30);
-/// ...three times as long after each further change, up to this; and from the start after this much quiet.
+/// The longest hold-down time for a flapping peer. The hold-down triples with each change, and resets after this long
+/// without a change.
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
-/// From the second change on, a state counts only when it has lasted for so long.
+/// How long a flapping peer must stay in one state before that state is reported.
 const STEADY: Duration = Duration::from_secs(60);
-/// After a look at the store the next one waits so many times as long as it took, at most this: a long burst of changes
-/// leaves the host its time, and a change that comes alone is told at once.
+/// After reading the store, the observer pauses for this multiple of the time that the read took, up to `REST_LONGEST`.
+/// A burst of changes then cannot monopolize the CPU, and a single change is still reported immediately.
 const REST_FACTOR: u32 = 3;
 const REST_LONGEST: Duration = Duration::from_millis(500);
-/// How long the driver sleeps when nothing is held back.
+/// How long the observer sleeps when no health event is being held back.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
-/// What the store says.
+/// The contents of the store that events are generated from.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct StoreSnapshot {
     services: BTreeMap<ServiceId, Service>,
     credentials: BTreeMap<ClientId, HeldCredential>,
-    /// Trusted peers but this one, by name.
+    /// The names of the trusted peers, excluding this agent.
     peers: BTreeMap<PeerId, String>,
     own: Option<(PeerId, String)>,
     cluster: Option<ClusterId>,
@@ -66,24 +67,24 @@ struct HeldCredential {
     description: String,
 }
 
-/// Everything that events are about, but the health of peers.
+/// A snapshot of all state that events are generated from, except the health of peers.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Seen {
     held: Arc<StoreSnapshot>,
     lock: Option<(Digest, Value)>,
     license: Option<(State, UnixTime)>,
     conditions: BTreeMap<ServiceId, Vec<Condition>>,
-    /// Where outgoing services lead.
+    /// The current target peer of each outgoing service.
     targets: BTreeMap<ServiceId, PeerId>,
-    /// What carries those that leave it to this agent, and why.
+    /// The transport that was selected for each `auto` service, and the reason.
     choices: BTreeMap<ServiceId, Choice>,
-    /// Of each reconciler.
+    /// How often each reconciler has repaired drift.
     drift_repairs: BTreeMap<Reconciler, u64>,
     ip_forwarding: IpForwarding,
 }
 
 impl Seen {
-    /// What is new since `before`.
+    /// Returns the events for the changes since the snapshot `before`.
     fn news_since(&self, before: &Seen) -> Vec<News> {
         let mut news = Vec::new();
         if !Arc::ptr_eq(&self.held, &before.held) {
@@ -133,7 +134,8 @@ impl Seen {
         news
     }
 
-    /// `told`: how many of the changes of this process have been reported.
+    /// Returns an event if this process has enabled IP forwarding since the last report. `told` is the number of
+    /// changes that were already reported.
     fn forwarding_news(&self, told: u64) -> Option<News> {
         let IpForwarding { turned_on, changes, .. } = &self.ip_forwarding;
         (*changes > told).then(|| {
@@ -210,7 +212,7 @@ impl StoreSnapshot {
         news
     }
 
-    /// Another version of a service: other fields, other routes, or both.
+    /// Returns the events for a new version of a service, whose fields, routes or both have changed.
     fn change_of_service(&self, old: &Service, new: &Service) -> Vec<News> {
         let mut news = Vec::new();
         let mut without_routes = new.body.clone();
@@ -250,26 +252,26 @@ fn left_out_by_license(condition: &Condition) -> bool {
     condition.reconciler == Reconciler::Iptun && condition.reason == "LICENSE_FEATURE_DISABLED"
 }
 
-/// The version that every reconciler of this host has applied.
+/// Returns the version of a service that every reconciler on this host has applied.
 fn applied_version(conditions: &[Condition]) -> Option<u64> {
     let counted: Vec<&Condition> = conditions.iter().filter(|c| !left_out_by_license(c)).collect();
     let all = counted.iter().all(|c| c.is_applied());
     counted.iter().map(|c| c.observed_version).min().filter(|_| all)
 }
 
-/// What was told of one peer's health.
+/// The health of one peer as it was last reported in an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ReportedHealth {
     status: PeerStatus,
     at: Mono,
-    /// Changes told with less than [`HOLD_LONGEST`] between them.
+    /// The number of reported health changes that were less than [`HOLD_LONGEST`] apart.
     flaps: u32,
-    /// What was seen last, and since when.
+    /// The status that was last observed, and when the peer entered it.
     seen: (PeerStatus, Mono),
 }
 
 impl ReportedHealth {
-    /// When a change may be told.
+    /// Returns the earliest time at which the next health change may be reported.
     fn due(self) -> Mono {
         match self.flaps {
             0 => self.at,
@@ -282,7 +284,7 @@ impl ReportedHealth {
     }
 }
 
-/// What is to be told of a peer.
+/// The current health of a peer, as an event would report it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Health {
     name: String,
@@ -290,12 +292,12 @@ struct Health {
     reason: Option<String>,
 }
 
-/// The health of peers as it was told.
+/// The health of each peer as it was last reported.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Healths(BTreeMap<PeerId, ReportedHealth>);
 
 impl Healths {
-    /// What is to be told now, and when to look again for what is held back.
+    /// Returns the health events that are due now, and the time at which the next held-back event is due.
     fn news(&mut self, now: Mono, current: &BTreeMap<PeerId, Health>) -> (Vec<News>, Option<Mono>) {
         self.0.retain(|peer, _| current.contains_key(peer));
         let (mut news, mut next) = (Vec::new(), None::<Mono>);
@@ -331,7 +333,7 @@ impl Healths {
     }
 }
 
-/// Compares the state of the agent with what it saw last, and records the differences as events.
+/// Compares the state of the agent with its previous snapshot, and records the differences as events.
 pub struct Observer {
     clock: Arc<dyn Clock>,
     store: Store,
@@ -357,8 +359,8 @@ impl Observer {
         })
     }
 
-    /// Runs while the node is a member of a cluster. To one that `is_new` everything is news, to one that was started
-    /// again nothing is that was there before.
+    /// Generates events while this agent is a member of a cluster. If the agent was just bootstrapped (`is_new`), all
+    /// of its state produces events. After a restart, state that already existed produces none.
     pub async fn drive_events(self: Arc<Self>, is_new: bool, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut entitlement = self.local.entitlement_watch();
@@ -402,8 +404,8 @@ impl Observer {
         }
     }
 
-    /// Tells what differs from what was `seen`, which becomes what is seen now; how long until something that is held back
-    /// may be told. `is_stale`: the store has changed since.
+    /// Records the differences from the snapshot `seen` as events, and replaces the snapshot. Returns the time until a
+    /// held-back event is due. `is_stale` says whether the store has changed since the snapshot.
     fn tell_news(
         &self,
         seen: &mut Option<Seen>,
@@ -517,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_told_by_what_changed_of_it() {
+    fn the_event_type_depends_on_what_changed_in_a_service() {
         let told = |old: &StoreSnapshot, new: &StoreSnapshot| kinds(&new.news_since(old));
         let (one, none) = (held([service(1, "a", 0)]), held([]));
         assert_eq!(told(&none, &one), ["service.created"]);
@@ -529,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_told_once() {
+    fn each_change_of_a_condition_is_reported_once() {
         let at = UnixTime::from_secs(1);
         let condition = |status, reason: &str, observed_version| Condition {
             reconciler: Reconciler::Tproxy,
@@ -562,28 +564,32 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_peer_is_told_seldom_and_its_last_state_always() {
+    fn a_flapping_peer_causes_few_events_and_its_final_state_is_reported() {
         let peer = PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
         let current = |status| BTreeMap::from([(peer, Health { name: "tokyo".to_owned(), status, reason: None })]);
         let (mut healths, mut now, mut told) = (Healths::default(), Mono::from_ms(0), 0);
         assert_eq!(kinds(&healths.news(now, &current(PeerStatus::Healthy)).0), ["peer.healthy"]);
-        // Silence must last 30 s before it counts.
+        // A peer becomes unhealthy only after 30 s without a heartbeat.
         for _ in 0..50 {
             for (status, seconds) in [(PeerStatus::Unhealthy, 10), (PeerStatus::Healthy, 30)] {
                 now = now + Duration::from_secs(seconds);
                 told += healths.news(now, &current(status)).0.len();
             }
         }
-        assert!(told <= 5, "{told} events of 50 flaps");
+        assert!(told <= 5, "{told} events for 50 flaps");
         for status in [PeerStatus::Unhealthy, PeerStatus::Healthy] {
             let (news, due) = healths.news(now, &current(status));
             if news.is_empty() && healths.0[&peer].status != status {
-                now = due.expect("what is held back is looked at again");
+                now = due.expect("a held-back event has a due time");
                 assert_eq!(healths.news(now, &current(status)).0.len(), 1);
             }
-            assert_eq!(healths.0[&peer].status, status, "the last state is told in the end");
+            assert_eq!(healths.0[&peer].status, status, "the final state is eventually reported");
         }
         now = now + HOLD_LONGEST;
-        assert_eq!(kinds(&healths.news(now, &current(PeerStatus::Unhealthy)).0), [""; 0], "not before it is steady");
+        assert_eq!(
+            kinds(&healths.news(now, &current(PeerStatus::Unhealthy)).0),
+            [""; 0],
+            "a state is reported only once it is steady"
+        );
     }
 }

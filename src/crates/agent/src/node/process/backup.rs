@@ -1,8 +1,8 @@
-//! `arctic backup`: who a host is and what it knows, in one file (operations.md §6).
+//! `arctic backup`, which saves a host's identity and database in one file (operations.md §6).
 //!
-//! A restore replaces two files, the database and the key, and may be killed at any point. It first writes both beside the
-//! old ones. The staged key appears last and commits the restore: before that the host is the old one, and after that
-//! whoever opens the data directory next calls [`complete_restore`].
+//! A restore replaces two files, the database and the key, and may be killed at any point. It first stages both next to
+//! the old files. The staged key is written last and commits the restore. Before that point the host keeps its old
+//! state, and after it the next process to open the data directory calls [`complete_restore`].
 
 use super::{
     data_dir::{self, DataDirError},
@@ -44,13 +44,13 @@ pub enum HostBackupError {
     Unwritable { path: PathBuf, source: io::Error },
 }
 
-/// What a backup is of.
+/// A summary of the host that a backup contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
     pub saved_at: UnixTime,
     pub peer_id: PeerId,
     pub name: String,
-    /// None of an agent that was not bootstrapped.
+    /// The ID of the cluster, or `None` if the agent was not bootstrapped.
     pub cluster_id: Option<ClusterId>,
     pub peers: usize,
     pub services: usize,
@@ -59,33 +59,33 @@ pub struct BackupSummary {
 /// A backup that was read into memory and found valid.
 pub struct HostBackup {
     pub summary: BackupSummary,
-    /// None of an agent that was not bootstrapped.
+    /// The saved license, or `None` if the agent was not bootstrapped.
     pub license: Option<LicenseDocument>,
-    /// The trusted peers, the saved host included.
+    /// The trusted peers, including the host that was backed up.
     pub members: Vec<PeerRow>,
     content: Backup,
     identity: Identity,
 }
 
-/// What a restore did.
+/// The result of restoring a backup.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestoreOutcome {
     /// The directory with the files that were replaced, if there were any.
     pub kept: Option<PathBuf>,
-    /// The license that the host had already and keeps, because the one in the backup is older.
+    /// The host's existing license, if it was kept because the license in the backup is older.
     pub newer_license: Option<LicenseDocument>,
-    /// The agent refuses changes to its services until it has caught up with a peer.
+    /// Whether the agent will reject changes to its services until it has caught up with a peer.
     pub is_behind: bool,
 }
 
-/// Saves a host, whose agent may run, to a new file.
+/// Writes a backup of a host to a new file. The host's agent may be running.
 pub fn save_with(data_dir: &Path, files: &HostFiles, now: UnixTime, to: &Path) -> Result<HostBackup, HostBackupError> {
     let database = data_dir.join(DATABASE);
     let nothing = || HostBackupError::Nothing(data_dir.to_owned());
     if !database.exists() && !data_dir.join(STAGED_KEY).exists() {
         return Err(nothing());
     }
-    // A running agent has done both at its start, and the files are its own.
+    // A running agent owns the files, and already performed both cleanup steps when it started.
     let held = data_dir::lock_file(data_dir).ok();
     if held.is_some() {
         complete_restore(data_dir)?;
@@ -118,12 +118,13 @@ impl HostBackup {
         self.content.files()
     }
 
-    /// Whether the restored agent will accept this credential.
+    /// Returns whether the restored agent will accept this credential.
     pub fn accepts(&self, client_id: ClientId) -> Result<bool, HostBackupError> {
         Ok(self.content.read(|view| view.credential(client_id))?.is_some())
     }
 
-    /// Adds a credential with the admin scope to what will be restored. None if the host belongs to no cluster.
+    /// Adds a credential with the admin scope to the database that will be restored. Returns `None` if the host belongs
+    /// to no cluster.
     pub fn issue_credential(
         &self,
         now: UnixTime,
@@ -134,7 +135,8 @@ impl HostBackup {
         let description = "created by arctic backup restore".to_owned();
         let new = NewCredential { client_id, scopes: ScopeSet::admin(), description, license_id: license.license_id() };
         self.content.write(|tx| {
-            // A contested copy writes no record. The next start finds out whether it still is one.
+            // An agent that is marked as a duplicate identity cannot write records, so clear the mark temporarily. The
+            // next start checks it again.
             let was_contested = tx.is_contested()?;
             tx.set_contested(false)?;
             membership::issue_credential(tx, &self.identity, new, &secret, now)?;
@@ -143,7 +145,8 @@ impl HostBackup {
         Ok(Some((client_id, secret)))
     }
 
-    /// The license in `data_dir`, if it is of the same customer and was issued after the one in the backup.
+    /// Returns the license in `data_dir` if it belongs to the same customer and was issued after the license in the
+    /// backup.
     pub fn newer_license(&self, data_dir: &Path, roots: &TrustRoots) -> Option<LicenseDocument> {
         let saved = self.license.as_ref()?;
         // A missing or damaged database is the usual reason for a restore.
@@ -153,14 +156,14 @@ impl HostBackup {
         (is_renewal && present.verify(roots).is_ok()).then_some(present)
     }
 
-    /// Whether peers may hold newer versions of this host's records.
+    /// Returns whether the saved host has peers, which may hold newer versions of its records.
     pub fn has_peers(&self) -> bool {
         self.members.iter().any(|peer| peer.peer_id != self.identity.peer_id)
     }
 }
 
-/// Makes this host the one of the backup; its agent has to be stopped. With `allow_changes` the agent does not wait for a
-/// peer before it accepts changes.
+/// Replaces this host's identity and database with those in the backup. The agent must be stopped. With
+/// `allow_changes`, the agent accepts changes without first catching up with a peer.
 pub fn restore_from(
     backup: &HostBackup,
     data_dir: &Path,
@@ -173,7 +176,8 @@ pub fn restore_from(
     let newer_license = backup.newer_license(data_dir, roots);
     let is_behind = backup.has_peers() && !allow_changes;
     backup.content.write(|tx| {
-        // A change that waited for its confirmation may have been confirmed since, so it must not be rolled back.
+        // A change that was awaiting confirmation at the time of the backup may have been confirmed since, so it must
+        // not be rolled back.
         tx.set_pending_confirm(None)?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;
         let Some((license, own)) = newer_license.as_ref().zip(tx.peer(backup.identity.peer_id)?) else { return Ok(()) };
@@ -186,7 +190,7 @@ pub fn restore_from(
     Ok(RestoreOutcome { kept, newer_license, is_behind })
 }
 
-/// [`save_with`] without files from outside the data directory.
+/// Works like [`save_with`], but includes no files from outside the data directory.
 pub fn save(data_dir: &Path, now: UnixTime, to: &Path) -> Result<BackupSummary, HostBackupError> {
     save_with(data_dir, &HostFiles::default(), now, to).map(|saved| saved.summary)
 }
@@ -207,12 +211,12 @@ fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
     rename(data_dir, PARTIAL_KEY, STAGED_KEY)
 }
 
-/// The steps from a committed restore to a finished one. Each can be repeated, and none leaves a key beside the database
-/// of another host, so an agent of a version that does not know them finds no mixture either.
+/// The steps that finish a committed restore. Each step is idempotent, and none leaves a key next to the database of
+/// another host. An older agent that does not know these steps therefore never finds a mismatched pair either.
 const COMPLETION: [Step; 3] = [remove_replaced, place_database, place_key];
 type Step = fn(&Path) -> Result<(), HostBackupError>;
 
-/// Finishes a restore that was committed, if there is one. The caller holds the lock of the data directory.
+/// Finishes a committed restore, if there is one. The caller must hold the lock on the data directory.
 pub(in crate::node) fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
     if !data_dir.join(STAGED_KEY).exists() {
         return Ok(());
@@ -238,7 +242,7 @@ fn place_key(data_dir: &Path) -> Result<(), HostBackupError> {
     rename(data_dir, STAGED_KEY, identity::FILE_NAME)
 }
 
-/// Forces the new name to disk, so that the steps keep their order across a power cut.
+/// Renames a file and syncs the directory, so that the steps of a restore keep their order across a power failure.
 fn rename(data_dir: &Path, from: &str, to: &str) -> Result<(), HostBackupError> {
     let path = data_dir.join(to);
     let renamed = fs::rename(data_dir.join(from), &path).and_then(|()| sync(data_dir));
@@ -249,8 +253,8 @@ fn sync(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
 
-/// Whether the database is that of this identity. Every member's database knows the keys of all members, but it has
-/// written only the `peer` record of its own host, and has taken the others from peers.
+/// Returns whether the database belongs to this identity. Every peer's database holds the keys of all peers, but only
+/// its own `peer` record was written locally. The other records were received from peers.
 pub(in crate::node) fn belongs_to(view: &View<'_>, identity: &Identity) -> Result<bool, StoreError> {
     let own = view.peer(identity.peer_id)?.filter(|row| row.public_key == identity.key.public());
     let Some(own) = own else { return Ok(false) };
@@ -260,7 +264,7 @@ pub(in crate::node) fn belongs_to(view: &View<'_>, identity: &Identity) -> Resul
     if wrote(&own)? {
         return Ok(true);
     }
-    // The own record may have come back from a peer after the loss of a database.
+    // After a database was lost, the agent's own record may have been received back from a peer.
     for row in view.peers()? {
         if wrote(&row)? {
             return Ok(false);
@@ -269,14 +273,14 @@ pub(in crate::node) fn belongs_to(view: &View<'_>, identity: &Identity) -> Resul
     Ok(true)
 }
 
-/// Copies of the files that a restore replaces, in a new directory beside them.
+/// Copies the files that a restore will replace into a new subdirectory, and returns that directory.
 fn keep(data_dir: &Path) -> Result<Option<PathBuf>, HostBackupError> {
     let files = [DATABASE, "arctic.db-wal", identity::FILE_NAME].map(|name| data_dir.join(name));
     if !files.iter().any(|file| file.exists()) {
         return Ok(None);
     }
     let kept = (1..).map(|n| data_dir.join(format!("before-restore-{n}"))).find(|path| !path.exists());
-    let kept = kept.expect("some number is free");
+    let kept = kept.expect("an unused directory number exists");
     let unwritable = |source| HostBackupError::Unwritable { path: kept.clone(), source };
     data_dir::create(&kept)?;
     for file in files.iter().filter(|file| file.exists()) {
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_comes_back_from_a_backup_of_its_running_agent_and_what_was_there_is_kept() {
+    async fn a_backup_of_a_running_agent_is_restored_and_the_replaced_files_are_kept() {
         let (first, first_id, running) = host(1, 7).await;
         let file = first.path().join("london.backup");
         let held = data_dir::lock_file(first.path()).unwrap();
@@ -337,7 +341,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waited_for_a_word_when_the_backup_was_made_is_not_undone_by_a_host_that_comes_back() {
+    async fn a_change_that_was_unconfirmed_in_the_backup_is_not_rolled_back_after_a_restore() {
         let (dir, _, store) = host(1, 7).await;
         let file = dir.path().join("london.backup");
         let (created_at, deadline) = (UnixTime::from_secs(1), UnixTime::from_secs(60));
@@ -351,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restore_that_is_killed_after_any_step_leaves_no_mixture_and_is_completed_later() {
+    async fn an_interrupted_restore_leaves_no_mismatched_files_and_is_completed_later() {
         let (first, first_id, _running) = host(1, 7).await;
         let file = first.path().join("london.backup");
         save(first.path(), UnixTime::from_secs(1), &file).unwrap();
@@ -369,7 +373,7 @@ mod tests {
         }
     }
 
-    /// A self-made license of the owner with this seed.
+    /// Returns a self-signed license whose owner's key is derived from the seed `owner`.
     fn license(owner: u8, issued_s: u64) -> LicenseDocument {
         let issued_at = UnixTime::from_secs(issued_s);
         let terms = Terms {
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_holds_the_key_of_its_own_license_and_no_other_and_the_restored_database_holds_none() {
+    async fn a_backup_includes_only_its_own_license_key_and_the_restored_database_has_none() {
         let dir = licensed_host(license(5, 20)).await;
         for (owner, is_saved) in [(5, true), (6, false)] {
             let file = dir.path().join(format!("{owner}.backup"));
@@ -432,7 +436,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_may_lie_in_the_working_directory() {
+    async fn a_backup_can_be_written_to_the_working_directory() {
         let (dir, _, _) = host(1, 7).await;
         let name = format!("{}.backup", std::process::id());
         let saved = save(dir.path(), UnixTime::from_secs(1), Path::new(&name));
@@ -441,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_torn_file_a_foreign_one_and_a_running_agent_change_nothing() {
+    async fn a_damaged_file_a_foreign_file_or_a_running_agent_makes_a_restore_change_nothing() {
         let (dir, _, store) = host(1, 7).await;
         let file = dir.path().join("whole");
         save(dir.path(), UnixTime::from_secs(1), &file).unwrap();

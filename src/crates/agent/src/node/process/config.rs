@@ -1,4 +1,4 @@
-//! Settings of the agent (operations.md §1): environment variables, each with its default.
+//! The agent's settings, which are environment variables with defaults (operations.md §1).
 
 mod sources;
 
@@ -19,7 +19,7 @@ pub struct ConfigError {
     pub reason: String,
 }
 
-/// Every setting: its variable, what holds without it, and what it is.
+/// The variable name, the default and the description of every setting.
 pub const SETTINGS: [(&str, &str, &str); 16] = [
     ("API_PORT", "8080", "TCP port of the API"),
     ("API_BIND", "any", "IP address on which the API listens"),
@@ -39,7 +39,7 @@ pub const SETTINGS: [(&str, &str, &str); 16] = [
     ("ON_STOP", "clear", "clear or keep the kernel state when the agent stops"),
 ];
 
-/// What a clean stop does with the kernel state.
+/// What happens to the kernel state when the agent shuts down cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnStop {
     #[default]
@@ -52,20 +52,22 @@ pub struct Config {
     pub api_bind: SocketAddr,
     pub advertise_endpoints: Vec<Endpoint>,
     pub data_dir: PathBuf,
-    /// None: text on a terminal, else JSON.
+    /// The log format. `None` selects text on a terminal and JSON otherwise.
     pub log_format: Option<LogFormat>,
     pub log_level: tracing::Level,
     pub data_ports: DataPorts,
     pub recovery_token_path: PathBuf,
     pub parent_interface: Option<String>,
     pub api_access: ApiAccess,
-    /// Without a value, `api_access` decides: see [`Config::may_bootstrap`].
+    /// The clients that may bootstrap without the recovery token. If this is unset, `api_access` decides; see
+    /// [`Config::may_bootstrap`].
     pub bootstrap_from: Option<Sources>,
-    /// Without a value, `api_access` decides: see [`Config::may_read_metrics`].
+    /// The clients that may read `/metrics` without a token. If this is unset, `api_access` decides; see
+    /// [`Config::may_read_metrics`].
     pub metrics_from: Option<Sources>,
     pub fwmark_mask: MarkMask,
     pub on_stop: OnStop,
-    /// The name a peer gives itself where the operator gives none: the host's.
+    /// The name that this peer uses if the operator gives none, which is the host name.
     pub default_name: String,
 }
 
@@ -97,8 +99,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Reads settings through `get`; production passes the environment. An empty value counts as unset; some readers of
-    /// environment files leave the quotes at a value.
+    /// Reads the settings through `get`, which is the environment in production. An empty value counts as unset.
+    /// Surrounding quotes are removed, because some readers of environment files leave them in.
     pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         let set = |variable: &'static str| {
@@ -114,7 +116,8 @@ impl Config {
         }
         if let Some(s) = set("ADVERTISE_ENDPOINTS") {
             let parts = s.value.split(',').map(str::trim).filter(|p| !p.is_empty());
-            // An agent that has started once starts again: an IPv6 address without brackets is one as a whole.
+            // An IPv6 address without brackets is read as an address without a port, so that an agent that started with
+            // this value before still starts.
             let endpoint = |p: &str| p.parse().or_else(|e| Endpoint::new(p, DEFAULT_API_PORT).map_err(|_| e));
             config.advertise_endpoints =
                 parts.map(endpoint).collect::<Result<_, EndpointError>>().map_err(|e| s.error(e.to_string()))?;
@@ -162,8 +165,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Reads the valid settings and uses the default for each invalid one, which it also returns. A backup or a purge must
-    /// not fail because of a setting that it does not need.
+    /// Reads the valid settings, uses the default for each invalid setting, and also returns the errors. A backup or a
+    /// purge must not fail because of a setting that it does not need.
     pub fn read_valid(get: impl Fn(&str) -> Option<String>) -> (Self, Vec<ConfigError>) {
         let mut errors: Vec<ConfigError> = Vec::new();
         loop {
@@ -174,12 +177,12 @@ impl Config {
         }
     }
 
-    /// Whether a client at this address may bootstrap the agent without the recovery token.
+    /// Returns whether a client at this address may bootstrap the agent without the recovery token.
     pub fn may_bootstrap(&self, client: IpAddr) -> bool {
         self.admits(self.bootstrap_from.as_ref(), &Sources::PRIVATE, client)
     }
 
-    /// Whether a client at this address may read `/metrics` without a token.
+    /// Returns whether a client at this address may read `/metrics` without a token.
     pub fn may_read_metrics(&self, client: IpAddr) -> bool {
         self.admits(self.metrics_from.as_ref(), &Sources::ANY, client)
     }
@@ -233,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_of_settings_is_what_is_read_and_what_the_specification_has() {
+    fn the_list_of_settings_matches_the_parser_and_the_specification() {
         let asked = std::cell::RefCell::new(std::collections::BTreeSet::new());
         let read = Config::read(|variable| {
             asked.borrow_mut().insert(variable.to_owned());
@@ -251,7 +254,7 @@ mod tests {
 
     // accepts: 001-10
     #[test]
-    fn settings_change_their_field_and_bad_ones_name_variable_and_value() {
+    fn a_setting_changes_its_field_and_an_error_names_the_variable_and_value() {
         assert_eq!(read("API_PORT", "9090").unwrap().api_bind.port(), 9090);
         assert_eq!(read("X", "").unwrap().api_bind, "[::]:8080".parse().unwrap());
         assert_eq!(read("API_PORT", "\"9090\"").unwrap().api_bind.port(), 9090);

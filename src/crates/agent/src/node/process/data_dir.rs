@@ -1,4 +1,4 @@
-//! The data directory: made where it is missing, and held by one agent at a time.
+//! Creates the data directory if it is missing, and locks it so that only one agent uses it at a time.
 
 use arctic_host::system::may_write;
 use std::{
@@ -16,18 +16,19 @@ pub enum DataDirError {
     InUse { path: PathBuf },
 }
 
-/// Makes the directory, mode 0700, where it is missing.
+/// Creates the data directory with mode 0700 if it is missing.
 pub fn create(path: &Path) -> Result<(), DataDirError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|source| DataDirError::Unusable { path: path.to_owned(), source })
 }
 
-/// Keeps a second agent out of the same database and identity; the kernel gives the lock back when the process ends.
+/// Locks the data directory, so that no second agent uses the same database and identity. The kernel releases the lock
+/// when the process exits.
 pub fn lock_file(path: &Path) -> Result<File, DataDirError> {
     let unusable = |source| DataDirError::Unusable { path: path.to_owned(), source };
     let name = path.join("agent.lock");
     let made = File::options().write(true).create(true).truncate(false).open(&name);
-    // A disk that takes no file has one from before, and in any case the directory, which can be locked as well.
+    // If the lock file cannot be created, lock an existing one, or else the directory itself.
     let held = made.or_else(|e| File::open(&name).or_else(|_| File::open(path)).map_err(|_| e));
     let file = held.map_err(unusable)?;
     match file.try_lock() {
@@ -43,15 +44,15 @@ pub fn lock_data_dir(path: &Path) -> Result<File, DataDirError> {
     lock_file(path)
 }
 
-/// Whether an agent could use the directory, or make it; makes nothing.
+/// Checks whether an agent could use or create the data directory, without creating anything.
 pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
     let existing = path.ancestors().find(|above| above.exists()).unwrap_or(Path::new("."));
     let writable = if existing.is_dir() { may_write(existing) } else { Err(io::ErrorKind::NotADirectory.into()) };
     writable.map_err(|source| DataDirError::Unusable { path: path.to_owned(), source })
 }
 
-/// What agents have made there and the directory itself, in an order in which they can be removed. Files of others are
-/// not among them.
+/// Returns the files that agents have created in `directory`, followed by the directory itself, in an order in which
+/// they can be removed. Other files are not included.
 pub fn made_in(directory: &Path) -> Vec<PathBuf> {
     const BEGINNINGS: [&str; 9] = [
         "agent.lock",
@@ -71,7 +72,8 @@ pub fn made_in(directory: &Path) -> Vec<PathBuf> {
     };
     let mut made: Vec<PathBuf> = vec![];
     for path in entries(directory).filter(is_own) {
-        // Root goes by this list, and the agent may have been told to put a link there.
+        // Do not follow symlinks. Root deletes the files in this list, and the agent may have been made to place a link
+        // here.
         if path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
             made.extend(entries(&path));
         }
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_agent_made_can_be_removed_in_order_and_files_of_others_stay() {
+    fn the_files_of_the_agent_can_be_removed_in_order_and_other_files_stay() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         fs::create_dir_all(path.join("before-upgrade")).unwrap();
@@ -109,7 +111,7 @@ mod tests {
         let removed = |made: &PathBuf| if made.is_dir() { fs::remove_dir(made) } else { fs::remove_file(made) };
         let outcomes: Vec<bool> = made_in(&path).iter().map(|made| removed(made).is_ok()).collect();
         let (last, others) = outcomes.split_last().unwrap();
-        assert!(!last && others.iter().all(|done| *done), "only the directory stays, with the license: {outcomes:?}");
+        assert!(!last && others.iter().all(|done| *done), "only the directory and the license remain: {outcomes:?}");
         assert_eq!(fs::read_dir(&path).unwrap().count(), 1);
         std::os::unix::fs::symlink(&path, dir.path().join("before-upgrade")).unwrap();
         assert_eq!(made_in(dir.path()), [dir.path().join("before-upgrade"), dir.path().to_owned()]);

@@ -12,13 +12,13 @@ use std::{
 };
 use zeroize::Zeroizing;
 
-/// Who this host is, and how it signs.
+/// This agent's peer ID and signing key.
 pub type Identity = Author;
 
 pub const FILE_NAME: &str = "peer.key";
 const FILE_VERSION: u32 = 1;
 const FILE_MAX_BYTES: u64 = 4096;
-/// Permission bits of group and others.
+/// The file permission bits for the group and for other users.
 pub const FOREIGN_BITS: u32 = 0o077;
 
 #[derive(Debug, thiserror::Error)]
@@ -41,12 +41,12 @@ struct KeyFile {
     seed: Zeroizing<String>,
 }
 
-/// The identity in `data_dir`, if there is one.
+/// Loads the identity from `data_dir`, if there is one.
 pub fn load(data_dir: &Path) -> Result<Option<Identity>, IdentityError> {
     read_text(data_dir)?.map(|text| parse(&data_dir.join(FILE_NAME), &text)).transpose()
 }
 
-/// The key file as it is, if there is one.
+/// Returns the unparsed contents of the key file, if there is one.
 pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
     let path = data_dir.join(FILE_NAME);
     let unreadable = |source| IdentityError::Unreadable { path: path.clone(), source };
@@ -68,7 +68,7 @@ pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityE
     Ok(Some(Zeroizing::new(fs::read_to_string(&path).map_err(unreadable)?)))
 }
 
-/// The identity in the text of a key file that is, or was, at `path`.
+/// Parses the contents of a key file. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
     let malformed = |reason: String| IdentityError::Malformed { path: path.to_owned(), reason };
     let file: KeyFile = serde_json::from_str(text).map_err(|e| malformed(e.to_string()))?;
@@ -83,7 +83,7 @@ pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
     Ok(Identity { peer_id: file.peer_id, key: SigningKey::from_seed(seed) })
 }
 
-/// A new identity, written to `data_dir` with mode 0600 before it is returned.
+/// Creates a new identity, and writes it to `data_dir` with mode 0600 before returning it.
 pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, IdentityError> {
     let unwritable = |source| IdentityError::Unwritable { path: data_dir.join(FILE_NAME), source };
     let identity = Identity { peer_id: PeerId::mint(now, rng), key: SigningKey::from_seed(rng.bytes()) };
@@ -94,7 +94,7 @@ pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, I
     Ok(identity)
 }
 
-/// Replaces the key file, for its owner's eyes only.
+/// Atomically replaces the key file with one that only its owner can read.
 pub fn write_text(data_dir: &Path, text: &str) -> Result<(), IdentityError> {
     let path = data_dir.join(FILE_NAME);
     let partial = data_dir.join("peer.key.new");
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minted_identity_is_the_one_loaded() {
+    fn a_newly_created_identity_is_loaded_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         assert!(load(dir.path()).unwrap().is_none());
         let made = mint(dir.path(), UnixTime::from_ms(1), &mut Rng::from_seed([1; 32])).unwrap();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn loose_or_malformed_key_files_stop_the_start_with_the_fix() {
+    fn a_readable_or_malformed_key_file_is_rejected_with_a_fix() {
         let dir = tempfile::tempdir().unwrap();
         mint(dir.path(), UnixTime::from_ms(1), &mut Rng::from_seed([1; 32])).unwrap();
         let path = dir.path().join(FILE_NAME);

@@ -23,29 +23,29 @@ use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Phase {
-    /// The API has not answered yet.
+    /// The agent is starting, and its API has not responded yet.
     #[default]
     Starting,
     Serving,
     /// The engines deliver the data that senders have already finished. Every driver still runs, because flows need the
     /// kernel rules and the relays.
     Delivering(Exit),
-    /// The drivers end and release the ports.
+    /// The drivers are stopping and releasing the ports.
     ShuttingDown(Exit),
     /// The ports, the data directory and the kernel state are free. The engines still carry the open connections.
     AwaitingSuccessor,
-    /// The successor serves, and the open connections of this process run until they end.
+    /// The new process is serving, and the open connections of this process run until they end.
     Draining {
-        /// The successor passes on the datagrams that arrive for the `kcp` sessions of this process.
+        /// Whether the new process forwards the datagrams that arrive for the `kcp` sessions of this process.
         forwards_udp: bool,
     },
 }
 
-/// Why the node shuts down, which decides what happens to the kernel state. If there are several reasons, the one that
+/// Why the agent shuts down, which decides what happens to the kernel state. If there are several reasons, the one that
 /// is listed last applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
-    /// The agent was stopped, or a driver failed. `ON_STOP` decides about the kernel state.
+    /// The agent was stopped, or a driver failed. `ON_STOP` decides whether the kernel state is removed.
     Stop,
     /// This peer has left its cluster. All kernel state is removed.
     Leave,
@@ -56,12 +56,12 @@ pub enum Exit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     ApiAnswers,
-    /// The node has noticed that it was told to stop. The drivers have not been cancelled yet.
+    /// The agent has received the stop signal. The drivers have not been cancelled yet.
     StopSignal,
     /// The engines have nothing more to deliver, or have run out of time.
     Delivered,
     ExitRequested(Exit),
-    /// The node is gone, and the process has unlocked the data directory and the kernel state.
+    /// The `Node` has been dropped, and the process has unlocked the data directory and the kernel state.
     Released,
     SuccessorServes {
         forwards_udp: bool,
@@ -69,7 +69,7 @@ pub enum Event {
 }
 
 impl Phase {
-    /// An event that does not apply to a phase leaves it unchanged.
+    /// Returns the phase that follows `event`. An event that does not apply to a phase leaves it unchanged.
     fn after(self, event: Event) -> Self {
         match (self, event) {
             (Self::Starting, Event::ApiAnswers) => Self::Serving,
@@ -78,7 +78,7 @@ impl Phase {
             (Self::Delivering(exit), Event::ExitRequested(other)) => Self::Delivering(exit.max(other)),
             (Self::Delivering(exit), Event::Delivered) => Self::ShuttingDown(exit),
             (Self::ShuttingDown(exit), Event::ExitRequested(other)) => Self::ShuttingDown(exit.max(other)),
-            // The signal and the request arrived together, and the request was handled first.
+            // The stop signal and an exit request arrived together, and the request was handled first.
             (Self::ShuttingDown(exit), Event::StopSignal) => Self::Delivering(exit),
             (Self::ShuttingDown(Exit::Handover), Event::Released) => Self::AwaitingSuccessor,
             (Self::AwaitingSuccessor, Event::SuccessorServes { forwards_udp }) => Self::Draining { forwards_udp },
@@ -86,7 +86,7 @@ impl Phase {
         }
     }
 
-    /// Why the process is ending, if it is.
+    /// Returns why the process is exiting, or `None` if it is not.
     pub fn exit(self) -> Option<Exit> {
         match self {
             Self::Starting | Self::Serving => None,
@@ -95,12 +95,12 @@ impl Phase {
         }
     }
 
-    /// Whether the process has been asked to make way for a successor.
+    /// Returns whether this process has been asked to hand over to a new process.
     pub fn is_retiring(self) -> bool {
         self.exit() == Some(Exit::Handover)
     }
 
-    /// Whether a successor can take the ports, the data directory and the kernel state.
+    /// Returns whether a new process can take the ports, the data directory and the kernel state.
     pub fn has_released(self) -> bool {
         matches!(self, Self::AwaitingSuccessor | Self::Draining { .. })
     }
@@ -109,7 +109,7 @@ impl Phase {
 #[derive(Default)]
 pub struct Lifecycle {
     phase: watch::Sender<Phase>,
-    /// Derived from the phase for the reconcilers, which do not know the node.
+    /// Cancelled when a handover begins. The reconcilers use this token because they cannot see the phase.
     retiring: CancellationToken,
 }
 
@@ -135,7 +135,7 @@ impl Lifecycle {
         *phases.wait_for(|phase| condition(*phase)).await.expect("the sender is borrowed, so it is not dropped")
     }
 
-    /// A token that is cancelled as soon as [`Phase::is_retiring`] holds.
+    /// Returns a token that is cancelled as soon as [`Phase::is_retiring`] is true.
     pub fn retiring_token(&self) -> CancellationToken {
         self.retiring.child_token()
     }
@@ -158,7 +158,7 @@ mod tests {
         SuccessorServes { forwards_udp: true },
     ];
 
-    /// The phase after each of the events.
+    /// Applies the events in order, and returns the phase after each one.
     fn phases<const N: usize>(events: [Event; N]) -> [Phase; N] {
         let lifecycle = Lifecycle::default();
         events.map(|event| {
@@ -167,7 +167,7 @@ mod tests {
         })
     }
 
-    /// Every transition that some sequence of events leads to.
+    /// Returns every transition that some sequence of events can reach.
     fn transitions() -> Vec<(Phase, Event, Phase)> {
         let (mut reached, mut found) = (vec![Starting], vec![]);
         let mut next = 0;
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn no_event_takes_back_an_exit_or_a_release() {
+    fn no_event_reverts_an_exit_or_a_release() {
         for (before, event, after) in transitions() {
             assert!(after.exit() >= before.exit(), "{before:?} and {event:?}");
             assert!(after.has_released() >= before.has_released(), "{before:?} and {event:?}");
@@ -218,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_process_that_was_asked_to_retire_and_has_shut_down_releases_the_host() {
+    fn the_host_is_released_only_after_a_handover_request_and_a_shutdown() {
         let mut releasing = transitions();
         releasing.retain(|(before, _, after)| !before.has_released() && after.has_released());
         assert_eq!(releasing, [(ShuttingDown(Handover), Released, AwaitingSuccessor)]);
     }
 
     #[test]
-    fn only_the_end_of_the_deliveries_ends_their_phase() {
+    fn only_the_delivered_event_ends_the_delivering_phase() {
         for (before, event, after) in transitions() {
             if matches!(before, Delivering(_)) {
                 assert_eq!(matches!(after, Delivering(_)), event != Delivered, "{before:?} and {event:?}");

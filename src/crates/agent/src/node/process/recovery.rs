@@ -1,4 +1,5 @@
-//! The recovery token: a new one at every start, in a file that only the agent's user can read (operations.md §6).
+//! The recovery token, which is regenerated at every start and kept in a file that only the agent's user can read
+//! (operations.md §6).
 
 use super::identity::FOREIGN_BITS;
 use arctic_core::model::{Finding, Rng};
@@ -14,12 +15,13 @@ use zeroize::Zeroizing;
 
 const TOKEN_CHARS: usize = 43;
 
-/// Admin for one request, without any credential. No `Debug`, no `Serialize`; wiped on drop.
+/// A token that grants admin access for one request without a credential. It implements neither `Debug` nor
+/// `Serialize`, and is zeroed on drop.
 pub struct RecoveryToken(Zeroizing<String>);
 
 impl RecoveryToken {
-    /// Mints a token and writes it with mode 0600; the one before is dead from here on. Where it cannot be written, the one
-    /// before lives on: it is the way back in on a host whose disk is full.
+    /// Creates a new token and writes it with mode 0600, which invalidates the previous token. If the file cannot be
+    /// written, the previous token stays valid, so that an operator can still log in to a host whose disk is full.
     pub fn renew(path: &Path, rng: &mut Rng) -> Result<Self, Finding> {
         let token = Zeroizing::new(URL_SAFE_NO_PAD.encode(rng.bytes::<32>()));
         let Err(e) = write(path, &token) else { return Ok(Self(token)) };
@@ -41,7 +43,7 @@ impl RecoveryToken {
         Self(Zeroizing::new(text.to_owned()))
     }
 
-    /// Constant-time comparison.
+    /// Compares `presented` with the recovery token in constant time.
     pub fn matches(&self, presented: &str) -> bool {
         self.0.as_bytes().ct_eq(presented.as_bytes()).into()
     }
@@ -49,8 +51,8 @@ impl RecoveryToken {
 
 fn write(path: &Path, token: &str) -> io::Result<()> {
     match replace(path, token) {
-        // Under the unit only root makes files there, and has made this one. The new token takes the place of the old, byte
-        // for byte.
+        // Under the systemd unit only root can create files in this directory, and root created this file. Overwrite
+        // the old token in place; the new one has the same length.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied && is_private(path) => {
             let mut file = fs::OpenOptions::new().write(true).open(path)?;
             writeln!(file, "{token}").and_then(|()| file.sync_all())
@@ -82,7 +84,7 @@ pub fn is_private(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.permissions().mode() & FOREIGN_BITS == 0)
 }
 
-/// A token that nobody else can have read.
+/// Reads the existing token, provided that no other user can have read its file.
 fn read(path: &Path) -> Option<RecoveryToken> {
     let text = Zeroizing::new(fs::read_to_string(path).ok()?);
     let token = text.trim();
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_start_kills_the_token_before() {
+    fn each_start_invalidates_the_previous_token() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etc/recovery.token");
         let mut rng = Rng::from_seed([1; 32]);
@@ -107,18 +109,18 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_cannot_be_renewed_stays_good_and_one_that_never_was_is_a_finding() {
+    fn an_unwritable_token_stays_valid_and_a_missing_one_is_a_finding() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("recovery.token");
         let mut rng = Rng::from_seed([1; 32]);
-        // Nothing can be written under this name.
+        // A directory in place of the temporary file makes every write fail.
         fs::create_dir_all(dir.path().join("recovery.new/taken")).unwrap();
         let finding = RecoveryToken::renew(&path, &mut rng).err().unwrap();
         assert_eq!(finding.id, "recovery.token");
         let token = "t".repeat(TOKEN_CHARS);
         fs::write(&path, format!("{token}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(RecoveryToken::renew(&path, &mut rng).is_err(), "others may have read it");
+        assert!(RecoveryToken::renew(&path, &mut rng).is_err(), "other users may have read the token");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         assert!(RecoveryToken::renew(&path, &mut rng).unwrap().matches(&token));
     }

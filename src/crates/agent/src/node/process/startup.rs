@@ -11,7 +11,7 @@ use arctic_core::model::PeerId;
 use serde_json::Value;
 use std::path::Path;
 
-/// Why a node does not start. The agent exits with status 1 after logging it.
+/// Why an agent cannot start. The agent logs the error and exits with status 1.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -50,8 +50,8 @@ pub fn verified_license(document: &Value, roots: &TrustRoots) -> Result<LicenseD
     Ok(license)
 }
 
-/// Whether the data directory holds a cluster membership, or `None` if its database cannot be read now. Fails if this
-/// program would refuse to start with the key, the schema or the license that is stored there.
+/// Returns whether the data directory holds a cluster membership, or `None` if its database cannot be read now. Fails
+/// if this program would refuse to start with the key, the schema or the license that is stored there.
 pub fn stored_membership(data_dir: &Path, roots: &TrustRoots) -> Result<Option<bool>, StartError> {
     let identity = identity::load(data_dir)?;
     let database = data_dir.join("arctic.db");

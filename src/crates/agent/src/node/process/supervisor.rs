@@ -1,4 +1,4 @@
-//! What systemd hears of the agent (operations.md §5): that it answers, that it still does, and that it stops.
+//! Notifies systemd that the agent is ready, that it is still alive, and that it is stopping (operations.md §5).
 
 use sd_notify::NotifyState;
 use std::{
@@ -12,20 +12,20 @@ use tokio::{
 };
 
 const QUESTION: &[u8] = b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n";
-/// Behind the version, which is the server's own.
+/// The expected status code in the response. The HTTP version before it is the server's choice and is not checked.
 const ANSWER: &[u8] = b" 200";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks until it answers for the first time.
+/// How often the API is polled until it responds for the first time.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns once the API, which is bound to `bound`, has answered a request.
+/// Waits until the API, which is bound to `bound`, has responded to a request.
 pub async fn wait_for_api(bound: SocketAddr) {
     while !answers(address_of(bound)).await {
         sleep(START_INTERVAL).await;
     }
 }
 
-/// Tells systemd that the agent is ready, and then feeds its watchdog for as long as the API answers.
+/// Tells systemd that the agent is ready, and then feeds the watchdog for as long as the API responds.
 pub async fn notify_ready_and_alive(bound: SocketAddr) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
@@ -56,10 +56,10 @@ fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// Where this host reaches what is bound to `bound`.
+/// Returns the address at which this host can connect to a socket that is bound to `bound`.
 fn address_of(mut bound: SocketAddr) -> SocketAddr {
     if bound.ip().is_unspecified() {
-        // Who takes all of IPv6 takes IPv4 too, which is never switched off.
+        // A socket on the IPv6 wildcard address also accepts IPv4, and IPv4 loopback is never disabled.
         bound.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     bound

@@ -1,4 +1,4 @@
-//! Signed calls to other members, over whichever path reaches them.
+//! Sends signed requests to other peers, over whichever path reaches them.
 
 use super::{
     Reachability,
@@ -14,12 +14,13 @@ use serde_json::json;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Of a call that got no answer.
+/// The hint for a request that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
 impl Reachability {
-    /// A peer-signed call to a trusted peer, endpoints in order; a fallback is tried only while nothing was sent. Without an
-    /// answer `details.sent` says whether the peer may have acted upon it.
+    /// Sends a signed request to a trusted peer, trying its endpoints in order. A fallback is tried only if the request
+    /// has not been sent yet. If there is no response, `details.sent` in the error says whether the peer may have acted
+    /// on the request.
     pub async fn call_peer(
         self: &Arc<Self>,
         peer: PeerId,
@@ -30,7 +31,7 @@ impl Reachability {
         self.call_member(peer, call, who).await
     }
 
-    /// As [`Self::call_peer`], for an answer that does not end.
+    /// Works like [`Self::call_peer`], but for a streaming response.
     pub async fn open_stream(
         self: &Arc<Self>,
         peer: PeerId,
@@ -51,7 +52,8 @@ impl Reachability {
         Err(refused.with_details(json!({ "sent": false })))
     }
 
-    /// As [`Self::call_peer`], also to a peer that was just removed, as long as it is known where it answered last.
+    /// Works like [`Self::call_peer`], but also reaches a peer that was just removed, as long as its last endpoint is
+    /// still known.
     pub async fn call_member(
         self: &Arc<Self>,
         peer: PeerId,
@@ -63,7 +65,8 @@ impl Reachability {
         self.ask_member(peer, true, ask).await.map(|(answer, ())| answer)
     }
 
-    /// By the first way that leads to the peer; only what changes nothing there may be asked twice.
+    /// Sends a request over the first path that reaches the peer. The request may be sent more than once only if
+    /// `changes` is false.
     async fn ask_member<T, F>(
         self: &Arc<Self>,
         peer: PeerId,

@@ -1,4 +1,5 @@
-//! Reaches peers: at their endpoints, over connections that they keep open to this host, or through a relay.
+//! Connects to peers directly at their endpoints, over reverse connections that they keep open to this host, or via a
+//! relay.
 
 pub mod calls;
 mod datagrams;
@@ -27,7 +28,8 @@ use std::{
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
-    /// [`Detours`] passes `&self`, but its methods start tasks that need a handle of their own.
+    /// A handle to this object. The methods of [`Detours`] receive only `&self`, but start tasks that need their own
+    /// handle.
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -64,12 +66,13 @@ impl Reachability {
         &self.client
     }
 
-    /// The endpoint or the detour at which each peer last answered.
+    /// Returns the table of the endpoint, reverse connection or relay over which each peer last responded.
     pub fn reached(&self) -> MutexGuard<'_, Reached> {
         lock(&self.reached)
     }
 
-    /// The handle for the engines. After a reload they outlive the node, so it must not keep the database open.
+    /// Returns the handle through which the engines use reverse connections and relays. After a reload the engines
+    /// outlive the `Node`, so the handle must not keep the database open.
     pub fn detours(&self) -> Arc<dyn Detours> {
         Arc::new(WeakDetours(self.this.clone()))
     }
@@ -102,7 +105,7 @@ impl Detours for Reachability {
     }
 }
 
-/// Offers no detours once its target has been dropped.
+/// A weak handle to [`Detours`], which offers no indirect paths once its target has been dropped.
 struct WeakDetours(Weak<dyn Detours>);
 
 impl Detours for WeakDetours {

@@ -1,4 +1,5 @@
-//! HTTP/1.1 calls to other agents, over `env::Net`: plain ones (identity, handshake) and peer-signed ones.
+//! The HTTP/1.1 client for requests to other agents over `env::Net`. Identity and handshake requests are unsigned, and
+//! all others are signed by this peer.
 
 use crate::store::Author;
 use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
@@ -23,25 +24,26 @@ use std::{io, sync::Mutex, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Largest answer read from a peer: a gossip message.
+/// The maximum size of a response from a peer, which must fit a gossip message.
 pub const ANSWER_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// The same for a client of ours: a list of all services with their routes.
+/// The maximum size of a response that is forwarded to an API client, which must fit the list of all services with
+/// their routes.
 const FORWARDED_ANSWER_MAX_BYTES: usize = 64 * 1024 * 1024;
-/// Pieces of a stream that wait to be passed on.
+/// The maximum number of chunks of a streaming response that are buffered for forwarding.
 const STREAM_CHUNKS_MAX: usize = 16;
-/// What a connection is switched to whose other end makes the next call, or that leads on to another agent.
+/// The protocol name in the HTTP `Upgrade` header, which is used for reverse connections and relayed connections.
 pub const SWITCHED_PROTOCOL: &str = "arctic";
-/// Largest answer read from whoever an address leads to, before anything is proven (security.md row 17).
+/// The maximum size of a response from a host that has not been authenticated yet (security.md row 17).
 const UNPROVEN_ANSWER_MAX_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error("connection refused")]
     Refused,
-    /// No connection within [`CONNECT_TIMEOUT`].
+    /// The connection was not established within [`CONNECT_TIMEOUT`].
     #[error("connection timeout")]
     Timeout,
-    /// Connected, but no answer in time: the request may have been acted upon.
+    /// The connection was established, but the response timed out. The peer may have acted on the request.
     #[error("timed out waiting for a response")]
     NoAnswer,
     #[error("host name not found")]
@@ -52,39 +54,41 @@ pub enum CallError {
     Io(io::Error),
     #[error("the response is not from an Arctic agent: {0}")]
     Protocol(String),
-    /// It does not do what was asked, and says so.
+    /// The other agent rejected the request with an HTTP error.
     #[error("HTTP status {status}: {text}")]
     Denied { status: u16, text: String },
-    /// Whoever answered cannot have acted upon the request: it was signed for the peer that was meant.
+    /// A different peer responded. It cannot have acted on the request, which was signed for the intended peer.
     #[error("a different peer responded at the endpoint")]
     OtherPeer,
 }
 
 impl CallError {
-    /// Whether the other side may have acted upon the request: then it is not tried elsewhere.
+    /// Returns whether the other agent may have acted on the request, in which case the request must not be retried
+    /// over another path.
     pub fn may_have_been_sent(&self) -> bool {
         matches!(self, CallError::NoAnswer | CallError::Protocol(_))
     }
 }
 
-/// What an agent answered.
+/// An HTTP response from another agent.
 #[derive(Debug, Clone)]
 pub struct PeerAnswer {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// From the request to the head of the answer, on a connection that stands: one round trip and the peer's work.
+    /// The time from sending the request to receiving the response headers on an established connection. This is one
+    /// RTT plus the peer's processing time.
     pub round_trip: Duration,
 }
 
-/// One call. `path` includes the query.
+/// An HTTP request to another agent. `path` includes the query string.
 #[derive(Debug, Clone)]
 pub struct PeerCall {
     pub method: Method,
     pub path: String,
     pub body: Bytes,
     pub answer_timeout: Duration,
-    /// Headers of an operator's request that are passed on with it.
+    /// The headers that are forwarded from an operator's original request.
     pub passed_on: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -103,10 +107,10 @@ impl PeerCall {
     }
 }
 
-/// A connection to another agent, for one call.
+/// A connection to another agent, for one request.
 pub struct Connection {
     pub stream: BoxStream,
-    /// What its `Host` header names.
+    /// The value of the `Host` header for requests on this connection.
     pub host: String,
 }
 
@@ -116,18 +120,18 @@ impl Connection {
         Ok(Self { stream, host: endpoint.to_string() })
     }
 
-    /// Not by an endpoint.
+    /// Wraps a stream that reaches `peer` without using one of its endpoints.
     pub fn to(peer: PeerId, stream: BoxStream) -> Self {
         Self { stream, host: peer.to_string() }
     }
 
-    /// Back to who opened it, and is not known yet.
+    /// Wraps a reverse connection to a caller that has not been identified yet.
     pub fn to_caller(stream: BoxStream) -> Self {
         Self { stream, host: "localhost".to_owned() }
     }
 }
 
-/// Makes calls for one node.
+/// Sends this agent's HTTP requests to other agents.
 pub struct PeerClient {
     env: Env,
     nonces: Mutex<Rng>,
@@ -143,12 +147,12 @@ impl PeerClient {
         Connection::once(self.env.net.connect(endpoint), endpoint).await
     }
 
-    /// The same by a connection as applications have it.
+    /// Connects to an endpoint over a plain TCP connection, such as an ordinary application would open.
     pub async fn connect_plainly(&self, endpoint: &Endpoint) -> Result<Connection, CallError> {
         Connection::once(self.env.net.connect_plainly(endpoint), endpoint).await
     }
 
-    /// An unsigned call: identity and handshake.
+    /// Sends an unsigned request, as used for the identity query and the handshake.
     pub async fn call(&self, endpoint: &Endpoint, call: &PeerCall) -> Result<PeerAnswer, CallError> {
         self.call_over(self.connect(endpoint).await?, call).await
     }
@@ -157,7 +161,7 @@ impl PeerClient {
         self.exchange(connection, call, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
     }
 
-    /// A peer-signed call to `target`.
+    /// Sends a request to `target` that is signed by this peer.
     pub async fn call_signed(
         &self,
         author: &Author,
@@ -172,7 +176,8 @@ impl PeerClient {
         if is_of(&answer.headers, target) { Ok(answer) } else { Err(CallError::OtherPeer) }
     }
 
-    /// The same for an answer that does not end: its head, and its body as it comes.
+    /// Sends a signed request whose response is a stream. Returns the response head, and a channel that delivers the
+    /// body as it arrives.
     pub async fn open_signed(
         &self,
         author: &Author,
@@ -200,7 +205,8 @@ impl PeerClient {
         timeout(call.answer_timeout, opening).await.map_err(|_| CallError::NoAnswer)?
     }
 
-    /// The connection itself, once the other end has agreed to the call, which is signed for `target` if there is one.
+    /// Performs an HTTP upgrade, and returns the raw connection once the other agent has accepted. The request is
+    /// signed if `signed` names an author and a target.
     pub async fn switch(
         &self,
         signed: Option<(&Author, PeerId)>,
@@ -267,7 +273,8 @@ impl PeerClient {
         timeout(call.answer_timeout, answer).await.map_err(|_| CallError::NoAnswer)?
     }
 
-    /// The head of the answer, when it came, and what keeps the connection open for the rest.
+    /// Sends a request. Returns the response, the time until its headers arrived, and the handle that keeps the
+    /// connection open for the body.
     async fn ask(
         &self,
         Connection { stream, host }: Connection,
@@ -282,7 +289,7 @@ impl PeerClient {
     }
 }
 
-/// Ends when it is dropped.
+/// An HTTP client connection, which closes when it is dropped.
 pub struct HttpConnection {
     pub requests: SendRequest<Full<Bytes>>,
     _driver: AbortOnDropHandle<()>,
@@ -319,7 +326,7 @@ fn request_of(
     request.body(Full::new(call.body.clone())).map_err(|e| CallError::Protocol(e.to_string()))
 }
 
-/// Passes a body on as it comes, until it ends or nobody listens.
+/// Forwards a response body as it arrives, until the body ends or the receiver is dropped.
 async fn pass_on(mut body: Incoming, chunks: mpsc::Sender<Bytes>) {
     let passing = async {
         while let Some(frame) = body.frame().await {

@@ -1,4 +1,4 @@
-//! Access to the data plane. After a reload the engines outlive the node, so this holds no reference to it.
+//! Access to the data plane. After a reload the engines outlive the `Node`, so nothing here refers to the `Node`.
 
 use crate::reconcile::Publisher;
 use arctic_core::model::{PeerId, Transport, lock};
@@ -10,7 +10,8 @@ use std::{
 
 #[derive(Default)]
 pub struct EngineHandle {
-    /// The forwarding table that the engines read. After a reload the new process keeps restricting it.
+    /// The forwarding table that the engines read. After a reload, the new process keeps removing deleted peers and
+    /// services from it.
     pub forwarding: Publisher,
     questions: Mutex<Option<Arc<dyn Questions>>>,
     /// Engines that have released their ports and still carry connections.
@@ -30,32 +31,33 @@ impl EngineHandle {
         lock(&self.retired).take()
     }
 
-    /// Absent until the engines have started, and with simulated engines.
+    /// Returns the query interface of the engines. It is absent until the engines have started, and with simulated
+    /// engines.
     pub fn questions(&self) -> Option<Arc<dyn Questions>> {
         lock(&self.questions).clone()
     }
 
-    /// What the engines have carried for each service since they started.
+    /// Returns the traffic that the engines have carried for each service since they started.
     pub fn traffic(&self) -> Traffic {
         self.questions().map(|engines| engines.traffic()).unwrap_or_default()
     }
 
-    /// The flows through this agent, including those that were refused.
+    /// Returns the flows through this agent, including those that were rejected.
     pub fn flows(&self, filter: &FlowFilter) -> Flows {
         self.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
     }
 
-    /// The address at which each transport has reached the peer.
+    /// Returns the address at which each transport has reached the peer.
     pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         self.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()
     }
 
-    /// The transport that `auto` selects for new flows to the target, and the reason.
+    /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.
     pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
         self.questions()?.choice(target)
     }
 
-    /// Opens and closes a connection as `client` would. Returns `None` if no route matches it.
+    /// Opens and closes a connection to `dest` as `client` would. Returns `None` if no route matches the connection.
     pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
         self.questions()?.dial(client, dest).await
     }

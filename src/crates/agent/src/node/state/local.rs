@@ -1,4 +1,4 @@
-//! Who this peer is and what its license allows.
+//! This peer's identity, and what its license allows.
 
 use crate::{
     node::process::{config::Config, identity::Identity},
@@ -26,7 +26,8 @@ const START_ID_CHARS: usize = 8;
 pub struct LocalPeer {
     config: Arc<Config>,
     trust_roots: TrustRoots,
-    /// Chosen at random at each start, so that peers can tell two live copies of one identity apart.
+    /// A random ID that is chosen at each start, so that peers can distinguish two running agents with the same
+    /// identity.
     instance: String,
     identity: watch::Sender<Option<Arc<Identity>>>,
     entitlement: watch::Sender<Option<Arc<Entitlement>>>,
@@ -61,7 +62,7 @@ impl LocalPeer {
         &self.instance
     }
 
-    /// Distinguishes this start of the agent from others, for example in the IDs of events.
+    /// Returns the ID that distinguishes this run of the agent from others, for example in event IDs.
     pub fn start_id(&self) -> &str {
         &self.instance[..START_ID_CHARS]
     }
@@ -82,17 +83,18 @@ impl LocalPeer {
         self.entitlement.borrow().clone()
     }
 
-    /// The entitlement changes when the license is renewed and as time passes.
+    /// Returns a watch on the entitlement, which changes when the license is renewed and as time passes.
     pub fn entitlement_watch(&self) -> watch::Receiver<Option<Arc<Entitlement>>> {
         self.entitlement.subscribe()
     }
 
-    /// Returns the previous entitlement.
+    /// Publishes a new entitlement, and returns the previous one.
     pub fn set_entitlement(&self, entitlement: Option<Arc<Entitlement>>) -> Option<Arc<Entitlement>> {
         self.entitlement.send_replace(entitlement)
     }
 
-    /// While this is set, [`Self::participant`] fails, so no handshake and no gossip changes the store.
+    /// Marks this peer as leaving its cluster. While it is leaving, [`Self::participant`] fails, so neither a handshake
+    /// nor gossip changes the store.
     pub fn set_leaving(&self, is_leaving: bool) {
         self.is_leaving.store(is_leaving, Ordering::SeqCst);
     }
@@ -102,13 +104,14 @@ impl LocalPeer {
         self.membership_turn.lock().await
     }
 
-    /// Fails before the bootstrap, and from the moment at which this peer begins to leave its cluster.
+    /// Returns this peer's identity and entitlement. Fails before the bootstrap, and once this peer has begun to leave
+    /// its cluster.
     pub fn participant(&self) -> Result<Participant, StoreError> {
         let both = self.identity().zip(self.entitlement()).filter(|_| !self.is_leaving.load(Ordering::SeqCst));
         both.map(|(identity, entitlement)| Participant { identity, entitlement }).ok_or(StoreError::NotAMember)
     }
 
-    /// This peer, in the form that the rules in `arctic_cluster::membership` take.
+    /// Describes this peer in the form that the rules in `arctic_cluster::membership` expect.
     pub fn own<'a>(&'a self, participant: &'a Participant) -> Own<'a> {
         Own {
             author: &participant.identity,
@@ -119,7 +122,7 @@ impl LocalPeer {
         }
     }
 
-    /// The settings that this peer publishes in its own record.
+    /// Returns the settings that this peer publishes in its own record.
     pub fn own_settings(&self) -> OwnSettings {
         OwnSettings {
             endpoints: self.config.advertise_endpoints.clone(),

@@ -1,4 +1,5 @@
-//! The gossip state machine. One driver runs it, and the other parts of the node read it or give it input.
+//! Shared access to the gossip state machine. One driver runs it, and the agent's other components read it or give it
+//! input.
 
 use super::LocalPeer;
 use arctic_cluster::{gossip::PeerView, membership::Member};
@@ -10,7 +11,8 @@ use tokio::sync::Notify;
 pub struct SharedMember {
     clock: Arc<dyn Clock>,
     local: Arc<LocalPeer>,
-    /// Absent until the gossip driver has started, and after this peer has left its cluster.
+    /// The gossip state machine. It is absent until the gossip driver has started, and after this peer has left its
+    /// cluster.
     member: Mutex<Option<Member>>,
     wake: Notify,
     commit_turn: tokio::sync::Mutex<()>,
@@ -40,7 +42,7 @@ impl SharedMember {
         self.wake.notified().await;
     }
 
-    /// Only the holder of this guard writes the events of the state machine to the store.
+    /// Acquires the lock that a task must hold to write the gossip state machine's events to the store.
     pub async fn commit_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.commit_turn.lock().await
     }
@@ -49,7 +51,8 @@ impl SharedMember {
         self.status_and_view(peer).0 == PeerStatus::Healthy
     }
 
-    /// Gossip has no view of this peer itself, nor of a peer whose handshake has not succeeded yet.
+    /// Returns a peer's status and gossip's view of it. Gossip has no view of this agent itself, or of a peer whose
+    /// handshake has not succeeded yet.
     pub fn status_and_view(&self, peer: PeerId) -> (PeerStatus, Option<PeerView>) {
         let (view, of_handshake) = match self.lock().as_ref() {
             Some(member) => (member.gossip.peer_view(peer), member.attempts.status(peer)),

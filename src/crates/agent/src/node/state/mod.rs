@@ -1,4 +1,4 @@
-//! The state that several groups of the node read. Nothing here runs a task or talks to a peer.
+//! The state that several of the agent's components share. Nothing here runs a task or contacts a peer.
 
 mod engines;
 mod local;
@@ -20,10 +20,11 @@ use arctic_host::env::Env;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// How long a driver waits before it repeats a read or a write that the store refused.
+/// How long a driver waits before it retries a failed read or write of the store.
 pub const STORE_RETRY: Duration = Duration::from_secs(1);
 
-/// What the parts of a node are built from. A constructor clones the fields that its type uses, and keeps no others.
+/// The shared state from which the agent's components are built. Each constructor clones only the fields that its type
+/// uses.
 pub struct Shared {
     pub env: Env,
     pub config: Arc<Config>,
@@ -34,7 +35,7 @@ pub struct Shared {
     pub member: Arc<SharedMember>,
     pub ids: Arc<Ids>,
     pub engines: Arc<EngineHandle>,
-    /// What the reconcilers report. It has the default value until they run.
+    /// The status that the reconcilers report. It has the default value until they run.
     pub status: Arc<watch::Sender<Status>>,
     pub events: Arc<Events>,
     pub audit: Arc<AuditLog>,

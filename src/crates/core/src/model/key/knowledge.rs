@@ -14,10 +14,10 @@ const HALF: usize = SIGNATURE_BYTES / 2;
 const NONCE_DOMAIN: &[u8] = b"arctic/signature-proof/nonce/v1";
 
 super::base64_bytes!(
-    /// `R`, the first half of a signature. It is of no use without the second half.
+    /// `R`, the first half of an Ed25519 signature. It is useless without the second half.
     Commitment, HALF);
 
-/// Shows that its maker knows a signature. It is valid for one challenge only.
+/// A proof that the prover knows a signature. It is valid for one challenge only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignatureProof {
     commitment: Commitment,
@@ -25,7 +25,7 @@ pub struct SignatureProof {
 }
 
 impl Signature {
-    /// Answers `challenge` in a way that only a holder of this signature can.
+    /// Returns a proof for `challenge` that only a holder of this signature can produce.
     pub fn prove_knowledge(&self, challenge: &[u8]) -> SignatureProof {
         let half = |start: usize| -> [u8; HALF] { std::array::from_fn(|i| self.0[start + i]) };
         let commitment = Commitment(half(0));
@@ -47,12 +47,12 @@ impl Signature {
 }
 
 impl PublicKey {
-    /// Whether the maker of `proof` knows a signature of `message` by this key, and made the proof for `challenge`.
+    /// Returns whether the prover knows a signature of `message` by this key, and made `proof` for `challenge`.
     pub fn verify_knowledge(&self, message: &[u8], proof: &SignatureProof, challenge: &[u8]) -> bool {
         self.derived_key(message, proof.commitment.as_bytes()).is_some_and(|key| key.verify(challenge, &proof.proof))
     }
 
-    /// `R + H(R, A, M)·A`.
+    /// Returns `R + H(R, A, M)·A`, the public key against which a proof is verified.
     fn derived_key(&self, message: &[u8], commitment: &[u8; HALF]) -> Option<PublicKey> {
         #[cfg(feature = "simulation")]
         if super::stub::is_on() {
@@ -75,7 +75,7 @@ mod tests {
     use crate::model::SigningKey;
 
     #[test]
-    fn a_proof_holds_for_one_key_one_message_and_one_challenge() {
+    fn a_proof_is_valid_for_one_key_one_message_and_one_challenge() {
         for seed in 0..16 {
             let (key, other) = (SigningKey::from_seed([seed; 32]), SigningKey::from_seed([seed + 1; 32]));
             let proof = key.sign(b"license").prove_knowledge(b"session");
@@ -91,7 +91,7 @@ mod tests {
         let key = SigningKey::from_seed([1; 32]);
         let signature = key.sign(b"license");
         let proofs = [b"one", b"two"].map(|challenge| signature.prove_knowledge(challenge));
-        assert_ne!(proofs[0].proof.0[..HALF], proofs[1].proof.0[..HALF], "a repeated nonce would reveal it");
+        assert_ne!(proofs[0].proof.0[..HALF], proofs[1].proof.0[..HALF], "a repeated nonce would reveal the signature");
         for guess in proofs[0].proof.0.chunks(HALF) {
             let mut guessed = signature;
             guessed.0[HALF..].copy_from_slice(guess);

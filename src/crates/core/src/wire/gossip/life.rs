@@ -1,4 +1,4 @@
-//! Relayed signs of life (cluster.md §6): eight bytes each, base64 in JSON.
+//! Liveness updates that peers relay about each other (cluster.md §6). Each takes eight bytes, in base64 in JSON.
 
 use super::{Malformed, bound};
 use crate::model::PeerId;
@@ -6,18 +6,19 @@ use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::time::Duration;
 
-/// Signs of life in one message.
+/// The maximum number of liveness updates in one message.
 pub const LIVES_MAX: usize = 128;
-/// Times a sign of life is passed on, the first telling included. What each of them adds in error stays bounded.
+/// The maximum number of hops of a liveness update, including the first. This bounds the error that the hops add to its
+/// age.
 pub const HOPS_MAX: u8 = 15;
-/// Oldest sign of life that is passed on.
+/// The maximum age of a liveness update that is still forwarded.
 pub const AGE_MAX: Duration = Duration::from_millis(TICK_MS * AGE_MAX_TICKS);
 const TICK_MS: u64 = 100;
 const AGE_MAX_TICKS: u64 = (1 << 12) - 1;
 const TAIL_BYTES: usize = 6;
 const LIFE_BYTES: usize = TAIL_BYTES + 2;
 
-/// The last 48 bits of a peer id: random ones.
+/// The last 48 bits of a peer ID, which are random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tail(pub u64);
 
@@ -27,13 +28,13 @@ impl Tail {
     }
 }
 
-/// A peer was alive so long ago. Both parts are relative: no clock is compared.
+/// A liveness update, which says how long ago a peer was alive. The age is relative, so no clocks are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Life {
     pub of: Tail,
-    /// Rounded up to 0.1 s, at most [`AGE_MAX`].
+    /// How long ago the peer was alive, rounded up to 0.1 s and at most [`AGE_MAX`].
     pub age: Duration,
-    /// How often it was passed on with this message; at least 1, at most [`HOPS_MAX`].
+    /// The number of hops including this message, from 1 to [`HOPS_MAX`].
     pub hops: u8,
 }
 
@@ -50,7 +51,7 @@ impl Life {
     }
 }
 
-/// At most [`LIVES_MAX`].
+/// A list of at most [`LIVES_MAX`] liveness updates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lives(pub Vec<Life>);
 

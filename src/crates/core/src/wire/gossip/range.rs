@@ -1,5 +1,6 @@
-//! Ranges of a registry as two peers compare them (cluster.md §6): the records whose path begins with some hex digits,
-//! summed up as salted short digests. A fresh salt for each comparison lets nobody prepare two states that look alike.
+//! The ranges in which two peers compare a registry (cluster.md §6). A range is the set of records whose trie path
+//! begins with given hex digits, and is summarized by short salted digests. Each comparison uses a fresh salt, so
+//! nobody can prepare two states with colliding digests.
 
 use super::{Malformed, VERSION_MAX, bound};
 use crate::wire::record::{RecordHead, RecordKey};
@@ -8,11 +9,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use sha2::{Digest as _, Sha256};
 use std::fmt;
 
-/// Children of an inner node: one a hex digit.
+/// The number of children of an inner trie node, one for each hex digit.
 pub const FANOUT: usize = 16;
-/// A range of at most so many records is a leaf; a larger one is split by its next digit.
+/// The maximum number of records in a leaf. A larger range is split by its next digit.
 pub const LEAF_MAX_RECORDS: usize = 16;
-/// Hex digits of a whole path.
+/// The number of hex digits in a complete trie path.
 pub const PATH_DIGITS: usize = 32;
 const PATH_BYTES: usize = PATH_DIGITS / 2;
 const SHORT_BYTES: usize = 6;
@@ -20,8 +21,8 @@ const VERSION_BYTES: usize = 7;
 const TAG_BYTES: usize = 3;
 const HEAD_BYTES: usize = SHORT_BYTES + VERSION_BYTES + TAG_BYTES;
 
-/// Where a record stands: the first 128 bits of SHA-256 over kind, id and owner, each behind its length (8 bytes,
-/// big-endian).
+/// A record's position in the trie: the first 128 bits of the SHA-256 of its kind, ID and owner, each preceded by its
+/// length (8 bytes, big-endian).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TriePath(pub [u8; PATH_BYTES]);
 
@@ -35,23 +36,23 @@ impl TriePath {
         Self(clipped(hasher))
     }
 
-    /// The digit at `depth`, 0 for the first.
+    /// Returns the hex digit at `depth`, counting from 0.
     pub fn digit(&self, depth: usize) -> usize {
         let byte = self.0[depth / 2];
         usize::from(if depth.is_multiple_of(2) { byte >> 4 } else { byte & 15 })
     }
 }
 
-/// The first digits of paths. JSON form: those digits.
+/// The leading hex digits of trie paths, which identify a range. In JSON it is a string of those digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix {
-    /// Zero behind the digits.
+    /// The digits of the prefix, padded with zeros.
     path: TriePath,
     digits: u8,
 }
 
 impl Prefix {
-    /// A whole registry.
+    /// The empty prefix, which covers a whole registry.
     pub const ROOT: Prefix = Prefix { path: TriePath([0; PATH_BYTES]), digits: 0 };
 
     pub fn digits(&self) -> usize {
@@ -62,7 +63,7 @@ impl Prefix {
         &self.path
     }
 
-    /// None below a whole path, or for a digit above 15.
+    /// Appends a digit to the prefix. Returns `None` if the prefix is already a complete path or the digit is above 15.
     pub fn child(&self, digit: usize) -> Option<Prefix> {
         let nibble = u8::try_from(digit).ok().filter(|d| *d < 16)?;
         let mut child = *self;
@@ -76,7 +77,7 @@ impl Prefix {
         (0..self.digits()).all(|at| path.digit(at) == self.path.digit(at))
     }
 
-    /// Whether `inner` lies in this range, or is it.
+    /// Returns whether `inner` is this range or lies within it.
     pub fn contains(&self, inner: &Prefix) -> bool {
         self.digits <= inner.digits && self.holds(&inner.path)
     }
@@ -101,12 +102,12 @@ impl fmt::Debug for Prefix {
     }
 }
 
-/// Random for each comparison.
+/// A random salt that is chosen for each comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Salt(pub [u8; 8]);
 
 impl Salt {
-    /// Of a child; zero for an empty one.
+    /// Returns the short salted digest of a child range, which is zero for an empty range.
     pub fn short(&self, digest: &super::Digest) -> Short {
         if digest.0 == [0; 32] {
             return Short::default();
@@ -116,7 +117,7 @@ impl Salt {
         Short(clipped(hasher))
     }
 
-    /// What names a record.
+    /// Returns the short salted ID of the record at `path`.
     pub fn id(&self, path: &TriePath) -> Short {
         let mut hasher = Sha256::new_with_prefix(self.0);
         hasher.update(path.0);
@@ -139,7 +140,8 @@ fn clipped<const N: usize>(hasher: Sha256) -> [u8; N] {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Short(pub [u8; SHORT_BYTES]);
 
-/// Name, version and content of one record. Heads of one name and version with different tags differ in content.
+/// A summary of one record: its short ID, its version and a tag of its content. If only the tags differ, the contents
+/// differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShortHead {
     pub id: Short,
@@ -147,17 +149,17 @@ pub struct ShortHead {
     pub tag: [u8; TAG_BYTES],
 }
 
-/// What one side says of a range. JSON form: a text, `b` prefix `:` 16 short digests, `l` prefix `:` heads, `o` prefix,
-/// or `w` prefix `:` names; binary parts in base64.
+/// One peer's statement about a range. In JSON it is a string: `b` prefix `:` 16 short digests, `l` prefix `:` heads,
+/// `o` prefix, or `w` prefix `:` short IDs. The binary parts are base64.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// The digests of its sixteen parts.
+    /// The digests of the range's sixteen children.
     Branch(Prefix, Box<[Short; FANOUT]>),
-    /// Everything that is held of it.
+    /// The heads of all records that the sender has in the range.
     Leaf(Prefix, Vec<ShortHead>),
-    /// In an answer: not finished, ask again.
+    /// The responder has not finished this range, so the requester must ask again.
     Open(Prefix),
-    /// Send these.
+    /// The short IDs of the records that the sender wants to receive.
     Wants(Prefix, Vec<Short>),
 }
 
@@ -263,7 +265,7 @@ impl<'de> Deserialize<'de> for Salt {
     }
 }
 
-/// Sorted, and none inside another: no record is in two of them.
+/// Checks that the ranges are sorted and that none contains another, so that no record is in two of them.
 pub(super) fn check_disjoint(parts: &[Part]) -> Result<(), Malformed> {
     let apart = |pair: &[Part]| pair[0].prefix() < pair[1].prefix() && !pair[0].prefix().contains(pair[1].prefix());
     bound(parts.windows(2).all(apart), "ranges are out of order or overlap")

@@ -1,4 +1,4 @@
-//! What the program of the tables does to one packet: the rules' meaning, written once more, for the fake and tests.
+//! An interpreter that evaluates the nftables tables for one packet, for the fake kernel and for tests.
 
 use crate::kernel::{
     Action, Chain, Covers, Elements, Family, HostView, Jump, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule,
@@ -7,16 +7,16 @@ use crate::kernel::{
 use arctic_core::wire::ip::{ICMP_V6, TCP};
 use std::net::IpAddr;
 
-/// How a packet meets the tables.
+/// How a packet reaches the nftables tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Arrival {
-    /// By a link, to be forwarded or delivered.
+    /// The packet arrived on an interface, to be forwarded or delivered.
     Entered { interface: String },
-    /// From a socket of this host.
+    /// The packet was sent by a socket of this host.
     Local,
 }
 
-/// A packet as far as the rules look at it.
+/// The attributes of a packet that the rules examine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
     pub arrival: Arrival,
@@ -25,34 +25,34 @@ pub struct Packet {
     pub protocol: u8,
     pub dest_port: u16,
     pub mark: u32,
-    /// In reply direction of its connection.
+    /// Whether the packet travels in the reply direction of its connection.
     pub reply: bool,
-    /// SYN without ACK, RST, FIN.
+    /// Whether the packet is an initial SYN, with ACK, RST and FIN clear.
     pub opening: bool,
-    /// The mark of its connection; absent where the kernel follows none.
+    /// The mark of the packet's connection, or `None` if conntrack does not track the packet.
     pub connection_mark: Option<u32>,
-    /// Belongs to an established transparent socket.
+    /// Whether the packet belongs to an established transparent socket.
     pub transparent_socket: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Taken by a capture rule, which has this comment; the mark is the packet's new one.
+    /// The rule with this comment captured the packet, and gave it this fwmark.
     Captured {
         mark: u32,
         comment: String,
     },
-    /// Goes to its transparent socket.
+    /// The packet is delivered to its transparent socket.
     Diverted,
-    /// An exclusion ended it; its comment.
+    /// The exclusion rule with this comment accepted the packet.
     Excluded(String),
     Dropped,
     /// No rule matched.
     Plain,
 }
 
-/// Runs a packet through the chain that sees it first. A local packet that is captured enters prerouting again by
-/// loopback and is captured there by the same rule, so the output chain decides for it.
+/// Evaluates a packet against the first chain that sees it. A captured local packet re-enters prerouting through
+/// loopback and is captured there by the same rule, so the output chain decides its fate.
 pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
     let hook = match packet.arrival {
         Arrival::Entered { .. } => "prerouting",
@@ -76,7 +76,7 @@ fn chain<'a>(table: &'a Table, name: &str) -> Option<&'a Chain> {
     table.chains.iter().find(|c| c.name == name)
 }
 
-/// The jump of a map that covers the packet.
+/// Returns the entry of a map that matches the packet.
 fn jump<'a>(table: &'a Table, map: &str, packet: &Packet) -> Option<&'a Jump> {
     table.sets.iter().filter(|set| set.name == map).find_map(|set| match &set.elements {
         Elements::Jumps { key, jumps } => jumps.iter().find(|jump| covers(*key, &jump.covers, packet)),
@@ -98,7 +98,8 @@ fn covers(key: Key, covers: &Covers, packet: &Packet) -> bool {
     }
 }
 
-/// None: the packet comes to the end of the chain. `route`: the comment of the jump that led here.
+/// Evaluates a chain, and returns `None` if the packet reaches its end. `route` is the comment of the map entry that
+/// jumped here.
 fn run_chain(table: &Table, chain: &Chain, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
     chain.rules.iter().find_map(|rule| run_rule(table, rule, packet, host, route))
 }
@@ -171,13 +172,13 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::EnteredFromOutside => {
             matches!(&packet.arrival, Arrival::Entered { interface } if interface != LOOPBACK)
         }
-        // Asked behind routing only.
+        // The output interface is known only after routing.
         Match::LeavesBy(_) => false,
-        // The types stand where ports would.
+        // The ICMPv6 type is stored in place of the destination port.
         Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
         Match::Reply => packet.reply,
         Match::NotOpening => !packet.opening,
-        // Those of the listeners come from no client and no program of the host.
+        // These match only the listeners' SYN-ACKs, which come neither from a client nor from a local program.
         Match::Answering | Match::NotVouched(_) | Match::Priority(_) => false,
         Match::Captured { mask } => packet.connection_mark.is_some_and(|mark| captured(table, mark & mask)),
         Match::NotCaptured { mask } => packet.connection_mark.is_some_and(|mark| !captured(table, mark & mask)),

@@ -1,5 +1,6 @@
-//! What every `Kernel` must do, as one suite. `FakeKernel` runs it in the unit tests, `os::LinuxKernel` in a namespace.
-//! Each check starts from and leaves a kernel without anything of ours; a broken rule panics.
+//! The contract tests that every `Kernel` must pass. `FakeKernel` runs them in the unit tests, and `os::LinuxKernel`
+//! runs them in a network namespace. Each check starts and ends with no Arctic state in the kernel, and panics on a
+//! violation.
 
 use crate::kernel::{
     Capture, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel, Link, Mac, MarkMask, Owned,
@@ -8,7 +9,7 @@ use crate::kernel::{
 use arctic_core::model::{Rng, ServiceId, UnixTime};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-/// How long a hint may take to arrive.
+/// How long a change notification may take to arrive.
 const SETTLE: Duration = Duration::from_millis(200);
 
 /// Runs every check in order.
@@ -24,7 +25,7 @@ pub async fn run(kernel: &dyn Kernel) {
     own_rules_are_no_neighbours(kernel).await;
 }
 
-/// The checks about interfaces, on a host whose Ethernet link `parent` is up and has no interface of ours.
+/// Runs the interface checks. The Ethernet link `parent` must be up and have no service interface.
 pub async fn run_interfaces(kernel: &dyn Kernel, parent: &str) {
     let (index, link) = link(kernel, parent).await.expect("the parent exists");
     let addresses = |of: [&str; 2]| of.map(|net| net.parse().expect("a network")).into();
@@ -46,7 +47,7 @@ pub async fn run_interfaces(kernel: &dyn Kernel, parent: &str) {
         steps.into_iter().chain([(&down, InterfaceChange::Changed), (&base, InterfaceChange::Changed)])
     {
         assert_eq!(kernel.set_interface(wanted).await, Ok(change), "{wanted:?}");
-        let (_, found) = self::link(kernel, &name).await.expect("it exists");
+        let (_, found) = self::link(kernel, &name).await.expect("the interface exists");
         assert!(found.holds(wanted) && found.is_ours(), "{found:?} of {wanted:?}");
         assert_eq!(kernel.set_interface(wanted).await, Ok(InterfaceChange::None), "a second pass changes nothing");
         if !wanted.up {
@@ -58,17 +59,17 @@ pub async fn run_interfaces(kernel: &dyn Kernel, parent: &str) {
         assert_eq!(kernel.remove_interface(&name).await, Ok(()));
         assert!(self::link(kernel, &name).await.is_none());
     }
-    assert_eq!(kernel.remove_interface(parent).await, Ok(()), "a foreign link stays");
+    assert_eq!(kernel.remove_interface(parent).await, Ok(()), "another program's link is not removed");
     assert!(self::link(kernel, parent).await.is_some());
     let nowhere = Interface { parent: u32::from(u16::MAX), ..base };
     kernel.set_interface(&nowhere).await.expect_err("there is no such parent");
     assert!(self::link(kernel, &name).await.is_none());
 }
 
-/// The checks about who has an address: a neighbour has `address` and `mac` in the network of the Ethernet link `link`.
+/// Runs the address probe checks. A neighbour on the network of the Ethernet link `link` must have `address` and `mac`.
 pub async fn run_who_has(kernel: &dyn Kernel, link: &str, address: IpAddr, mac: Mac) {
     assert_eq!(kernel.who_has(link, address).await, Ok(Some(mac)));
-    assert_eq!(kernel.who_has(link, [192, 0, 2, 99].into()).await, Ok(None), "nobody has it");
+    assert_eq!(kernel.who_has(link, [192, 0, 2, 99].into()).await, Ok(None), "no host has this address");
     kernel.who_has("no-such-link", address).await.expect_err("there is no such link");
 }
 
@@ -77,7 +78,7 @@ async fn link(kernel: &dyn Kernel, name: &str) -> Option<(u32, Link)> {
     host.links.into_iter().find(|(_, link)| link.name == name)
 }
 
-/// Rulesets that use every match and action, from nothing to 300 routes.
+/// Returns rulesets that use every match and action, ranging from empty to hundreds of routes.
 pub fn sample_rulesets() -> Vec<Ruleset> {
     let base = Ruleset::default();
     let listening = Ruleset {
@@ -103,8 +104,8 @@ pub fn sample_rulesets() -> Vec<Ruleset> {
     vec![base, listening, small, narrow, only_v4, tunnel, many, no_tcp, no_nat, bridged, guarded, stopped]
 }
 
-/// Too many for a list of rules, in evaluation order: every kind of map, with neighbours, exact addresses, the last network of each
-/// family, and networks of two services.
+/// Returns too many captures for a plain list of rules, in evaluation order. They cover every kind of map, adjacent
+/// networks, single addresses, the last network of each family, and two services.
 fn many_captures() -> Vec<Capture> {
     let mut rng = Rng::from_seed([7; 32]);
     let services = [3, 4].map(|s| ServiceId::mint(UnixTime::from_secs(s), &mut rng));
@@ -181,7 +182,7 @@ async fn what_was_applied_is_what_is_read(kernel: &dyn Kernel) {
         kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
         let owned = kernel.read_owned().await.expect("own state can be read");
         let expected = kernel.fingerprint(&ruleset);
-        assert_eq!(owned.tables, Some(expected), "of {} captures", ruleset.captures.len());
+        assert_eq!(owned.tables, Some(expected), "a ruleset with {} captures", ruleset.captures.len());
         assert!(seen.insert(expected.0), "different rulesets have different fingerprints");
     }
     clear(kernel).await;
@@ -189,9 +190,9 @@ async fn what_was_applied_is_what_is_read(kernel: &dyn Kernel) {
 
 async fn applying_twice_is_applying_once(kernel: &dyn Kernel) {
     for ruleset in sample_rulesets() {
-        kernel.replace_tables(&ruleset).await.expect("the first time");
+        kernel.replace_tables(&ruleset).await.expect("the first apply succeeds");
         let once = kernel.read_owned().await;
-        kernel.replace_tables(&ruleset).await.expect("the second time");
+        kernel.replace_tables(&ruleset).await.expect("the second apply succeeds");
         assert_eq!(kernel.read_owned().await, once);
     }
     clear(kernel).await;
@@ -210,16 +211,16 @@ async fn liveness_needs_the_tables(kernel: &dyn Kernel) {
     let ruleset = sample_rulesets().remove(2);
     kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
     for _ in 0..3 {
-        kernel.feed_liveness().await.expect("liveness is fed");
+        kernel.feed_liveness().await.expect("the liveness element is refreshed");
     }
     let tables = kernel.read_owned().await.map(|o| o.tables);
-    assert_eq!(tables, Ok(Some(kernel.fingerprint(&ruleset))), "feeding is no change");
+    assert_eq!(tables, Ok(Some(kernel.fingerprint(&ruleset))), "a refresh does not change the fingerprint");
     clear(kernel).await;
 }
 
 async fn policy_is_set_exactly(kernel: &dyn Kernel) {
     let rulesets = sample_rulesets();
-    // All families, another mask, one family; the loopback stands for the device of the tunnel.
+    // The policies cover both families, another mask and one family. Loopback stands in for the tunnel device.
     let [full, other, v4_only, tunnelling] = [2, 3, 4, 5].map(|n| PolicyRouting::needed_by(&rulesets[n]));
     let elsewhere = PolicyRouting::needed_by(&Ruleset { place: 4711, ..rulesets[5].clone() });
     for policy in [&full, &other, &v4_only, &tunnelling, &elsewhere, &full, &PolicyRouting::default()] {
@@ -230,7 +231,7 @@ async fn policy_is_set_exactly(kernel: &dyn Kernel) {
 }
 
 async fn own_rules_are_no_neighbours(kernel: &dyn Kernel) {
-    let before = kernel.read_neighbours().await.expect("what others have can be read");
+    let before = kernel.read_neighbours().await.expect("the rules of other programs can be read");
     kernel.set_policy(&PolicyRouting::needed_by(&sample_rulesets()[5])).await.expect("the policy is accepted");
     assert_eq!(kernel.read_neighbours().await, Ok(before));
     clear(kernel).await;

@@ -1,4 +1,4 @@
-//! A kernel in memory: the same verbs and the same meaning, with faults on demand.
+//! An in-memory kernel with the same methods and semantics as the real one, and with injectable faults.
 
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
@@ -19,19 +19,19 @@ const MISSING: i32 = 2;
 const EXISTS: i32 = 17;
 const NO_DEVICE: i32 = 19;
 
-/// What happens to the next write.
+/// A fault that affects the next write to the fake kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Refused, nothing changes (of a policy: half of it changes).
+    /// The write fails and changes nothing, except that half of a policy change is applied.
     Exists,
     Busy,
     NoBuffers,
     Interrupted,
-    /// Someone deletes a rule and a policy item just before; it is announced.
+    /// Another program deletes a rule and a policy item just before the write, and a notification is sent.
     ForeignEdit,
-    /// As `ForeignEdit`, and nobody is told.
+    /// Works like `ForeignEdit`, but no notification is sent.
     LostNotification,
-    /// Both tables are gone just before.
+    /// Both tables are deleted just before the write.
     Vanished,
 }
 
@@ -47,7 +47,7 @@ impl Fault {
     }
 }
 
-/// A write that took effect, in order.
+/// A write to the fake kernel that took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     ReplaceTables,
@@ -55,7 +55,7 @@ pub enum Operation {
     RemoveTables,
     AddPolicy(PolicyItem),
     DeletePolicy(PolicyItem),
-    /// By name.
+    /// The interface with this name was created or changed.
     SetInterface(String),
     RemoveInterface(String),
     SetHostSettings,
@@ -79,7 +79,7 @@ struct State {
     ports_opened: u32,
 }
 
-/// The kernel of a simulated host. Time does not pass in it: `expire_liveness` lets the liveness element expire.
+/// The kernel of a simulated host. It has no clock, so tests call `expire_liveness` to expire the liveness element.
 pub struct FakeKernel {
     state: Mutex<State>,
     hints: watch::Sender<Hints>,
@@ -118,22 +118,22 @@ impl FakeKernel {
         lock(&self.state)
     }
 
-    /// Faults meet writes in this order, one each.
+    /// Queues a fault. Each write consumes one fault, in order.
     pub fn push_fault(&self, fault: Fault) {
         self.state().faults.push_back(fault);
     }
 
-    /// Takes back the faults that have met no write yet.
+    /// Removes and returns the faults that no write has consumed yet.
     pub fn take_faults(&self) -> Vec<Fault> {
         self.state().faults.drain(..).collect()
     }
 
-    /// The program of the tables, if they exist.
+    /// Returns the contents of the nftables tables, if they exist.
     pub fn tables(&self) -> Option<Vec<Table>> {
         self.state().tables.clone()
     }
 
-    /// Takes the writes since the last call.
+    /// Returns the writes since the last call, in order.
     pub fn take_operations(&self) -> Vec<Operation> {
         std::mem::take(&mut self.state().operations)
     }
@@ -142,7 +142,7 @@ impl FakeKernel {
         self.state().alive
     }
 
-    /// `LIVENESS_TIMEOUT` has passed without a feed.
+    /// Simulates that `LIVENESS_TIMEOUT` has passed without a refresh.
     pub fn expire_liveness(&self) {
         self.state().alive = false;
     }
@@ -159,7 +159,7 @@ impl FakeKernel {
         self.hints.send_modify(|h| h.links += 1);
     }
 
-    /// The settings that hold because we need them.
+    /// Returns the sysctls that are currently applied for Arctic.
     pub fn settings(&self) -> BTreeSet<HostSetting> {
         self.state().settings.clone()
     }
@@ -173,7 +173,7 @@ impl FakeKernel {
         self.hints.send_modify(|h| h.links += 1);
     }
 
-    /// Whoever has an address in the networks of the host.
+    /// Sets the MAC of the neighbour that owns `address`, or removes the neighbour.
     pub fn set_holder(&self, address: IpAddr, mac: Option<Mac>) {
         let holders = &mut self.state().holders;
         match mac {
@@ -182,12 +182,12 @@ impl FakeKernel {
         };
     }
 
-    /// The networks deliver to the MAC of the host only, none to MACVLANs on it.
+    /// Sets whether the network delivers frames only to the host's own MAC, and not to its MACVLANs.
     pub fn deliver_to_one_mac(&self, only: bool) {
         self.state().one_mac = only;
     }
 
-    /// `ip link delete` by someone else.
+    /// Simulates `ip link delete` by another program.
     pub fn foreign_link_delete(&self, name: &str) {
         let mut state = self.state();
         if let Some(index) = state.index_of(name) {
@@ -197,19 +197,19 @@ impl FakeKernel {
         self.hints.send_modify(|h| h.links += 1);
     }
 
-    /// What others leave to our rules from now on.
+    /// Sets the rules of other programs and the kernel limitations that the fake reports.
     pub fn set_neighbours(&self, neighbours: Neighbours) {
         self.state().neighbours = neighbours;
         self.hints.send_modify(|h| h.policy += 1);
     }
 
-    /// Someone deletes the last rule of ours and the first policy item.
+    /// Simulates another program deleting one of Arctic's nftables rules and the first policy item.
     pub fn foreign_edit(&self) {
         edit(&mut self.state());
         self.announce();
     }
 
-    /// `nft flush ruleset` by someone else.
+    /// Simulates `nft flush ruleset` by another program.
     pub fn foreign_flush(&self) {
         let mut state = self.state();
         state.tables = None;
@@ -218,13 +218,14 @@ impl FakeKernel {
         self.announce();
     }
 
-    /// Someone deletes our policy rules and routes.
+    /// Simulates another program deleting Arctic's policy rules and routes.
     pub fn foreign_policy_flush(&self) {
         self.state().policy.clear();
         self.announce();
     }
 
-    /// What the rules do to a packet now. Listeners are as in `view`; addresses and liveness are the kernel's own.
+    /// Evaluates the current rules for a packet. The listeners come from `view`, and the addresses and liveness come
+    /// from the fake kernel.
     pub fn classify(&self, packet: &Packet, view: &HostView) -> Verdict {
         let state = self.state();
         let mut view = view.clone();
@@ -242,7 +243,7 @@ impl FakeKernel {
         });
     }
 
-    /// Takes the next fault; an edit happens here, an error is returned.
+    /// Consumes the next fault, and either applies its edit or returns its error.
     fn fault(&self, attempted: &str) -> Result<(), KernelError> {
         let mut state = self.state();
         let Some(fault) = state.faults.pop_front() else { return Ok(()) };
@@ -269,7 +270,7 @@ impl State {
         self.host.links.iter().find(|(_, link)| link.name == name).map(|(index, _)| *index)
     }
 
-    /// With what stands on it.
+    /// Removes a link and the links that are stacked on it.
     fn remove_link(&mut self, index: u32) -> Option<Link> {
         self.host.links.retain(|_, link| link.parent != Some(index));
         self.host.links.remove(&index)
@@ -320,7 +321,7 @@ fn digest(tables: &[Table]) -> Fingerprint {
     Fingerprint(Sha256::digest(format!("{tables:?}")).into())
 }
 
-/// Nobody leases addresses in a simulated network.
+/// A frame port that never receives anything, because a simulated network has no DHCP server.
 struct Silence {
     is_down: bool,
 }
@@ -340,7 +341,7 @@ impl FramePort for Silence {
     }
 }
 
-/// What of the kernel's not every kernel has.
+/// Returns the optional nftables expressions that a table needs.
 fn needs(table: &Table) -> BTreeSet<Expression> {
     let rules = table.chains.iter().flat_map(|chain| &chain.rules);
     let by_match = |rule: &Rule| rule.matches.contains(&Match::TransparentSocket).then_some(Expression::Socket);
@@ -451,7 +452,7 @@ impl Kernel for FakeKernel {
             if old == *wanted {
                 return Ok(SettingsChange::default());
             }
-            self.fault("setting what the host needs")?;
+            self.fault("applying host settings")?;
             let told = |of: &BTreeSet<HostSetting>, others| of.difference(others).map(HostSetting::key).collect();
             let change =
                 SettingsChange { set: told(wanted, &old), restored: told(&old, wanted), ..SettingsChange::default() };
@@ -462,7 +463,7 @@ impl Kernel for FakeKernel {
         })
     }
 
-    /// Nobody else changes them in a simulated host.
+    /// Does nothing, because no other program changes the settings of a simulated host.
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>> {
         Box::pin(async { Ok(SettingsChange::default()) })
     }
@@ -479,7 +480,7 @@ impl Kernel for FakeKernel {
         Box::pin(async move { Ok(found) })
     }
 
-    /// At once: a simulated network is asked by nobody else.
+    /// Responds immediately, because the fake already knows the owner of every address.
     fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>> {
         let state = self.state();
         let found = state.host.links.values().find(|found| found.name == link);

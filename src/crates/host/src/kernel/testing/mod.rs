@@ -1,4 +1,4 @@
-//! An in-memory kernel for tests and the simulator, and the contract that both it and the real kernel must keep.
+//! An in-memory kernel for tests and the simulator, and the contract tests that both it and the real kernel must pass.
 
 pub mod classify;
 pub mod contract;

@@ -1,4 +1,4 @@
-//! What an operator decides about hosts that call in, and the audit entry of each join (cluster.md §13).
+//! Lets an operator approve or reject hosts that ask to join, and writes an audit entry for each join (cluster.md §13).
 
 use super::{AddPeer, Handshakes};
 use crate::{
@@ -13,12 +13,12 @@ use arctic_core::model::{Code, PeerId, Refused, RequestId};
 use std::sync::Arc;
 
 impl Handshakes {
-    /// The hosts that called this agent and were not let in, each with whether an operator has approved it since.
+    /// Returns the hosts that asked to join and were not admitted, each with whether an operator has approved it since.
     pub fn waiting_hosts(&self) -> Result<Vec<(WaitingHost, bool)>, StoreError> {
         let context = self.handshake_context(&self.local.participant()?)?;
         let hosts = self.responder().waiting.list(self.clock.mono());
         let with_approval = |host: WaitingHost| match context.held.ground_for(&host.peer_id, &host.public_key) {
-            // A newcomer can call before the voucher for it has arrived. It needs no operator.
+            // A new peer can call before its voucher has arrived. Such a peer needs no approval.
             Some(Ground::Voucher) => None,
             _ if context.held.is_revoked(&host.peer_id, &host.public_key) => None,
             ground => Some((host, ground.is_some())),
@@ -26,7 +26,8 @@ impl Handshakes {
         Ok(hosts.into_iter().filter_map(with_approval).collect())
     }
 
-    /// Lets a waiting host in and calls it. The inner error says why it has not joined yet; the approval stands then.
+    /// Approves a waiting host and starts a handshake with it. An inner error says why the host has not joined yet; the
+    /// approval remains valid in that case.
     pub async fn approve_host(self: &Arc<Self>, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
         let key = host.public_key;
         self.decisions
@@ -39,7 +40,7 @@ impl Handshakes {
         Ok(if peers::is_trusted(&self.store, host.peer_id) { Ok(()) } else { added.map(drop) })
     }
 
-    /// Refuses a waiting host, and withdraws an approval that it has not used.
+    /// Rejects a waiting host, and withdraws any approval that the host has not used.
     pub async fn reject_host(&self, host: &WaitingHost) -> Result<(), Refused> {
         let (peer, key) = (host.peer_id, host.public_key);
         self.decisions
@@ -59,7 +60,8 @@ impl Handshakes {
         Ok(())
     }
 
-    /// Records that `peer` became a trusted peer of this agent. `source` is the other end of the handshake.
+    /// Records in the audit log that `peer` became a trusted peer of this agent. `source` is the remote address of the
+    /// handshake.
     pub fn audit_join(&self, peer: PeerId, ground: Ground, source: String) {
         let name = self.store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.display_name());
         let time = self.clock.unix();

@@ -1,4 +1,4 @@
-//! What `peers add` would meet: a look at the other agent that changes nothing anywhere.
+//! The dry run of `peers add`, which queries the other agent and changes nothing on either host.
 
 use super::{AddPeer, Handshakes};
 use arctic_cluster::handshake::{Event, Purpose, Reason, Refusal, Reply, Request};
@@ -7,20 +7,20 @@ use arctic_core::{
     wire::handshake::Identity,
 };
 
-/// What an agent says of itself to whoever asks.
+/// The identity that an agent reports to any caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Examined {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
     pub license_id: Option<LicenseId>,
     pub version: String,
-    /// The one that answered.
+    /// The endpoint at which the agent responded.
     pub endpoint: Endpoint,
     pub warnings: Vec<String>,
 }
 
 impl Handshakes {
-    /// The first step of a handshake, by which it is known whether the others could follow.
+    /// Runs only the first step of a handshake, which shows whether the remaining steps could succeed.
     pub async fn examine_peer(&self, wish: &AddPeer) -> Result<Examined, Refused> {
         let mut rng = self.ids.fork_rng();
         let mut machine = self.initiator(self.wished(wish, Purpose::Look).await?)?;

@@ -1,4 +1,4 @@
-//! First start of a peer: license stored, identity and credential made (cluster.md §2).
+//! Bootstraps an agent: stores the license, and creates the identity and the first credential (cluster.md §2).
 
 use super::Membership;
 use crate::{
@@ -24,18 +24,19 @@ use arctic_core::{
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// What the operator gives.
+/// The operator's input for a bootstrap.
 #[derive(Debug, Clone)]
 pub struct BootstrapRequest {
     pub license: Value,
     pub name: Option<String>,
     pub description: Option<String>,
     pub endpoints: Vec<Endpoint>,
-    /// Where the request was sent to; serves as an endpoint of this peer unless it is a loopback address.
+    /// The address to which the operator sent the request. It becomes this peer's endpoint if no other is given and it
+    /// is not a loopback address.
     pub called_at: Option<Endpoint>,
 }
 
-/// What the operator gets, the secret this one time.
+/// The result of a bootstrap. This is the only time that the operator sees the client secret.
 pub struct Bootstrapped {
     pub peer_id: PeerId,
     pub peer_public_key: PublicKey,
@@ -49,7 +50,8 @@ pub struct Bootstrapped {
 }
 
 impl Membership {
-    /// Exactly one of several concurrent calls wins; the others are ALREADY_BOOTSTRAPPED.
+    /// Bootstraps this agent. Of several concurrent calls exactly one succeeds, and the others fail with
+    /// ALREADY_BOOTSTRAPPED.
     pub async fn bootstrap(&self, request: BootstrapRequest) -> Result<Bootstrapped, Refused> {
         let _turn = self.local.membership_turn().await;
         let license = Arc::new(self.check_bootstrap(&request)?);
@@ -90,7 +92,7 @@ impl Membership {
         Ok(answer)
     }
 
-    /// Whether a bootstrap could succeed now: the license that it would go by.
+    /// Checks whether a bootstrap could succeed now, and returns the license that it would use.
     pub fn check_bootstrap(&self, request: &BootstrapRequest) -> Result<LicenseDocument, Refused> {
         self.check_unbootstrapped()?;
         let license = LicenseDocument::from_value(&request.license)?;
@@ -115,7 +117,8 @@ impl Membership {
         Ok(Arc::new(minted))
     }
 
-    /// The first that exists (cluster.md §2); a later handshake may tell us more.
+    /// Returns this peer's initial endpoints: the configured ones, else those in the request, else the address that the
+    /// operator called (cluster.md §2). A later handshake may add more.
     fn first_endpoints(&self, request: &BootstrapRequest) -> Vec<Endpoint> {
         let configured = &self.config.advertise_endpoints;
         if !configured.is_empty() {
@@ -128,7 +131,7 @@ impl Membership {
         request.called_at.iter().filter(usable).cloned().collect()
     }
 
-    /// Asks the member that made the invitation for the license of its cluster.
+    /// Requests the cluster's license from the peer that created the invitation.
     pub async fn license_by(&self, invitation: &Invitation) -> Result<Value, Refused> {
         let own = {
             let _turn = self.local.membership_turn().await;
@@ -152,7 +155,8 @@ impl Membership {
             };
             tracing::info!(%endpoint, "cannot redeem the invitation: {reason}");
             tried.push(format!("{endpoint}: {}", reason.short()));
-            // An address may lead to another cluster's agent, which knows no invitation of ours.
+            // An endpoint may lead to an agent of another cluster, which does not know the invitation. Prefer any other
+            // definite reason.
             if reason.is_definite() && refusal.is_none_or(|known| known == Reason::InvitationUnknown) {
                 refusal = Some(reason);
             }

@@ -1,4 +1,4 @@
-//! `POST /v1/cluster/init` (api.md §8).
+//! Handles `POST /v1/cluster/init` (api.md §8).
 
 use super::Membership;
 use crate::{
@@ -13,19 +13,20 @@ use arctic_core::{
 use serde_json::json;
 use std::sync::Arc;
 
-/// The cluster after an init.
+/// The state of the cluster after `POST /v1/cluster/init`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterInit {
     pub cluster_id: ClusterId,
-    /// Unknown where the creator has left the cluster.
+    /// The peer that created the cluster, or `None` if that peer has left.
     pub created_by: Option<PeerId>,
     pub oldest_peer_id: PeerId,
     pub was_created: bool,
 }
 
 impl Membership {
-    /// What is there; with `force` a new cluster of this agent alone, which healthy peers would undo: they trust it still,
-    /// and merge again with whoever they trust. A dry run names the cluster that there is.
+    /// Returns the current cluster. With `force`, first replaces it with a new cluster that contains only this agent.
+    /// That is rejected while any peer is healthy, because the peer still trusts this agent and would merge the
+    /// clusters again. A dry run returns the existing cluster.
     pub async fn init_cluster(&self, force: bool, dry_run: bool) -> Result<ClusterInit, Refused> {
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         if force {
@@ -50,7 +51,8 @@ impl Membership {
 
     async fn begin_anew(&self, author: Arc<Identity>) -> Result<(), StoreError> {
         let _turn = self.local.membership_turn().await;
-        // What the old machine decided is about the old cluster, and is committed before or never.
+        // The old state machine's decisions concern the old cluster, so they must be committed before this point or
+        // never.
         let _commits = self.member.commit_turn().await;
         let now = self.env.clock.unix();
         let id = ClusterId::mint(now, &mut self.ids.fork_rng());
@@ -59,7 +61,7 @@ impl Membership {
                 let foreign = tx.all_records()?.into_iter().map(|r| r.key).filter(|k| k.owner != author.peer_id);
                 let foreign: Vec<RecordKey> = foreign.collect();
                 membership::begin_anew(tx, &author, &foreign, id, now)?;
-                // The services that it would bring back are of the old cluster.
+                // A pending rollback would restore services of the old cluster.
                 tx.set_pending_confirm(None)
             })
             .await?;

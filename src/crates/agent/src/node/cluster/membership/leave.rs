@@ -1,4 +1,4 @@
-//! This peer leaves its cluster (cluster.md §8).
+//! Removes this peer from its cluster (cluster.md §8).
 
 use super::Membership;
 use crate::{
@@ -26,24 +26,24 @@ use arctic_core::{
 use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 
-/// How long the others may take to hear that this peer leaves.
+/// How long this peer waits for the other peers to acknowledge its departure.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// From the answer to the end of the agent.
+/// The delay between the response to `peers remove-self` and the shutdown of the agent.
 const STOP_DELAY: Duration = Duration::from_secs(1);
 
 impl Membership {
-    /// `peers remove-self`: tells all peers that can be reached, empties the database, and ends the agent a moment
-    /// later. `peer.key` stays.
+    /// Leaves the cluster for `peers remove-self`. It notifies all reachable peers, empties the database, and shuts the
+    /// agent down a moment later. `peer.key` is kept.
     pub async fn leave_cluster(self: &Arc<Self>) -> Result<Deactivation, Refused> {
         let this = self.clone();
-        // Once begun it is carried through, whether or not the caller stays to hear of it.
+        // Run in a separate task, so that the departure completes even if the caller disconnects.
         tokio::spawn(async move { this.leave().await }).await.map_err(Refused::internal)?
     }
 
     async fn leave(self: &Arc<Self>) -> Result<Deactivation, Refused> {
         let _turn = self.local.membership_turn().await;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
-        // From here on the agent takes part in nothing: no handshake brings a peer back, no gossip a record.
+        // From here on the agent takes part in no handshake or gossip, so neither can restore a peer or a record.
         self.local.set_leaving(true);
         let member = self.member.lock().take();
         let digests = member.as_ref().map(|member| member.gossip.digests());
@@ -87,7 +87,8 @@ impl Membership {
         let peers = self.store.read(|v| v.trusted_peers())?;
         let others: Vec<PeerId> = peers.iter().map(|p| p.peer_id).filter(|id| *id != identity.peer_id).collect();
         let hops = if others.len() > PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
-        // Of no instance: it is the word of the identity, whichever copy of it the others believe in.
+        // The announcement names no instance, so peers accept it whichever copy of this identity they consider the real
+        // one.
         let instance = String::new();
         let push = Request::Push(PushRequest { instance, records: last_words.into(), hops, digests });
         let call = Arc::new(PeerCall::post(push.op().path(), push.encode()));

@@ -1,6 +1,6 @@
-//! A database that was restored from a backup is behind the cluster until gossip has brought what changed since. A change to
-//! one of its services would replace the newer version on every member, so the store refuses it until then
-//! (operations.md §6).
+//! A database that was restored from a backup is behind the cluster until gossip has delivered the later changes.
+//! Changing one of its services would overwrite the newer version on every peer, so the store rejects such changes
+//! until it has caught up (operations.md §6).
 
 use super::StoreUpkeep;
 use crate::{
@@ -15,7 +15,7 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl StoreUpkeep {
-    /// Shows in `status` and `doctor` whether the database is behind, and returns that.
+    /// Returns whether the restored database is still behind the cluster, and shows that in `status` and `doctor`.
     pub fn report_behind(&self) -> Result<bool, StoreError> {
         let restored_from = self.store.read(|v| v.restored_from())?;
         let finding = restored_from.map(|saved_at| {
@@ -30,7 +30,8 @@ impl StoreUpkeep {
         Ok(restored_from.is_some())
     }
 
-    /// Returns when the database is not behind, which is at once unless it was restored.
+    /// Waits until a restored database has caught up with the cluster. Returns immediately if the database was not
+    /// restored.
     pub async fn catch_up_after_restore(&self) {
         loop {
             let pause = match self.end_restore_if_caught_up().await.and_then(|()| self.report_behind()) {
@@ -50,7 +51,7 @@ impl StoreUpkeep {
             return Ok(());
         }
         let author = self.local.identity().ok_or(StoreError::NotAMember)?;
-        // What gossip has taken counts only once it is in the store.
+        // Records that gossip has received count only once they are committed to the store.
         let _commits = self.member.commit_turn().await;
         let has_caught_up =
             self.member.with(|member, _| member.gossip.has_caught_up() && member.next_event().is_none());

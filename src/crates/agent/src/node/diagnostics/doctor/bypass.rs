@@ -1,4 +1,4 @@
-//! The check for traffic that leaves this exit in clear although this host has a route for its destination.
+//! Finds traffic that leaves this target peer unencrypted although this host has an Arctic route for its destination.
 
 use super::Doctor;
 use arctic_core::{
@@ -9,7 +9,7 @@ use arctic_core::{
 const MAX_FINDINGS: usize = 10;
 
 impl Doctor {
-    /// `services` are those of the whole cluster.
+    /// Reports incoming traffic that bypasses this host's routes. `services` are all services in the cluster.
     pub async fn bypass_checks(&self, services: &[Service]) -> Vec<Check> {
         let Some(own) = self.local.identity().map(|identity| identity.peer_id) else { return vec![] };
         let attached = match self.kernel.read_host().await {

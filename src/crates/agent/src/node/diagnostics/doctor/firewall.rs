@@ -1,4 +1,4 @@
-//! Checks of the host's firewall: whether it drops Arctic's traffic, and whether it lets strangers use the host as a router.
+//! Checks whether the host's firewall drops Arctic's traffic, and whether it lets outsiders use the host as a router.
 
 use super::Doctor;
 use crate::reconcile::Status;
@@ -16,21 +16,23 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-/// Ports that no firewall is likely to name, so that rules for single ports do not count.
+/// The ports of the sample packets. No firewall is likely to name them, so rules for specific ports do not affect the
+/// result.
 const SOURCE_PORT: u16 = 54_317;
 const DEST_PORT: u16 = 47_113;
-/// The first routes stand for all, so that the check stays quick.
+/// The number of routes that the firewall check samples, so that it stays fast.
 const ROUTES_MAX: usize = 64;
-/// On a host with more interfaces, the interface of a packet counts as unknown.
+/// If a sample packet could use more interfaces than this, its interface is treated as unknown.
 const INTERFACES_MAX: usize = 16;
-/// Addresses that are reserved for documentation, which no firewall has a reason to trust.
+/// The source addresses of sample packets from an outsider. They are reserved for documentation, so no firewall has a
+/// reason to trust them.
 const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
 const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x77);
 
 type Interfaces = Vec<(u32, String)>;
 
 impl Doctor {
-    /// `incoming` are the services of which this host is a target.
+    /// Runs the firewall checks. `incoming` are the services for which this agent is a target peer.
     pub async fn firewall_checks(&self, status: &Status, incoming: &[&Service]) -> Vec<Check> {
         let checked = async {
             let host = self.kernel.read_host().await?;
@@ -47,7 +49,8 @@ impl Doctor {
         found
     }
 
-    /// Why the host's firewall drops a connection of this client that `service` captures, if it does.
+    /// Returns a finding if the host's firewall would drop a connection from `client` to `dest` that `service`
+    /// captures.
     pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
         let mark = self.status.borrow().fwmarks.get(&service).copied()?;
         let host = self.kernel.read_host().await.ok()?;
@@ -66,7 +69,8 @@ impl Doctor {
         Ok(findings.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
-    /// A host that forwarded before Arctic came is a router on purpose, and is not reported.
+    /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had
+    /// forwarding enabled is a router on purpose, and is not reported.
     async fn open_forwarding(&self) -> Result<Option<Finding>, KernelError> {
         let kernel = &self.kernel;
         let families = kernel.read_ip_forwarding().await?.turned_on;
@@ -91,13 +95,13 @@ impl Doctor {
     }
 }
 
-/// The interfaces that lead to other hosts.
+/// Returns the interfaces that lead to other hosts.
 fn outer_links(host: &HostFacts) -> impl Iterator<Item = (u32, &Link)> {
     let is_outer = |link: &Link| link.up && link.name != LOOPBACK && !link.name.starts_with("arctic-tun");
     host.links.iter().filter(move |(_, link)| is_outer(link)).map(|(index, link)| (*index, link))
 }
 
-/// The interfaces behind which the hosts of this network may be.
+/// Returns the interfaces through which the hosts in `net` may be reached.
 fn interfaces_towards(net: IpNet, host: &HostFacts) -> Interfaces {
     let is_attached = |link: &Link| link.set_addresses().any(|own| own.contains(&net));
     let any_is_attached = outer_links(host).any(|(_, link)| is_attached(link));
@@ -125,7 +129,8 @@ fn forwarded(source: IpNet, dest: IpNet, enters_by: Interfaces, leaves_by: Inter
     }
 }
 
-/// The SYN of a captured connection. One that starts on this host comes back in over the loopback interface.
+/// Returns a sample SYN of a captured connection. A connection that starts on this host re-enters through the loopback
+/// interface.
 fn captured(source: IpNet, dest: IpNet, mark: u32, host: &HostFacts) -> SamplePacket {
     let enters_by =
         if is_own_address(source, host) { vec![(1, LOOPBACK.to_owned())] } else { interfaces_towards(source, host) };
@@ -142,14 +147,14 @@ fn with_reply(packet: SamplePacket) -> [SamplePacket; 2] {
     [packet, reply]
 }
 
-/// Source and destination of a route, for each family that it covers.
+/// Returns the source and destination networks of a route, for each address family that the route covers.
 fn networks(source: Option<IpNet>, dest: Option<IpNet>) -> impl Iterator<Item = (IpNet, IpNet)> {
     let covers = move |family: &Family| [source, dest].iter().flatten().all(|net| Family::of(net.addr()) == *family);
     let whole = move |family: Family| (source.unwrap_or(family.everything()), dest.unwrap_or(family.everything()));
     Family::BOTH.into_iter().filter(covers).map(whole)
 }
 
-/// What has to pass this host's firewall for the routes of its services to work.
+/// Returns sample packets that must pass this host's firewall for the routes of its services to work.
 fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts) -> Vec<SamplePacket> {
     let ruleset = &status.ruleset;
     let tunnel = ruleset.tunnel.as_ref().map(|tunnel| vec![(tunnel.index, tunnel.device.clone())]);
@@ -178,7 +183,8 @@ fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts)
     packets
 }
 
-/// Connections from the uplink to the host's other networks. Without a default route, any interface may be the uplink.
+/// Returns sample connections from the uplink to the host's other networks. Without a default route, any interface may
+/// be the uplink.
 fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: &HostFacts) -> Vec<SamplePacket> {
     let named = |(index, link): (u32, &Link)| vec![(index, link.name.clone())];
     let mut packets = vec![];
@@ -195,8 +201,9 @@ fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: 
     packets
 }
 
-/// `path` tells a captured connection (`Input`) from a packet of the IP tunnel. A rule that accepts at the top of a base
-/// chain is certain to get the traffic through that chain.
+/// Returns the finding for a chain that drops Arctic's traffic. `path` is `Input` for a captured connection, and
+/// another hook for a packet of the IP tunnel. The fix inserts an accept rule at the top of the base chain, which
+/// always gets the traffic through that chain.
 fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
     let Barrier { family, table, chain, hook, .. } = barrier;
     // iptables cannot read rules that nft has added to its tables.

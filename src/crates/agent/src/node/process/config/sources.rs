@@ -1,4 +1,4 @@
-//! The client addresses that a setting admits to an endpoint without a credential.
+//! The client addresses that a setting allows to use an API endpoint without a credential.
 
 use ipnet::IpNet;
 use std::{net::IpAddr, str::FromStr};
@@ -23,8 +23,8 @@ impl Sources {
     }
 }
 
-/// Loopback, RFC 1918 and RFC 4193. Link-local addresses and the shared range of carrier-grade NAT are left out, because
-/// the other customers of a provider have them too.
+/// Returns whether the address is loopback, RFC 1918 or RFC 4193. Link-local addresses and the carrier-grade NAT range
+/// do not count, because a provider's other customers use them too.
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.is_loopback() || v4.is_private(),

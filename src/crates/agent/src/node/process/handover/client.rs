@@ -1,4 +1,4 @@
-//! The calling end of an agent's socket. A successor uses it, and so do the commands of the CLI.
+//! The client for an agent's control socket. The new process of a reload uses it, and so do CLI commands.
 
 use super::messages::{Request, SOCKET_PREFIX, State, line_of, read_message, socket_of, write_message};
 use arctic_host::env::BoxStream;
@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Longer than an agent takes to shut down.
+/// The timeout for a response on the control socket, which is longer than an agent takes to shut down.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to another agent process on this host.
@@ -26,12 +26,13 @@ impl Other {
         Ok(Self(BufStream::new(connect(pid, None)?)))
     }
 
-    /// Connects to the engines of a retired process.
+    /// Connects to the engines of a draining process.
     pub(super) fn reach_engines(pid: u32) -> io::Result<BoxStream> {
         Ok(Box::new(connect(pid, Some(&Request::Reach))?))
     }
 
-    /// Whether root or the user of this process runs it. Any user can pose as an agent under their own process ID.
+    /// Returns whether the other process runs as root or as the same user as this process. Any user can pose as an
+    /// agent under their own process ID.
     pub fn is_of_root_or_own_user(&self) -> bool {
         self.0.get_ref().peer_cred().is_ok_and(|other| is_root_or_own_user(other.uid()))
     }
@@ -40,7 +41,8 @@ impl Other {
         self.call(&Request::State).await
     }
 
-    /// Returns once the agent has released its ports, its data directory and the kernel state.
+    /// Asks the agent to hand over, and returns once it has released its ports, its data directory and the kernel
+    /// state.
     pub async fn retire(&mut self) -> io::Result<()> {
         self.call(&Request::Retire).await
     }
@@ -51,7 +53,7 @@ impl Other {
         let _ = self.0.fill_buf().await;
     }
 
-    /// Sends a request that has no answer.
+    /// Sends a request that has no response.
     pub(super) async fn send(&mut self, request: &Request) -> io::Result<()> {
         write_message(&mut self.0, request).await
     }
@@ -77,7 +79,7 @@ fn connect(pid: u32, first: Option<&Request>) -> io::Result<UnixStream> {
     }
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
-    // Any user may have taken the name.
+    // Any user may have bound the socket name, so check which process is listening.
     match stream.peer_cred()?.pid() {
         Some(found) if found.cast_unsigned() == pid => Ok(stream),
         _ => Err(io::Error::new(
@@ -87,7 +89,7 @@ fn connect(pid: u32, first: Option<&Request>) -> io::Result<UnixStream> {
     }
 }
 
-/// The process IDs of the agents in this network namespace, retired ones included.
+/// Returns the process IDs of the agents in this network namespace, including those that are draining.
 pub fn agent_processes() -> BTreeSet<u32> {
     let sockets = std::fs::read("/proc/net/unix").unwrap_or_default();
     let (sockets, prefix) = (String::from_utf8_lossy(&sockets), format!(" @{SOCKET_PREFIX}"));

@@ -1,4 +1,5 @@
-//! The messages on an agent's socket. Release 867fc11 sends and reads them too, so their serialized form must not change.
+//! The messages on an agent's control socket. Release 867fc11 sends and reads them too, so their serialized form must
+//! not change.
 
 use arctic_core::{
     model::{DataPorts, PeerId, PublicKey, ServiceId},
@@ -17,46 +18,46 @@ use tokio::{
     net::UnixStream,
 };
 
-/// The abstract socket of an agent has this name, followed by its process ID.
+/// The name of an agent's abstract Unix socket is this prefix followed by the agent's process ID.
 pub const SOCKET_PREFIX: &str = "arctic/agent/";
 
-/// A request is answered with `null` unless it says otherwise.
+/// A request on the control socket. The response is `null` unless the variant says otherwise.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Answered with a [`State`].
+    /// Asks the agent for its [`State`].
     State,
-    /// Answered once the ports, the data directory and the kernel state are free.
+    /// Asks the agent to hand over. It responds once the ports, the data directory and the kernel state are free.
     Retire,
-    /// The sender will pass on the datagrams of the receiver's sessions after it has taken over.
+    /// Announces that, after taking over, the sender will forward the datagrams of the receiver's `kcp` sessions.
     WillReach,
-    /// Not answered. The rest of this connection belongs to the engines of the two processes.
+    /// Hands the rest of this connection to the engines of the two processes. There is no response.
     Reach,
-    /// The API of the sender answers.
+    /// Announces that the sender's API is now responding.
     Serves,
-    /// Not answered.
+    /// Updates the peers and services that a draining process may keep serving. There is no response.
     Trusts(Trusted),
 }
 
 /// What an agent reports about itself.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct State {
-    /// The agent has started successfully.
+    /// Whether the agent has started successfully.
     pub serves: bool,
     /// The number of connections that would not survive a reload.
     pub ending: u64,
     /// The environment variables that the agent got from systemd, and that its successor needs.
     pub of_systemd: BTreeMap<String, String>,
-    /// The processes that retired before this one and are still running. An agent that omits this does not accept
+    /// The processes from earlier reloads that are still draining. An agent that omits this field does not accept
     /// [`Request::WillReach`].
     #[serde(default)]
     pub(super) retired_before: Option<Vec<u32>>,
-    /// Release 867fc11 does not report this.
+    /// Details of the running agent. Release 867fc11 does not report them.
     #[serde(default)]
     pub running: Option<Running>,
 }
 
-/// What a successor and the commands of this host need to know about a running agent.
+/// What the new process of a reload and local CLI commands need to know about a running agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Running {
     pub api_bind: SocketAddr,
@@ -66,7 +67,7 @@ pub struct Running {
     pub is_retired: bool,
 }
 
-/// The peers and the services whose connections a retired process may keep carrying.
+/// The peers and the services whose connections a draining process may keep carrying.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trusted {
     pub peers: BTreeMap<PeerId, PublicKey>,

@@ -1,9 +1,10 @@
-//! A reload: a new agent process takes over from the old one on the same host, and the open connections survive
+//! In a reload, a new agent process takes over from the old one on the same host, and the open connections survive
 //! (operations.md §5).
 //!
-//! Only one process can own the ports, the data directory and the kernel state. The old process gives them up, which is
-//! called retiring, but it keeps its engines running until their last connection has ended. Every agent listens on an
-//! abstract Unix socket that is named after its process ID. Each message on it is one line of JSON.
+//! Only one process can own the ports, the data directory and the kernel state. The old process releases them when it
+//! receives the "retire" request, and then drains: its engines keep running until their last connection has ended.
+//! Every agent listens on an abstract Unix socket that is named after its process ID. Each message on that socket is
+//! one line of JSON.
 //!
 //! ```text
 //!  new process (NewProcess)                 old process (OldProcess)                its Phase
@@ -22,9 +23,9 @@
 //!  Opens the database, binds the ports,         |
 //!  and starts its own engines.                  |
 //!     |== "reach" (a second connection) =======>|
-//!     |   From now on it passes on the          |
+//!     |   From now on it forwards the           |
 //!     |   datagrams of the old kcp sessions.    |
-//!  Waits until its own API answers.             |
+//!  Waits until its own API responds.            |
 //!     |-- "serves" ---------------------------->|                                   Draining
 //!     |                                     Tells systemd the new main PID.
 //!     |-- {"trusts": ...} at each change ------>|
@@ -33,11 +34,11 @@
 //!  Serves.                                  Exits after its last connection.
 //! ```
 //!
-//! The engines and the API start independently, so "reach" may also come after "serves". If the new process dies between
-//! "retire" and "serves", the old one starts again with its old program and settings. Several reloads in a row can leave
-//! several retired processes, and the newest process sends "reach" and "trusts" to all of them.
+//! The engines and the API start independently, so "reach" may also come after "serves". If the new process dies
+//! between "retire" and "serves", the old one starts again with its old program and settings. Several reloads in a row
+//! can leave several draining processes, and the newest process sends "reach" and "trusts" to all of them.
 //!
-//! One process plays both roles in turn: it is the new process when it starts, and the old one at the next reload.
+//! Each process plays both roles: it is the new process when it starts, and the old one at the next reload.
 
 mod client;
 mod messages;
@@ -58,15 +59,16 @@ use old_process::OldProcess;
 use std::sync::Arc;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Makes a node known to the other processes of its host: to a successor, to the commands of the CLI, and to systemd.
-/// It holds no reference to the node, whose database must close when the process retires.
+/// Connects an agent to the other processes on its host: the new process of a reload, CLI commands and systemd. It
+/// holds no reference to the `Node`, whose database must close when the process hands over.
 pub struct Handover {
     process: Arc<OldProcess>,
     _reporting: AbortOnDropHandle<()>,
 }
 
 impl Handover {
-    /// `takeover` is present if this process replaces another one.
+    /// Opens the control socket and starts reporting to systemd. `takeover` is present if this process replaces another
+    /// one.
     pub(in crate::node) fn start(
         shared: &Shared,
         predecessors: &Arc<Predecessors>,
@@ -92,13 +94,13 @@ impl Handover {
         Self { process, _reporting: AbortOnDropHandle::new(reporting) }
     }
 
-    /// Whether the process has been asked to make way for a successor.
+    /// Returns whether this process has been asked to hand over to a new process.
     pub fn is_retiring(&self) -> bool {
         self.process.phase().is_retiring()
     }
 
-    /// Lets the successor start, and carries the open connections until they have ended or until `stop`. Call it after
-    /// the node has stopped and the locks on the data directory and the kernel state have been released.
+    /// Lets the new process start, and carries the open connections until they have ended or `stop` is cancelled. Call
+    /// this after the `Node` has stopped and the locks on the data directory and the kernel state have been released.
     pub async fn drain(&self, stop: CancellationToken) -> Result<(), Abandoned> {
         self.process.drain(stop).await
     }

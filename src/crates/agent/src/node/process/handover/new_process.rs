@@ -1,4 +1,5 @@
-//! The new process of a reload: it retires the old one, and then looks after every retired process of the host.
+//! The new process of a reload, which takes over from the old process and then keeps every draining process on the host
+//! up to date.
 
 use super::{
     client::Other,
@@ -11,15 +12,16 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// This process, from the moment at which its predecessor has retired until its own API answers.
+/// The state of a reload in the new process, from when the old process has released its resources until the new API
+/// responds.
 pub struct NewProcess {
     predecessor: Other,
-    /// The retired processes whose engines can be reached. The direct predecessor comes first.
+    /// The IDs of the draining processes whose engines can be reached. The direct predecessor comes first.
     retired: Vec<u32>,
 }
 
 impl NewProcess {
-    /// Asks `predecessor`, which runs as process `pid`, to retire. Returns once this process can start its node.
+    /// Asks `predecessor`, which runs as process `pid`, to hand over. Returns once this process can start its `Node`.
     pub async fn take_over(mut predecessor: Other, pid: u32) -> io::Result<Self> {
         let earlier = predecessor.state().await?.retired_before;
         if earlier.is_some() {
@@ -30,7 +32,8 @@ impl NewProcess {
         Ok(Self { predecessor, retired })
     }
 
-    /// Tells the predecessor that this process serves, and starts to send changes of trust to all retired processes.
+    /// Tells the old process that the new process is serving, and starts to send changes of trust to all draining
+    /// processes.
     pub(super) async fn complete(mut self, forwarding: &Publisher) {
         if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
             tracing::warn!(error = %e, "the previous agent process exited during the reload, so its connections were lost");
@@ -42,7 +45,8 @@ impl NewProcess {
     }
 }
 
-/// Sends the trusted peers, the services and their limits whenever they change, until the retired process has exited.
+/// Sends the trusted peers, the services and their limits to a draining process whenever they change, until that
+/// process exits.
 pub async fn send_trust(mut process: Other, forwarding: Publisher) {
     let mut forwarding = forwarding.subscribe();
     let mut sent = None;
@@ -61,7 +65,7 @@ pub async fn send_trust(mut process: Other, forwarding: Publisher) {
     }
 }
 
-/// The processes that had retired when this one started. There are none unless it started by a reload.
+/// The processes that were draining when this process started. There are none unless it was started by a reload.
 #[derive(Default)]
 pub struct Predecessors(OnceLock<Vec<u32>>);
 
@@ -78,14 +82,14 @@ impl Predecessors {
         self.pids().filter(|pid| Other::reach(*pid).is_ok()).collect()
     }
 
-    /// Waits until all of them have exited. They need this agent's kernel rules to deliver their data.
+    /// Waits until all draining processes have exited. They need this agent's kernel rules to deliver their data.
     pub async fn exited(&self) {
         for process in self.pids().filter_map(|pid| Other::reach(pid).ok()) {
             process.exited().await;
         }
     }
 
-    /// The function with which the engines of this process connect to the retired engines.
+    /// Returns the function with which this process's engines connect to the engines of the draining processes.
     pub fn engines(&self) -> ReachRetired {
         let pids: Vec<u32> = self.pids().collect();
         Arc::new(move || pids.iter().filter_map(|pid| Other::reach_engines(*pid).ok()).collect())

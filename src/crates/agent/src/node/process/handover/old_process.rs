@@ -1,4 +1,5 @@
-//! The old process of a reload: it answers on its socket, retires when it is asked to, and drains its connections.
+//! The old process of a reload, which serves its control socket, hands over when it is asked to, and drains its
+//! connections.
 
 use super::{
     Predecessors,
@@ -21,13 +22,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long a retired process waits for a successor after the last process that asked it to retire has disconnected.
+/// How long the old process of a reload waits for a successor after the last process that requested the handover has
+/// disconnected.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 /// The environment variables that systemd sets for the agent, and that its successor needs.
 const SYSTEMD_VARIABLES: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
 
-/// The process has retired, but no successor came.
+/// The old process released its resources for a reload, but no new process took over.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Abandoned;
 
@@ -39,7 +41,7 @@ pub struct OldProcess {
     predecessors: Arc<Predecessors>,
     /// Tells the supervisor the process ID of the successor.
     announce_successor: fn(u32),
-    /// Counts the connections that have asked this process to retire. Each of them holds a receiver while it is open.
+    /// Counts the connections that have requested a handover. Each of them holds a receiver while it is open.
     requesters: watch::Sender<u64>,
 }
 
@@ -60,7 +62,7 @@ impl OldProcess {
         self.lifecycle.phase()
     }
 
-    /// Answers other agents and the commands of this host for as long as the process lives.
+    /// Serves requests from other agent processes and from local CLI commands for as long as this process lives.
     pub fn listen(self: &Arc<Self>) -> io::Result<()> {
         let listener = std::os::unix::net::UnixListener::bind_addr(&socket_of(std::process::id())?)?;
         listener.set_nonblocking(true)?;
@@ -79,7 +81,7 @@ impl OldProcess {
     pub async fn answer(self: Arc<Self>, stream: UnixStream) {
         let Ok(caller) = stream.peer_cred() else { return };
         if !is_root_or_own_user(caller.uid()) {
-            // The CLI of any user asks where the API listens, so this is no cause for a warning.
+            // The CLI of any user asks where the API listens, so this does not deserve a warning.
             return tracing::debug!("process {:?} of user {} may not control the agent", caller.pid(), caller.uid());
         }
         let mut stream = BufStream::new(stream);

@@ -35,7 +35,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Engines that record what they are told to do.
+/// Fake engines that record the calls they receive.
 #[derive(Clone, Default)]
 struct RecordingEngines {
     calls: Arc<Mutex<Vec<&'static str>>>,
@@ -105,7 +105,7 @@ impl Agent {
         Caller(BufStream::new(here))
     }
 
-    /// Asks the agent to retire, and waits until its node has stopped.
+    /// Asks the agent to hand over, and waits until its node has stopped.
     async fn retire(&mut self, caller: &mut Caller) {
         caller.send("retire").await;
         (&mut self.running).await.unwrap().unwrap();
@@ -117,7 +117,8 @@ impl Agent {
     }
 }
 
-/// Writes the lines that release 867fc11 writes. It has no timeout, which a paused clock would trigger at once.
+/// A control socket client that writes the same lines as release 867fc11. It has no timeout, which a paused clock would
+/// trigger immediately.
 struct Caller(BufStream<UnixStream>);
 
 impl Caller {
@@ -141,7 +142,7 @@ fn peer() -> PeerId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_engines_of_a_retired_agent_drain_once_the_successor_serves() {
+async fn the_old_engines_drain_once_the_new_process_serves() {
     for (will_reach, drain) in [(true, "drain with UDP"), (false, "drain without UDP")] {
         let mut agent = Agent::start().await;
         let mut successor = agent.connect();
@@ -162,7 +163,7 @@ async fn the_engines_of_a_retired_agent_drain_once_the_successor_serves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retired_agent_gives_up_when_its_successor_has_disconnected() {
+async fn the_old_process_abandons_the_reload_when_the_new_process_disconnects() {
     let mut agent = Agent::start().await;
     let mut successor = agent.connect();
     agent.retire(&mut successor).await;
@@ -177,7 +178,7 @@ async fn a_retired_agent_gives_up_when_its_successor_has_disconnected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retired_engines_do_not_keep_the_node_alive() {
+async fn draining_engines_do_not_keep_the_node_alive() {
     let mut agent = Agent::start().await;
     let detours = lock(&agent.engines.detours).clone().unwrap();
     let error = async || detours.connect(peer()).await.err().unwrap().kind();
@@ -188,7 +189,7 @@ async fn retired_engines_do_not_keep_the_node_alive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_agent_delivers_and_does_not_retire() {
+async fn a_stopped_agent_delivers_its_data_and_does_not_drain() {
     let mut agent = Agent::start().await;
     agent.stop.cancel();
     (&mut agent.running).await.unwrap().unwrap();
@@ -196,7 +197,7 @@ async fn a_stopped_agent_delivers_and_does_not_retire() {
 }
 
 #[test]
-fn the_messages_are_those_of_release_867fc11() {
+fn the_messages_match_those_of_release_867fc11() {
     let trusts = Request::Trusts(Trusted::of(&Forwarding::default()));
     assert_eq!(
         json!([Request::State, Request::Retire, Request::WillReach, Request::Reach, Request::Serves, trusts]),
@@ -210,7 +211,7 @@ fn the_messages_are_those_of_release_867fc11() {
 }
 
 #[test]
-fn a_retired_agent_applies_the_limits_that_it_is_sent_and_keeps_the_others() {
+fn a_draining_agent_applies_the_limits_that_it_is_sent_and_keeps_the_others() {
     let service = ServiceId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([2; 32]));
     let with_limit = |limit_mbps| {
         let forwarded = ForwardedService {
@@ -237,7 +238,7 @@ fn a_retired_agent_applies_the_limits_that_it_is_sent_and_keeps_the_others() {
 }
 
 #[tokio::test]
-async fn a_retired_agent_is_not_sent_the_empty_table_from_before_the_first_pass() {
+async fn a_draining_agent_is_not_sent_the_empty_table_from_before_the_first_pass() {
     let (here, there) = UnixStream::pair().unwrap();
     let publisher = Publisher::default();
     tokio::spawn(send_trust(Other(BufStream::new(here)), publisher.clone()));
