@@ -68,10 +68,10 @@ impl Output {
     /// Starts logging to standard output. A panic hook flushes the lines that were logged before a panic.
     pub fn start() -> Self {
         let output = Self { is_journal: is_journal(), ..OUTPUT.get_or_init(|| Self::to(io::stdout())).clone() };
-        let tell = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             flush();
-            tell(panic);
+            previous_hook(panic);
         }));
         output
     }
@@ -102,9 +102,9 @@ impl Output {
         self.shared.changed.notify_all();
     }
 
-    fn flush(&self, patience: Duration) {
+    fn flush(&self, timeout: Duration) {
         let busy = |waiting: &mut Waiting| waiting.is_writing || !waiting.text.is_empty();
-        drop(self.shared.changed.wait_timeout_while(self.waiting(), patience, busy));
+        drop(self.shared.changed.wait_timeout_while(self.waiting(), timeout, busy));
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {

@@ -27,7 +27,7 @@ pub async fn connect(
         let socket = open(addr);
         async move { socket?.connect(addr).await }
     };
-    let connected = first(families_in_turn(addresses), HEAD_START, attempt).await;
+    let connected = first(interleave_families(addresses), HEAD_START, attempt).await;
     connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "the host has no known IP address")))
 }
 
@@ -74,7 +74,7 @@ where
 }
 
 /// Interleaves IPv4 and IPv6 addresses, keeping the system's order within each family.
-fn families_in_turn(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+fn interleave_families(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
     let is_v6_first = addresses.first().is_some_and(IpAddr::is_ipv6);
     let (mut next, mut other): (VecDeque<_>, VecDeque<_>) =
         addresses.into_iter().partition(|ip| ip.is_ipv6() == is_v6_first);
@@ -113,7 +113,7 @@ mod tests {
     fn address_families_alternate_in_the_order_of_the_system() {
         let order = |texts: &[&str]| {
             let addresses = texts.iter().map(|text| text.parse().unwrap()).collect();
-            families_in_turn(addresses).iter().map(IpAddr::to_string).collect::<Vec<_>>()
+            interleave_families(addresses).iter().map(IpAddr::to_string).collect::<Vec<_>>()
         };
         assert_eq!(order(&["::1", "::2", "::3", "10.0.0.1"]), ["::1", "10.0.0.1", "::2", "::3"]);
         assert_eq!(order(&["10.0.0.1", "10.0.0.2", "::1", "::2"]), ["10.0.0.1", "::1", "10.0.0.2", "::2"]);

@@ -75,8 +75,8 @@ where
 {
     let recent = recent();
     recent.kept().own = place(level);
-    recent.retake();
-    fmt::layer().event_format(JsonLines).with_writer(recent).with_filter(Taken(recent))
+    recent.update_recorded_level();
+    fmt::layer().event_format(JsonLines).with_writer(recent).with_filter(RecordedLevel(recent))
 }
 
 fn place(level: Level) -> usize {
@@ -109,7 +109,7 @@ impl Recent {
     pub fn raise_to(&'static self, level: Level) -> LevelGuard {
         let place = place(level);
         self.kept().raised.push(place);
-        self.retake();
+        self.update_recorded_level();
         LevelGuard(self, place)
     }
 
@@ -130,7 +130,7 @@ impl Recent {
     }
 
     /// Recomputes the recorded level from the configured level and all active guards.
-    fn retake(&self) {
+    fn update_recorded_level(&self) {
         let mut kept = self.kept();
         let most = kept.raised.iter().copied().fold(kept.own, usize::max);
         if kept.raised.is_empty() {
@@ -156,13 +156,13 @@ impl Drop for LevelGuard {
             kept.raised.swap_remove(at);
         }
         drop(kept);
-        recent.retake();
+        recent.update_recorded_level();
     }
 }
 
-struct Taken(&'static Recent);
+struct RecordedLevel(&'static Recent);
 
-impl Taken {
+impl RecordedLevel {
     /// Returns whether an event is recorded. As in the main log, other crates contribute only warnings and errors.
     fn takes(&self, of: &Metadata<'_>) -> bool {
         let level = LEVELS[self.0.taken.load(Relaxed)];
@@ -170,7 +170,7 @@ impl Taken {
     }
 }
 
-impl<S> Filter<S> for Taken {
+impl<S> Filter<S> for RecordedLevel {
     fn enabled(&self, of: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         self.takes(of)
     }
@@ -220,8 +220,8 @@ mod tests {
     fn verbose_lines_are_kept_only_while_a_subscriber_requests_them() {
         let recent: &'static Recent = Box::leak(Box::default());
         recent.kept().own = place(Level::INFO);
-        recent.retake();
-        let layer = fmt::layer().event_format(JsonLines).with_writer(recent).with_filter(Taken(recent));
+        recent.update_recorded_level();
+        let layer = fmt::layer().event_format(JsonLines).with_writer(recent).with_filter(RecordedLevel(recent));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::debug!("early");
             tracing::info!("one");

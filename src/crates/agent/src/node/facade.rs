@@ -242,12 +242,12 @@ impl Node {
 
 /// Handshakes, and the approval of waiting hosts.
 impl Node {
-    pub async fn add_peer(&self, wish: AddPeer) -> Result<Added, Refused> {
-        self.inner.cluster.handshakes.add_peer(wish).await
+    pub async fn add_peer(&self, request: AddPeer) -> Result<Added, Refused> {
+        self.inner.cluster.handshakes.add_peer(request).await
     }
 
-    pub async fn add_peer_with(&self, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
-        self.inner.cluster.handshakes.add_peer_with(wish, may_reveal_license).await
+    pub async fn add_peer_with(&self, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
+        self.inner.cluster.handshakes.add_peer_with(request, may_reveal_license).await
     }
 
     pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
@@ -258,8 +258,8 @@ impl Node {
         self.inner.cluster.handshakes.handshake_finish(source, body).await
     }
 
-    pub async fn examine_peer(&self, wish: &AddPeer) -> Result<Examined, Refused> {
-        self.inner.cluster.handshakes.examine_peer(wish).await
+    pub async fn examine_peer(&self, request: &AddPeer) -> Result<Examined, Refused> {
+        self.inner.cluster.handshakes.examine_peer(request).await
     }
 
     #[cfg(test)]
@@ -369,8 +369,8 @@ impl Node {
 
 /// Waiting until a change has been applied.
 impl Node {
-    pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
-        self.inner.apply.progress.applied_here(wish).await
+    pub async fn applied_here(&self, request: &AppliedRequest) -> AppliedReply {
+        self.inner.apply.progress.applied_here(request).await
     }
 
     pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
@@ -381,8 +381,8 @@ impl Node {
         self.inner.apply.progress.applied_all_here(within).await
     }
 
-    pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
-        self.inner.apply.progress.applied_at(peer, wish).await
+    pub async fn applied_at(&self, peer: PeerId, request: &AppliedRequest) -> AppliedReply {
+        self.inner.apply.progress.applied_at(peer, request).await
     }
 }
 

@@ -92,7 +92,7 @@ impl Node {
         let all_ended = async {
             // Send no shutdown notice if another process takes over, or if this peer has left the cluster.
             if stop.is_cancelled() {
-                self.inner.cluster.gossip.say_last_words().await;
+                self.inner.cluster.gossip.send_shutdown_notices().await;
             }
             while drivers.join_next().await.is_some() {}
         };

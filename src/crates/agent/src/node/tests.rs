@@ -55,9 +55,9 @@ impl Listener for NoCallers {
 }
 
 /// A network in which a closure decides the result of connecting to each endpoint.
-pub(super) struct Played<F>(pub F);
+pub(super) struct ScriptedNet<F>(pub F);
 
-impl<F> Net for Played<F>
+impl<F> Net for ScriptedNet<F>
 where
     F: Fn(&Endpoint) -> BoxFuture<'static, io::Result<BoxStream>> + Send + Sync + 'static,
 {
@@ -93,7 +93,8 @@ async fn start_with(net: impl Net, kernel: FakeKernel, engines: impl Engines, co
 pub(super) async fn member_with_engines(engines: impl Engines) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
-    let net = Played(|_: &Endpoint| Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }) as BoxFuture<_>);
+    let net =
+        ScriptedNet(|_: &Endpoint| Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }) as BoxFuture<_>);
     let node = start_with(net, FakeKernel::default(), engines, config).await;
     bootstrap(&node, vec![]).await;
     (node, dir)
@@ -148,25 +149,25 @@ pub(super) fn identity(seed: u8) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn a_dry_run_skips_an_endpoint_that_leads_to_another_agent() {
-    let net = Played(|to: &Endpoint| {
+    let net = ScriptedNet(|to: &Endpoint| {
         let found = agent(&identity(if to.host() == "tokyo" { 2 } else { 3 }), Duration::ZERO);
         Box::pin(async { Ok(found) }) as BoxFuture<_>
     });
     let (node, _dir) = member_on(net).await;
-    let wish = |endpoints: &[&str], seed| AddPeer {
+    let request = |endpoints: &[&str], seed| AddPeer {
         endpoints: endpoints.iter().map(|endpoint| endpoint.parse().unwrap()).collect(),
         name: None,
         public_key: Some(SigningKey::from_seed([seed; 32]).public()),
     };
-    let found = node.examine_peer(&wish(&["10.0.0.2", "tokyo"], 2)).await.unwrap();
+    let found = node.examine_peer(&request(&["10.0.0.2", "tokyo"], 2)).await.unwrap();
     assert_eq!((found.endpoint.host(), json!(found.peer_id)), ("tokyo", identity(2)["peer_id"].clone()));
-    let refused = node.examine_peer(&wish(&["10.0.0.2", "tokyo"], 4)).await.unwrap_err();
+    let refused = node.examine_peer(&request(&["10.0.0.2", "tokyo"], 4)).await.unwrap_err();
     assert_eq!((refused.code, refused.text.as_str()), (Code::HandshakeFailed, "handshake failed: invalid signature"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn adding_a_trusted_peer_is_rejected_only_at_an_endpoint_that_is_already_known() {
-    let net = Played(|_: &Endpoint| {
+    let net = ScriptedNet(|_: &Endpoint| {
         let found = agent(&identity(2), Duration::ZERO);
         Box::pin(async { Ok(found) }) as BoxFuture<_>
     });
@@ -175,19 +176,19 @@ async fn adding_a_trusted_peer_is_rejected_only_at_an_endpoint_that_is_already_k
         (identity(2)["peer_id"].as_str().unwrap().parse().unwrap(), SigningKey::from_seed([2; 32]).public());
     let row = PeerRow::trusted(peer, key, vec!["10.0.0.2".parse().unwrap()], node.env().clock.unix());
     node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
-    let look = async |endpoint: &str| {
-        let wish = AddPeer { endpoints: vec![endpoint.parse().unwrap()], name: None, public_key: None };
-        node.examine_peer(&wish).await.map(|found| found.peer_id).map_err(|refused| refused.code)
+    let dry_run = async |endpoint: &str| {
+        let request = AddPeer { endpoints: vec![endpoint.parse().unwrap()], name: None, public_key: None };
+        node.examine_peer(&request).await.map(|found| found.peer_id).map_err(|refused| refused.code)
     };
-    assert_eq!(look("10.0.0.2").await, Err(Code::AlreadyExists));
-    assert_eq!(look("10.0.0.3").await, Ok(peer));
+    assert_eq!(dry_run("10.0.0.2").await, Err(Code::AlreadyExists));
+    assert_eq!(dry_run("10.0.0.3").await, Ok(peer));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_to_a_peer_on_an_indirect_path_does_not_try_its_endpoints() {
     let called = Arc::new(Mutex::new(0));
     let count = called.clone();
-    let net = Played(move |_: &Endpoint| {
+    let net = ScriptedNet(move |_: &Endpoint| {
         *count.lock().unwrap() += 1;
         Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }) as BoxFuture<_>
     });

@@ -100,7 +100,7 @@ pub struct Client {
     /// The `secs` value of the last DHCPDISCOVER, which the DHCPREQUEST must repeat (RFC 2131 §4.4.1).
     seconds: u16,
     /// The number of unanswered messages in the current exchange.
-    asked: u32,
+    attempts: u32,
     due: Mono,
     frames: VecDeque<Vec<u8>>,
 }
@@ -109,7 +109,7 @@ impl Client {
     /// Creates a client whose first timeout is due immediately and starts discovery.
     pub fn new(mac: [u8; 6], now: Mono) -> Self {
         let (state, frames) = (State::Selecting, VecDeque::new());
-        Self { mac, state, transaction: 0, began: now, seconds: 0, asked: 0, due: now, frames }
+        Self { mac, state, transaction: 0, began: now, seconds: 0, attempts: 0, due: now, frames }
     }
 
     /// Returns the lease that the interface may currently use.
@@ -138,28 +138,28 @@ impl Client {
             State::Released => self.due = now + LEASE_MAX,
             State::Bound(lease) | State::Renewing(lease) | State::Rebinding(lease) if now >= lease.until => {
                 self.begin(now);
-                self.ask(now, rng);
+                self.transmit(now, rng);
             }
             State::Bound(lease) if now < lease.rebind_at => {
                 self.begin(now);
                 self.state = State::Renewing(lease);
-                self.ask(now, rng);
+                self.transmit(now, rng);
             }
             State::Bound(lease) | State::Renewing(lease) if now >= lease.rebind_at => {
                 self.state = State::Rebinding(lease);
-                self.ask(now, rng);
+                self.transmit(now, rng);
             }
-            State::Requesting { .. } if self.asked >= REQUESTS_MAX => {
+            State::Requesting { .. } if self.attempts >= REQUESTS_MAX => {
                 self.begin(now);
-                self.ask(now, rng);
+                self.transmit(now, rng);
             }
-            _ => self.ask(now, rng),
+            _ => self.transmit(now, rng),
         }
     }
 
     /// Handles a frame that could not be sent because the link was down, by retransmitting soon.
     pub fn handle_unsent(&mut self, now: Mono) {
-        if self.asked > 0 {
+        if self.attempts > 0 {
             self.due = self.due.min(now + UNSENT_PAUSE);
         }
     }
@@ -168,7 +168,7 @@ impl Client {
     pub fn handle_frame(&mut self, now: Mono, frame: &[u8], rng: &mut Rng) -> Result<(), Reject> {
         let (from, bytes) = frame::unwrap(frame).ok_or(Reject::Frame)?;
         let answer = ServerMessage::decode(bytes)?;
-        if answer.transaction != self.transaction || self.asked == 0 {
+        if answer.transaction != self.transaction || self.attempts == 0 {
             return Err(Reject::Transaction);
         }
         if answer.mac != self.mac {
@@ -179,8 +179,8 @@ impl Client {
             State::Selecting if answer.kind == Answering::Offer => {
                 lease_of(&answer, from, now)?;
                 self.state = State::Requesting { address: answer.address, server: answer.server };
-                self.asked = 0;
-                self.ask(now, rng);
+                self.attempts = 0;
+                self.transmit(now, rng);
                 return Ok(());
             }
             State::Requesting { address, server } => (address, server),
@@ -199,7 +199,7 @@ impl Client {
             Answering::Ack if answer.address != address => return Err(Reject::Address(answer.address)),
             Answering::Ack => {
                 let lease = lease_of(&answer, from, now)?;
-                (self.state, self.asked, self.due) = (State::Bound(lease), 0, lease.renew_at);
+                (self.state, self.attempts, self.due) = (State::Bound(lease), 0, lease.renew_at);
             }
         }
         Ok(())
@@ -222,7 +222,7 @@ impl Client {
         if let Some(lease) = self.lease().copied() {
             self.begin(now);
             self.state = State::Rebinding(lease);
-            self.ask(now, rng);
+            self.transmit(now, rng);
         }
     }
 
@@ -244,12 +244,12 @@ impl Client {
 
     /// Resets the client to the start of discovery, as if it had never had a lease.
     fn begin(&mut self, now: Mono) {
-        (self.state, self.began, self.asked, self.due) = (State::Selecting, now, 0, now);
+        (self.state, self.began, self.attempts, self.due) = (State::Selecting, now, 0, now);
     }
 
-    fn ask(&mut self, now: Mono, rng: &mut Rng) {
+    fn transmit(&mut self, now: Mono, rng: &mut Rng) {
         // A DHCPREQUEST reuses the transaction ID of the offer that it accepts (RFC 2131 §4.4.1).
-        if self.asked == 0 && !matches!(self.state, State::Requesting { .. }) {
+        if self.attempts == 0 && !matches!(self.state, State::Requesting { .. }) {
             self.transaction = new_transaction(rng);
         }
         let (question, to) = match self.state {
@@ -275,11 +275,11 @@ impl Client {
         };
         self.send(to, &question);
         self.due = match self.state {
-            State::Renewing(lease) => now + half_of_the_rest(now, lease.rebind_at),
-            State::Rebinding(lease) => now + half_of_the_rest(now, lease.until),
-            _ => now + pause(self.asked, rng),
+            State::Renewing(lease) => now + renewal_retry_delay(now, lease.rebind_at),
+            State::Rebinding(lease) => now + renewal_retry_delay(now, lease.until),
+            _ => now + pause(self.attempts, rng),
         };
-        self.asked = self.asked.saturating_add(1);
+        self.attempts = self.attempts.saturating_add(1);
     }
 
     fn question(&self, kind: Asking, now: Mono) -> Question {
@@ -304,14 +304,14 @@ fn new_transaction(rng: &mut Rng) -> u32 {
     u32::from_be_bytes(rng.bytes())
 }
 
-fn pause(asked: u32, rng: &mut Rng) -> Duration {
-    let doubled = PAUSE_FIRST.saturating_mul(2u32.saturating_pow(asked)).min(PAUSE_LONGEST);
+fn pause(attempts: u32, rng: &mut Rng) -> Duration {
+    let doubled = PAUSE_FIRST.saturating_mul(2u32.saturating_pow(attempts)).min(PAUSE_LONGEST);
     let jitter = u64::try_from(2 * JITTER.as_millis()).unwrap_or(0);
     doubled - JITTER + Duration::from_millis(rng.below(jitter))
 }
 
 /// Returns the delay before a renewal request is retransmitted (RFC 2131 §4.4.5), limited by the time until `end`.
-fn half_of_the_rest(now: Mono, end: Mono) -> Duration {
+fn renewal_retry_delay(now: Mono, end: Mono) -> Duration {
     let rest = end.saturating_since(now);
     (rest / 2).max(RENEWAL_PAUSE_MIN).min(rest.max(JITTER))
 }

@@ -20,17 +20,17 @@ impl World {
     }
 
     /// Advances time to the client's next timeout, and returns the messages that the client sends.
-    fn speak(&mut self) -> Vec<Said> {
+    fn advance(&mut self) -> Vec<SentFrame> {
         self.now = self.now.max(self.client.poll_timeout());
         self.client.handle_timeout(self.now, &mut self.rng);
-        self.said()
+        self.sent()
     }
 
-    fn said(&mut self) -> Vec<Said> {
-        std::iter::from_fn(|| self.client.poll_frame()).map(|frame| Said::read(&frame)).collect()
+    fn sent(&mut self) -> Vec<SentFrame> {
+        std::iter::from_fn(|| self.client.poll_frame()).map(|frame| SentFrame::read(&frame)).collect()
     }
 
-    fn hear(&mut self, answer: &ServerMessage) -> Result<(), Reject> {
+    fn receive(&mut self, answer: &ServerMessage) -> Result<(), Reject> {
         let frame = frame::answered(SERVER_MAC, &message::encoded(answer));
         self.client.handle_frame(self.now, &frame, &mut self.rng)
     }
@@ -51,10 +51,10 @@ impl World {
 
     fn bound() -> Self {
         let mut world = Self::new();
-        world.speak();
-        world.hear(&world.answer(Answering::Offer)).unwrap();
-        world.said();
-        world.hear(&world.answer(Answering::Ack)).unwrap();
+        world.advance();
+        world.receive(&world.answer(Answering::Offer)).unwrap();
+        world.sent();
+        world.receive(&world.answer(Answering::Ack)).unwrap();
         world
     }
 
@@ -65,14 +65,14 @@ impl World {
 
 /// The relevant fields of a frame that the client sent.
 #[derive(Debug, PartialEq, Eq)]
-struct Said {
+struct SentFrame {
     kind: u8,
     to: Ipv4Addr,
     from: Ipv4Addr,
     has_server: bool,
 }
 
-impl Said {
+impl SentFrame {
     fn read(frame: &[u8]) -> Self {
         let octets = |at: usize| Ipv4Addr::new(frame[at], frame[at + 1], frame[at + 2], frame[at + 3]);
         let message = &frame[42..];
@@ -82,8 +82,8 @@ impl Said {
     }
 }
 
-fn said(kind: u8, to: &str, from: &str, has_server: bool) -> Vec<Said> {
-    vec![Said { kind, to: to.parse().unwrap(), from: from.parse().unwrap(), has_server }]
+fn sent(kind: u8, to: &str, from: &str, has_server: bool) -> Vec<SentFrame> {
+    vec![SentFrame { kind, to: to.parse().unwrap(), from: from.parse().unwrap(), has_server }]
 }
 
 const ALL: &str = "255.255.255.255";
@@ -92,45 +92,45 @@ const NONE: &str = "0.0.0.0";
 #[test]
 fn an_address_is_leased_renewed_rebound_and_lost() {
     let mut world = World::new();
-    assert_eq!(world.speak(), said(1, ALL, NONE, false));
+    assert_eq!(world.advance(), sent(1, ALL, NONE, false));
     assert_eq!(world.address(), None);
-    world.hear(&world.answer(Answering::Offer)).unwrap();
-    assert_eq!(world.said(), said(3, ALL, NONE, true));
-    world.hear(&world.answer(Answering::Ack)).unwrap();
+    world.receive(&world.answer(Answering::Offer)).unwrap();
+    assert_eq!(world.sent(), sent(3, ALL, NONE, true));
+    world.receive(&world.answer(Answering::Ack)).unwrap();
     assert_eq!(world.address().as_deref(), Some("10.0.0.9/24"));
     let bound = world.now;
 
     // After half of the lease time, the client asks its server, which responds.
-    assert_eq!(world.speak(), said(3, "10.0.0.1", "10.0.0.9", false));
+    assert_eq!(world.advance(), sent(3, "10.0.0.1", "10.0.0.9", false));
     assert_eq!(world.now.saturating_since(bound), Duration::from_secs(1800));
-    world.hear(&world.answer(Answering::Ack)).unwrap();
+    world.receive(&world.answer(Answering::Ack)).unwrap();
     let renewed = world.now;
 
     // The server stays silent, so the client broadcasts and finally loses the address.
     let mut all = Vec::new();
     while world.client.lease().is_some() {
-        all.push((world.speak(), world.now.saturating_since(renewed).as_secs()));
+        all.push((world.advance(), world.now.saturating_since(renewed).as_secs()));
         assert!(all.len() < 100);
     }
     let (last, at) = all.pop().unwrap();
-    assert_eq!((last, at), (said(1, ALL, NONE, false), 3600));
+    assert_eq!((last, at), (sent(1, ALL, NONE, false), 3600));
     let (unicast, broadcast): (Vec<_>, Vec<_>) = all.iter().partition(|(_, at)| *at < 3150);
-    assert!(unicast.iter().all(|(s, _)| *s == said(3, "10.0.0.1", "10.0.0.9", false)), "{unicast:?}");
-    assert!(broadcast.iter().all(|(s, _)| *s == said(3, ALL, "10.0.0.9", false)) && !broadcast.is_empty());
+    assert!(unicast.iter().all(|(s, _)| *s == sent(3, "10.0.0.1", "10.0.0.9", false)), "{unicast:?}");
+    assert!(broadcast.iter().all(|(s, _)| *s == sent(3, ALL, "10.0.0.9", false)) && !broadcast.is_empty());
 }
 
 #[test]
 fn a_lease_is_renewed_and_rebound_at_the_times_that_the_server_set() {
     let mut world = World::new();
-    world.speak();
-    world.hear(&world.answer(Answering::Offer)).unwrap();
-    world.said();
+    world.advance();
+    world.receive(&world.answer(Answering::Offer)).unwrap();
+    world.sent();
     let ack = ServerMessage { renewal_s: Some(600), rebinding_s: Some(1200), ..world.answer(Answering::Ack) };
-    world.hear(&ack).unwrap();
+    world.receive(&ack).unwrap();
     let bound = world.now;
-    assert_eq!(world.speak(), said(3, "10.0.0.1", "10.0.0.9", false));
+    assert_eq!(world.advance(), sent(3, "10.0.0.1", "10.0.0.9", false));
     assert_eq!(world.now.saturating_since(bound).as_secs(), 600);
-    while world.speak() == said(3, "10.0.0.1", "10.0.0.9", false) {}
+    while world.advance() == sent(3, "10.0.0.1", "10.0.0.9", false) {}
     assert_eq!(world.now.saturating_since(bound).as_secs(), 1200, "the client broadcasts at the rebinding time");
 }
 
@@ -138,12 +138,12 @@ fn a_lease_is_renewed_and_rebound_at_the_times_that_the_server_set() {
 fn releasing_the_address_sends_a_release_to_the_server() {
     let mut world = World::bound();
     world.client.handle_release(world.now, &mut world.rng);
-    assert_eq!(world.said(), said(7, "10.0.0.1", "10.0.0.9", true));
+    assert_eq!(world.sent(), sent(7, "10.0.0.1", "10.0.0.9", true));
     assert_eq!(world.address(), None);
     assert!(world.client.poll_timeout() > world.now + Duration::from_secs(1_000_000));
     let mut never = World::new();
     never.client.handle_release(never.now, &mut never.rng);
-    assert!(never.said().is_empty(), "there was no lease to release");
+    assert!(never.sent().is_empty(), "there was no lease to release");
 }
 
 #[test]
@@ -151,31 +151,31 @@ fn retransmits_back_off_and_an_unconfirmed_offer_restarts_discovery() {
     let mut world = World::new();
     let mut times = Vec::new();
     for _ in 0..8 {
-        assert_eq!(world.speak(), said(1, ALL, NONE, false));
+        assert_eq!(world.advance(), sent(1, ALL, NONE, false));
         times.push(world.now);
     }
     let pauses: Vec<u64> = times.windows(2).map(|t| t[1].saturating_since(t[0]).as_secs()).collect();
     let fits = |(pause, wanted): (&u64, u64)| (wanted - 1..=wanted + 1).contains(pause);
     assert!(pauses.iter().zip([4, 8, 16, 32, 64, 64, 64]).all(fits), "{pauses:?}");
-    world.hear(&world.answer(Answering::Offer)).unwrap();
-    world.said();
-    let kinds: Vec<u8> = (0..4).map(|_| world.speak()[0].kind).collect();
+    world.receive(&world.answer(Answering::Offer)).unwrap();
+    world.sent();
+    let kinds: Vec<u8> = (0..4).map(|_| world.advance()[0].kind).collect();
     assert_eq!(kinds, [3, 3, 3, 1]);
 }
 
 #[test]
 fn a_nak_drops_the_address_immediately() {
     let mut world = World::bound();
-    world.speak();
-    world.hear(&world.answer(Answering::Nak)).unwrap();
+    world.advance();
+    world.receive(&world.answer(Answering::Nak)).unwrap();
     assert_eq!(world.address(), None);
-    assert_eq!(world.speak(), said(1, ALL, NONE, false));
+    assert_eq!(world.advance(), sent(1, ALL, NONE, false));
 }
 
 #[test]
 fn replies_that_do_not_match_the_request_change_nothing() {
     let mut world = World::new();
-    world.speak();
+    world.advance();
     let good = world.answer(Answering::Offer);
     let bad_address = |text: &str| ServerMessage { address: text.parse().unwrap(), ..good.clone() };
     for (bad, why) in [
@@ -191,19 +191,22 @@ fn replies_that_do_not_match_the_request_change_nothing() {
         (bad_address("10.0.0.255"), Reject::Address("10.0.0.255".parse().unwrap())),
         (bad_address("0.0.0.0"), Reject::Address("0.0.0.0".parse().unwrap())),
     ] {
-        assert_eq!(world.hear(&bad), Err(why), "{bad:?}");
-        assert!(world.said().is_empty() && world.address().is_none());
+        assert_eq!(world.receive(&bad), Err(why), "{bad:?}");
+        assert!(world.sent().is_empty() && world.address().is_none());
     }
-    world.hear(&good).unwrap();
-    world.said();
+    world.receive(&good).unwrap();
+    world.sent();
     let ack = world.answer(Answering::Ack);
     let other = Ipv4Addr::new(10, 0, 0, 2);
-    assert_eq!(world.hear(&ServerMessage { server: other, ..ack.clone() }), Err(Reject::Server));
-    assert_eq!(world.hear(&ServerMessage { server: other, kind: Answering::Nak, ..ack.clone() }), Err(Reject::Server));
+    assert_eq!(world.receive(&ServerMessage { server: other, ..ack.clone() }), Err(Reject::Server));
+    assert_eq!(
+        world.receive(&ServerMessage { server: other, kind: Answering::Nak, ..ack.clone() }),
+        Err(Reject::Server)
+    );
     let moved = Ipv4Addr::new(10, 0, 0, 10);
-    assert_eq!(world.hear(&ServerMessage { address: moved, ..ack.clone() }), Err(Reject::Address(moved)));
-    world.hear(&ack).unwrap();
-    assert_eq!(world.hear(&ack), Err(Reject::Transaction), "no request is outstanding");
+    assert_eq!(world.receive(&ServerMessage { address: moved, ..ack.clone() }), Err(Reject::Address(moved)));
+    world.receive(&ack).unwrap();
+    assert_eq!(world.receive(&ack), Err(Reject::Transaction), "no request is outstanding");
 }
 
 #[test]
@@ -211,32 +214,32 @@ fn a_frame_that_could_not_be_sent_is_retried_soon() {
     let mut world = World::bound();
     world.client.handle_unsent(world.now);
     assert!(world.client.poll_timeout() > world.now + UNSENT_PAUSE, "there was no request to retry");
-    world.speak();
+    world.advance();
     let asked = world.now;
     world.client.handle_unsent(world.now);
-    assert_eq!(world.speak(), said(3, "10.0.0.1", "10.0.0.9", false));
+    assert_eq!(world.advance(), sent(3, "10.0.0.1", "10.0.0.9", false));
     assert_eq!(world.now.saturating_since(asked), UNSENT_PAUSE);
-    world.hear(&world.answer(Answering::Ack)).unwrap();
+    world.receive(&world.answer(Answering::Ack)).unwrap();
 }
 
 #[test]
 fn a_zero_lease_time_does_not_make_the_client_send_requests_constantly() {
     let mut world = World::new();
-    world.speak();
-    world.hear(&world.answer(Answering::Offer)).unwrap();
-    world.said();
+    world.advance();
+    world.receive(&world.answer(Answering::Offer)).unwrap();
+    world.sent();
     let ack =
         ServerMessage { lease_s: Some(0), renewal_s: Some(0), rebinding_s: Some(0), ..world.answer(Answering::Ack) };
-    world.hear(&ack).unwrap();
+    world.receive(&ack).unwrap();
     let bound = world.now;
-    world.speak();
+    world.advance();
     assert!(world.now.saturating_since(bound) >= RENEWAL_MIN);
 }
 
 #[test]
 fn every_truncation_of_a_message_is_rejected() {
     let mut world = World::new();
-    world.speak();
+    world.advance();
     let frame = frame::answered(SERVER_MAC, &message::encoded(&world.answer(Answering::Offer)));
     for length in 0..frame.len() {
         assert!(world.client.handle_frame(world.now, &frame[..length], &mut world.rng).is_err(), "{length}");
@@ -271,7 +274,7 @@ proptest! {
             let rejected = world.client.handle_frame(world.now, &frame, &mut world.rng).is_err();
             prop_assert!(!rejected || world.client.state == before);
             let _ = world.client.handle_frame(world.now, &noise, &mut world.rng);
-            asked += world.said().len() as u64;
+            asked += world.sent().len() as u64;
             if let Some(lease) = world.client.lease() {
                 prop_assert!(lease.until >= world.now && lease.address.prefix_len() > 0);
             }
@@ -288,13 +291,13 @@ fn an_address_in_use_is_declined_and_discovery_restarts_after_a_delay() {
     let (now, mut rng) = (world.now, Rng::from_seed([2; 32]));
     world.client.handle_conflict(Ipv4Addr::new(10, 0, 0, 8), now, &mut rng);
     assert_eq!(
-        (world.said(), world.address().as_deref()),
+        (world.sent(), world.address().as_deref()),
         (vec![], Some("10.0.0.9/24")),
         "the conflict was about another address"
     );
     world.client.handle_conflict(Ipv4Addr::new(10, 0, 0, 9), now, &mut rng);
-    assert_eq!((world.said(), world.address()), (said(4, ALL, NONE, true), None));
-    assert_eq!(world.speak(), said(1, ALL, NONE, false));
+    assert_eq!((world.sent(), world.address()), (sent(4, ALL, NONE, true), None));
+    assert_eq!(world.advance(), sent(1, ALL, NONE, false));
     assert!(world.now.saturating_since(now) >= Duration::from_secs(10));
 }
 
@@ -302,8 +305,8 @@ fn an_address_in_use_is_declined_and_discovery_restarts_after_a_delay() {
 fn after_a_suspend_the_lease_is_verified_immediately_and_kept_meanwhile() {
     let mut world = World::bound();
     world.client.handle_wake(world.now, &mut world.rng);
-    assert_eq!((world.said(), world.address().as_deref()), (said(3, ALL, "10.0.0.9", false), Some("10.0.0.9/24")));
-    world.hear(&world.answer(Answering::Nak)).unwrap();
+    assert_eq!((world.sent(), world.address().as_deref()), (sent(3, ALL, "10.0.0.9", false), Some("10.0.0.9/24")));
+    world.receive(&world.answer(Answering::Nak)).unwrap();
     assert_eq!(world.address(), None);
 }
 
@@ -311,12 +314,12 @@ fn after_a_suspend_the_lease_is_verified_immediately_and_kept_meanwhile() {
 fn a_request_repeats_the_elapsed_seconds_of_the_preceding_discover() {
     let seconds = |frame: Vec<u8>| u16::from_be_bytes([frame[42 + 8], frame[42 + 9]]);
     let mut world = World::new();
-    world.speak();
+    world.advance();
     world.now = world.client.poll_timeout();
     world.client.handle_timeout(world.now, &mut world.rng);
     let searched = seconds(world.client.poll_frame().unwrap());
     world.now = world.now + Duration::from_secs(2);
-    world.hear(&world.answer(Answering::Offer)).unwrap();
+    world.receive(&world.answer(Answering::Offer)).unwrap();
     assert!(searched >= 3);
     assert_eq!(seconds(world.client.poll_frame().unwrap()), searched);
 }

@@ -39,11 +39,11 @@ impl Finding {
 pub struct Findings(Arc<Mutex<BTreeMap<&'static str, Vec<Finding>>>>);
 
 impl Findings {
-    /// Replaces the findings of the component `looker`, and logs those that are new or resolved.
-    pub fn set(&self, looker: &'static str, found: Vec<Finding>) {
+    /// Replaces the findings of the component `reporter`, and logs those that are new or resolved.
+    pub fn set(&self, reporter: &'static str, found: Vec<Finding>) {
         let mut all = lock(&self.0);
-        let before = all.insert(looker, found).unwrap_or_default();
-        let now = &all[looker];
+        let before = all.insert(reporter, found).unwrap_or_default();
+        let now = &all[reporter];
         for Finding { id, cause, fix } in now.iter().filter(|finding| !before.contains(finding)) {
             tracing::warn!(finding = id, "{cause}. {}", Finding::labelled(fix));
         }

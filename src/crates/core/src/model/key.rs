@@ -57,12 +57,12 @@ macro_rules! base64_bytes {
 }
 pub(crate) use base64_bytes;
 
-const SOUND_KEYS: usize = 1024;
+const VALIDATED_KEYS: usize = 1024;
 
 thread_local! {
     /// A cache of validated public keys, indexed by their first bytes, because the same few keys are parsed from
     /// records repeatedly.
-    static SOUND: RefCell<Vec<Option<[u8; 32]>>> = const { RefCell::new(Vec::new()) };
+    static VALIDATED: RefCell<Vec<Option<[u8; 32]>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An Ed25519 public key, which is the canonical encoding of a point that does not have small order. In JSON it is 32
@@ -76,8 +76,8 @@ impl PublicKey {
         if stub::is_on() {
             return Ok(Self(bytes));
         }
-        let slot = usize::from(u16::from_le_bytes([bytes[0], bytes[1]])) % SOUND_KEYS;
-        if SOUND.with_borrow(|sound| sound.get(slot) == Some(&Some(bytes))) {
+        let slot = usize::from(u16::from_le_bytes([bytes[0], bytes[1]])) % VALIDATED_KEYS;
+        if VALIDATED.with_borrow(|validated| validated.get(slot) == Some(&Some(bytes))) {
             return Ok(Self(bytes));
         }
         let key = ed25519_dalek::VerifyingKey::from_bytes(&bytes).map_err(|_| KeyError::NotAPoint)?;
@@ -87,9 +87,9 @@ impl PublicKey {
         if key.is_weak() {
             return Err(KeyError::SmallOrder);
         }
-        SOUND.with_borrow_mut(|sound| {
-            sound.resize(SOUND_KEYS, None);
-            sound[slot] = Some(bytes);
+        VALIDATED.with_borrow_mut(|validated| {
+            validated.resize(VALIDATED_KEYS, None);
+            validated[slot] = Some(bytes);
         });
         Ok(Self(bytes))
     }

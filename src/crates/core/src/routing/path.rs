@@ -13,7 +13,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 const RECOVERY: Duration = Duration::from_secs(30);
 /// The divisor of the RTT average. A higher sample gets a weight of one over this value, and a lower sample replaces
 /// the average, so that a busy host is not mistaken for a long path.
-const AVERAGED: u32 = 8;
+const RTT_AVERAGE_DIVISOR: u32 = 8;
 
 /// The state of the path to each target peer of an outgoing service.
 pub type Paths = BTreeMap<PeerId, PathState>;
@@ -39,7 +39,7 @@ pub enum PathState {
 pub struct PathMonitor {
     state: PathState,
     /// When the last response arrived, or when monitoring began.
-    heard_at: Mono,
+    last_response_at: Mono,
     /// When the path last started to work.
     since: Mono,
     round_trip: Option<Duration>,
@@ -47,7 +47,7 @@ pub struct PathMonitor {
 
 impl PathMonitor {
     pub fn new(now: Mono) -> Self {
-        Self { state: PathState::Up, heard_at: now, since: now, round_trip: None }
+        Self { state: PathState::Up, last_response_at: now, since: now, round_trip: None }
     }
 
     pub fn state(&self) -> PathState {
@@ -61,8 +61,8 @@ impl PathMonitor {
 
     pub fn handle_answer(&mut self, round_trip: Duration, now: Mono) {
         let known = self.round_trip.unwrap_or(round_trip);
-        let average = (known * (AVERAGED - 1) + round_trip) / AVERAGED;
-        (self.round_trip, self.heard_at) = (Some(average.min(round_trip)), now);
+        let average = (known * (RTT_AVERAGE_DIVISOR - 1) + round_trip) / RTT_AVERAGE_DIVISOR;
+        (self.round_trip, self.last_response_at) = (Some(average.min(round_trip)), now);
         if self.state == PathState::Down {
             (self.state, self.since) = (PathState::Recovering, now);
         }
@@ -71,12 +71,12 @@ impl PathMonitor {
     /// Restarts the timeout after this agent was paused. It sent no probes during the pause, so the missing responses
     /// say nothing about the path.
     pub fn handle_pause(&mut self, now: Mono) {
-        self.heard_at = now;
+        self.last_response_at = now;
     }
 
     /// Returns when the state changes next, either because the path times out or because it has recovered.
     pub fn poll_timeout(&self) -> Option<Mono> {
-        let silent = self.heard_at + self.patience();
+        let silent = self.last_response_at + self.patience();
         match self.state {
             PathState::Up => Some(silent),
             PathState::Recovering => Some(silent.min(self.since + RECOVERY)),
@@ -87,9 +87,9 @@ impl PathMonitor {
     /// Updates the state when a timeout is due. `is_heard` says that the peer's heartbeats arrive over another path.
     /// They count only if no probe has ever succeeded, as behind a firewall that allows only service traffic.
     pub fn handle_timeout(&mut self, is_heard: bool, now: Mono) {
-        if self.state != PathState::Down && now >= self.heard_at + self.patience() {
+        if self.state != PathState::Down && now >= self.last_response_at + self.patience() {
             if self.round_trip.is_none() && is_heard {
-                self.heard_at = now;
+                self.last_response_at = now;
             } else {
                 self.state = PathState::Down;
             }

@@ -249,7 +249,7 @@ impl Ruleset {
         let captures = if self.tcp_lacks().is_none() { &self.captures[..] } else { &[] };
         let (mut prerouting, mut output) = (vec![other.clone()], vec![other.clone()]);
         if !captures.is_empty() {
-            prerouting.extend([self.answered_by_another(), self.divert_captured()]);
+            prerouting.extend([self.drop_outside_replies(), self.divert_captured()]);
             output.push(midstream::adopt(self.mask));
         }
         prerouting.extend(self.exclusions());
@@ -454,7 +454,7 @@ impl Ruleset {
     /// Returns the rule that drops outside replies to a captured connection. While Arctic's rules were missing, as
     /// after `nft flush ruleset`, a packet may have reached the destination directly, and the destination's reset must
     /// not reach the client.
-    fn answered_by_another(&self) -> Rule {
+    fn drop_outside_replies(&self) -> Rule {
         let captured = Match::Captured { mask: self.mask.bits() };
         let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
         Rule::new(matches, Action::Drop, "answer to a captured connection, not by the engine")

@@ -19,10 +19,10 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::timeout};
 
 /// The reasons for a failed service condition that a retry cannot fix.
-const LASTING_REASONS: [&str; 4] =
+const PERMANENT_REASONS: [&str; 4] =
     ["LICENSE_FEATURE_DISABLED", "MARKS_EXHAUSTED", "SAME_PEER", "TRANSPORT_UNAVAILABLE"];
 /// How much longer than the wait it requested from a peer this agent waits for the peer's response.
-const ANSWER_MARGIN: Duration = Duration::from_secs(3);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(3);
 /// How long the creation of a service waits for a target peer to report whether IP forwarding is enabled on its host.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,10 +50,10 @@ impl ApplyProgress {
 
     /// Waits until this agent's reconcilers have applied a version of a service, or until the requested time is up.
     /// Returns what is still unapplied.
-    pub async fn applied_here(&self, wish: &AppliedRequest) -> AppliedReply {
-        let within = Duration::from_millis(wish.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
-        let is_source = self.is_source_of(wish);
-        let reply = self.wait_for_status(within, |status| unapplied(status, wish, is_source)).await;
+    pub async fn applied_here(&self, request: &AppliedRequest) -> AppliedReply {
+        let within = Duration::from_millis(request.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
+        let is_source = self.is_source_of(request);
+        let reply = self.wait_for_status(within, |status| unapplied(status, request, is_source)).await;
         AppliedReply { forwarding_to_turn_on: self.forwarding_to_turn_on().await, ..reply }
     }
 
@@ -66,13 +66,13 @@ impl ApplyProgress {
         let ends: Vec<PeerId> = targets.into_iter().chain([own]).collect();
         // A host that already has a service already forwards.
         let is_first = |peer| ends.contains(&peer) && !services.iter().any(|service| service.body.has_end(peer));
-        let question = AppliedRequest { service: ServiceId::from_bytes([0; 16]), version: None, wait_ms: 0 };
+        let request = AppliedRequest { service: ServiceId::from_bytes([0; 16]), version: None, wait_ms: 0 };
         let mut notices = vec![];
         for peer in peers.iter().filter(|peer| is_first(peer.peer_id)) {
             let settings = if peer.peer_id == own {
                 self.forwarding_to_turn_on().await
             } else if self.member.is_healthy(peer.peer_id) {
-                let reply = timeout(NOTICE_TIMEOUT, self.applied_at(peer.peer_id, &question)).await;
+                let reply = timeout(NOTICE_TIMEOUT, self.applied_at(peer.peer_id, &request)).await;
                 reply.unwrap_or_default().forwarding_to_turn_on
             } else {
                 vec![]
@@ -110,9 +110,9 @@ impl ApplyProgress {
     }
 
     /// Asks `peer` to wait until it has applied a version of a service, and returns what the peer has not applied.
-    pub async fn applied_at(&self, peer: PeerId, wish: &AppliedRequest) -> AppliedReply {
-        let answer_timeout = Duration::from_millis(wish.wait_ms) + ANSWER_MARGIN;
-        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(wish).to_string()) };
+    pub async fn applied_at(&self, peer: PeerId, request: &AppliedRequest) -> AppliedReply {
+        let answer_timeout = Duration::from_millis(request.wait_ms) + RESPONSE_MARGIN;
+        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(request).to_string()) };
         let silent = |why: String| AppliedReply {
             waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)],
             ..AppliedReply::default()
@@ -125,37 +125,41 @@ impl ApplyProgress {
         }
     }
 
-    fn is_source_of(&self, wish: &AppliedRequest) -> bool {
-        let service = self.store.read(|v| v.service(wish.service));
+    fn is_source_of(&self, request: &AppliedRequest) -> bool {
+        let service = self.store.read(|v| v.service(request.service));
         let own = self.local.identity().map(|i| i.peer_id);
         service.ok().flatten().is_some_and(|s| Some(s.body.source_peer_id) == own)
     }
 
-    /// Waits until `judge` reports nothing unapplied or a permanent failure, or until `within` has passed.
-    async fn wait_for_status(&self, within: Duration, judge: impl Fn(&Status) -> Vec<Unapplied>) -> AppliedReply {
+    /// Waits until `find_unapplied` reports nothing unapplied or a permanent failure, or until `within` has passed.
+    async fn wait_for_status(
+        &self,
+        within: Duration,
+        find_unapplied: impl Fn(&Status) -> Vec<Unapplied>,
+    ) -> AppliedReply {
         let mut status = self.status.subscribe();
         // After a timeout, the latest status is evaluated.
         let is_settled = |now: &Status| {
-            let left = judge(now);
-            left.is_empty() || left.iter().any(failed_for_good)
+            let left = find_unapplied(now);
+            left.is_empty() || left.iter().any(failed_permanently)
         };
         drop(timeout(within, status.wait_for(is_settled)).await);
-        let waiting_for = judge(&status.borrow());
+        let waiting_for = find_unapplied(&status.borrow());
         AppliedReply { waiting_for, ..AppliedReply::default() }
     }
 }
 
 /// Returns whether a retry cannot help, so that only a change to the service, the license or the host fixes the
 /// failure.
-fn failed_for_good(unapplied: &Unapplied) -> bool {
-    unapplied.status == "failed" && LASTING_REASONS.contains(&unapplied.reason.as_str())
+fn failed_permanently(unapplied: &Unapplied) -> bool {
+    unapplied.status == "failed" && PERMANENT_REASONS.contains(&unapplied.reason.as_str())
 }
 
 /// Returns what keeps a service from counting as applied. Both peers need the TCP proxy, and the source peer also needs
 /// its firewall rules.
-fn unapplied(status: &Status, wish: &AppliedRequest, is_source: bool) -> Vec<Unapplied> {
-    let conditions = status.conditions.get(&wish.service).map_or(&[][..], Vec::as_slice);
-    let Some(version) = wish.version else {
+fn unapplied(status: &Status, request: &AppliedRequest, is_source: bool) -> Vec<Unapplied> {
+    let conditions = status.conditions.get(&request.service).map_or(&[][..], Vec::as_slice);
+    let Some(version) = request.version else {
         let left = |c: &Condition| pending(Some(c.reconciler), "STILL_APPLIED", "the service has not been removed yet");
         return conditions.iter().map(left).collect();
     };
@@ -163,10 +167,10 @@ fn unapplied(status: &Status, wish: &AppliedRequest, is_source: bool) -> Vec<Una
         [Reconciler::Firewall, Reconciler::Tproxy].into_iter().filter(|r| is_source || *r != Reconciler::Firewall);
     let unseen = needed.filter(|r| !conditions.iter().any(|c| c.reconciler == *r));
     let unseen = unseen.map(|r| pending(Some(r), "NOT_SEEN", "the reconciler has not processed the service yet"));
-    unseen.chain(conditions.iter().filter_map(|c| judged(c, version))).collect()
+    unseen.chain(conditions.iter().filter_map(|c| unapplied_condition(c, version))).collect()
 }
 
-fn judged(condition: &Condition, version: u64) -> Option<Unapplied> {
+fn unapplied_condition(condition: &Condition, version: u64) -> Option<Unapplied> {
     let by_license = condition.reconciler == Reconciler::Iptun && condition.reason == "LICENSE_FEATURE_DISABLED";
     if by_license {
         return None;
@@ -217,39 +221,39 @@ mod tests {
             conditions: BTreeMap::from([(service, conditions)]),
             ..Status::default()
         };
-        let wish = AppliedRequest { service, version: Some(7), wait_ms: 0 };
-        let reasons = |status: &Status, wish, is_source| {
-            unapplied(status, wish, is_source).into_iter().map(|u| u.reason).collect::<Vec<_>>()
+        let request = AppliedRequest { service, version: Some(7), wait_ms: 0 };
+        let reasons = |status: &Status, request, is_source| {
+            unapplied(status, request, is_source).into_iter().map(|u| u.reason).collect::<Vec<_>>()
         };
         use ConditionStatus::{Applied, Failed};
         use Reconciler::{Firewall, Iptun, Tproxy};
-        assert_eq!(reasons(&Status::default(), &wish, true), ["NOT_SEEN", "NOT_SEEN"]);
-        assert_eq!(reasons(&Status::default(), &wish, false), ["NOT_SEEN"]);
+        assert_eq!(reasons(&Status::default(), &request, true), ["NOT_SEEN", "NOT_SEEN"]);
+        assert_eq!(reasons(&Status::default(), &request, false), ["NOT_SEEN"]);
         let tproxy = condition(Tproxy, Applied, "APPLIED", 7);
-        assert_eq!(reasons(&status(vec![tproxy.clone()]), &wish, true), ["NOT_SEEN"]);
-        assert!(reasons(&status(vec![tproxy.clone()]), &wish, false).is_empty());
+        assert_eq!(reasons(&status(vec![tproxy.clone()]), &request, true), ["NOT_SEEN"]);
+        assert!(reasons(&status(vec![tproxy.clone()]), &request, false).is_empty());
         let old = condition(Firewall, Applied, "APPLIED", 6);
-        assert_eq!(reasons(&status(vec![old, tproxy.clone()]), &wish, true), ["OLD_VERSION"]);
+        assert_eq!(reasons(&status(vec![old, tproxy.clone()]), &request, true), ["OLD_VERSION"]);
         let failed = condition(Firewall, Failed, "KERNEL_REFUSED", 8);
-        assert_eq!(reasons(&status(vec![failed, tproxy.clone()]), &wish, true), ["KERNEL_REFUSED"]);
+        assert_eq!(reasons(&status(vec![failed, tproxy.clone()]), &request, true), ["KERNEL_REFUSED"]);
         let unlicensed = condition(Iptun, Failed, "LICENSE_FEATURE_DISABLED", 7);
         let all = status(vec![condition(Firewall, Applied, "APPLIED", 7), tproxy, unlicensed]);
-        assert!(reasons(&all, &wish, true).is_empty());
+        assert!(reasons(&all, &request, true).is_empty());
         let unheard = condition(Iptun, Failed, "PEER_UNREACHABLE", 7);
         let all =
             status(vec![condition(Firewall, Applied, "APPLIED", 7), condition(Tproxy, Applied, "APPLIED", 7), unheard]);
         assert!(
-            reasons(&all, &wish, true).is_empty(),
+            reasons(&all, &request, true).is_empty(),
             "an unreachable peer does not prevent the service from being applied locally"
         );
         let lasting = |reason, version| {
             let failed = status(vec![condition(Firewall, Failed, reason, version)]);
-            unapplied(&failed, &wish, true).iter().any(failed_for_good)
+            unapplied(&failed, &request, true).iter().any(failed_permanently)
         };
         assert!(lasting("TRANSPORT_UNAVAILABLE", 7), "a retry cannot fix this failure");
         assert!(!lasting("TRANSPORT_UNAVAILABLE", 6), "the failure belongs to an earlier version");
         assert!(!lasting("KERNEL_REFUSED", 7), "a retry may succeed");
-        let gone = AppliedRequest { version: None, ..wish };
+        let gone = AppliedRequest { version: None, ..request };
         assert_eq!(reasons(&all, &gone, true), ["STILL_APPLIED"; 3]);
         assert!(reasons(&Status::default(), &gone, true).is_empty());
     }

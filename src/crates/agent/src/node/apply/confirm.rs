@@ -34,7 +34,7 @@ impl ConfirmTimer {
         let mut counted: Option<(PendingConfirm, Mono)> = None;
         loop {
             revision.borrow_and_update();
-            let wait = self.tend_confirm(&mut counted).await.unwrap_or_else(|e| {
+            let wait = self.roll_back_if_due(&mut counted).await.unwrap_or_else(|e| {
                 tracing::error!(error = %e, "cannot check for or roll back an unconfirmed change; retrying");
                 STORE_RETRY
             });
@@ -50,7 +50,7 @@ impl ConfirmTimer {
     }
 
     /// Rolls back the pending change if its deadline has passed. Returns how long to wait before checking again.
-    async fn tend_confirm(&self, counted: &mut Option<(PendingConfirm, Mono)>) -> Result<Duration, StoreError> {
+    async fn roll_back_if_due(&self, counted: &mut Option<(PendingConfirm, Mono)>) -> Result<Duration, StoreError> {
         let pending = self.store.read(|v| v.pending_confirm())?;
         let clock = &self.clock;
         let now = clock.mono();
@@ -67,10 +67,10 @@ impl ConfirmTimer {
             return Ok(wait);
         }
         // Both a rollback and a last-moment confirmation change the store, which wakes the driver.
-        self.undo(pending.clone()).await.map(|()| IDLE_WAIT)
+        self.roll_back(pending.clone()).await.map(|()| IDLE_WAIT)
     }
 
-    async fn undo(&self, due: PendingConfirm) -> Result<(), StoreError> {
+    async fn roll_back(&self, due: PendingConfirm) -> Result<(), StoreError> {
         let Some(author) = self.local.identity() else { return Ok(()) };
         let now = self.clock.unix();
         let id = due.id.clone();

@@ -138,12 +138,12 @@ impl Applier {
         let engines = async {
             let serving = async {
                 let started = self.start_engines(reserved, forwarding, &answers, &state, &local).await;
-                let mut heard = started.tunnel();
+                let mut tunnel_updates = started.tunnel();
                 running = Some(started);
                 loop {
-                    let now = heard.borrow_and_update().clone();
+                    let now = tunnel_updates.borrow_and_update().clone();
                     tunnel.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
-                    if heard.changed().await.is_err() {
+                    if tunnel_updates.changed().await.is_err() {
                         std::future::pending::<()>().await;
                     }
                 }

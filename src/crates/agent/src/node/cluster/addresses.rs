@@ -45,14 +45,14 @@ impl AddressTracker {
         let mut hints = self.kernel.changes();
         loop {
             let links = hints.borrow_and_update().links;
-            let Some(is_told) = stop.run_until_cancelled(self.follow_host(&[])).await else { return };
+            let Some(is_announced) = stop.run_until_cancelled(self.follow_host(&[])).await else { return };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 has_ended = async { hints.wait_for(|now| now.links != links).await.is_err() } => if has_ended {
                     return stop.cancelled().await;
                 },
-                () = tokio::time::sleep(RETRY), if !is_told => {}
+                () = tokio::time::sleep(RETRY), if !is_announced => {}
             }
             tokio::time::sleep(COALESCE).await;
         }
@@ -69,12 +69,12 @@ impl AddressTracker {
                 return false;
             }
         };
-        let told = self.tell_where(&host, others).await;
+        let told = self.publish_addresses(&host, others).await;
         told.inspect_err(|e| tracing::warn!(error = %e, "cannot announce the new address of this host to its peers"))
             .unwrap_or(false)
     }
 
-    async fn tell_where(&self, host: &HostFacts, others: &[Endpoint]) -> Result<bool, StoreError> {
+    async fn publish_addresses(&self, host: &HostFacts, others: &[Endpoint]) -> Result<bool, StoreError> {
         let participant = self.local.participant()?;
         if self.local.own(&participant).endpoints_are_set {
             return Ok(true);
@@ -84,11 +84,11 @@ impl AddressTracker {
         let Some(own) = own else { return Ok(true) };
         let listed = own.all_endpoints();
         let mut host = Whereabouts {
-            addresses: host.addresses().filter(|ip| is_for_others(*ip)).collect(),
+            addresses: host.addresses().filter(|ip| is_advertisable(*ip)).collect(),
             api_port: self.local.own(&participant).api_port,
             towards_peers: vec![],
         };
-        let mut is_told = true;
+        let mut is_announced = true;
         if places.has_moved(&listed, &host) {
             let peers = self.store.read(|v| v.trusted_peers())?;
             // Skip addresses that this host also has. Two hosts may each have a bridge with the same address, and
@@ -105,25 +105,25 @@ impl AddressTracker {
                     }
                 }
             }
-            is_told = peers.is_empty() || !host.towards_peers.is_empty();
+            is_announced = peers.is_empty() || !host.towards_peers.is_empty();
         }
         let mut next = places.clone();
         let endpoints = next.follow(&listed, &host);
         if endpoints != listed {
             tracing::info!(old = ?listed, new = ?endpoints, "the address of this host has changed; announcing it to the peers");
         } else if next == places {
-            return Ok(is_told);
+            return Ok(is_announced);
         }
         let follow = move |tx: &Tx<'_>, own: Own<'_>, _: UnixTime| {
             tx.set_places(&membership::follow_host(tx, own, tx.places()?, &host)?)?;
             Ok::<_, StoreError>(vec![])
         };
         self.decisions.decide(follow).await?;
-        Ok(is_told)
+        Ok(is_announced)
     }
 }
 
-fn is_for_others(ip: IpAddr) -> bool {
+fn is_advertisable(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(v4) => !v4.is_loopback() && !v4.is_link_local(),
         IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
@@ -272,12 +272,12 @@ mod tests {
         assert_eq!(listed(node).await, ["10.0.0.1:8080"]);
         let node = boot(dir.path(), "10.0.0.2", 8080).await;
         assert_eq!(listed(node.clone()).await, ["10.0.0.1:8080"], "there is no peer to announce the address to");
-        let wish =
+        let request =
             |endpoint: &str| AddPeer { endpoints: vec![endpoint.parse().unwrap()], name: None, public_key: None };
         // Nothing responds in this test. The host's old address is dialled too, because it may belong to another host
         // now.
         for other in ["10.0.0.9", "10.0.0.1"] {
-            let refused = node.add_peer(wish(other)).await.unwrap_err();
+            let refused = node.add_peer(request(other)).await.unwrap_err();
             assert_eq!(refused.code, Code::HandshakeFailed, "{refused:?}");
         }
         assert_eq!(listed(node).await, ["10.0.0.2:8080", "10.0.0.1:8080"]);

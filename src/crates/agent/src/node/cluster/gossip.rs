@@ -41,8 +41,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL: Duration = Duration::from_millis(20);
 /// The total time allowed for sending shutdown notices, even if some peers are down, and the maximum number of notices
 /// in flight.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
-const LAST_WORDS_AT_ONCE_MAX: usize = 64;
+const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_NOTICES_IN_FLIGHT_MAX: usize = 64;
 
 /// How many peers a forced gossip round addressed, and how many of them it reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl GossipDriver {
         let mut licensed = entitlement.borrow_and_update().as_deref().map(terms);
         let mut calls: JoinSet<(PeerId, Result<Reply, CallFailed>)> = JoinSet::new();
         let mut joins: JoinSet<()> = JoinSet::new();
-        let mut was_silent = self.is_silent();
+        let mut was_suspended = self.is_suspended();
         let clock = self.env.clock.clone();
         // Whether the state machine has been started, and whether the store has changes that it has not seen.
         let (mut has_begun, mut is_behind) = (false, false);
@@ -134,8 +134,8 @@ impl GossipDriver {
                     () = tokio::time::sleep(STORE_RETRY) => continue,
                 }
             }
-            let room = JOINS_AT_ONCE_MAX.saturating_sub(joins.len());
-            let due = self.member.with(|member, now| member.attempts.take_due(room, now));
+            let free_slots = JOINS_AT_ONCE_MAX.saturating_sub(joins.len());
+            let due = self.member.with(|member, now| member.attempts.take_due(free_slots, now));
             for (peer, endpoints) in due.into_iter().flatten() {
                 let this = self.clone();
                 joins.spawn(async move { this.handshakes.join_once(peer, endpoints).await });
@@ -145,8 +145,8 @@ impl GossipDriver {
                 let this = self.clone();
                 calls.spawn(async move { this.transmit_to_end(transmit).await });
             }
-            let has_room = joins.len() < JOINS_AT_ONCE_MAX;
-            let retry = self.member.lock().as_ref().and_then(|m| m.attempts.poll_timeout()).filter(|_| has_room);
+            let has_free_slot = joins.len() < JOINS_AT_ONCE_MAX;
+            let retry = self.member.lock().as_ref().and_then(|m| m.attempts.poll_timeout()).filter(|_| has_free_slot);
             let expiry = self.handshakes.expire_handshakes(clock.mono());
             let due = deadline.into_iter().chain(retry).chain(expiry).min();
             let wait = due.map_or(IDLE_WAIT, |due| due - clock.mono());
@@ -171,8 +171,8 @@ impl GossipDriver {
                     if std::mem::replace(&mut licensed, now) != now {
                         self.member.with(|member, _| member.attempts.handle_license_change());
                     }
-                    let silent = self.is_silent();
-                    if std::mem::replace(&mut was_silent, silent) && !silent {
+                    let suspended = self.is_suspended();
+                    if std::mem::replace(&mut was_suspended, suspended) && !suspended {
                         self.member.with(|member, now| member.gossip.handle_sync(now));
                     }
                 }
@@ -262,7 +262,7 @@ impl GossipDriver {
 
     async fn transmit(&self, Transmit { to, request }: Transmit) -> (PeerId, Result<Reply, CallFailed>) {
         let op = request.op();
-        if self.is_silent() {
+        if self.is_suspended() {
             return (to, Err(CallFailed { op }));
         }
         let call = PeerCall::post(op.path(), request.encode());
@@ -318,7 +318,7 @@ impl GossipDriver {
     }
 
     /// Returns whether the license is suspended. A suspended agent neither sends nor accepts gossip (licensing.md §3).
-    fn is_silent(&self) -> bool {
+    fn is_suspended(&self) -> bool {
         self.local.entitlement().is_some_and(|e| e.state == State::Suspended)
     }
 
@@ -351,7 +351,7 @@ impl GossipDriver {
     /// Commits the decisions of the gossip state machine to the store.
     async fn commit_events(&self) -> Result<(), StoreError> {
         // A response must not be sent while another task is still committing the records that it depends on.
-        let _turn = self.member.commit_turn().await;
+        let _guard = self.member.commit_lock().await;
         while let Some(event) = self.member.with(|member, _| member.next_event()).flatten() {
             self.commit_event(event).await?;
             self.member.with(|member, _| member.committed());
@@ -410,23 +410,23 @@ impl GossipDriver {
 
     /// Notifies the peers that this agent is shutting down. Peers that are not reached in time notice the missing
     /// heartbeats instead.
-    pub async fn say_last_words(self: &Arc<Self>) {
-        if self.is_silent() {
+    pub async fn send_shutdown_notices(self: &Arc<Self>) {
+        if self.is_suspended() {
             return;
         }
-        let words = self.member.with(|member, now| member.gossip.last_words(now)).unwrap_or_default();
-        let telling = async {
+        let notices = self.member.with(|member, now| member.gossip.last_words(now)).unwrap_or_default();
+        let sending = async {
             let mut calls = JoinSet::new();
-            for word in words {
-                if calls.len() == LAST_WORDS_AT_ONCE_MAX {
+            for notice in notices {
+                if calls.len() == SHUTDOWN_NOTICES_IN_FLIGHT_MAX {
                     calls.join_next().await;
                 }
-                let (this, call) = (self.clone(), PeerCall::post(word.request.op().path(), word.request.encode()));
-                calls.spawn(async move { this.reachability.call_peer(word.to, &call, None).await });
+                let (this, call) = (self.clone(), PeerCall::post(notice.request.op().path(), notice.request.encode()));
+                calls.spawn(async move { this.reachability.call_peer(notice.to, &call, None).await });
             }
             while calls.join_next().await.is_some() {}
         };
-        if tokio::time::timeout(LAST_WORDS_TIMEOUT, telling).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, sending).await.is_err() {
             tracing::debug!("timed out before every peer was notified of the shutdown");
         }
     }

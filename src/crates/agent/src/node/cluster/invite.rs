@@ -84,9 +84,10 @@ impl Invites {
         let known = self.store.read(|v| v.peer(own_id))?.map(|own| own.all_endpoints()).unwrap_or_default();
         let kernel = &self.kernel;
         let host = kernel.read_host().await.map_err(Refused::internal)?;
-        let way_out = kernel.default_route().await.map_err(Refused::internal)?;
+        let default_route = kernel.default_route().await.map_err(Refused::internal)?;
         let port = self.config.api_bind.port();
-        let of_host = addresses(&host, way_out).into_iter().filter_map(|ip| Endpoint::new(&ip.to_string(), port).ok());
+        let of_host =
+            addresses(&host, default_route).into_iter().filter_map(|ip| Endpoint::new(&ip.to_string(), port).ok());
         let mut endpoints: Vec<Endpoint> = Vec::new();
         for endpoint in called_at.into_iter().chain(known).chain(of_host) {
             if !endpoints.contains(&endpoint) && endpoints.len() < ENDPOINTS_MAX {
@@ -145,11 +146,11 @@ pub fn invitation_refused(reason: Reason) -> Refused {
 }
 
 /// Returns the addresses at which other hosts may reach this host, starting with the interface of the default route.
-fn addresses(host: &HostFacts, way_out: Option<DefaultRoute>) -> Vec<IpAddr> {
-    let is_way_out = |index: u32| way_out.is_some_and(|route| route.link == index);
+fn addresses(host: &HostFacts, default_route: Option<DefaultRoute>) -> Vec<IpAddr> {
+    let has_default_route = |index: u32| default_route.is_some_and(|route| route.link == index);
     let is_outward = |link: &Link| link.up && link.name != "lo" && !link.is_ours() && !link.name.starts_with("arctic");
     let mut links: Vec<(&u32, &Link)> = host.links.iter().filter(|(_, link)| is_outward(link)).collect();
-    links.sort_by_key(|(index, _)| !is_way_out(**index));
+    links.sort_by_key(|(index, _)| !has_default_route(**index));
     links
         .iter()
         .flat_map(|(_, link)| link.set_addresses().map(|net| net.addr()))

@@ -46,7 +46,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// The part of [`REVERSE_BUDGET`] that resolving one host name may take.
-const NAME_WITHIN: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An operator's request to add another agent to the cluster.
 #[derive(Debug, Clone)]
@@ -156,21 +156,21 @@ impl Handshakes {
     }
 
     /// Adds a peer for `peers add`. Returns when the handshake has succeeded or its last attempt has failed.
-    pub async fn add_peer(self: &Arc<Self>, wish: AddPeer) -> Result<Added, Refused> {
-        self.add_peer_with(wish, false).await
+    pub async fn add_peer(self: &Arc<Self>, request: AddPeer) -> Result<Added, Refused> {
+        self.add_peer_with(request, false).await
     }
 
     /// Works like [`Self::add_peer`]. Set `may_reveal_license` if the API client may read the license; this agent may
     /// then also send the license to an agent of an older release (cluster.md §4).
-    pub async fn add_peer_with(self: &Arc<Self>, wish: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
-        let target = self.wished(&wish, Purpose::Add).await?;
+    pub async fn add_peer_with(self: &Arc<Self>, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
+        let target = self.target_of(&request, Purpose::Add).await?;
         // An agent without peers has not published an address change yet, so do that first.
-        self.addresses.follow_host(&wish.endpoints).await;
-        self.handshake(target, wish.name, may_reveal_license).await
+        self.addresses.follow_host(&request.endpoints).await;
+        self.handshake(target, request.name, may_reveal_license).await
     }
 
     /// Converts an operator's request into a handshake target. Fails if an endpoint belongs to this agent.
-    pub async fn wished(&self, wish: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
+    pub async fn target_of(&self, request: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
         let context = self.handshake_context(&self.local.participant()?)?;
         let places = self.store.read(|v| v.places())?;
         let here: BTreeSet<IpAddr> =
@@ -182,10 +182,15 @@ impl Handshakes {
             let is_lost = places.knows(e) && e.ip().is_some_and(|ip| !here.contains(&ip));
             (is_loopback && e.port() == api_port) || (context.local.endpoints.contains(e) && !is_lost)
         };
-        if let Some(own) = wish.endpoints.iter().find(is_own) {
+        if let Some(own) = request.endpoints.iter().find(is_own) {
             return Err(Refused::new(Code::InvalidRequest, format!("endpoint {own} is this agent itself")));
         }
-        Ok(Target { endpoints: wish.endpoints.clone(), pinned_key: wish.public_key, expected_peer: None, purpose })
+        Ok(Target {
+            endpoints: request.endpoints.clone(),
+            pinned_key: request.public_key,
+            expected_peer: None,
+            purpose,
+        })
     }
 
     pub fn initiator(&self, target: Target) -> Result<Initiator, StoreError> {
@@ -278,7 +283,7 @@ impl Handshakes {
                     _ => self.make_call(&call, joined).await,
                 };
                 if matches!((&call.request, &reply), (Request::Finish(_), Ok(Reply::Refused(_)))) {
-                    let is_private = compat::is_on_private_network(&*self.net, &call.endpoint, NAME_WITHIN).await;
+                    let is_private = compat::is_on_private_network(&*self.net, &call.endpoint, RESOLVE_TIMEOUT).await;
                     machine.set_private_network(is_private);
                 }
                 call.endpoint.host().clone_into(&mut called_host);
@@ -504,7 +509,7 @@ async fn has_address(net: &dyn Net, endpoint: &Endpoint) -> bool {
     if endpoint.ip().is_some() {
         return true;
     }
-    let found = timeout(NAME_WITHIN, net.resolve(endpoint.host())).await;
+    let found = timeout(RESOLVE_TIMEOUT, net.resolve(endpoint.host())).await;
     found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty()))
 }
 

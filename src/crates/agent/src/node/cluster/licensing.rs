@@ -135,7 +135,7 @@ impl Licensing {
         document: &Value,
         dry_run: bool,
     ) -> Result<Arc<Entitlement>, Refused> {
-        let _turn = self.local.membership_turn().await;
+        let _guard = self.local.membership_lock().await;
         self.tick_license().await;
         let offered = Arc::new(LicenseDocument::from_value(document)?);
         let (identity, customer, clock) = {

@@ -41,7 +41,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long clearing the lock waits for the healthy peers to learn of it. Slower peers learn of it through normal
 /// gossip.
-const CLEARED_TOLD_WITHIN: Duration = Duration::from_secs(2);
+const CLEAR_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the lock driver sleeps when no lease or grant is due to expire.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
@@ -107,8 +107,8 @@ impl ClusterLock {
 
     /// Returns the lease that is currently active, if there is one.
     pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
-        let standing = self.with_lock(|lock, now| lock.standing(now).cloned()).ok().flatten();
-        standing.map(|standing| self.shown(standing)).transpose()
+        let active = self.with_lock(|lock, now| lock.standing(now).cloned()).ok().flatten();
+        active.map(|active| self.shown(active)).transpose()
     }
 
     fn shown(&self, ActiveLease { lease, until, .. }: ActiveLease) -> Result<LockView, Refused> {
@@ -122,11 +122,11 @@ impl ClusterLock {
     pub fn check_lock(&self, token: Option<&Secret>) -> Result<(), Refused> {
         let token = token.map(|t| Digest(t.digest()));
         let checked = self.with_lock(|lock, now| lock.check_write(token, now)).unwrap_or(Ok(()));
-        checked.map_err(|standing| self.locked(*standing))
+        checked.map_err(|active| self.locked(*active))
     }
 
-    fn locked(&self, standing: ActiveLease) -> Refused {
-        self.shown(standing).map_or_else(|refused| refused, |view| cluster_locked(&view))
+    fn locked(&self, active: ActiveLease) -> Refused {
+        self.shown(active).map_or_else(|refused| refused, |view| cluster_locked(&view))
     }
 
     /// Acquires the cluster lock and returns its token, which only the caller ever learns. If the caller disconnects,
@@ -155,7 +155,7 @@ impl ClusterLock {
             acquired_at: self.clock.unix(),
             ttl_s: options.ttl_s,
         };
-        self.with_lock(|lock, now| lock.ask(lease.clone(), now))?.map_err(|standing| self.locked(*standing))?;
+        self.with_lock(|lock, now| lock.ask(lease.clone(), now))?.map_err(|active| self.locked(*active))?;
         let won = self.win(identity.clone(), &lease).await;
         if won.is_err() {
             self.with_lock(|lock, _| lock.end(identity.peer_id, lease.token))?;
@@ -219,11 +219,10 @@ impl ClusterLock {
     async fn ask_all(
         self: &Arc<Self>,
         peers: BTreeSet<PeerId>,
-        question: LockRequest,
+        request: LockRequest,
         within: Duration,
     ) -> Vec<(PeerId, Option<LockReply>)> {
-        let call =
-            PeerCall { answer_timeout: GRANT_TIMEOUT, ..PeerCall::post(lock::PATH, json!(question).to_string()) };
+        let call = PeerCall { answer_timeout: GRANT_TIMEOUT, ..PeerCall::post(lock::PATH, json!(request).to_string()) };
         let ask = |peer: PeerId| {
             let (this, call) = (self.clone(), call.clone());
             async move {
@@ -251,7 +250,7 @@ impl ClusterLock {
     /// Returns the error for a lease that this agent has lost, either to another active lease or because it expired or
     /// was cleared.
     fn lost(&self, other: Option<Box<ActiveLease>>) -> Refused {
-        other.map_or_else(lease_gone, |standing| self.locked(*standing))
+        other.map_or_else(lease_gone, |active| self.locked(*active))
     }
 
     /// Renews this agent's lease that `token` identifies.
@@ -263,8 +262,8 @@ impl ClusterLock {
         let this = self.clone();
         let write = self.store.write_as_member(move |tx| {
             // A slow disk may have delayed this transaction until after the lease expired.
-            let stands = this.with_lock(|lock, now| lock.renewable(digest, now)).is_ok_and(|lease| lease.is_ok());
-            if !stands || !is_published(tx, &author, LEASE_ID, digest)? {
+            let is_active = this.with_lock(|lock, now| lock.renewable(digest, now)).is_ok_and(|lease| lease.is_ok());
+            if !is_active || !is_published(tx, &author, LEASE_ID, digest)? {
                 return Ok::<_, StoreError>(false);
             }
             tx.put_own(&author, kind::LOCK, LEASE_ID, &LockBody::Lease(lease)).map(|_| true)
@@ -294,10 +293,10 @@ impl ClusterLock {
         // the grants too.
         let withdrawn = async {
             if is_own {
-                self.ask_all(peers, LockRequest::Withdraw(token), CLEARED_TOLD_WITHIN).await;
+                self.ask_all(peers, LockRequest::Withdraw(token), CLEAR_NOTICE_TIMEOUT).await;
             }
         };
-        tokio::join!(withdrawn, self.gossip.gossip_round(&others, CLEARED_TOLD_WITHIN));
+        tokio::join!(withdrawn, self.gossip.gossip_round(&others, CLEAR_NOTICE_TIMEOUT));
         Ok(())
     }
 
@@ -329,7 +328,7 @@ impl ClusterLock {
         let clock = self.clock.clone();
         loop {
             revision.borrow_and_update();
-            let retry = self.retire_lock_records().await.err().map(|e| {
+            let retry = self.delete_obsolete_lock_records().await.err().map(|e| {
                 tracing::error!(error = %e, "cannot update the state of the cluster lock; retrying");
                 STORE_RETRY
             });
@@ -349,7 +348,7 @@ impl ClusterLock {
 
     /// Refreshes the lock from the store, and deletes this agent's obsolete lock records. While peers reject this agent
     /// as a duplicate identity, the records are left in place.
-    async fn retire_lock_records(&self) -> Result<(), StoreError> {
+    async fn delete_obsolete_lock_records(&self) -> Result<(), StoreError> {
         self.refresh_lock()?;
         let Some(author) = self.local.identity() else { return Ok(()) };
         let (records, is_contested) =

@@ -18,7 +18,7 @@ use std::{
 use tokio_util::sync::CancellationToken;
 
 /// How long the database must go without writes before it is checkpointed.
-const QUIET: Duration = Duration::from_secs(2);
+const IDLE_BEFORE_CHECKPOINT: Duration = Duration::from_secs(2);
 /// How often the agent retries a database that rejects writes.
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ pub struct StoreUpkeep {
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
     /// Whether the write that records this start of the agent failed and must be repeated.
-    is_start_owed: AtomicBool,
+    is_start_unwritten: AtomicBool,
 }
 
 impl StoreUpkeep {
@@ -39,7 +39,7 @@ impl StoreUpkeep {
             findings: shared.findings.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
-            is_start_owed: AtomicBool::default(),
+            is_start_unwritten: AtomicBool::default(),
         })
     }
 
@@ -57,14 +57,14 @@ impl StoreUpkeep {
             membership::publish_settings(tx, &author, own, &settings, license)
         });
         let written = write.await;
-        let is_owed = written.as_ref().is_err_and(StoreError::is_passing);
-        self.is_start_owed.store(is_owed, Ordering::SeqCst);
-        if is_owed { Ok(()) } else { written }
+        let is_unwritten = written.as_ref().is_err_and(StoreError::is_passing);
+        self.is_start_unwritten.store(is_unwritten, Ordering::SeqCst);
+        if is_unwritten { Ok(()) } else { written }
     }
 
     /// Returns how often this agent has started, including the current start even if it has not been written yet.
     pub fn count_of_starts(&self, written: u64) -> u64 {
-        written + u64::from(self.is_start_owed.load(Ordering::SeqCst))
+        written + u64::from(self.is_start_unwritten.load(Ordering::SeqCst))
     }
 
     pub async fn drive_store(self: Arc<Self>, stop: CancellationToken) {
@@ -75,7 +75,7 @@ impl StoreUpkeep {
         let mut revision = self.store.revision();
         let mut is_settled = false;
         loop {
-            let pause = if is_settled { REFUSED_RETRY } else { QUIET };
+            let pause = if is_settled { REFUSED_RETRY } else { IDLE_BEFORE_CHECKPOINT };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -86,10 +86,10 @@ impl StoreUpkeep {
                     is_settled = false;
                 }
                 () = tokio::time::sleep(pause) => {
-                    let is_owed = self.is_start_owed.load(Ordering::SeqCst);
-                    if !is_settled || is_owed || self.store.is_refused() {
+                    let is_unwritten = self.is_start_unwritten.load(Ordering::SeqCst);
+                    if !is_settled || is_unwritten || self.store.is_refused() {
                         let is_empty = self.store.settle();
-                        self.write_owed_start().await;
+                        self.retry_write_start().await;
                         is_settled = is_empty || self.store.is_refused();
                     }
                 }
@@ -97,8 +97,8 @@ impl StoreUpkeep {
         }
     }
 
-    async fn write_owed_start(&self) {
-        if self.is_start_owed.load(Ordering::SeqCst)
+    async fn retry_write_start(&self) {
+        if self.is_start_unwritten.load(Ordering::SeqCst)
             && let (Some(author), Some(entitlement)) = (self.local.identity(), self.local.entitlement())
             && let Err(e) = self.write_start(&author, entitlement.document.license_id()).await
         {

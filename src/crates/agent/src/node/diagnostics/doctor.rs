@@ -44,20 +44,20 @@ use tokio::{
 };
 
 /// The clock skew that causes a warning, and the skew that fails the check because peers will soon reject requests.
-const CLOCKS_APART: Duration = Duration::from_secs(5);
-const CLOCKS_FAR_APART: Duration = Duration::from_secs(30);
+const CLOCK_SKEW_WARN: Duration = Duration::from_secs(5);
+const CLOCK_SKEW_FAIL: Duration = Duration::from_secs(30);
 /// The free disk space below which `doctor` warns. The database's write-ahead log alone can use half of this amount.
 const FREE_MIN_BYTES: u64 = 128 << 20;
 /// The fraction of its bandwidth limit at which a service counts as saturated. Headers and pauses account for the rest.
 const LIMIT_REACHED: f64 = 0.9;
 /// How long a peer must leave UDP unanswered before `doctor` reports it. Occasional packet loss is not a fault.
 const UDP_SILENT: Duration = Duration::from_secs(10);
-const NAMED_WITHIN: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time within which a change reaches all peers, including distant ones.
-const SPREAD_WITHIN: Duration = Duration::from_secs(3);
+const PROPAGATION_TIME: Duration = Duration::from_secs(3);
 /// How long the convergence check waits for a peer's change that is still in transit to this agent.
-const NEWS_UNDER_WAY: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(1);
+const CONVERGENCE_POLL: Duration = Duration::from_millis(50);
 const DUPLICATE_ADVICE: &str =
     "Check which hosts use this identity, such as a cloned VM or a restored backup, and stop the agent on the copy.";
 
@@ -106,8 +106,11 @@ impl Doctor {
         found.extend(self.peer_checks(&peers));
         found.extend(self.convergence_check(&peers).await);
         found.extend(self.disk_check());
-        found.extend(loose_files([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]));
-        found.extend(nameless(&self.net, &peers, own).await);
+        found.extend(permission_checks([
+            &self.config.data_dir.join(identity::FILE_NAME),
+            &self.config.recovery_token_path,
+        ]));
+        found.extend(resolution_checks(&self.net, &peers, own).await);
         let status = self.status.borrow().clone();
         let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
         found.extend(route_checks(&ours));
@@ -193,10 +196,10 @@ impl Doctor {
                 .health
                 .clocks(peer.peer_id)
                 .map(|(theirs, ours)| (theirs, ours, theirs.saturating_since(ours).max(ours.saturating_since(theirs))));
-            if let Some((theirs, ours, apart)) = clocks.filter(|(.., apart)| *apart > CLOCKS_APART) {
+            if let Some((theirs, ours, apart)) = clocks.filter(|(.., apart)| *apart > CLOCK_SKEW_WARN) {
                 let cause = format!("the clock of {name} reads {theirs}, but this host's clock reads {ours}");
                 let fix = clock_advice(&name);
-                let status = if apart > CLOCKS_FAR_APART { Verdict::Fail } else { Verdict::Warn };
+                let status = if apart > CLOCK_SKEW_FAIL { Verdict::Fail } else { Verdict::Warn };
                 found.push(Check::from(Finding::new("clock.skew", cause, fix)).as_bad_as(status));
             }
             let version = self.health.peer_health(peer.peer_id).version;
@@ -216,7 +219,7 @@ impl Doctor {
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.health.cluster_view().registries;
-            let settled_at = self.events.log().newest_at().map(|at| at.plus(SPREAD_WITHIN));
+            let settled_at = self.events.log().newest_at().map(|at| at.plus(PROPAGATION_TIME));
             let is_overdue = settled_at.is_none_or(|at| self.clock.unix() > at.plus(HEARTBEAT_INTERVAL));
             let differs = |peer: &&PeerRow| {
                 let health = self.health.peer_health(peer.peer_id);
@@ -229,10 +232,10 @@ impl Doctor {
         };
         let catches_up = async {
             while !out_of_sync().is_empty() {
-                sleep(LOOK_AGAIN).await;
+                sleep(CONVERGENCE_POLL).await;
             }
         };
-        timeout(NEWS_UNDER_WAY, catches_up).await.err()?;
+        timeout(CONVERGENCE_TIMEOUT, catches_up).await.err()?;
         let names = Some(out_of_sync().join(", ")).filter(|names| !names.is_empty())?;
         let fix = format!(
             "Run `arctic cluster sync` and check again. If the hosts are still not in sync, run `arctic \
@@ -275,12 +278,12 @@ impl Doctor {
             }
             // kcp can also use the IP tunnel's port, so opening that port is enough.
             let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
-            let goes_on = service.body.transport_type == Transport::Auto;
-            let so = if goes_on { "falls back to TCP" } else { "cannot carry TCP connections" };
+            let falls_back = service.body.transport_type == Transport::Auto;
+            let so = if falls_back { "falls back to TCP" } else { "cannot carry TCP connections" };
             let name = (&service.body.name, peer.display_name());
             let cause = format!("{} does not respond over UDP, so service {} {so}", name.1, name.0);
             let fix = udp_advice(&name.1, port);
-            let status = if goes_on { Verdict::Warn } else { Verdict::Fail };
+            let status = if falls_back { Verdict::Warn } else { Verdict::Fail };
             found.push(Check::from(Finding::new("path.kcp", cause, fix)).as_bad_as(status));
         }
         found
@@ -303,7 +306,7 @@ impl Doctor {
 }
 
 /// Reports secret files that other users of the host can read.
-fn loose_files(files: [&Path; 2]) -> Vec<Check> {
+fn permission_checks(files: [&Path; 2]) -> Vec<Check> {
     let is_loose = |file: &&Path| file.exists() && !is_private(file);
     let finding = |file: &Path| {
         let cause = format!("other users of this host can read {}", file.display());
@@ -314,14 +317,14 @@ fn loose_files(files: [&Path; 2]) -> Vec<Check> {
 
 /// Reports peer endpoints whose host name does not resolve. The agent keeps using a previously resolved address until
 /// it restarts.
-async fn nameless(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) -> Vec<Check> {
+async fn resolution_checks(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) -> Vec<Check> {
     let others = peers.iter().filter(|peer| peer.trusted && Some(peer.peer_id) != own);
     let endpoints = others.flat_map(|peer| peer.all_endpoints().into_iter().map(move |at| (peer, at)));
     let mut asked = JoinSet::new();
     for (peer, endpoint) in endpoints.filter(|(_, endpoint)| endpoint.ip().is_none()) {
         let (name, host, net) = (peer.display_name(), endpoint.host().to_owned(), net.clone());
         asked.spawn(async move {
-            let answer = timeout(NAMED_WITHIN, net.resolve_uncached(&host)).await;
+            let answer = timeout(RESOLVE_TIMEOUT, net.resolve_uncached(&host)).await;
             let why = match answer {
                 Ok(Ok(_)) => return None,
                 Ok(Err(e)) => e.to_string(),
@@ -455,13 +458,13 @@ fn limit_checks(ours: &[&Service], traffic: &Traffic) -> Vec<Check> {
 fn reconciler_checks(status: &Status, found: &[Check]) -> Vec<Check> {
     let failed =
         status.reconcilers().into_iter().filter_map(|(reconciler, state)| Some((reconciler, state.failure.as_ref()?)));
-    let news = failed.filter(|(_, failure)| !is_told(found, failure));
+    let unreported = failed.filter(|(_, failure)| !is_reported(found, failure));
     let cause = |(reconciler, failure): (Reconciler, &String)| format!("{}: {failure}", reconciler.text());
     let fix = "Check the agent's log for details: `arctic logs --level warn`.";
-    news.map(|told| Finding::new("reconcile.state", cause(told), fix).into()).collect()
+    unreported.map(|told| Finding::new("reconcile.state", cause(told), fix).into()).collect()
 }
 
-fn is_told(found: &[Check], message: &str) -> bool {
+fn is_reported(found: &[Check], message: &str) -> bool {
     found.iter().any(|check| check.cause.as_ref().is_some_and(|cause| cause.ends_with(message)))
 }
 
@@ -483,7 +486,7 @@ impl Conditions<'_> {
             for condition in conditions.filter(|c| c.status == ConditionStatus::Failed) {
                 let finding = self.finding(service, condition);
                 let is_same = |check: &Check| check.id == finding.id && check.fix.as_ref() == Some(&finding.fix);
-                let is_known = is_told(found, &condition.message) || found.iter().any(is_same);
+                let is_known = is_reported(found, &condition.message) || found.iter().any(is_same);
                 if !is_known && told.insert(finding.clone()) {
                     checks.push(finding.into());
                 }

@@ -2,7 +2,7 @@
 //! connection and over the transports that services use. Each agent takes part in one measurement at a time, whichever
 //! peer requested it.
 
-use super::ping::{Pinger, Way};
+use super::ping::{Pinger, Prober};
 use crate::{
     node::{
         cluster::view::HealthView,
@@ -36,12 +36,12 @@ use tokio::{
 
 /// How long a measurement waits for the previous one to end. The request for the next transfer can arrive just before
 /// the end of the last transfer is noticed.
-const TURN_WITHIN: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout from the HTTP upgrade to the first byte, and from the last byte to the receiver's byte count.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How far the sender may fall behind its pacing schedule and still catch up.
 const CREDIT: Duration = Duration::from_millis(20);
-const IDLE_QUESTIONS: usize = 5;
+const IDLE_PROBES: usize = 5;
 /// The pause between two RTT probes.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -91,7 +91,7 @@ enum Over {
 enum Failure {
     /// The whole measurement is rejected, so no other transport will have a result either.
     Refused(Refused),
-    Way(String),
+    Transport(String),
     /// The sender's host does not support this kind of connection.
     Absent,
 }
@@ -123,13 +123,13 @@ async fn send(
 }
 
 /// Extracts the sender's counters from the header of each block of test data.
-struct Heads {
+struct HeaderReader {
     at: usize,
     head: [u8; Sent::BYTES],
     last: Sent,
 }
 
-impl Heads {
+impl HeaderReader {
     fn read(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             let (now, rest) = data.split_at(data.len().min(BLOCK_BYTES - self.at));
@@ -148,12 +148,12 @@ impl Heads {
 
 /// Counts the bytes that arrive during `seconds`, after a warm-up.
 async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn Clock) -> io::Result<(Arrived, Sent)> {
-    let mut heads = Heads { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
+    let mut headers = HeaderReader { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
     let mut buffer = vec![0; BLOCK_BYTES];
     let mut read = async |within| match timeout(within, stream.read(&mut buffer)).await {
         Ok(Ok(0)) => Err(io::ErrorKind::UnexpectedEof.into()),
         Ok(Ok(length)) => {
-            heads.read(&buffer[..length]);
+            headers.read(&buffer[..length]);
             Ok(Some(length as u64))
         }
         Ok(Err(e)) => Err(e),
@@ -177,7 +177,7 @@ async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn 
     };
     let (since, bytes) = counted.unwrap_or((start, 0));
     let micros = u64::try_from((now - since).as_micros()).unwrap_or(u64::MAX);
-    Ok((Arrived { bytes, micros }, heads.last))
+    Ok((Arrived { bytes, micros }, headers.last))
 }
 
 /// Both ends of a throughput measurement.
@@ -214,9 +214,9 @@ impl PerfRunner {
         })
     }
 
-    async fn turn_to_measure(&self) -> Result<OwnedMutexGuard<()>, Refused> {
-        let turn = timeout(TURN_WITHIN, self.measuring.clone().lock_owned()).await;
-        turn.map_err(|_| {
+    async fn lock_measurement(&self) -> Result<OwnedMutexGuard<()>, Refused> {
+        let guard = timeout(LOCK_TIMEOUT, self.measuring.clone().lock_owned()).await;
+        guard.map_err(|_| {
             Refused::new(Code::Conflict, "another throughput measurement is already running on this agent")
                 .with_hint("only one measurement can run at a time; try again in a few seconds")
         })
@@ -228,13 +228,13 @@ impl PerfRunner {
         if asked.bbr && !self.data_plane.offers_bbr() {
             return Err(Refused::new(Code::InvalidRequest, "BBR congestion control is not available on this host"));
         }
-        let turn = self.turn_to_measure().await?;
+        let guard = self.lock_measurement().await?;
         let this = self.clone();
         tokio::spawn(async move {
             let longest = Duration::from_millis(Perf::START_MS) + Duration::from_secs(asked.seconds.into());
             let served = timeout(longest + 2 * SILENCE_MAX, this.take_part(&asked, switched)).await;
             tracing::debug!(%from, ?served, "finished a throughput measurement for a peer");
-            drop(turn);
+            drop(guard);
         });
         Ok(())
     }
@@ -259,9 +259,9 @@ impl PerfRunner {
 
     /// Measures the throughput to a peer, one transport after another.
     pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
-        let _turn = self.turn_to_measure().await?;
+        let _guard = self.lock_measurement().await?;
         let mut idle = Vec::new();
-        drop(timeout(SILENCE_MAX, self.watch_round_trip(peer, IDLE_QUESTIONS, &mut idle)).await);
+        drop(timeout(SILENCE_MAX, self.watch_round_trip(peer, IDLE_PROBES, &mut idle)).await);
         let chosen = self.engines.choice_for(peer).map_or(Transport::Tcp, |choice| choice.transport);
         let direct = |bbr| Over::Direct { bbr };
         let compared = [direct(false), direct(true), Over::Carrier(Transport::Tcp), Over::Carrier(Transport::Kcp)];
@@ -279,7 +279,7 @@ impl PerfRunner {
             match self.measure(peer, over, options).await {
                 Ok(measured) => ways.push(Measured { way, status: "ok", ..measured }),
                 Err(Failure::Refused(refused)) => return Err(refused),
-                Err(Failure::Way(reason)) => {
+                Err(Failure::Transport(reason)) => {
                     ways.push(Measured { way, status: "failed", reason: Some(reason), ..Measured::default() });
                 }
                 Err(Failure::Absent) => {}
@@ -290,9 +290,9 @@ impl PerfRunner {
 
     /// Measures the RTT to the peer's API `count` times, over a separate connection.
     async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
-        let mut way = Way::to_api(&self.pinger, peer);
+        let mut way = Prober::to_api(&self.pinger, peer);
         for _ in 0..count {
-            match way.ask_api().await {
+            match way.probe_api().await {
                 Ok((round_trip, _)) => round_trips.push(round_trip),
                 Err(e) => tracing::debug!(%peer, error = %e, "an RTT probe failed"),
             }
@@ -307,9 +307,11 @@ impl PerfRunner {
             return Err(Failure::Absent);
         }
         let connection = match over {
-            Over::Direct { .. } => {
-                self.reachability.connect_to_endpoint(peer, true).await.map_err(|e| Failure::Way(e.to_string()))?
-            }
+            Over::Direct { .. } => self
+                .reachability
+                .connect_to_endpoint(peer, true)
+                .await
+                .map_err(|e| Failure::Transport(e.to_string()))?,
             Over::Carrier(transport) => self.call_by(peer, transport).await?,
         };
         let identity = self.local.identity().ok_or(Failure::Absent)?;
@@ -323,7 +325,7 @@ impl PerfRunner {
             CallError::Denied { status: 409, text } => {
                 Failure::Refused(Refused::new(Code::Conflict, format!("{}: {text}", peers::name_of(&self.store, peer))))
             }
-            other => Failure::Way(other.to_string()),
+            other => Failure::Transport(other.to_string()),
         })?;
         let mut loaded = Vec::new();
         let transferred = tokio::select! {
@@ -331,7 +333,7 @@ impl PerfRunner {
             transferred = self.transfer(stream, &asked) => transferred,
             () = self.watch_round_trip(peer, usize::MAX, &mut loaded) => Err(io::ErrorKind::TimedOut.into()),
         };
-        let (Arrived { bytes, micros }, sent) = transferred.map_err(|e| Failure::Way(e.to_string()))?;
+        let (Arrived { bytes, micros }, sent) = transferred.map_err(|e| Failure::Transport(e.to_string()))?;
         let by_kernel = !sent.congestion.is_empty();
         Ok(Measured {
             congestion: by_kernel.then_some(sent.congestion),
@@ -368,11 +370,11 @@ impl PerfRunner {
 
     async fn call_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
         let questions =
-            self.engines.questions().ok_or_else(|| Failure::Way("the data plane is not running".to_owned()))?;
+            self.engines.questions().ok_or_else(|| Failure::Transport("the data plane is not running".to_owned()))?;
         match questions.call(peer, transport).await {
             Ok(stream) => Ok(Connection::to(peer, stream)),
             Err(EchoError::TooOld) => Err(Failure::Refused(self.too_old_to_measure(peer))),
-            Err(e) => Err(Failure::Way(e.to_string())),
+            Err(e) => Err(Failure::Transport(e.to_string())),
         }
     }
 
@@ -402,9 +404,9 @@ mod tests {
             block
         });
         for piece in [1, 7, 1000, BLOCK_BYTES, 2 * BLOCK_BYTES] {
-            let mut heads = Heads { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
-            blocks.concat().chunks(piece).for_each(|piece| heads.read(piece));
-            assert_eq!(heads.last, said(2), "in pieces of {piece}");
+            let mut headers = HeaderReader { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
+            blocks.concat().chunks(piece).for_each(|piece| headers.read(piece));
+            assert_eq!(headers.last, said(2), "in pieces of {piece}");
         }
     }
 

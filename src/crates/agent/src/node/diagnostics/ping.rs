@@ -19,15 +19,15 @@ use tokio::time::{sleep, timeout};
 /// The pause between two probes over the same transport.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for one probe.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The IP tunnel does not retransmit, so a tunnel probe counts as lost after this many times the longest RTT so far,
 /// plus `LATE`.
 const LATE_ROUND_TRIPS: u32 = 4;
 const LATE: Duration = Duration::from_millis(300);
 /// The time limit for a whole ping. Probes that have not been sent by then are skipped.
-const ASKED_WITHIN: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of probes after which a transport that has never responded is given up.
-const IN_VAIN_MAX: u32 = 2;
+const UNANSWERED_MAX: u32 = 2;
 
 /// The result of pinging a peer over the API, one transport or the IP tunnel.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -52,7 +52,7 @@ pub struct Plane {
 }
 
 #[derive(Default)]
-struct Answers {
+struct ProbeResults {
     round_trips: Vec<Duration>,
     asked: u32,
     sent: u32,
@@ -63,13 +63,13 @@ struct Answers {
     is_off: bool,
 }
 
-impl Answers {
+impl ProbeResults {
     fn plane(mut self, plane: &'static str) -> Plane {
         self.round_trips.sort();
         let count = self.round_trips.len();
         let ms = |time: Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
         let total: Duration = self.round_trips.iter().sum();
-        let nearly_longest = (count * 99).div_ceil(100).saturating_sub(1);
+        let p99_index = (count * 99).div_ceil(100).saturating_sub(1);
         Plane {
             plane,
             status: if self.is_off {
@@ -84,7 +84,7 @@ impl Answers {
             loss: (self.sent > 0).then(|| (f64::from(self.lost) * 1000.0 / f64::from(self.sent)).round() / 10.0),
             rtt_min_ms: self.round_trips.first().copied().map(ms),
             rtt_avg_ms: (count > 0).then(|| ms(total / u32::try_from(count).unwrap_or(1))),
-            rtt_p99_ms: self.round_trips.get(nearly_longest).copied().map(ms),
+            rtt_p99_ms: self.round_trips.get(p99_index).copied().map(ms),
             endpoint: self.endpoint,
             mtu: self.mtu,
             reason: self.reason.filter(|_| count == 0),
@@ -109,12 +109,12 @@ impl Answers {
                 self.reason = Some(e.to_string());
             }
         }
-        !self.round_trips.is_empty() || self.asked < IN_VAIN_MAX
+        !self.round_trips.is_empty() || self.asked < UNANSWERED_MAX
     }
 }
 
 /// Probes a peer over the API, one transport or the IP tunnel.
-pub struct Way<'a> {
+pub struct Prober<'a> {
     pinger: &'a Pinger,
     peer: PeerId,
     by: By,
@@ -129,36 +129,36 @@ enum By {
     Tunnel,
 }
 
-impl<'a> Way<'a> {
+impl<'a> Prober<'a> {
     pub fn to_api(pinger: &'a Pinger, peer: PeerId) -> Self {
         Self { pinger, peer, by: By::Api, line: None }
     }
 
-    async fn ask_often(mut self, count: u32) -> Answers {
-        let mut answers = Answers::default();
+    async fn probe_repeatedly(mut self, count: u32) -> ProbeResults {
+        let mut results = ProbeResults::default();
         let asked = async {
             for n in 0..count {
                 if n > 0 {
                     sleep(PAUSE).await;
                 }
-                let longest = answers.round_trips.iter().max().filter(|_| matches!(self.by, By::Tunnel));
-                let patience = longest.map_or(PATIENCE, |longest| LATE_ROUND_TRIPS * *longest + LATE);
-                let answer = timeout(patience, self.ask()).await;
-                if !answers.take(
+                let longest = results.round_trips.iter().max().filter(|_| matches!(self.by, By::Tunnel));
+                let probe_timeout = longest.map_or(PROBE_TIMEOUT, |longest| LATE_ROUND_TRIPS * *longest + LATE);
+                let answer = timeout(probe_timeout, self.ask()).await;
+                if !results.take(
                     answer.unwrap_or_else(|_| Err(EchoError::Silent("timed out waiting for a response".to_owned()))),
                 ) {
                     break;
                 }
             }
         };
-        drop(timeout(ASKED_WITHIN, asked).await);
-        answers
+        drop(timeout(PING_TIMEOUT, asked).await);
+        results
     }
 
     async fn ask(&mut self) -> Result<(Echo, Option<String>), EchoError> {
         let by = match self.by {
             By::Api => {
-                let (round_trip, host) = self.ask_api().await.map_err(|e| EchoError::Silent(e.to_string()))?;
+                let (round_trip, host) = self.probe_api().await.map_err(|e| EchoError::Silent(e.to_string()))?;
                 return Ok((Echo { round_trip, at: None, mtu: None, sent: 1, lost: 0 }, Some(host)));
             }
             By::Transport(transport) => Some(transport),
@@ -171,7 +171,7 @@ impl<'a> Way<'a> {
     }
 
     /// Probes the peer's API. Returns the RTT and the endpoint that responded.
-    pub async fn ask_api(&mut self) -> io::Result<(Duration, String)> {
+    pub async fn probe_api(&mut self) -> io::Result<(Duration, String)> {
         let (Pinger { clock, store, reachability, .. }, peer) = (self.pinger, self.peer);
         let known = store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
         let endpoints = reachability.reached().in_order(peer, known.unwrap_or_default(), clock.mono());
@@ -210,7 +210,7 @@ impl Pinger {
 
     /// Sends `count` probes each over the API, `tcp`, `kcp` and the IP tunnel, stopping after 20 s.
     pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
-        let by = |by| Way { pinger: self, peer, by, line: None }.ask_often(count);
+        let by = |by| Prober { pinger: self, peer, by, line: None }.probe_repeatedly(count);
         let (api, tcp, kcp, tunnel) = tokio::join!(
             by(By::Api),
             by(By::Transport(Transport::Tcp)),
@@ -230,21 +230,21 @@ mod tests {
         let echo = |ms| Echo { round_trip: Duration::from_millis(ms), at: None, mtu: None, sent: 4, lost: 1 };
         let answer = |ms| Ok((echo(ms), None));
         let silent = || Err(EchoError::Silent("refused".to_owned()));
-        let mut answers = Answers::default();
+        let mut results = ProbeResults::default();
         assert!(
-            answers.take(silent()) && answers.take(answer(30)) && answers.take(answer(10)) && answers.take(silent())
+            results.take(silent()) && results.take(answer(30)) && results.take(answer(10)) && results.take(silent())
         );
-        let plane = answers.plane("tcp");
+        let plane = results.plane("tcp");
         assert_eq!((plane.status, plane.asked, plane.answered, plane.loss), ("ok", 4, 2, Some(40.0)));
         assert_eq!((plane.rtt_min_ms, plane.rtt_avg_ms, plane.rtt_p99_ms), (Some(10.0), Some(20.0), Some(30.0)));
         assert_eq!(plane.reason, None);
 
-        let mut answers = Answers::default();
-        assert!(answers.take(silent()) && !answers.take(silent()));
-        let plane = answers.plane("kcp");
+        let mut results = ProbeResults::default();
+        assert!(results.take(silent()) && !results.take(silent()));
+        let plane = results.plane("kcp");
         assert_eq!((plane.status, plane.loss, plane.reason.as_deref()), ("silent", Some(100.0), Some("refused")));
-        let mut answers = Answers::default();
-        assert!(!answers.take(Err(EchoError::Off("no license"))));
-        assert_eq!(answers.plane("tunnel").status, "off");
+        let mut results = ProbeResults::default();
+        assert!(!results.take(Err(EchoError::Off("no license"))));
+        assert_eq!(results.plane("tunnel").status, "off");
     }
 }

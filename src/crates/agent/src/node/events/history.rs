@@ -37,7 +37,7 @@ pub struct History<T> {
     newest: watch::Sender<u64>,
     files: Mutex<Files>,
     /// Whether some entries may not have been written to the file yet.
-    is_owed: AtomicBool,
+    is_dirty: AtomicBool,
 }
 
 struct Files {
@@ -80,7 +80,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
             }
         }
         let newest = watch::Sender::new(files.written);
-        Self { kept: Mutex::new(kept), newest, files: Mutex::new(files), is_owed: AtomicBool::new(false) }
+        Self { kept: Mutex::new(kept), newest, files: Mutex::new(files), is_dirty: AtomicBool::new(false) }
     }
 
     pub fn record(&self, entries: impl IntoIterator<Item = T>) {
@@ -95,20 +95,20 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         }
         self.newest.send_replace(number);
         drop(kept);
-        self.is_owed.store(true, SeqCst);
+        self.is_dirty.store(true, SeqCst);
         self.write();
     }
 
     /// Writes the pending entries. Only one thread waits for the disk, and it also writes the entries that other
     /// threads record in the meantime.
     fn write(&self) {
-        while self.is_owed.load(SeqCst) {
+        while self.is_dirty.load(SeqCst) {
             let mut files = match self.files.try_lock() {
                 Ok(files) => files,
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
                 Err(TryLockError::WouldBlock) => return,
             };
-            self.is_owed.store(false, SeqCst);
+            self.is_dirty.store(false, SeqCst);
             let outcome = allowed_to_block(|| {
                 loop {
                     let batch: Vec<_> = after(&self.kept(), files.written).take(BATCH_MAX).cloned().collect();
@@ -118,7 +118,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
                     files.append(&batch)?;
                 }
             });
-            files.tell(outcome);
+            files.log_outcome(outcome);
         }
     }
 
@@ -173,7 +173,7 @@ impl Files {
     }
 
     /// Logs when writes to the history file start to fail and when they recover.
-    fn tell(&mut self, outcome: io::Result<()>) {
+    fn log_outcome(&mut self, outcome: io::Result<()>) {
         let path = self.current.display();
         match &outcome {
             Err(error) if !self.is_refused => {
@@ -195,7 +195,7 @@ mod tests {
         History::open(directory.join("log.jsonl"))
     }
 
-    fn told(history: &History<String>) -> Vec<(u64, String)> {
+    fn entries_of(history: &History<String>) -> Vec<(u64, String)> {
         history.after(0).iter().map(|entry| (entry.number, entry.entry.clone())).collect()
     }
 
@@ -214,9 +214,9 @@ mod tests {
             let history = open(directory.path());
             assert_eq!(*history.newest().borrow(), number - 1);
             history.record([entry(number).1]);
-            assert_eq!(told(&history), (1..=number).map(entry).collect::<Vec<_>>());
+            assert_eq!(entries_of(&history), (1..=number).map(entry).collect::<Vec<_>>());
         }
-        assert_eq!(told(&open(directory.path())), (1..=6).map(entry).collect::<Vec<_>>());
+        assert_eq!(entries_of(&open(directory.path())), (1..=6).map(entry).collect::<Vec<_>>());
     }
 
     #[test]
@@ -225,8 +225,8 @@ mod tests {
         let history = open(directory.path());
         history.record((1..=25_000).map(|number| entry(number).1));
         let last: Vec<_> = (15_001..=25_000).map(entry).collect();
-        assert_eq!(told(&history), last);
-        assert_eq!(told(&open(directory.path())), last);
+        assert_eq!(entries_of(&history), last);
+        assert_eq!(entries_of(&open(directory.path())), last);
         history.record(["x".repeat(FILE_MAX_BYTES as usize)]);
         (0..5).for_each(|_| history.record(["y".repeat(FILE_MAX_BYTES as usize / 2)]));
         let sizes = fs::read_dir(directory.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
@@ -240,10 +240,10 @@ mod tests {
         let missing = directory.path().join("later");
         let history = open(&missing);
         (1..=300).for_each(|number| history.record([entry(number).1]));
-        assert_eq!(told(&history).len(), 300);
+        assert_eq!(entries_of(&history).len(), 300);
         fs::create_dir(&missing).unwrap();
         history.record([entry(301).1]);
-        assert_eq!(told(&open(&missing)), (1..=301).map(entry).collect::<Vec<_>>());
+        assert_eq!(entries_of(&open(&missing)), (1..=301).map(entry).collect::<Vec<_>>());
     }
 
     #[test]

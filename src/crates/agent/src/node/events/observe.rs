@@ -41,10 +41,10 @@ const HOLD_FIRST: Duration = Duration::from_secs(30);
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
 /// How long a flapping peer must stay in one state before that state is reported.
 const STEADY: Duration = Duration::from_secs(60);
-/// After reading the store, the observer pauses for this multiple of the time that the read took, up to `REST_LONGEST`.
+/// After reading the store, the observer pauses for this multiple of the time that the read took, up to `PAUSE_LONGEST`.
 /// A burst of changes then cannot monopolize the CPU, and a single change is still reported immediately.
-const REST_FACTOR: u32 = 3;
-const REST_LONGEST: Duration = Duration::from_millis(500);
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_LONGEST: Duration = Duration::from_millis(500);
 /// How long the observer sleeps when no health event is being held back.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
@@ -52,7 +52,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(3600);
 #[derive(Debug, Clone, PartialEq, Default)]
 struct StoreSnapshot {
     services: BTreeMap<ServiceId, Service>,
-    credentials: BTreeMap<ClientId, HeldCredential>,
+    credentials: BTreeMap<ClientId, CredentialSnapshot>,
     /// The names of the trusted peers, excluding this agent.
     peers: BTreeMap<PeerId, String>,
     own: Option<(PeerId, String)>,
@@ -61,7 +61,7 @@ struct StoreSnapshot {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct HeldCredential {
+struct CredentialSnapshot {
     issuer: PeerId,
     rotated_at: Option<UnixTime>,
     description: String,
@@ -69,7 +69,7 @@ struct HeldCredential {
 
 /// A snapshot of all state that events are generated from, except the health of peers.
 #[derive(Debug, Clone, PartialEq, Default)]
-struct Seen {
+struct Snapshot {
     held: Arc<StoreSnapshot>,
     lock: Option<(Digest, Value)>,
     license: Option<(State, UnixTime)>,
@@ -83,19 +83,19 @@ struct Seen {
     ip_forwarding: IpForwarding,
 }
 
-impl Seen {
+impl Snapshot {
     /// Returns the events for the changes since the snapshot `before`.
-    fn news_since(&self, before: &Seen) -> Vec<News> {
+    fn events_since(&self, before: &Snapshot) -> Vec<News> {
         let mut news = Vec::new();
         if !Arc::ptr_eq(&self.held, &before.held) {
-            news.extend(self.held.news_since(&before.held));
+            news.extend(self.held.events_since(&before.held));
         }
         if self.lock.as_ref().map(|(token, _)| token) != before.lock.as_ref().map(|(token, _)| token) {
-            let told = |kind, lock: &Option<(Digest, Value)>| {
+            let reported = |kind, lock: &Option<(Digest, Value)>| {
                 lock.as_ref().map(|(_, shown)| News::new(kind, json!({ "lock": shown })))
             };
-            news.extend(told("cluster.unlocked", &before.lock));
-            news.extend(told("cluster.locked", &self.lock));
+            news.extend(reported("cluster.unlocked", &before.lock));
+            news.extend(reported("cluster.locked", &self.lock));
         }
         if let Some((state, since)) = self.license
             && before.license.map(|(state, _)| state) != Some(state)
@@ -104,7 +104,7 @@ impl Seen {
         }
         for (id, conditions) in &self.conditions {
             let old = before.conditions.get(id).map_or(&[][..], Vec::as_slice);
-            news.extend(self.condition_news(*id, old, conditions));
+            news.extend(self.condition_events(*id, old, conditions));
         }
         for (id, target) in &self.targets {
             if let (Some(service), Some(old)) = (self.held.services.get(id), before.targets.get(id))
@@ -134,18 +134,18 @@ impl Seen {
         news
     }
 
-    /// Returns an event if this process has enabled IP forwarding since the last report. `told` is the number of
+    /// Returns an event if this process has enabled IP forwarding since the last report. `reported` is the number of
     /// changes that were already reported.
-    fn forwarding_news(&self, told: u64) -> Option<News> {
+    fn forwarding_event(&self, reported: u64) -> Option<News> {
         let IpForwarding { turned_on, changes, .. } = &self.ip_forwarding;
-        (*changes > told).then(|| {
+        (*changes > reported).then(|| {
             let settings: Vec<_> =
                 turned_on.iter().map(|family| HostSetting::forwarding(*family).assignment()).collect();
             News::new("forwarding.enabled", json!({ "settings": settings.join(" ") }))
         })
     }
 
-    fn condition_news(&self, id: ServiceId, old: &[Condition], new: &[Condition]) -> Vec<News> {
+    fn condition_events(&self, id: ServiceId, old: &[Condition], new: &[Condition]) -> Vec<News> {
         let about = |service: &Service| self.held.subject(service);
         let Some(mut data) = self.held.services.get(&id).map(about) else { return Vec::new() };
         let mut news = Vec::new();
@@ -173,7 +173,7 @@ impl Seen {
 }
 
 impl StoreSnapshot {
-    fn news_since(&self, before: &StoreSnapshot) -> Vec<News> {
+    fn events_since(&self, before: &StoreSnapshot) -> Vec<News> {
         let mut news = Vec::new();
         for id in self.aliases.difference(&before.aliases) {
             news.push(News::new("cluster.merged", json!({"cluster_id": self.cluster, "alias": id})));
@@ -192,7 +192,7 @@ impl StoreSnapshot {
         }
         let deleted = before.services.iter().filter(|(id, _)| !self.services.contains_key(id));
         news.extend(deleted.map(|(_, service)| News::new("service.deleted", before.subject(service))));
-        let credential = |kind, id: &ClientId, HeldCredential { issuer, description, .. }: &HeldCredential| {
+        let credential = |kind, id: &ClientId, CredentialSnapshot { issuer, description, .. }: &CredentialSnapshot| {
             let issuer_name = self.name_of(*issuer).or_else(|| before.name_of(*issuer));
             let data = json!({"client_id": id, "description": description,
                 "issuer_peer_id": issuer, "issuer_peer_name": issuer_name});
@@ -294,9 +294,9 @@ struct Health {
 
 /// The health of each peer as it was last reported.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Healths(BTreeMap<PeerId, ReportedHealth>);
+struct HealthReports(BTreeMap<PeerId, ReportedHealth>);
 
-impl Healths {
+impl HealthReports {
     /// Returns the health events that are due now, and the time at which the next held-back event is due.
     fn news(&mut self, now: Mono, current: &BTreeMap<PeerId, Health>) -> (Vec<News>, Option<Mono>) {
         self.0.retain(|peer, _| current.contains_key(peer));
@@ -308,20 +308,21 @@ impl Healths {
                 PeerStatus::Unreachable => "peer.unreachable",
                 PeerStatus::Discovered | PeerStatus::Handshaking => continue,
             };
-            let told = self.0.get_mut(peer).map(|told| {
-                if told.seen.0 != *status {
-                    told.seen = (*status, now);
+            let reported = self.0.get_mut(peer).map(|reported| {
+                if reported.seen.0 != *status {
+                    reported.seen = (*status, now);
                 }
-                *told
+                *reported
             });
-            if told.is_some_and(|told| told.status == *status) {
+            if reported.is_some_and(|reported| reported.status == *status) {
                 continue;
             }
-            if let Some(due) = told.map(ReportedHealth::due).filter(|due| *due > now) {
+            if let Some(due) = reported.map(ReportedHealth::due).filter(|due| *due > now) {
                 next = Some(next.map_or(due, |next| next.min(due)));
                 continue;
             }
-            let flaps = told.map_or(0, |told| if now - told.at >= HOLD_LONGEST { 1 } else { told.flaps + 1 });
+            let flaps =
+                reported.map_or(0, |reported| if now - reported.at >= HOLD_LONGEST { 1 } else { reported.flaps + 1 });
             self.0.insert(*peer, ReportedHealth { status: *status, at: now, flaps, seen: (*status, now) });
             let mut about = json!({"peer_id": peer, "name": name, "status": status});
             if let Some(reason) = reason {
@@ -365,15 +366,15 @@ impl Observer {
         let mut revision = self.store.revision();
         let mut entitlement = self.local.entitlement_watch();
         let mut status = self.status.subscribe();
-        let mut seen = is_new.then(Seen::default);
-        let mut healths = Healths::default();
+        let mut seen = is_new.then(Snapshot::default);
+        let mut healths = HealthReports::default();
         let mut is_stale = true;
         loop {
             let (began, mut rest) = (Instant::now(), Duration::ZERO);
-            let wait = match self.tell_news(&mut seen, &mut healths, is_stale) {
+            let wait = match self.record_changes(&mut seen, &mut healths, is_stale) {
                 Ok(wait) => {
                     if std::mem::replace(&mut is_stale, false) {
-                        rest = (began.elapsed() * REST_FACTOR).min(REST_LONGEST);
+                        rest = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_LONGEST);
                     }
                     wait
                 }
@@ -406,23 +407,23 @@ impl Observer {
 
     /// Records the differences from the snapshot `seen` as events, and replaces the snapshot. Returns the time until a
     /// held-back event is due. `is_stale` says whether the store has changed since the snapshot.
-    fn tell_news(
+    fn record_changes(
         &self,
-        seen: &mut Option<Seen>,
-        healths: &mut Healths,
+        seen: &mut Option<Snapshot>,
+        healths: &mut HealthReports,
         is_stale: bool,
     ) -> Result<Duration, StoreError> {
         let known = seen.as_ref().map(|seen| seen.held.clone());
         let held = match known.clone().filter(|_| !is_stale) {
             Some(held) => held,
             None => {
-                let held = self.look_into_store()?;
+                let held = self.read_store()?;
                 known.filter(|known| **known == held).unwrap_or_else(|| Arc::new(held))
             }
         };
-        let now = self.look(held)?;
-        let mut news = seen.as_ref().map(|before| now.news_since(before)).unwrap_or_default();
-        news.extend(now.forwarding_news(seen.as_ref().map_or(0, |before| before.ip_forwarding.changes)));
+        let now = self.snapshot(held)?;
+        let mut news = seen.as_ref().map(|before| now.events_since(before)).unwrap_or_default();
+        news.extend(now.forwarding_event(seen.as_ref().map_or(0, |before| before.ip_forwarding.changes)));
         let mono = self.clock.mono();
         let (of_peers, next) = healths.news(mono, &self.healths(&now.held));
         news.extend(of_peers);
@@ -433,7 +434,7 @@ impl Observer {
         Ok(next.map_or(IDLE_WAIT, |due| due.saturating_since(mono)))
     }
 
-    fn look_into_store(&self) -> Result<StoreSnapshot, StoreError> {
+    fn read_store(&self) -> Result<StoreSnapshot, StoreError> {
         let own = self.local.identity().map(|i| i.peer_id);
         self.store.read(|v| {
             let cluster = v.cluster()?;
@@ -446,7 +447,7 @@ impl Observer {
                     .into_iter()
                     .map(|(issuer, body)| {
                         let (rotated_at, description) = (body.rotated_at, body.description);
-                        (body.client_id, HeldCredential { issuer, rotated_at, description })
+                        (body.client_id, CredentialSnapshot { issuer, rotated_at, description })
                     })
                     .collect(),
                 peers: others.into_iter().collect(),
@@ -457,13 +458,13 @@ impl Observer {
         })
     }
 
-    fn look(&self, held: Arc<StoreSnapshot>) -> Result<Seen, StoreError> {
+    fn snapshot(&self, held: Arc<StoreSnapshot>) -> Result<Snapshot, StoreError> {
         let status = self.status.borrow().clone();
         let lock = self.cluster_lock.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
         let left_open = held.services.iter().filter(|(_, service)| service.body.transport_type == Transport::Auto);
         let choices = left_open.filter_map(|(id, _)| Some((*id, self.engines.choice_for(*status.targets.get(id)?)?)));
         let drift_repairs = status.reconcilers().map(|(reconciler, status)| (reconciler, status.drift_repairs));
-        Ok(Seen {
+        Ok(Snapshot {
             choices: choices.collect(),
             held,
             lock,
@@ -520,14 +521,14 @@ mod tests {
 
     #[test]
     fn the_event_type_depends_on_what_changed_in_a_service() {
-        let told = |old: &StoreSnapshot, new: &StoreSnapshot| kinds(&new.news_since(old));
+        let reported = |old: &StoreSnapshot, new: &StoreSnapshot| kinds(&new.events_since(old));
         let (one, none) = (held([service(1, "a", 0)]), held([]));
-        assert_eq!(told(&none, &one), ["service.created"]);
-        assert_eq!(told(&one, &one), [""; 0]);
-        assert_eq!(told(&one, &held([service(2, "b", 0)])), ["service.updated"]);
-        assert_eq!(told(&one, &held([service(2, "a", 1)])), ["route.changed"]);
-        assert_eq!(told(&one, &held([service(2, "b", 1)])), ["service.updated", "route.changed"]);
-        assert_eq!(told(&one, &none), ["service.deleted"]);
+        assert_eq!(reported(&none, &one), ["service.created"]);
+        assert_eq!(reported(&one, &one), [""; 0]);
+        assert_eq!(reported(&one, &held([service(2, "b", 0)])), ["service.updated"]);
+        assert_eq!(reported(&one, &held([service(2, "a", 1)])), ["route.changed"]);
+        assert_eq!(reported(&one, &held([service(2, "b", 1)])), ["service.updated", "route.changed"]);
+        assert_eq!(reported(&one, &none), ["service.deleted"]);
     }
 
     #[test]
@@ -544,39 +545,39 @@ mod tests {
         let one = service(3, "a", 0);
         let id = one.id;
         let held = Arc::new(held([one]));
-        let seen = |condition: Condition| Seen {
+        let seen = |condition: Condition| Snapshot {
             held: held.clone(),
             conditions: BTreeMap::from([(id, vec![condition])]),
-            ..Seen::default()
+            ..Snapshot::default()
         };
-        let nothing = Seen { held: held.clone(), ..Seen::default() };
+        let nothing = Snapshot { held: held.clone(), ..Snapshot::default() };
         let applied = seen(condition(ConditionStatus::Applied, "APPLIED", 3));
         let later = seen(condition(ConditionStatus::Applied, "APPLIED", 4));
         let failed = seen(condition(ConditionStatus::Failed, "X", 4));
-        assert_eq!(kinds(&applied.news_since(&nothing)), ["service.applied"]);
-        assert_eq!(kinds(&applied.news_since(&applied)), [""; 0]);
-        assert_eq!(kinds(&later.news_since(&applied)), ["service.applied"]);
-        assert_eq!(kinds(&failed.news_since(&later)), ["service.failed"]);
-        assert_eq!(kinds(&seen(condition(ConditionStatus::Failed, "X", 5)).news_since(&failed)), [""; 0]);
-        assert_eq!(kinds(&seen(condition(ConditionStatus::Pending, "Y", 5)).news_since(&failed)), [""; 0]);
-        let repaired = Seen { drift_repairs: BTreeMap::from([(Reconciler::Network, 1)]), ..nothing.clone() };
-        assert_eq!(kinds(&repaired.news_since(&nothing)), ["drift.repaired"]);
+        assert_eq!(kinds(&applied.events_since(&nothing)), ["service.applied"]);
+        assert_eq!(kinds(&applied.events_since(&applied)), [""; 0]);
+        assert_eq!(kinds(&later.events_since(&applied)), ["service.applied"]);
+        assert_eq!(kinds(&failed.events_since(&later)), ["service.failed"]);
+        assert_eq!(kinds(&seen(condition(ConditionStatus::Failed, "X", 5)).events_since(&failed)), [""; 0]);
+        assert_eq!(kinds(&seen(condition(ConditionStatus::Pending, "Y", 5)).events_since(&failed)), [""; 0]);
+        let repaired = Snapshot { drift_repairs: BTreeMap::from([(Reconciler::Network, 1)]), ..nothing.clone() };
+        assert_eq!(kinds(&repaired.events_since(&nothing)), ["drift.repaired"]);
     }
 
     #[test]
     fn a_flapping_peer_causes_few_events_and_its_final_state_is_reported() {
         let peer = PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
         let current = |status| BTreeMap::from([(peer, Health { name: "tokyo".to_owned(), status, reason: None })]);
-        let (mut healths, mut now, mut told) = (Healths::default(), Mono::from_ms(0), 0);
+        let (mut healths, mut now, mut reported) = (HealthReports::default(), Mono::from_ms(0), 0);
         assert_eq!(kinds(&healths.news(now, &current(PeerStatus::Healthy)).0), ["peer.healthy"]);
         // A peer becomes unhealthy only after 30 s without a heartbeat.
         for _ in 0..50 {
             for (status, seconds) in [(PeerStatus::Unhealthy, 10), (PeerStatus::Healthy, 30)] {
                 now = now + Duration::from_secs(seconds);
-                told += healths.news(now, &current(status)).0.len();
+                reported += healths.news(now, &current(status)).0.len();
             }
         }
-        assert!(told <= 5, "{told} events for 50 flaps");
+        assert!(reported <= 5, "{reported} events for 50 flaps");
         for status in [PeerStatus::Unhealthy, PeerStatus::Healthy] {
             let (news, due) = healths.news(now, &current(status));
             if news.is_empty() && healths.0[&peer].status != status {

@@ -11,16 +11,16 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-const QUESTION: &[u8] = b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n";
+const LIVEZ_REQUEST: &[u8] = b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n";
 /// The expected status code in the response. The HTTP version before it is the server's choice and is not checked.
-const ANSWER: &[u8] = b" 200";
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const STATUS_OK: &[u8] = b" 200";
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the API is polled until it responds for the first time.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until the API, which is bound to `bound`, has responded to a request.
 pub async fn wait_for_api(bound: SocketAddr) {
-    while !answers(address_of(bound)).await {
+    while !is_responding(address_of(bound)).await {
         sleep(START_INTERVAL).await;
     }
 }
@@ -34,7 +34,7 @@ pub async fn notify_ready_and_alive(bound: SocketAddr) {
     let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else { return };
     loop {
         sleep(watchdog_timeout / 3).await;
-        if answers(address_of(bound)).await {
+        if is_responding(address_of(bound)).await {
             notify(NotifyState::Watchdog);
         }
     }
@@ -65,13 +65,13 @@ fn address_of(mut bound: SocketAddr) -> SocketAddr {
     bound
 }
 
-async fn answers(api: SocketAddr) -> bool {
+async fn is_responding(api: SocketAddr) -> bool {
     let ask = async {
         let mut stream = TcpStream::connect(api).await?;
-        stream.write_all(QUESTION).await?;
+        stream.write_all(LIVEZ_REQUEST).await?;
         let mut answer = [0; "HTTP/1.1 200".len()];
         stream.read_exact(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer.ends_with(ANSWER))
+        Ok::<_, std::io::Error>(answer.ends_with(STATUS_OK))
     };
-    matches!(timeout(ANSWER_TIMEOUT, ask).await, Ok(Ok(true)))
+    matches!(timeout(RESPONSE_TIMEOUT, ask).await, Ok(Ok(true)))
 }

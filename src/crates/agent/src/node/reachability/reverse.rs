@@ -353,7 +353,7 @@ pub async fn ready(switched: OnUpgrade) -> io::Result<BoxStream> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::tests::{Played, agent, identity, node_on};
+    use crate::node::tests::{ScriptedNet, agent, identity, node_on};
     use arctic_cluster::handshake::{PendingReverse, REVERSE_BUDGET};
     use arctic_core::model::{Endpoint, Rng, UnixTime};
     use serde_json::from_value;
@@ -389,7 +389,7 @@ mod tests {
                 Err(io::ErrorKind::ConnectionRefused.into())
             }) as BoxFuture<_>
         };
-        let (node, _dir) = node_on(Played(refused)).await;
+        let (node, _dir) = node_on(ScriptedNet(refused)).await;
         let (identity, endpoint) = (identity(2), "10.0.0.2".parse::<Endpoint>().unwrap());
         let pending = PendingReverse {
             session: SessionId([1; 16]),

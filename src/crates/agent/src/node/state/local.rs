@@ -32,7 +32,7 @@ pub struct LocalPeer {
     identity: watch::Sender<Option<Arc<Identity>>>,
     entitlement: watch::Sender<Option<Arc<Entitlement>>>,
     is_leaving: AtomicBool,
-    membership_turn: tokio::sync::Mutex<()>,
+    membership_lock: tokio::sync::Mutex<()>,
 }
 
 /// A snapshot of the identity and the entitlement of a peer that takes part in a cluster.
@@ -50,7 +50,7 @@ impl LocalPeer {
             identity: watch::Sender::default(),
             entitlement: watch::Sender::default(),
             is_leaving: AtomicBool::new(false),
-            membership_turn: tokio::sync::Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -100,8 +100,8 @@ impl LocalPeer {
     }
 
     /// Serializes the operations that change the membership: a bootstrap, a license renewal, a new cluster and a departure.
-    pub async fn membership_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.membership_turn.lock().await
+    pub async fn membership_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.membership_lock.lock().await
     }
 
     /// Returns this peer's identity and entitlement. Fails before the bootstrap, and once this peer has begun to leave

@@ -15,12 +15,12 @@ pub struct SharedMember {
     /// cluster.
     member: Mutex<Option<Member>>,
     wake: Notify,
-    commit_turn: tokio::sync::Mutex<()>,
+    commit_lock: tokio::sync::Mutex<()>,
 }
 
 impl SharedMember {
     pub fn new(clock: Arc<dyn Clock>, local: Arc<LocalPeer>) -> Self {
-        Self { clock, local, member: Mutex::default(), wake: Notify::new(), commit_turn: tokio::sync::Mutex::default() }
+        Self { clock, local, member: Mutex::default(), wake: Notify::new(), commit_lock: tokio::sync::Mutex::default() }
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Option<Member>> {
@@ -43,8 +43,8 @@ impl SharedMember {
     }
 
     /// Acquires the lock that a task must hold to write the gossip state machine's events to the store.
-    pub async fn commit_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.commit_turn.lock().await
+    pub async fn commit_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.commit_lock.lock().await
     }
 
     pub fn is_healthy(&self, peer: PeerId) -> bool {

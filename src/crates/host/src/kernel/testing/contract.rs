@@ -14,15 +14,15 @@ const SETTLE: Duration = Duration::from_millis(200);
 
 /// Runs every check in order.
 pub async fn run(kernel: &dyn Kernel) {
-    a_clean_kernel_has_nothing_of_ours(kernel).await;
-    what_was_applied_is_what_is_read(kernel).await;
-    applying_twice_is_applying_once(kernel).await;
+    a_clean_kernel_has_no_arctic_state(kernel).await;
+    an_applied_ruleset_reads_back_unchanged(kernel).await;
+    applying_is_idempotent(kernel).await;
     removing_is_idempotent(kernel).await;
     liveness_needs_the_tables(kernel).await;
     policy_is_set_exactly(kernel).await;
-    own_writes_are_no_hints(kernel).await;
+    own_writes_cause_no_notifications(kernel).await;
     the_host_has_a_loopback(kernel).await;
-    own_rules_are_no_neighbours(kernel).await;
+    own_rules_are_not_reported_as_foreign(kernel).await;
 }
 
 /// Runs the interface checks. The Ethernet link `parent` must be up and have no service interface.
@@ -171,12 +171,12 @@ async fn clear(kernel: &dyn Kernel) {
     kernel.set_policy(&PolicyRouting::default()).await.expect("policy is removed");
 }
 
-async fn a_clean_kernel_has_nothing_of_ours(kernel: &dyn Kernel) {
+async fn a_clean_kernel_has_no_arctic_state(kernel: &dyn Kernel) {
     clear(kernel).await;
     assert_eq!(kernel.read_owned().await, Ok(Owned::default()));
 }
 
-async fn what_was_applied_is_what_is_read(kernel: &dyn Kernel) {
+async fn an_applied_ruleset_reads_back_unchanged(kernel: &dyn Kernel) {
     let mut seen = BTreeSet::new();
     for ruleset in sample_rulesets() {
         kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
@@ -188,7 +188,7 @@ async fn what_was_applied_is_what_is_read(kernel: &dyn Kernel) {
     clear(kernel).await;
 }
 
-async fn applying_twice_is_applying_once(kernel: &dyn Kernel) {
+async fn applying_is_idempotent(kernel: &dyn Kernel) {
     for ruleset in sample_rulesets() {
         kernel.replace_tables(&ruleset).await.expect("the first apply succeeds");
         let once = kernel.read_owned().await;
@@ -230,20 +230,20 @@ async fn policy_is_set_exactly(kernel: &dyn Kernel) {
     }
 }
 
-async fn own_rules_are_no_neighbours(kernel: &dyn Kernel) {
+async fn own_rules_are_not_reported_as_foreign(kernel: &dyn Kernel) {
     let before = kernel.read_neighbours().await.expect("the rules of other programs can be read");
     kernel.set_policy(&PolicyRouting::needed_by(&sample_rulesets()[5])).await.expect("the policy is accepted");
     assert_eq!(kernel.read_neighbours().await, Ok(before));
     clear(kernel).await;
 }
 
-async fn own_writes_are_no_hints(kernel: &dyn Kernel) {
+async fn own_writes_cause_no_notifications(kernel: &dyn Kernel) {
     let changes = kernel.changes();
     tokio::time::sleep(SETTLE).await;
     let before: Hints = *changes.borrow();
     for ruleset in sample_rulesets() {
         kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
-        kernel.feed_liveness().await.expect("liveness is fed");
+        kernel.feed_liveness().await.expect("the liveness element is refreshed");
     }
     kernel.set_policy(&PolicyRouting::needed_by(&sample_rulesets()[2])).await.expect("the policy is accepted");
     clear(kernel).await;

@@ -34,9 +34,9 @@ impl Handshakes {
             .decide(move |tx, own, now| membership::approve_key(tx, own.author, key, false, now).map(|()| vec![]))
             .await?;
         self.responder().waiting.set_rejected(host.peer_id, false);
-        let wish = AddPeer { endpoints: host.endpoints.clone(), name: None, public_key: Some(key) };
+        let request = AddPeer { endpoints: host.endpoints.clone(), name: None, public_key: Some(key) };
         // The holder of this key proved its license when it called.
-        let added = self.add_peer_with(wish, true).await;
+        let added = self.add_peer_with(request, true).await;
         Ok(if peers::is_trusted(&self.store, host.peer_id) { Ok(()) } else { added.map(drop) })
     }
 

@@ -21,9 +21,9 @@ pub struct Examined {
 
 impl Handshakes {
     /// Runs only the first step of a handshake, which shows whether the remaining steps could succeed.
-    pub async fn examine_peer(&self, wish: &AddPeer) -> Result<Examined, Refused> {
+    pub async fn examine_peer(&self, request: &AddPeer) -> Result<Examined, Refused> {
         let mut rng = self.ids.fork_rng();
-        let mut machine = self.initiator(self.wished(wish, Purpose::Look).await?)?;
+        let mut machine = self.initiator(self.target_of(request, Purpose::Look).await?)?;
         let mut found = None;
         while let Some(call) = machine.poll_transmit().filter(|call| call.request == Request::Identity) {
             let reply = self.make_call(&call, None).await;

@@ -53,7 +53,7 @@ impl Membership {
     /// Bootstraps this agent. Of several concurrent calls exactly one succeeds, and the others fail with
     /// ALREADY_BOOTSTRAPPED.
     pub async fn bootstrap(&self, request: BootstrapRequest) -> Result<Bootstrapped, Refused> {
-        let _turn = self.local.membership_turn().await;
+        let _guard = self.local.membership_lock().await;
         let license = Arc::new(self.check_bootstrap(&request)?);
         let now = self.env.clock.unix();
         let clock = EffectiveClock::start(now, self.env.clock.mono());
@@ -134,7 +134,7 @@ impl Membership {
     /// Requests the cluster's license from the peer that created the invitation.
     pub async fn license_by(&self, invitation: &Invitation) -> Result<Value, Refused> {
         let own = {
-            let _turn = self.local.membership_turn().await;
+            let _guard = self.local.membership_lock().await;
             self.check_unbootstrapped()?;
             self.identity_or_mint(self.env.clock.unix())?
         };

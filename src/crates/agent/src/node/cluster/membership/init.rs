@@ -33,7 +33,7 @@ impl Membership {
             self.refuse_while_peers_are_healthy(identity.peer_id)?;
         }
         if force && !dry_run {
-            self.begin_anew(identity.clone()).await?;
+            self.create_new_cluster(identity.clone()).await?;
             *self.reachability.reached() = Reached::default();
             self.cluster_lock.refresh_lock()?;
         }
@@ -49,11 +49,11 @@ impl Membership {
         })
     }
 
-    async fn begin_anew(&self, author: Arc<Identity>) -> Result<(), StoreError> {
-        let _turn = self.local.membership_turn().await;
+    async fn create_new_cluster(&self, author: Arc<Identity>) -> Result<(), StoreError> {
+        let _guard = self.local.membership_lock().await;
         // The old state machine's decisions concern the old cluster, so they must be committed before this point or
         // never.
-        let _commits = self.member.commit_turn().await;
+        let _commits = self.member.commit_lock().await;
         let now = self.env.clock.unix();
         let id = ClusterId::mint(now, &mut self.ids.fork_rng());
         self.store

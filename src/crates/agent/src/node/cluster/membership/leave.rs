@@ -41,7 +41,7 @@ impl Membership {
     }
 
     async fn leave(self: &Arc<Self>) -> Result<Deactivation, Refused> {
-        let _turn = self.local.membership_turn().await;
+        let _guard = self.local.membership_lock().await;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         // From here on the agent takes part in no handshake or gossip, so neither can restore a peer or a record.
         self.local.set_leaving(true);

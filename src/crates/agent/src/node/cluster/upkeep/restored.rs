@@ -52,7 +52,7 @@ impl StoreUpkeep {
         }
         let author = self.local.identity().ok_or(StoreError::NotAMember)?;
         // Records that gossip has received count only once they are committed to the store.
-        let _commits = self.member.commit_turn().await;
+        let _commits = self.member.commit_lock().await;
         let has_caught_up =
             self.member.with(|member, _| member.gossip.has_caught_up() && member.next_event().is_none());
         let is_alone = self.store.read(|v| v.trusted_peers())?.iter().all(|peer| peer.peer_id == author.peer_id);
