@@ -95,7 +95,7 @@ fn cost_of_limits() {
     let mut now = Mono::from_ms(1000);
     let mut fair = FairQueue::new(1000 * MBIT, now);
     let mut flow = 0;
-    print_cost("limit: a turn among 100 flows", || {
+    print_cost("limit: a grant among 100 flows", || {
         fair.ask(FlowId(flow % 100), 1500, ());
         now = now + Duration::from_micros(12);
         while fair.serve(now).is_some() {}

@@ -321,7 +321,7 @@ mod tests {
         let mut stalled: Vec<Sizing> = (0..500).map(|_| download(&budget, 2 << 20, 200 << 10).0).collect();
         stalled.iter_mut().for_each(Sizing::on_backlog);
         assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
-        let beside = download(&budget, 2 << 20, 100 << 20).1;
-        assert!(beside <= alone + 6, "{beside} RTTs instead of {alone}");
+        let contended = download(&budget, 2 << 20, 100 << 20).1;
+        assert!(contended <= alone + 6, "{contended} RTTs instead of {alone}");
     }
 }

@@ -313,7 +313,7 @@ impl<'a> HedgedAttempt<'a> {
 
     fn replace_broken(&mut self, now: Instant, e: &io::Error) {
         let (leg, is_hedge) = (self.newest().leg, self.is_hedging());
-        // A kcp session reports `NotConnected` only if no part of the stream has reached the target peer.
+        // A kcp session reports `NotConnected` only if the target peer has acknowledged no part of the stream.
         let is_unseen = e.kind() == io::ErrorKind::NotConnected;
         self.close_newest();
         match leg {
