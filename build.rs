@@ -1,11 +1,12 @@
 //! Compiles the license keys into the binary (docs/spec/licensing.md §2): the files named by `ARCTIC_LICENSE_KEYS`
 //! (separated by colons or commas), else `license-keys/*.pub`. Each holds one line, the base64 of a 32-byte Ed25519 key.
+//! It also records the commit that a release build is made from.
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use std::{
     env, fs,
     path::{Path, PathBuf},
-    process::ExitCode,
+    process::{Command, ExitCode},
 };
 
 const KEYS_ENV: &str = "ARCTIC_LICENSE_KEYS";
@@ -14,6 +15,7 @@ const KEYS_DIR: &str = "license-keys";
 fn main() -> ExitCode {
     println!("cargo::rerun-if-env-changed={KEYS_ENV}");
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rustc-env=ARCTIC_BUILD={}", build_name());
     match embed() {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
@@ -21,6 +23,28 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns the name that tells this build from others of the same version: its commit, if that is known.
+fn build_name() -> String {
+    // Otherwise every commit would make the tests compile again.
+    if env::var("PROFILE").as_deref() != Ok("release") {
+        return "development".to_owned();
+    }
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
+        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    // An unpacked source archive may lie inside another project's repository.
+    let Some(commit) = git(&["describe", "--always", "--abbrev=10", "--exclude=*", "--dirty=-modified"])
+        .filter(|_| Path::new(".git").exists())
+    else {
+        return "unknown".to_owned();
+    };
+    for watched in git(&["rev-parse", "--git-path", "logs/HEAD"]).into_iter().chain(["src".to_owned()]) {
+        println!("cargo::rerun-if-changed={watched}");
+    }
+    commit
 }
 
 fn embed() -> Result<(), String> {

@@ -14,6 +14,7 @@ use arctic::{
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    arctic::model::set_build(env!("ARCTIC_BUILD"));
     let cli = match cli::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(exit) => return exit,
@@ -30,10 +31,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the daemon until it is told to stop.
+/// Runs the daemon until it receives a stop signal.
 fn run_agent(replaces: Option<u32>) -> anyhow::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // A flow that fills the link keeps its thread busy for a millisecond at a time: others are not to wait for 61 of them.
+    // A bulk flow keeps its thread busy for a millisecond per poll. With tokio's default of 61 polls between checks for I/O,
+    // other flows would wait too long.
     runtime.enable_all().event_interval(3);
     let runtime = runtime.build().context("cannot start the runtime")?;
     let outcome = runtime.block_on(daemon::run(replaces));

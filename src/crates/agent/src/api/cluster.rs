@@ -11,7 +11,7 @@ use super::{
         RegistryView, SyncedView, sorted,
     },
 };
-use arctic_core::model::{Finding, VERSION};
+use arctic_core::model::{Finding, VERSION, build};
 
 /// Returns this agent's identity. Ids that do not exist yet are empty strings.
 pub(super) async fn identity(r: Request) -> ApiResult {
@@ -24,6 +24,7 @@ pub(super) async fn identity(r: Request) -> ApiResult {
         license_id: text(r.node().entitlement().map(|e| e.document.license_id().to_string())),
         cluster_id: text(cluster.map(|c| c.cluster_id.to_string())),
         version: VERSION,
+        build: build(),
     }))
 }
 

@@ -10,7 +10,7 @@ use super::{
     values::agent_url,
 };
 use arctic_agent::api::responses::{ErrorBody, Liveness, Peer, Readiness, ReadinessCheck, key};
-use arctic_core::model::VERSION;
+use arctic_core::model::{VERSION, build};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -59,8 +59,9 @@ fn health_text(status: &str, checks: &[ReadinessCheck]) -> String {
 pub async fn version(globals: &Globals) -> Result<(), CliError> {
     let globals = Globals { timeout: Some(globals.timeout.unwrap_or(VERSION_TIMEOUT)), ..globals.clone() };
     let (view, log) = session::output_of(&globals)?;
+    let mut builds = json!({ "cli": build(), "agent": null });
     let (mut text, mut object) = match agent_version(&globals).await {
-        Ok(Versions { agent, url, peers }) => {
+        Ok(Versions { agent, build: agent_build, url, peers }) => {
             if agent != VERSION {
                 log.warn(&format!("version mismatch: the agent runs {agent}, but this CLI is {VERSION}"));
             }
@@ -74,6 +75,10 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
                 }
                 text = format!("{text}\nPeer   {version} ({name})");
             }
+            // Agents before v0.2.0 do not report their build.
+            if !agent_build.is_empty() {
+                builds["agent"] = json!(agent_build);
+            }
             let peers: Value =
                 peers.iter().map(|p| json!({ "id": p.id, "name": p.name, "version": p.version })).collect();
             (text, json!({ "cli": VERSION, "agent": agent, "url": url, "peers": peers }))
@@ -83,6 +88,11 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
             (text, json!({ "cli": VERSION, "agent": null, "url": null, "peers": [] }))
         }
     };
+    text = format!("{text}\nBuild  {}", build());
+    if let Some(other) = builds["agent"].as_str().filter(|other| *other != build()) {
+        text = format!("{text} (the agent's build is {other})");
+    }
+    object["builds"] = builds;
     if globals.verbose {
         let roots = &globals.trust_roots;
         let keys = roots.key_ids();
@@ -96,6 +106,7 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
 
 struct Versions {
     agent: String,
+    build: String,
     url: String,
     /// The other peers of the cluster. The list is empty if the CLI has no credential to request it.
     peers: Vec<Peer>,
@@ -114,5 +125,5 @@ async fn agent_version(globals: &Globals) -> Result<Versions, CliError> {
     };
     peers.retain(|p| !p.is_local);
     sort_by_name(&mut peers);
-    Ok(Versions { agent: identity.version, url, peers })
+    Ok(Versions { agent: identity.version, build: identity.build, url, peers })
 }

@@ -10,7 +10,7 @@ use std::{
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// A stable, machine-readable ID, such as `rule.before` or `sysctl.src_valid_mark` (operations.md §4).
+    /// A stable, machine-readable ID, such as `rule.before` or `setting.read_only` (operations.md §4).
     pub id: &'static str,
     /// One line that says what is wrong, which program is responsible, and what the effect is.
     pub cause: String,

@@ -1,5 +1,6 @@
 //! The data types that describe a cluster. Nothing here does I/O, reads a clock or has its own source of randomness.
 
+mod build;
 mod check;
 mod cidr;
 mod code;
@@ -21,6 +22,7 @@ mod text;
 mod time;
 mod way;
 
+pub use build::{build, set_build};
 pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{CidrError, never_captured, parse_host_cidr, parse_route_cidr, special_networks};
 pub use code::{Code, Refused, with_causes};

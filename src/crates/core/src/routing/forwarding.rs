@@ -39,7 +39,7 @@ pub struct ForwardedService {
     pub transparent: bool,
     /// The bandwidth limit in Mbit/s for each direction, or 0 for unlimited.
     pub limit_mbps: u32,
-    /// The service's fwmark number within the mask, from 1 to max − 2. It is set only on the source peer.
+    /// The service's fwmark number within the mask, in the range of `MarkMask::services`. It is set only on the source peer.
     pub mark: Option<u32>,
     /// The source and destination CIDR of each route.
     pub routes: Vec<(Option<IpNet>, Option<IpNet>)>,

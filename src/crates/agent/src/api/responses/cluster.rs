@@ -37,6 +37,8 @@ view! {
         license_id: String,
         cluster_id: String,
         version: &'static str,
+        /// The commit that the agent was built from, or `development` or `unknown`.
+        build: &'static str,
     }
 
     pub struct ClusterStatusView => ClusterStatus {
