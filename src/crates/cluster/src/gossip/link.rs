@@ -23,6 +23,8 @@ const PUSH_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
     pub facts: Facts,
+    /// When that heartbeat arrived.
+    pub facts_at: Mono,
     /// When the last direct message from this instance of the peer arrived.
     pub at: Mono,
 }
@@ -182,7 +184,7 @@ impl Link {
     }
 
     pub fn hear(&mut self, heartbeat: &Heartbeat, ours: &Arc<Digests>, now: Mono) {
-        self.rest_mut().heard = Some(Heard { facts: heartbeat.facts.clone(), at: now });
+        self.rest_mut().heard = Some(Heard { facts: heartbeat.facts.clone(), facts_at: now, at: now });
         self.set_digests(&heartbeat.digests, ours);
     }
 

@@ -490,7 +490,7 @@ impl Gossip {
     /// Returns the current wall-clock time of each healthy peer, extrapolated from its last heartbeat.
     pub fn peer_times(&self, now: Mono) -> impl Iterator<Item = UnixTime> {
         let healthy = self.links.values().filter(|link| link.is_healthy());
-        healthy.filter_map(move |link| Some(link.heard()?.facts.time.plus(now - link.last_seen()?)))
+        healthy.filter_map(Link::heard).map(move |heard| heard.facts.time.plus(now - heard.facts_at))
     }
 
     /// Returns whether every healthy trusted peer last reported the same digests as this agent has.

@@ -255,3 +255,14 @@ fn restarts_in_a_running_cluster_cause_no_identity_conflict() {
         }
     }
 }
+
+#[test]
+fn a_peers_clock_is_extrapolated_from_its_last_heartbeat_not_from_its_last_message() {
+    let mut scene = Scene::new();
+    scene.say("old", 3).unwrap();
+    let later = Duration::from_secs(3);
+    let digests = scene.gossip.digests();
+    let push = PushRequest { instance: "old".into(), records: Vec::new().into(), hops: 0, digests };
+    scene.gossip.handle_request(scene.peer.id, &Request::Push(push), scene.now + later).unwrap();
+    assert_eq!(scene.gossip.peer_times(scene.now + later).collect::<Vec<_>>(), [facts().time.plus(later)]);
+}
