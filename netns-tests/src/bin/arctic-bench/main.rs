@@ -22,6 +22,7 @@ mod plan;
 mod repair;
 mod rivals;
 mod table;
+mod tokio_kcp_proxy;
 mod tunnel;
 mod verdicts;
 mod ways;
@@ -43,7 +44,12 @@ programs, MiB their most resident memory after a measurement, wire what the exit
 A ratio to the best rival is better above 1 for throughput, and below 1 for all else.";
 
 fn main() -> ExitCode {
-    match netns_tests::idle::prepare().and_then(|()| run(&Plan::parse())) {
+    let outcome = if std::env::args().nth(1).as_deref() == Some(tokio_kcp_proxy::COMMAND) {
+        tokio_kcp_proxy::Proxy::parse_from(std::env::args().skip(1)).run()
+    } else {
+        netns_tests::idle::prepare().and_then(|()| run(&Plan::parse()))
+    };
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("Error: {error:#}");

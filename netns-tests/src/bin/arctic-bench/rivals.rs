@@ -13,6 +13,7 @@ use netns_tests::topology::{LONDON_LAN, SERVER_DIRECT, TOKYO_WAN, TwoSites, at};
 use netns_tests::world::{BULK_PORT, ECHO_PORT};
 
 use crate::links::Link;
+use crate::tokio_kcp_proxy;
 
 const STARTED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -23,6 +24,8 @@ pub enum Rival {
     Haproxy,
     /// Tuned by hand for the path, as its guides say.
     Kcptun,
+    /// The `tokio_kcp` library in its fastest mode, with a window that is tuned by hand for the path.
+    TokioKcp,
     Hysteria,
     /// Told the rate of the link, at which it sends whatever happens.
     HysteriaBrutal,
@@ -31,13 +34,14 @@ pub enum Rival {
 }
 
 impl Rival {
-    pub const ALL: [Rival; 5] =
-        [Rival::PlainHaproxy, Rival::Haproxy, Rival::Kcptun, Rival::Hysteria, Rival::HysteriaBrutal];
+    pub const ALL: [Rival; 6] =
+        [Rival::PlainHaproxy, Rival::Haproxy, Rival::Kcptun, Rival::TokioKcp, Rival::Hysteria, Rival::HysteriaBrutal];
 
     pub fn name(self) -> &'static str {
         match self {
             Rival::Haproxy => "haproxy-tls",
             Rival::Kcptun => "kcptun",
+            Rival::TokioKcp => "tokio-kcp",
             Rival::Hysteria => "hysteria2",
             Rival::HysteriaBrutal => "hysteria2-brutal",
             Rival::PlainHaproxy => "haproxy",
@@ -115,11 +119,7 @@ impl Rival {
                 ])
             }
             Rival::Kcptun => {
-                // Packets of twice what the link carries in a round trip.
-                let rate = link.rate_mbps().unwrap_or(1_000.0) * 125_000.0;
-                let rtt = link.rtt().as_secs_f64().max(0.002);
-                let least = if link.down.queue_packets.is_some() { 32 } else { 1024 };
-                let window = ((2.0 * rate * rtt / 1350.0) as u64).max(least);
+                let window = kcp_window(link);
                 let tuned = format!(
                     "--key bench --crypt aes-128 --mode fast2 --nocomp --quiet --sndwnd {window} --rcvwnd {window} \
                      --smuxver 2 --smuxbuf 67108864 --streambuf 33554432 --sockbuf 16777216"
@@ -128,6 +128,19 @@ impl Rival {
                     [
                         (tokyo, words(format!("kcptun-server -l :{far} -t {SERVER_DIRECT}:{port} {tuned}"))),
                         (london, words(format!("kcptun-client -l :{entry} -r {TOKYO_WAN}:{far} {tuned}"))),
+                    ]
+                });
+                Ok(pairs.into_iter().flatten().collect())
+            }
+            Rival::TokioKcp => {
+                let program = std::env::current_exe()?.display().to_string();
+                let window = kcp_window(link).min(u16::MAX.into());
+                let proxy =
+                    |rest: String| [vec![program.clone(), tokio_kcp_proxy::COMMAND.to_owned()], words(rest)].concat();
+                let pairs = ports.map(|(port, entry, far)| {
+                    [
+                        (tokyo, proxy(format!("--server {window} {far} {SERVER_DIRECT}:{port}"))),
+                        (london, proxy(format!("{window} {entry} {TOKYO_WAN}:{far}"))),
                     ]
                 });
                 Ok(pairs.into_iter().flatten().collect())
@@ -167,6 +180,14 @@ impl Rival {
             }
         }
     }
+}
+
+/// Returns a KCP window, in packets, of twice the link's bandwidth-delay product.
+fn kcp_window(link: &Link) -> u64 {
+    let rate = link.rate_mbps().unwrap_or(1_000.0) * 125_000.0;
+    let rtt = link.rtt().as_secs_f64().max(0.002);
+    let least = if link.down.queue_packets.is_some() { 32 } else { 1024 };
+    ((2.0 * rate * rtt / 1350.0) as u64).max(least)
 }
 
 /// A throw-away certificate with its key.
