@@ -1,14 +1,15 @@
-//! Arctic: an agent that carries chosen traffic between sites, and its CLI.
+//! Arctic: an agent that speeds up and encrypts traffic between sites, and its CLI.
 //!
 //! This crate holds the two programs and the license keys of the build. Everything else is in the crates under `src/crates`,
-//! whose modules it re-exports.
+//! whose modules it re-exports. docs/internals/architecture.md explains how they work together, and docs/glossary.md
+//! defines the terms.
 //!
 //! # Crates
 //!
 //! A crate depends only on crates above it in this table. The first three do no I/O and do not depend on tokio or SQLite:
 //! time and randomness are arguments of their state machines.
 //!
-//! | crate | modules | job |
+//! | Crate | Modules | Job |
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
 //! | `arctic-cluster` | `handshake`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
@@ -43,51 +44,35 @@
 //!
 //! # Where to look
 //!
-//! | question | answer |
+//! | Question | Answer |
 //! |---|---|
-//! | Where is a route validated? | `check_route` in `model/service.rs`, for the API and for compose |
-//! | Where does it become an nft rule? | `reconcile/desired.rs` makes a capture of it, `kernel/captures.rs` the rule |
-//! | What happens when a record arrives? | `gossip/admit.rs` judges it; `Member::commit` in `membership/member.rs` stores it |
-//! | How is a lost packet found? | `kcp/loss.rs` in `arctic-transport` |
-//! | Where is a route stored and compiled? | `store/services.rs` keeps it with its service; `routing::CompiledRoute` orders it |
-//! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` in `arctic-linux` creates it |
+//! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
+//! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
+//! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
+//! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
+//! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |
+//! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!
-//! # Glossary
+//! # Instances in one process
 //!
-//! | word | means |
+//! | Type | Instances |
 //! |---|---|
-//! | service | traffic that one peer carries to another: its routes, transport and limit |
-//! | route | which packets belong to a service: a source CIDR, a destination CIDR, or both |
-//! | capture | a route as the kernel of its source applies it: what matches is marked and led to the agent |
-//! | source, exit | the ends of a flow: the peer that captures it, and the service's target, which dials the destination |
-//! | kcp | our transport over UDP for paths with loss; built like QUIC, not the KCP protocol |
-//! | record | the unit of cluster state: versioned, signed by the peer that owns it; a tombstone once deleted |
-//! | registry | one of five groups of records that gossip compares by a digest of its own |
-//! | floor | the version up to which an owner has let its tombstones go; itself a record |
-//! | voucher | a trusted peer's signed statement of a third one's key and endpoints: grounds for a handshake |
-//! | ledger | what `membership` reads and writes in one transaction: the store, or memory in a simulation |
-//! | revision | how many commits have changed the store since it was opened; reconcilers wake on it |
-//! | entitlement | what the license allows right now |
-//! | finding | something that stands in the agent's way, with its cause and a fix; `arctic doctor` shows it |
+//! | `node::Node`, `store::Store`, `env::Env` | One each, shared through cloned handles. |
+//! | `membership::Member`, with its `gossip::Gossip`, `lock::Lock` and `handshake::Responder` | One each once the agent is in a cluster, behind a mutex. |
+//! | `handshake::Initiator` | One for each handshake that this agent starts. |
+//! | `reconcile::Reconcile`, `dataplane::Engine` | One each once the agent is in a cluster. |
+//! | `kcp` endpoint and socket | One per engine. A pair of peers has one session per direction, plus those of draining processes. |
+//! | `routing::Forwarding`, `license::Entitlement` | One current snapshot in a watch channel. Older ones live while a flow uses them. |
 //!
-//! # How many there are
+//! # What is deliberately absent
 //!
-//! | type | a process has |
-//! |---|---|
-//! | `node::Node`, `store::Store`, `env::Env` | one, shared by clones of a handle |
-//! | `membership::Member` with its `gossip::Gossip`, `lock::Lock`, `handshake::Responder` | one each, from membership on; behind a lock that is never held across an await |
-//! | `handshake::Initiator` | one a handshake that this agent begins |
-//! | `reconcile::Reconcile`, `dataplane::Engine` | one each, from membership on |
-//! | `kcp` endpoint and socket | one an engine; sessions one a direction of a pair of peers, and those of retired processes |
-//! | `routing::Forwarding`, `license::Entitlement` | one current snapshot in a watch; old ones live while a flow reads them |
-//!
-//! # What is absent
-//!
-//! - No clock and no randomness but `env::Clock` and `Env::rng`: a simulated node replays byte for byte. A real agent's
-//!   `Env::rng` reads from the operating system, so no seed in its memory gives its secrets away.
-//! - Nothing calls a reconciler; whoever wants a change writes to the store.
-//! - No external command but those that `agent install` needs (systemd's, useradd) and `support bundle` quotes, no configuration file of another program, no kernel object that is not recognisably ours.
-//! - No lock across an await, no unbounded queue, no retry without a limit.
+//! - Time and randomness come only from `env::Clock` and `Env::rng`, so a simulated node replays exactly. In a real agent,
+//!   `Env::rng` reads from the operating system, so its memory holds no seed from which its secrets could be derived.
+//! - No code calls a reconciler. Code that wants a change writes to the store.
+//! - Arctic edits no other program's configuration, and touches no kernel object that it cannot recognise as its own.
+//! - Only three commands start other programs: `agent install` (systemd's tools and useradd), `support bundle` (the tools
+//!   whose output it collects) and `dashboard` (a browser).
+//! - No lock is held across an await, no queue is unbounded, and no retry is unlimited.
 
 #![forbid(unsafe_code)]
 

@@ -125,7 +125,7 @@ fn an_issued_license_verifies_under_its_key_and_under_no_other() {
     let reason = fails(dir.path(), &["verify", "twice.json", "--pub", &public]);
     assert!(reason.contains("`max_nodes` twice"), "{reason}");
     assert!(fails(dir.path(), &["verify", "missing.json", "--pub", &public]).contains("missing.json"));
-    assert!(fails(dir.path(), &["verify", "license.json", "--pub", "license.json"]).contains("no public key file"));
+    assert!(fails(dir.path(), &["verify", "license.json", "--pub", "license.json"]).contains("not a public key file"));
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn inspect_prints_the_fields_and_the_date_of_each_state_without_verifying() {
         assert!(out.lines().any(|l| l == line), "no line {line:?} in\n{out}");
     }
     assert!(!out.contains('\u{1b}'));
-    assert!(fails(dir.path(), &["inspect", "keys/vendor.key"]).contains("is no license"));
+    assert!(fails(dir.path(), &["inspect", "keys/vendor.key"]).contains("is not a license"));
     fs::write(dir.path().join("evil.json"), r#"{"\u001b[31m": 1, "\u001b[31m": 2}"#).unwrap();
     assert!(!fails(dir.path(), &["inspect", "evil.json"]).contains('\u{1b}'));
 }

@@ -1,4 +1,5 @@
-//! The vendor's tool: makes keys, signs and checks licenses (licensing.md §6). Never installed on hosts.
+//! The vendor's tool, which creates keys and signs and verifies licenses (licensing.md §6). It is never installed on
+//! hosts.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use arctic::{
@@ -27,7 +28,7 @@ const PUBLIC_KEY_MODE: u32 = 0o644;
 const KEY_FILE_MAX_BYTES: usize = 4096;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Makes license keys, signs licenses and checks them
+/// Create license keys, and sign and verify licenses
 #[derive(Parser)]
 #[command(name = "arctic-license", version = VERSION)]
 struct Cli {
@@ -37,19 +38,20 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Action {
-    /// Make a vendor key: DIR/vendor.key (secret) and DIR/<key_id>.pub
+    /// Create a vendor key pair: DIR/vendor.key (secret) and DIR/<key_id>.pub
     Keygen {
+        /// Directory to write the two files to
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// Replace an existing vendor.key, and write into a git work tree
+        /// Replace an existing vendor.key, and allow writing into a git work tree
         #[arg(long)]
         force: bool,
     },
     /// Sign a license
     Issue(Box<Issue>),
-    /// Print the fields of a license and the dates of its states, without verifying it
+    /// Print a license's fields and the dates of its states, without verifying it
     Inspect { file: PathBuf },
-    /// Check who signed a license: exit 0, or 1 with the reason
+    /// Verify a license's signature; exit with 1 and the reason if it is invalid
     Verify {
         file: PathBuf,
         /// Public key file
@@ -60,34 +62,38 @@ enum Action {
 
 #[derive(Args)]
 struct Issue {
-    /// The vendor.key that signs
+    /// The vendor.key to sign with
     #[arg(long, value_name = "F")]
     key: PathBuf,
-    /// Keep it the same across renewals; a new one is made when missing
+    /// Id of the customer, which must stay the same across renewals [default: a new id]
     #[arg(long)]
     customer_id: Option<CustomerId>,
+    /// Name of the customer
     #[arg(long)]
     customer_name: Option<String>,
+    /// Maximum number of peers in a cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_nodes: u32,
+    /// Maximum number of services in a cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_services: u32,
-    /// Comma-separated: kcp, ip_tunnel, transparent_mode, macvlan, qos; or `*`; or empty
+    /// Licensed features: any of kcp, ip_tunnel, transparent_mode, macvlan and qos, or `*` for all, or empty for none
     #[arg(long, value_name = "A,B", value_delimiter = ',', required = true)]
     features: Vec<String>,
-    /// Days from issue to expiry
+    /// Number of days for which the license is valid
     #[arg(long, value_name = "D", value_parser = clap::value_parser!(u32).range(1..),
           conflicts_with = "expires_at", required_unless_present = "expires_at")]
     days: Option<u32>,
+    /// Id of the license [default: a new id]
     #[arg(long)]
     license_id: Option<LicenseId>,
-    /// RFC 3339; default now
+    /// Issue time in RFC 3339 format [default: now]
     #[arg(long, value_name = "TIME", value_parser = UnixTime::parse_rfc3339)]
     issued_at: Option<UnixTime>,
-    /// RFC 3339, instead of --days
+    /// Expiry time in RFC 3339 format, instead of --days
     #[arg(long, value_name = "TIME", value_parser = UnixTime::parse_rfc3339)]
     expires_at: Option<UnixTime>,
-    /// File to write; default standard output
+    /// File to write [default: stdout]
     #[arg(long, value_name = "F")]
     out: Option<PathBuf>,
 }
@@ -102,7 +108,7 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // It may quote an unverified document.
+            // The error may quote an unverified document, so control characters are removed.
             eprintln!("Error: {}", format!("{error:#}").replace(char::is_control, " "));
             ExitCode::FAILURE
         }
@@ -114,7 +120,8 @@ fn keygen(dir: &Path, force: bool) -> Result<()> {
     let secret_file = dir.join(VENDOR_KEY);
     ensure!(
         force || !secret_file.exists(),
-        "{} exists; licenses signed by it would be orphaned. --force replaces it",
+        "{} already exists, and replacing it would prevent renewing the licenses that it signed. Pass \
+             --force to replace it anyway",
         secret_file.display()
     );
     if let Some(tree) = tracking_work_tree(&dir)? {
@@ -129,7 +136,7 @@ fn keygen(dir: &Path, force: bool) -> Result<()> {
     let key = SigningKey::from_seed(random_seed()?);
     let public_file = dir.join(format!("{}.pub", key_id(&key.public())));
     let secret = Zeroizing::new(format!("{}\n", *Zeroizing::new(BASE64.encode(key.seed()))));
-    fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     if force && secret_file.exists() {
         fs::remove_file(&secret_file).with_context(|| format!("cannot replace {}", secret_file.display()))?;
     }
@@ -139,7 +146,7 @@ fn keygen(dir: &Path, force: bool) -> Result<()> {
 }
 
 fn random_seed() -> Result<[u8; 32]> {
-    system_seed().map_err(|e| anyhow!("cannot read randomness of the operating system: {e}"))
+    system_seed().map_err(|e| anyhow!("cannot get random numbers from the operating system: {e}"))
 }
 
 fn write_new(path: &Path, mode: u32, content: &[u8]) -> Result<()> {
@@ -148,7 +155,7 @@ fn write_new(path: &Path, mode: u32, content: &[u8]) -> Result<()> {
     file.write_all(content).and_then(|()| file.sync_all()).with_context(cannot)
 }
 
-/// The git work tree that would take up a key written to `dir`; none where git ignores it.
+/// Returns the git work tree that would track a key written to `dir`, or `None` if there is none or it ignores the key.
 fn tracking_work_tree(dir: &Path) -> Result<Option<PathBuf>> {
     let existing = dir.ancestors().find(|a| a.exists()).context("the output directory has no existing parent")?;
     let real = existing.canonicalize().with_context(|| format!("cannot resolve {}", existing.display()))?;
@@ -157,7 +164,7 @@ fn tracking_work_tree(dir: &Path) -> Result<Option<PathBuf>> {
     };
     let rest = dir.strip_prefix(existing).unwrap_or(Path::new(""));
     let secret_file = real.join(rest).join(VENDOR_KEY);
-    // Without git, or when it declines to look, the key counts as not ignored.
+    // If git is missing or fails, the key counts as not ignored.
     let ignored = Command::new("git")
         .env_remove("GIT_DIR")
         .env_remove("GIT_WORK_TREE")
@@ -180,11 +187,11 @@ impl Issue {
         let expires_at = match (self.expires_at, self.days) {
             (Some(at), _) => at,
             (None, Some(days)) => issued_at.plus(DAY * days),
-            (None, None) => bail!("one of --days and --expires-at is needed"),
+            (None, None) => bail!("either --days or --expires-at is required"),
         };
         let names: Vec<_> = self.features.into_iter().map(|f| f.trim().to_owned()).filter(|f| !f.is_empty()).collect();
         for name in names.iter().filter(|n| *n != "*" && !KNOWN_FEATURES.contains(&n.as_str())) {
-            eprintln!("Warning: agents of this version know no feature {name:?} and will ignore it");
+            eprintln!("Warning: agents of this version do not know the feature {name:?} and will ignore it");
         }
         let terms = Terms {
             license_id: self.license_id.unwrap_or_else(|| LicenseId::mint(now, &mut rng)),
@@ -243,11 +250,11 @@ fn verify(file: &Path, public_key: &Path) -> Result<()> {
 
 fn read_license(file: &Path) -> Result<LicenseDocument> {
     let bytes = read_bounded(file, LICENSE_MAX_BYTES)?;
-    LicenseDocument::parse(&bytes).with_context(|| format!("{} is no license", file.display()))
+    LicenseDocument::parse(&bytes).with_context(|| format!("{} is not a license", file.display()))
 }
 
 fn read_public_key(file: &Path) -> Result<PublicKey> {
-    let no_key = || format!("{} is no public key file", file.display());
+    let no_key = || format!("{} is not a public key file", file.display());
     let bytes = read_bounded(file, KEY_FILE_MAX_BYTES)?;
     decode(&bytes).with_context(no_key)?.trim_end().parse().with_context(no_key)
 }
@@ -257,11 +264,11 @@ fn read_signing_key(file: &Path) -> Result<SigningKey> {
     // The decoder's own error would quote a byte of the secret.
     let decoded = BASE64.decode(bytes.trim_ascii_end()).ok().map(Zeroizing::new);
     let seed = decoded.and_then(|d| <[u8; 32]>::try_from(d.as_slice()).ok());
-    let seed = seed.with_context(|| format!("{} is no vendor key file", file.display()))?;
+    let seed = seed.with_context(|| format!("{} is not a vendor key file", file.display()))?;
     Ok(SigningKey::from_seed(seed))
 }
 
-/// Reads at most one byte more than `max_bytes`, so that the caller's own check of the size can speak.
+/// Reads at most one byte more than `max_bytes`, so that the caller can detect and report an oversized file.
 fn read_bounded(file: &Path, max_bytes: usize) -> Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::new());
     let source: io::Result<Box<dyn Read>> = match file.as_os_str() == "-" {
@@ -274,7 +281,7 @@ fn read_bounded(file: &Path, max_bytes: usize) -> Result<Zeroizing<Vec<u8>>> {
     Ok(bytes)
 }
 
-/// Text from an unverified document, without the control characters that a terminal would obey.
+/// Escapes text from an unverified document, so that a terminal does not interpret its control characters.
 fn shown(text: &str) -> String {
     text.escape_debug().to_string()
 }

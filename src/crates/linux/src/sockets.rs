@@ -50,7 +50,7 @@ const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
 pub const KEEPALIVE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 6;
-/// The listen backlog, which `ss` must show for a healthy agent (operations.md §7 row 11).
+/// The listen backlog, which `ss` must show for a healthy agent (operations.md §7).
 const LISTEN_BACKLOG: i32 = 4096;
 /// These socket options come from `linux/in.h` and `linux/in6.h`. The libc crate lacks them.
 const IP_PKTOPTIONS: i32 = 9;

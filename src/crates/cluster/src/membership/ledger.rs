@@ -252,7 +252,7 @@ pub trait Ledger: LedgerView {
 
     /// Stores a received record if it is newer than the stored version. The caller must have verified its signature.
     fn put_verified(&self, record: &Record) -> Result<Put, Self::Error> {
-        if !record.head()?.is_newer(self.record_head(&record.key)?) {
+        if !record.head()?.is_news(self.record_head(&record.key)?) {
             return Ok(Put::Superseded);
         }
         self.put_record(record, Origin::Taken)?;
